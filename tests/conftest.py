@@ -31,18 +31,19 @@ for name in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES"):
 
 SYSTEM = (
     # They start processes, train or prove.
-    *("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "training"),
-    *(f"app/test_{name}.py" for name in ("chat", "cli", "conformance_command", "cores", "wire_fuzz_command")),
+    *("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "random_models", "training"),
+    *(f"app/test_{name}.py" for name in ("chat", "cli", "cores")),
     *(f"proto/test_{name}.py" for name in ("codec_pipe", "example_peer", "wire_tcp", "wire_transports")),
     # They compile, or stand in for a GPU or for vLLM.
-    *("deepseek_v4", "device", "native", "plugin", "workers/test_device_round.py"),
+    *("drafters/deepseek_v4", "device", "native", "plugin", "workers/test_device_round.py"),
     # They compare whole models with other implementations.
-    *(f"models/test_{name}.py" for name in ("embedded", "families", "outside_drafters", "packed_families")),
+    *(f"models/test_{name}.py" for name in ("embedded", "families")),
+    *("drafters/blocks/test_outside_drafters.py", "models/engines/packed/test_packed_families.py"),
     # They run many random cases, or many servers.
-    *("models/test_admission.py", "proto/test_wire_fuzz_oracle.py", "sampling/test_target_shards.py"),
+    *("startup/test_admission.py", "proto/test_wire_fuzz_oracle.py", "sampling/test_target_shards.py"),
     *(f"spark/drafting/test_{name}.py" for name in ("draft_pool", "pool_members")),
     *(f"spark/engine/test_{name}.py" for name in ("lanes", "overlap", "scheduling")),
-    "translation/test_drafts.py",
+    "drafters/translation/test_drafts.py",
 )
 """`make test` leaves these to `make test-all`, like marked tests."""
 SERVED_ANSWER = "e2e/test_embedded.py"
@@ -116,7 +117,7 @@ class TinyPair:
 
 
 def write_pair(folder: Path, **sizes: int) -> TinyPair:
-    from dspark.lab.proof.tiny_pair import write_drafter, write_target
+    from dspark.random_models.tiny_pair import write_drafter, write_target
 
     keep_torch_to_one_thread()
     target = write_target(folder / "target", scale=0.04, **sizes)
@@ -151,7 +152,7 @@ def sibling_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory
 @pytest.fixture(scope="session")
 def stranger_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
     """The packed target, and a draft model that is often right, in another tokenizer."""
-    from dspark.lab.proof.tiny_pair import write_stranger
+    from dspark.random_models.tiny_pair import write_stranger
 
     return TinyPair(packed_pair.target, write_stranger(tmp_path_factory.mktemp("small") / "other", packed_pair.target))
 

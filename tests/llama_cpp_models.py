@@ -1,4 +1,4 @@
-"""The fixture that switches llama.cpp on. `dspark.lab.tiny_gguf` writes models for it."""
+"""The fixture that switches llama.cpp on. `dspark.random_models.tiny_gguf` writes models for it."""
 
 import importlib.util
 import json
@@ -34,7 +34,7 @@ def write_qwen(folder):
     import gguf
     from tokenizers.pre_tokenizers import ByteLevel
 
-    from dspark.lab.proof.tiny_pair import write_target_with_head
+    from dspark.random_models.tiny_pair import write_target_with_head
     from tests.models.hybrid_files import write_gguf
 
     def vocabulary(writer):

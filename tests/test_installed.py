@@ -24,7 +24,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.lab.tiny_gguf import write_gguf
+from dspark.random_models.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.install
 

@@ -9,37 +9,42 @@ from __future__ import annotations
 import logging
 import sys
 from pathlib import Path
-from typing import Annotated
+from pkgutil import resolve_name
+from typing import Annotated, Any
 
 import typer
 
 from dspark import __version__
 from dspark.app import help_pages, interrupts
-from dspark.app.commands import (
-    bench,
-    chaos,
-    cluster,
-    conformance,
-    device_bench,
-    fuzz,
-    operating,
-    peers,
-    perplexity,
-    plan,
-    plugin,
-    prove,
-    ranks,
-    serving,
-    sim,
-    training,
-    wire,
-)
+from dspark.app.commands import check, cluster, outline, plan, serving, training
 from dspark.app.options import DEFAULT_URL, Engine, Json, known_device
-from dspark.app.wrong_usage import ConformanceGroup
 from dspark.process import garbage, logs
 
+LABORATORY = "dspark.lab.commands.register:app"
+
+
+class Root(help_pages.Group):
+    """The laboratory's commands join when one is asked for, or all are listed. So a server never imports them."""
+
+    _has_laboratory = False
+
+    @property
+    def commands(self) -> Any:
+        if not self._has_laboratory:
+            self._commands |= typer.main.get_group(resolve_name(LABORATORY)).commands
+            self._has_laboratory = True
+        return self._commands
+
+    @commands.setter
+    def commands(self, own: Any) -> None:
+        self._commands = dict(own)
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        return self._commands.get(cmd_name) or self.commands.get(cmd_name)
+
+
 app = typer.Typer(
-    cls=help_pages.Group,
+    cls=Root,
     no_args_is_help=True,
     rich_markup_mode=None,
     add_completion=False,
@@ -64,22 +69,8 @@ def _root(
     pass
 
 
-bench_app = typer.Typer(cls=help_pages.Group, no_args_is_help=True, help="Measure speed, acceptance and perplexity.")
-conformance_app = typer.Typer(
-    cls=ConformanceGroup, no_args_is_help=True, help="Test a drafter, a verifier or a codec against the wire standard."
-)
-for group, name, parts in (
-    (bench_app, "bench", (bench, device_bench, peers, perplexity, ranks)),
-    (conformance_app, "conformance", (wire, conformance)),
-):
-    app.add_typer(group, name=name)
-    for part in parts:
-        part.register(group)
-for part in (serving, operating, training, prove, fuzz, sim, chaos):
+for part in (serving, check, training, cluster, plan, outline):
     part.register(app)
-cluster.register(app)
-plan.register(app, bench_app)
-plugin.register(app, bench_app)
 
 
 @app.command()
@@ -148,19 +139,19 @@ def doctor(
     as_json: Json = False,
 ) -> None:
     """Show what this machine has, what dspark will choose on it, and what will not work."""
-    from dspark.app import doctor as checks
+    from dspark.app.doctor import machine as checks
 
     if model is None:
         report, as_text = checks.examine(device, engine), checks.as_text
     else:
-        from dspark.app import model_doctor
+        from dspark.app.doctor import model_doctor
 
         report, as_text = model_doctor.examine(model, device, engine), model_doctor.as_text
     typer.echo(checks.as_json(report) if as_json else as_text(report))
     raise typer.Exit(0 if report.usable else 1)
 
 
-help_pages.use_for_commands(app, bench_app, conformance_app)
+help_pages.use_for_commands(app)
 
 
 def main() -> None:

@@ -48,7 +48,7 @@ def hint(context: Any, flag: str) -> str | None:
     if context.command.name in ROLES and context.parent is not None and context.parent.parent is None:
         if sentence := familiar_words.instead(flag):
             return sentence
-        roles = {name: options_of(context.parent.command.commands[name]) for name in ROLES}
+        roles = {name: options_of(context.parent.command.get_command(context, name)) for name in ROLES}
         if having := [f"`dspark {name}`" for name in roles if familiar_words.own_name(flag, roles[name])]:
             own = "; a worker's address is --listen" * (
                 context.command.name == "worker" and flag[2:] in ("host", "port")

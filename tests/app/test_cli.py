@@ -17,8 +17,10 @@ import typer
 from typer.testing import CliRunner
 
 from dspark import __version__
-from dspark.app import cli, cores, doctor, roles, transport_check
-from dspark.app.doctor import Report
+from dspark.app import cli, cores, roles
+from dspark.app.doctor import machine as doctor
+from dspark.app.doctor import transport_check
+from dspark.app.doctor.machine import Report
 from dspark.models.engines.engine import Options
 from dspark_spark.build import SparkSettings
 from tests.app.offered import walk

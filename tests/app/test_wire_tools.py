@@ -12,7 +12,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app.commands import wire
+from dspark.lab.commands import wire
 from dspark_proto import Accepted, HelloParameters, VerifierConnection, encode_frame
 from dspark_proto.capture import CaptureWriter, Direction, TransportKind, read_frames
 from dspark_proto.hello import Compatibility

@@ -3,18 +3,19 @@
 It adds no target: the folder links to those of the earlier releases, and to every file of 4975fc1 that is unchanged.
 """
 
+# ruff: noqa: I001
 import shutil
 from dataclasses import asdict
 from pathlib import Path
 from unittest.mock import patch
 
 import meanings
-from dspark.models.drafters import drafter_config, phrases
-from dspark.models.on_torch.drafter import DrafterCheckpoint
 from recording import CONFIGS, recording, write_files, write_offered
 
 from dspark import speculative
+from dspark.models.drafters import drafter_config, phrases
 from dspark.models.files.source import open_target
+from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
 from dspark_spark.http.anthropic.request import MessageRequest

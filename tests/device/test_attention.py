@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.lab.proof.tiny_pair import hf_config, target_weights
 from dspark.models.engines.on_torch.batched_attention import BatchedAttention, blocks_of
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_pair import hf_config, target_weights
 
 PLAIN = from_hf(hf_config(num_hidden_layers=2, max_position_embeddings=20_000))
 SLIDING = from_hf(hf_config("MistralForCausalLM", num_hidden_layers=2, sliding_window=7))

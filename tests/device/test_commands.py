@@ -9,7 +9,7 @@ import urllib.request
 import pytest
 
 from dspark.lab.fake_cuda import REPORT
-from dspark.lab.proof.tiny_pair import write_target
+from dspark.random_models.tiny_pair import write_target
 from tests.conftest import run_endpoint
 from tests.processes import until_ready
 

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from dspark.app import doctor
+from dspark.app.doctor import device_check
+from dspark.app.doctor import machine as doctor
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-from dspark.lab import device_check
 from dspark.models.engines.on_torch.batched_attention import BatchedAttention
 from dspark.sampling import device_rows
 

@@ -8,11 +8,10 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from dspark.app.doctor import device_check
+from dspark.app.doctor.drafted_rounds import GREEDY, DraftedRounds
 from dspark.drafters.kind import Loading
 from dspark.drafters.register import kind_of
-from dspark.lab import device_check, tiny_experts
-from dspark.lab.drafted_rounds import GREEDY, DraftedRounds
-from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import Experts
 from dspark.models.engines.engine import Options
 from dspark.models.engines.on_torch.attention import even_attention
@@ -26,6 +25,8 @@ from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.models.shapes import target_shapes
+from dspark.random_models import tiny_experts
+from dspark.random_models.tiny_pair import hf_config, write_target
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from tests.models.engines.on_torch import coded_cases

@@ -15,10 +15,10 @@ from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import Loading
 from dspark.drafters.small_model import kind as draft_model
-from dspark.lab.proof import tiny_pair as tiny
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
 from dspark.models.engines.shares import Share
+from dspark.random_models import tiny_pair as tiny
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint

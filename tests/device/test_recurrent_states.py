@@ -6,12 +6,13 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.lab import device_check, tiny_experts
+from dspark.app.doctor import device_check
 from dspark.models.config import REPLAYED_ROWS
 from dspark.models.engines.on_torch import recurrence
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.segments import FINAL_NORM, Segment
+from dspark.random_models import tiny_experts
 
 CONFIG = replace(tiny_experts.LIKE_QWEN_3_5, max_context=160)
 TEXT = [(37 * n * n + 11) % 96 for n in range(150)]

@@ -11,10 +11,10 @@ import torch
 
 from dspark.errors import UserError
 from dspark.lab.fake_cuda import FakeCuda
-from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, write_target
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_pair import drafter_config, drafter_weights, hf_config, write_target
 from dspark.targets.source import open_target
 from dspark.training import run
 from dspark.training.corpus import read_progress

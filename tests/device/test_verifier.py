@@ -8,11 +8,11 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.lab import tiny_hybrid
 from dspark.lab.bench import device_verifier
-from dspark.lab.proof.tiny_pair import write_drafter
 from dspark.models.engines.on_torch.device_logits import TorchLogits
 from dspark.models.engines.on_torch.staging import Staging
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.tiny_pair import write_drafter
 from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import LogitsError
 from dspark.targets.loading import load_for_serving

@@ -14,8 +14,8 @@ from tokenizers import Tokenizer
 
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.lab.chaos.processes import Child
-from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights
 from dspark.models.families import from_hf
+from dspark.random_models.tiny_pair import byte_tokenizer, hf_config, target_weights
 from tests.compatibility.record_wire import ROOT, started
 from tests.drafters.deepseek_v4.checkpoints import CODED, as_published, by_stage, raw, write_shards
 

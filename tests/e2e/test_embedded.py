@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from dspark.app.cores import choose_dtype
-from dspark.lab.bench.held_out import PROMPTS
 from dspark.models.segments import Segment
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
+from dspark.training.held_out import PROMPTS
 from tests.e2e.served_model import Served, serving
 
 MODEL = "smollm2-135m-instruct"

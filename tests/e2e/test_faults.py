@@ -29,7 +29,7 @@ from dspark.app.endpoints import ready_lines
 from dspark.app.local_worker import LocalWorker, stop_all
 from dspark.app.settings import Http
 from dspark.lab.chaos.processes import process_state
-from dspark.lab.proof.tiny_pair import write_drafter
+from dspark.random_models.tiny_pair import write_drafter
 from dspark_spark.build import Spark
 from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments

@@ -11,10 +11,10 @@ import pytest
 
 from dspark.lab.proof.chi_square import chi_square, merged_cells
 from dspark.lab.proof.target_law import Sampling, target_law
-from dspark.lab.tiny_gguf import UNROUNDED, write_gguf
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
 from dspark.sampling.processors import SamplingPolicy
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, started

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from dspark.lab.bench.held_out import PROMPTS
+from dspark.training.held_out import PROMPTS
 from tests.e2e.served_model import serving
 
 pytestmark = pytest.mark.slow

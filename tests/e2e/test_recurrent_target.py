@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from dspark.lab import tiny_hybrid
-from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_stranger, write_target_with_head
 from dspark.native import step_library
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_stranger, write_target_with_head
 from dspark.startup.speculative import CopySettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target

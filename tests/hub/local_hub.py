@@ -10,7 +10,7 @@ from urllib.parse import unquote
 import huggingface_hub
 import pytest
 
-from dspark.lab.proof.tiny_pair import write_target
+from dspark.random_models.tiny_pair import write_target
 
 COMMIT = "c" * 40
 

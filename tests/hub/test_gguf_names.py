@@ -6,7 +6,7 @@ import shutil
 import huggingface_hub
 import pytest
 
-from dspark.app import model_doctor
+from dspark.app.doctor import model_doctor
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import kind as draft_model
 from dspark.hub.gguf_names import pick

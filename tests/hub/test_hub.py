@@ -8,11 +8,11 @@ import pytest
 from dspark.hub import cache_digests, hub_api
 from dspark.hub.hub import locate, locate_drafter
 from dspark.hub.hub_cache import cached_snapshot
-from dspark.lab import tiny_hybrid
-from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.files import safetensors_file
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.tiny_pair import hf_config, write_target
 from dspark.targets.generation_config import generation_config
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.app.launcher import cluster_file, state
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
+from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.conftest import TinyPair
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"

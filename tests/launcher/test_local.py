@@ -14,7 +14,7 @@ from safetensors.torch import load, save_file
 
 from dspark.app.launcher import probes
 from dspark.errors import UserError
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
+from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
 
 

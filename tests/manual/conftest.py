@@ -7,7 +7,7 @@ from tests.manual.terminal import Terminal
 @pytest.fixture(scope="session")
 def pair_of_the_manual(tmp_path_factory):
     """It drafts blocks as long as the shipped drafters do, so that a printed depth holds."""
-    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target
+    from dspark.random_models.tiny_pair import write_drafter, write_packable_target
 
     folder = tmp_path_factory.mktemp("manual")
     target = write_packable_target(folder / "target")

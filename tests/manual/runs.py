@@ -9,7 +9,7 @@ import re
 
 import httpx
 
-from dspark.lab.tiny_gguf import write_gguf
+from dspark.random_models.tiny_gguf import write_gguf
 from tests.manual.blocks import printed
 from tests.manual.terminal import end, value_of
 from tests.processes import ROOT

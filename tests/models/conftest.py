@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.files.target_source import TargetSource
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.random_models.tiny_pair import write_target
 from dspark.targets.source import GgufSource, open_target
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 

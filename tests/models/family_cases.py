@@ -7,7 +7,7 @@ import torch
 import transformers
 from safetensors.torch import save_file
 
-from dspark.lab.proof.tiny_pair import hf_config
+from dspark.random_models.tiny_pair import hf_config
 
 ORIGINAL = {"original_max_position_embeddings": 128}
 LINEAR = {"rope_scaling": {"rope_type": "linear", "factor": 4.0}}

@@ -6,9 +6,9 @@ from pathlib import Path
 import gguf
 import torch
 
-from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights
 from dspark.models.config import DecoderConfig
 from dspark.models.families import from_hf
+from dspark.random_models.tiny_pair import byte_tokenizer, hf_config, target_weights
 
 _PAIRED = ("llama", "smollm3", "granite", "granitemoe")
 _OWN_NAMES = {
@@ -39,7 +39,7 @@ def finish(writer):
 def write_gguf(
     path: Path, extra: Callable[[gguf.GGUFWriter], None] = lambda writer: None, **split: int
 ) -> DecoderConfig:
-    """The tiny Llama of `dspark.lab.proof.tiny_pair` as an fp32 GGUF."""
+    """The tiny Llama of `dspark.random_models.tiny_pair` as an fp32 GGUF."""
     config = from_hf(hf_config())
     writer = gguf.GGUFWriter(str(path), "llama", **split)
     writer.add_context_length(config.max_context)

@@ -1,4 +1,4 @@
-"""The tiny Qwen3.5 of `dspark.lab.tiny_hybrid` as a GGUF, changed as llama.cpp's converter changes it.
+"""The tiny Qwen3.5 of `dspark.random_models.tiny_hybrid` as a GGUF, changed as llama.cpp's converter changes it.
 
 `test_beside_llama_cpp.py` has the converter itself.
 """

@@ -16,8 +16,8 @@ import tokenizers
 import transformers
 
 from dspark.app.local_worker import free_port
-from dspark.lab import tiny_hybrid
 from dspark.models.segments import Segment
+from dspark.random_models import tiny_hybrid
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from tests.drafters.blocks.outside_drafters import rewrite

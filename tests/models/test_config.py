@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from dspark.lab.proof.tiny_pair import hf_config
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.families import from_hf
+from dspark.random_models.tiny_pair import hf_config
 
 
 def without(field: str) -> dict[str, Any]:

@@ -9,9 +9,9 @@ from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
 from dspark.drafters.deepseek_v4 import config as v4_config
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.hub.model_files import ModelFiles
-from dspark.lab.proof.tiny_pair import drafter_config, hf_config
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
+from dspark.random_models.tiny_pair import drafter_config, hf_config
 from tests.damaged_files.containers import filled
 from tests.drafters.deepseek_v4.checkpoints import CODED, as_published, write_shards
 

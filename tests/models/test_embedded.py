@@ -13,13 +13,13 @@ import torch
 from torch import Tensor
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from dspark.lab.bench.held_out import PROMPTS
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import load_embedding, read_weights
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets.source import GgufSource
+from dspark.training.held_out import PROMPTS
 
 NEW_TOKENS = 64
 

@@ -6,9 +6,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dspark.app import model_doctor
+from dspark.app.doctor import model_doctor
 from dspark.drafters.mtp import mtp_tensors
-from dspark.lab import tiny_hybrid
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.shares import check_ranks
 from dspark.models.families import from_hf
@@ -17,6 +16,7 @@ from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.segments import Segment
 from dspark.models.shapes import mtp_shapes
+from dspark.random_models import tiny_hybrid
 from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target

@@ -7,7 +7,6 @@ import pytest
 import torch
 import transformers
 
-from dspark.lab import tiny_hybrid
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import as_tensor
 from dspark.models.engines.on_torch.target import TorchTarget
@@ -15,6 +14,7 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.stored_tensor import as_floats, from_floats
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.native import step_library
+from dspark.random_models import tiny_hybrid
 from dspark.targets.source import open_target
 
 pytestmark = pytest.mark.system

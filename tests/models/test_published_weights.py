@@ -4,10 +4,10 @@ import pytest
 import torch
 import transformers
 
-from dspark.lab.bench.held_out import PROMPTS
 from dspark.models.segments import Segment
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
+from dspark.training.held_out import PROMPTS
 
 MODELS = ("ibm-granite/granite-4.0-350m", "ibm-granite/granite-3.1-1b-a400m-instruct", "HuggingFaceTB/SmolLM3-3B")
 TOKENS = 24

@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, models, normalizers, pre_tokenizers
 from transformers import AutoTokenizer
 
-from dspark.lab.proof.tiny_pair import byte_tokenizer, write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer, from_directory, from_gguf
+from dspark.random_models.tiny_pair import byte_tokenizer, write_target
 from dspark.targets.source import GgufSource, open_target
 
 STRINGS = [

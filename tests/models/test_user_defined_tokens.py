@@ -3,8 +3,8 @@
 import pytest
 from gguf import TokenType
 
-from dspark.lab.tiny_gguf import TEMPLATE, USER_DEFINED, write_gguf
 from dspark.models.engines.register import read_tokenizer
+from dspark.random_models.tiny_gguf import TEMPLATE, USER_DEFINED, write_gguf
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
 

@@ -13,7 +13,7 @@ import pytest
 
 from dspark.app.local_worker import free_port
 from dspark.lab.chaos.processes import Child, family
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
+from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.conftest import TinyPair
 from tests.parallel.threads import needs_native
 

@@ -14,10 +14,10 @@ from dspark.drafters.small_model import kind as draft_model
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel
-from dspark.lab.proof.tiny_pair import drafter_weights, write_drafter, write_target
 from dspark.models.engines.shares import Share
 from dspark.models.files.stored_tensor import from_floats
 from dspark.parallel.heartbeats import STOPPED
+from dspark.random_models.tiny_pair import drafter_weights, write_drafter, write_target
 from dspark.targets.source import open_target
 from dspark_proto import Lane
 from tests.parallel.drafting import POLICIES, drafts

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dspark.lab.proof.tiny_pair import hf_config
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.shares import Share, check_ranks
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_pair import hf_config
 from dspark.targets.loading import load_for_serving
 from tests.models.random_sources import source_of
 from tests.parallel.threads import groups_of, needs_native, on_all, own_library

@@ -21,9 +21,9 @@ from dspark.app.local_worker import LocalWorker, free_port
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.lab.proof.chi_square import chi_square
-from dspark.lab.proof.tiny_pair import hf_config, write_drafter, write_target, write_target_with_head
 from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.segments import FINAL_NORM, Segment
+from dspark.random_models.tiny_pair import hf_config, write_drafter, write_target, write_target_with_head
 from dspark.startup.speculative import EMBEDDED_DRAFTER
 from dspark.targets.source import open_target
 from dspark.training import portable

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.errors import UserError
-from dspark.lab import tiny_hybrid
+from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice
 from dspark.startup.siblings import Sibling
 from dspark_spark.drafting.connect import connect

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from transport_ends import context_frame, ping, receive_down, send_up, wait_until
 
-from dspark.app import transport_check
+from dspark.app.doctor import transport_check
 from dspark_proto.transports import TransportError, memlock, open_client, open_server
 from dspark_proto.transports.block_pool import BlockPool
 from tests.ucx import need_ucxx
@@ -170,7 +170,7 @@ def test_too_low_a_memlock_ends_a_worker_on_rdma_before_it_loads(library):
 def test_over_tcp_too_low_a_memlock_is_a_warning_and_ucxx_leaves_the_environment_alone(library):
     program = """
 import os
-from dspark.app.transport_check import round_trip
+from dspark.app.doctor.transport_check import round_trip
 print(round_trip("ucx://127.0.0.1:0"), *sorted(name for name in os.environ if "RNDV" in name))
 from dspark_proto.transports.ucx_library import ucx
 settings = ucx.UCXContext({"TLS": "self"}, (ucx.Feature.TAG,)).config

@@ -8,8 +8,8 @@ import pytest
 
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
 from dspark.native import step_library
+from dspark.random_models.tiny_pair import write_drafter, write_target
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_spark.drafting.link import handshake

@@ -12,10 +12,10 @@ from dspark.app.launcher import inspection
 from dspark.app.placement import place
 from dspark.app.settings import Machine, Ranks
 from dspark.hub import download, hollow_model
-from dspark.lab.proof.tiny_pair import write_packable_target
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.register import ENGINES
+from dspark.random_models.tiny_pair import write_packable_target
 from dspark.startup import context_length
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target

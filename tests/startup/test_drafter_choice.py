@@ -13,8 +13,8 @@ from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import kind as draft_model
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError, TargetSizes
+from dspark.random_models.tiny_pair import write_target
 from dspark.startup import drafter_choice, siblings
 from dspark.startup.speculative import EMBEDDED_DRAFTER, CopySettings, copy_settings, parse, resolve
 from dspark.targets.identity import token_map_hash, tokenizer_hash

@@ -12,10 +12,10 @@ from safetensors.torch import load_file, save_file
 
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, write_drafter, write_target
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines.on_torch.loading import read_weights
 from dspark.models.families import from_hf
+from dspark.random_models.tiny_pair import byte_tokenizer, hf_config, write_drafter, write_target
 from dspark.startup.speculative import EMBEDDED_DRAFTER, SpeculativeConfig, parse, resolve
 from dspark.targets.identity import token_map_hash, tokenizer_hash
 from dspark.targets.source import GgufSource, open_target

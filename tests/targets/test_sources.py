@@ -13,11 +13,11 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.loading import load_embedding, load_target, read_weights
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_pair import hf_config, write_target
 from dspark.targets.source import DirectorySource, GgufSource, open_target
 from tests.models.gguf_files import write_gguf
 

@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
-from dspark.lab.proof.tiny_pair import drafter_config, write_target
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.files.target_source import TargetSource
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.random_models.tiny_pair import drafter_config, write_target
 from dspark.targets.source import open_target
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter
 from dspark.training.dataset import Corpus

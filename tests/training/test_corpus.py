@@ -11,13 +11,13 @@ import torch
 from safetensors.torch import load_file
 
 from dspark.errors import UserError
-from dspark.lab import tiny_hybrid
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.native import step_library
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.tiny_pair import write_target
 from dspark.targets.source import open_target
 from dspark.training.corpus import CorpusProgress, CorpusWriter, _sample, read_progress, stored_taps, template_parts
 from dspark.training.dataset import Corpus

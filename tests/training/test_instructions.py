@@ -8,8 +8,8 @@ from typer.testing import CliRunner
 
 from dspark.app import roles
 from dspark.app.cli import app
-from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.training import run
+from dspark.training.held_out import PROMPT_SETS
 from dspark.training.instructions import OPEN, SEEDS, ModelWritten, filled
 from dspark.training.near_copies import NearCopies
 from dspark.training.scripts import whole_sentences

@@ -21,8 +21,8 @@ from dspark import native
 from dspark.drafters.blocks import phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.errors import UserError
-from dspark.lab.proof.tiny_pair import drafter_config, write_target
 from dspark.models.engines.on_torch.loading import load_embedding, read_weights
+from dspark.random_models.tiny_pair import drafter_config, write_target
 from dspark.startup.speculative import parse, resolve
 from dspark.targets.source import open_target
 from dspark.training import phrase_fitting, run

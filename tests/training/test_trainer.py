@@ -11,10 +11,10 @@ from torch import Tensor
 
 from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.errors import UserError
-from dspark.lab.proof.tiny_pair import drafter_config, hf_config, target_weights
 from dspark.models.engines.on_torch.loading import read_weights
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_pair import drafter_config, hf_config, target_weights
 from dspark.training.dataset import Batch, make_batch
 from dspark.training.shards import BEST
 from dspark.training.trainer import FROZEN, Trainer, TrainSettings, initial_weights

@@ -13,9 +13,9 @@ from torch import Tensor
 
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.kind import DraftPolicy
-from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
+from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import MASS, draw, sparse_row
 from dspark.sampling.philox import Domain, Keys

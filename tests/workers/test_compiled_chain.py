@@ -10,11 +10,11 @@ from dspark.drafters.blocks.compiled import CompiledBlockDrafter
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.phrases import FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases, obstacle
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
-from dspark.lab.proof import tiny_pair
 from dspark.models.families import from_hf
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.shapes import EMBED
 from dspark.native import step_library
+from dspark.random_models import tiny_pair
 from dspark.sampling.dyadic import pack_rows
 from dspark.sampling.philox import Keys
 from dspark.targets.outline import open_outline

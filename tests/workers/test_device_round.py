@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from dspark.app.doctor.drafted_rounds import GREEDY, POLICIES, SPARSE, DraftedRounds, distance
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.blocks.on_device import block_drafter, block_steps
@@ -16,11 +17,10 @@ from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.kind import DeviceDrafter, Loading
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import on_device as model_drafter
-from dspark.lab.drafted_rounds import GREEDY, POLICIES, SPARSE, DraftedRounds, distance
 from dspark.lab.fake_cuda import FakeCuda
-from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
 from dspark.models.engines.on_torch.graphs import Graphs
 from dspark.models.shapes import EMBED
+from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
 from dspark.sampling.dyadic import RowError
 from dspark.targets.source import open_target
 from dspark_workers.device_chain import DeviceSampler

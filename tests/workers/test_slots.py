@@ -9,9 +9,9 @@ from torch.nn import functional as F
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.kind import Chain, DraftPolicy
-from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
+from dspark.random_models.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
 from dspark.training.block_attention import PackedBlockAttention
 from dspark.training.dataset import Batch
 from dspark_proto import Lane

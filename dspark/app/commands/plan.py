@@ -1,4 +1,4 @@
-"""`dspark plan`, and `dspark bench plan`, which measures its inputs and tests its predictions."""
+"""`dspark plan`: what a pool of workers will give, by the capacity model."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from typing import Annotated
 import typer
 from typer import Option
 
-from dspark.app import roles
-from dspark.app.options import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
-from dspark.app.settings import Drafting
+from dspark.app.options import Json
 
 _REPORT = """\
 with drafts     {tok_s:,.0f} tokens/s, {session_tok_s:,.1f} a request, {tokens_per_step:.2f} a step
@@ -26,10 +24,9 @@ best depth      {best_depth}: {best_tok_s:,.0f} tokens/s
 drafting loses  {rtt}; {acceptance}"""
 
 
-def register(app: typer.Typer, bench: typer.Typer) -> None:
-    """Add the commands."""
+def register(app: typer.Typer) -> None:
+    """Add the command."""
     app.command()(plan)
-    bench.command("plan")(bench_plan)
 
 
 def plan(
@@ -110,40 +107,3 @@ def _report(result: dict[str, float | None]) -> str:
         "acceptance": "at any acceptance" if least is None else f"below an acceptance of {least:.2f}",
     }
     return _REPORT.format(**result, **words)
-
-
-def bench_plan(
-    target: Target = "embedded",
-    speculative: Speculative = DEFAULT_SPECULATIVE,
-    device: Device = "cpu",
-    dtype: Dtype = "auto",
-    threads: Threads = None,
-    repetitions: Annotated[int, Option(min=1, help="How often to measure; the result is the median.")] = 3,
-    simulated: Annotated[
-        bool,
-        Option("--simulated", help="Compare with simulated fleets instead, of up to 1,000 requests on 64 workers."),
-    ] = False,
-    as_json: Json = False,
-) -> None:
-    """Measure the inputs of `dspark plan`, and compare its predictions with other loads and links."""
-    machine = roles.prepare_machine(target, device, dtype, threads, 8, 256)
-    from dspark.lab.bench import plan as benchmark
-
-    if simulated:
-        result = benchmark.simulated()
-    else:
-        whole_chains = Drafting(stop_below=0.0)  # the model is of a fixed depth
-        pair = roles.open_pair(machine, speculative, lambda line: None)
-        with roles.local_workers(machine, pair, 1, whole_chains, restart=False, log=lambda line: None) as workers:
-            drafter = pair.drafter
-            if drafter is None:
-                raise typer.BadParameter("without a drafter in a worker there is nothing to plan")
-            (worker,) = workers
-            worker.wait_ready()
-            result = benchmark.measured(
-                lambda relay: roles.build_spark(machine, speculative, relay, 5000),
-                worker.endpoint,
-                drafter,
-                repetitions,
-            )
-    typer.echo(json.dumps(result, indent=1) if as_json else benchmark.as_table(result))

@@ -112,8 +112,8 @@ def train(
     """Train a drafter on answers that the target writes. To resume after an interruption, run it again."""
     roles.prepare_machine(training.target, training.device, "fp32", training.threads, 1, 16, training.quantization)
     device_health.check_device(training.device)
-    from dspark.lab.bench.held_out import PROMPT_SETS
     from dspark.training import run
+    from dspark.training.held_out import PROMPT_SETS
     from dspark.training.options import TrainOptions
 
     benchmarks = tuple(prompt for prompts in PROMPT_SETS.values() for prompt in prompts)

@@ -34,7 +34,6 @@ from dspark.errors import UserError
 from dspark.hub import hub
 from dspark.hub.model_files import ModelFiles
 from dspark.models.config import read_json
-from dspark.models.engines.decoders import parameters
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.shares import check_ranks
 from dspark.models.files.target_source import TargetSource
@@ -43,7 +42,7 @@ from dspark.models.files.weight_files import has_drafter, weight_files
 from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import memory_limits
 from dspark.startup.admission import for_verifier
-from dspark.startup.context_length import free_memory
+from dspark.startup.context_length import free_memory, parameters
 from dspark.startup.drafter_choice import usual_drafter
 from dspark.startup.speculative import SHIPPED
 from dspark.targets.identity import tokenizer_hash

@@ -51,7 +51,7 @@ class RoleOptions:
 
     def __init__(self, context: typer.Context, kind: str) -> None:
         root: Any = context.find_root().command
-        command = root.commands[SPARK if kind == VLLM else kind]
+        command = root.get_command(context, SPARK if kind == VLLM else kind)
         self._kind = kind
         self._context = typer.Context(command)
         self.by_key = {

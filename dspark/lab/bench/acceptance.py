@@ -27,7 +27,6 @@ from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
-from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.loading import load_embedding, load_target
@@ -43,6 +42,7 @@ from dspark.sampling.verify import sample_target_only
 from dspark.startup import speculative
 from dspark.targets.source import open_target
 from dspark.training.block_attention import PackedBlockAttention
+from dspark.training.held_out import PROMPT_SETS
 from dspark_proto import ReplyLayout
 from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE
 

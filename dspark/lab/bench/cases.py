@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from dspark.errors import UserError
-from dspark.lab.bench.held_out import PREDICTIONS, PROMPT_SETS, chat
+from dspark.training.held_out import PREDICTIONS, PROMPT_SETS, chat
 
 WHOLE_LAW = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 """No server may put the model's recommended defaults in place of what is compared."""

@@ -27,11 +27,11 @@ from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.errors import UserError
 from dspark.hub.model_files import ModelFiles
-from dspark.lab.bench.random_v4 import bf16_bits, size_in_file
 from dspark.lab.bench.report import spread
 from dspark.models.engines.on_torch.coded import Experts
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.native import step_library
+from dspark.random_models.random_v4 import bf16_bits, size_in_file
 from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.outline import open_outline
 from dspark_spark.drafting.client import Ask

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from dspark.lab.bench.device import DEPTH, REQUESTS, Figure
 from dspark.lab.fake_cuda import Counts, FakeCuda
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.engines.on_torch.loading import read_weights
 from dspark.models.segments import Segment, Target
+from dspark.random_models.tiny_pair import write_target
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from dspark.app.doctor.drafted_rounds import SPARSE, DraftedRounds
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Loading
 from dspark.lab.bench.device import DEPTH, REQUESTS, Figure
-from dspark.lab.drafted_rounds import SPARSE, DraftedRounds
 from dspark.lab.fake_cuda import Counts, FakeCuda
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
+from dspark.random_models.tiny_pair import write_drafter, write_target
 from dspark.targets.outline import open_outline
 from dspark_workers.device_chain import DeviceSampler
 

@@ -15,7 +15,6 @@ from itertools import cycle, islice
 from typing import Any
 
 from dspark.lab.bench.cases import TARGET_ONLY, Case, Prompts, Request
-from dspark.lab.bench.held_out import PROMPTS, SELF_WRITTEN
 from dspark.lab.bench.peer_servers import DsparkServer, Room
 from dspark.lab.bench.record import Turn, median, ratios
 from dspark.lab.bench.report import three_quartiles
@@ -23,6 +22,7 @@ from dspark.lab.bench.streamed_completions import abandon
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.reports import tables
 from dspark.startup.capacity import VERIFIER_SLOTS
+from dspark.training.held_out import PROMPTS, SELF_WRITTEN
 
 _PROPERTIES = {
     "title": {"type": "string", "maxLength": 40},

@@ -17,12 +17,12 @@ from typing import Any
 import numpy as np
 
 from dspark.lab.bench.cases import Case, Prompts
-from dspark.lab.bench.held_out import PROMPTS
 from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, Room
 from dspark.lab.bench.record import Turn, pooled, pooled_ratio, shown
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.reports import tables
 from dspark.targets.source import open_target
+from dspark.training.held_out import PROMPTS
 
 FEWEST_REQUESTS = 8
 """Of a repetition."""

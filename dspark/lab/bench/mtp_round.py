@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import mean, median
 
+from dspark.app.doctor.drafted_rounds import GREEDY
 from dspark.drafters.kind import Chain, Loading
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
-from dspark.lab.drafted_rounds import GREEDY
 from dspark.models.segments import FINAL_NORM, Segment, Target
 from dspark.sampling.philox import Keys
 from dspark.targets.outline import TargetOutline

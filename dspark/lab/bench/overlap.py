@@ -21,13 +21,13 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts
-from dspark.lab.bench.held_out import SELF_WRITTEN
 from dspark.lab.bench.peer_servers import Server
 from dspark.lab.bench.record import Turn, median, ratios, remarks
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.lab.relay import DelayedLink
 from dspark.reports import tables
+from dspark.training.held_out import SELF_WRITTEN
 from dspark_spark.build import Spark
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR

@@ -17,10 +17,10 @@ from typing import Any
 
 from dspark.app import cores
 from dspark.errors import UserError
-from dspark.lab.bench.held_out import chat
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.processes import Child, cpu_seconds, family, peak_rss_kib, rss_kib
+from dspark.training.held_out import chat
 
 START_TIMEOUT_S = 900.0
 SETTLE_S, LONGEST_SETTLING_S, SETTLED_CORES = 0.1, 60.0, 0.25

@@ -14,7 +14,6 @@ from dspark import __version__
 from dspark.app import cores
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, named_case
-from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer
 from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, Room, Server, physical_cores
 from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_PREDICTED, result_of
@@ -22,6 +21,7 @@ from dspark.lab.bench.turns import Arm, Turns
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.targets.source import EMBEDDED
+from dspark.training.held_out import PROMPT_SETS
 
 INSTRUCTION_SETS = (
     "avx2",

@@ -14,12 +14,12 @@ from functools import partial
 from statistics import median
 from typing import Any, NamedTuple
 
-from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.relay import DelayedLink
 from dspark.reports import tables
 from dspark.startup import capacity
 from dspark.startup.capacity import Setup
 from dspark.startup.speculative import ResolvedDrafter
+from dspark.training.held_out import PROMPT_SETS
 from dspark_spark.build import Spark
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 

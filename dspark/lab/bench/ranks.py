@@ -11,13 +11,13 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts
-from dspark.lab.bench.held_out import PROMPTS
 from dspark.lab.bench.peer_servers import START_TIMEOUT_S, ChildServer, Server, dspark_child
 from dspark.lab.bench.record import median, ratios
 from dspark.lab.bench.streamed_completions import SILENCE_S, RequestFailed, call
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.lab.chaos.processes import family
 from dspark.reports import tables
+from dspark.training.held_out import PROMPTS
 
 CASES = (Case("greedy", 1), Case("seeded", 1, temperature=0.8, seeded=True))
 _FAULTS = {"killed": signal.SIGKILL, "stopped": signal.SIGSTOP}

@@ -15,11 +15,11 @@ from typing import Any
 from dspark.app import roles
 from dspark.errors import UserError
 from dspark.lab.bench.cases import TARGET_ONLY, WARM_UP_TOKENS, Case, Prompts
-from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.peer_servers import DsparkServer, Room
 from dspark.lab.bench.remote_pair import RemotePair, split_cores
 from dspark.lab.bench.speculation_report import ALONE, SPECULATIVE, result_of
 from dspark.lab.bench.turns import Arm, Turns
+from dspark.training.held_out import PROMPT_SETS
 
 CASES = (Case("t0", 1), Case("t1", 1, temperature=1.0))
 

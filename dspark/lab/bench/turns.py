@@ -21,7 +21,7 @@ from dspark.lab.bench.cases import Case, Prompts, Request
 from dspark.lab.bench.peer_servers import ChildServer, Server
 from dspark.lab.bench.record import Cores, Record, Turn
 from dspark.lab.bench.streamed_completions import Answer
-from dspark.lab.chaos.processes import left_on_signals
+from dspark.process.signals import left_on_signals
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,7 +41,7 @@ class Pair:
 
 def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False, recurrent: bool = False) -> Pair:
     """Random weights, the same in every run."""
-    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target, write_sibling, write_stranger
+    from dspark.random_models.tiny_pair import write_drafter, write_packable_target, write_sibling, write_stranger
 
     target = (_write_hybrid if recurrent else write_packable_target)(directory / "target")
     write = write_stranger if translated else write_sibling if method == DRAFT_MODEL else write_drafter
@@ -52,9 +52,9 @@ def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False
 
 def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
     """Random weights with a sliding window. In fp32 throughout, so that no batch changes a text. Raises UserError."""
-    from dspark.lab.tiny_gguf import UNROUNDED, write_gguf
     from dspark.models.engines import register
     from dspark.models.engines.engine import LLAMA, Options
+    from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
 
     register.candidates(Options(LLAMA))
     noises = (0.0,) if method == COPIES else (0.0, 0.04, 0.05)
@@ -66,7 +66,7 @@ def _write_hybrid(directory: Path) -> Path:
     """Its layers add less than the tests' do, so that its texts repeat themselves enough for drafts to be accepted."""
     from safetensors.torch import load, save_file
 
-    from dspark.lab import tiny_hybrid
+    from dspark.random_models import tiny_hybrid
 
     file = tiny_hybrid.write(directory, mtp=False, wrapped=False) / "model.safetensors"
     weights, outputs = load(file.read_bytes()), ("out_proj.weight", "o_proj.weight", "down_proj.weight")

@@ -35,11 +35,11 @@ from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.memory import SHORTEST_S, WARM_UP_S
 from dspark.lab.chaos.nemesis import Injected, Nemesis
 from dspark.lab.chaos.pairs import COPIES, DRAFT_MODEL, DSPARK, PAIRS
-from dspark.lab.chaos.processes import ending_signals
 from dspark.lab.chaos.programs import ENDURANCE, LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
+from dspark.process.signals import ending_signals
 from dspark.reports import plots
 
 MOST_SLOTS = 16

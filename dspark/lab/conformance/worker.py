@@ -88,8 +88,8 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
     from dspark.drafters.small_model import kind as draft_model
     from dspark.drafters.small_model.contexts import ModelContexts
     from dspark.drafters.small_model.drafter import ModelDrafter
-    from dspark.lab.proof.tiny_pair import write_drafter, write_target
     from dspark.models.engines.on_torch.loading import load_embedding
+    from dspark.random_models.tiny_pair import write_drafter, write_target
     from dspark.targets.identity import tokenizer_hash
     from dspark.targets.loading import load_for_serving
     from dspark.targets.source import open_target
@@ -120,7 +120,7 @@ def _tiny_head() -> _Tiny:
     """The MTP head of a tiny Qwen3.5."""
     from dspark.drafters.kind import Loading
     from dspark.drafters.mtp import kind as mtp
-    from dspark.lab import tiny_hybrid
+    from dspark.random_models import tiny_hybrid
     from dspark.targets.identity import tokenizer_hash
     from dspark.targets.outline import open_outline
 

@@ -58,7 +58,7 @@ class Pair:
 @contextmanager
 def tiny_pair() -> Iterator[Pair]:
     """A pair of random weights (the same in every run), in a directory of its own."""
-    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target
+    from dspark.random_models.tiny_pair import write_drafter, write_packable_target
 
     with tempfile.TemporaryDirectory(prefix="dspark-prove-") as name:
         target = write_packable_target(Path(name) / "target")
@@ -67,21 +67,21 @@ def tiny_pair() -> Iterator[Pair]:
 
 def with_draft_model(pair: Pair) -> Pair:
     """The same target, for which a sibling drafts."""
-    from dspark.lab.proof.tiny_pair import write_sibling
+    from dspark.random_models.tiny_pair import write_sibling
 
     return Pair(pair.target, write_sibling(pair.target.with_name("sibling"), pair.target), "draft_model")
 
 
 def with_other_tokens(pair: Pair) -> Pair:
     """The same target, for which a model with another tokenizer drafts."""
-    from dspark.lab.proof.tiny_pair import write_stranger
+    from dspark.random_models.tiny_pair import write_stranger
 
     return Pair(pair.target, write_stranger(pair.target.with_name("stranger"), pair.target), "draft_model")
 
 
 def with_mtp_head(pair: Pair) -> Pair:
     """Another target beside this one, with a recurrent state, for which its own head drafts."""
-    from dspark.lab.proof.tiny_pair import write_target_with_head
+    from dspark.random_models.tiny_pair import write_target_with_head
 
     target = write_target_with_head(pair.target.with_name("hybrid"))
     return Pair(target, Path(f"mtp:{target}"), "mtp")

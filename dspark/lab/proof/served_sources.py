@@ -17,8 +17,8 @@ from dspark.lab.proof.observer import Observer, best_token_test, neighbour_test,
 from dspark.lab.proof.served_pair import PROMPT, Pair, Served, Worker, serve
 from dspark.lab.proof.target_law import Sampling, target_law
 from dspark.lab.proof.tier2 import TIER, Sizes
-from dspark.lab.proof.tiny_pair import LETTERS, byte_tokenizer
 from dspark.lab.proof.trials import Evidence
+from dspark.random_models.tiny_pair import LETTERS, byte_tokenizer
 from dspark.sampling.logit_edits import LogitEdits
 from dspark.sampling.processors import SamplingPolicy
 

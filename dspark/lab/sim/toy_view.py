@@ -10,8 +10,8 @@ from tokenizers import pre_tokenizers
 
 from dspark.drafters.translation.view import Translator, View
 from dspark.drafters.translation.vocabulary import Vocabulary
-from dspark.lab.pair_tokenizer import pair_tokenizer
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.random_models.pair_tokenizer import pair_tokenizer
 from dspark_proto import Buffer
 
 _PAIRED = 6

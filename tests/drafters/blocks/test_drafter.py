@@ -12,10 +12,10 @@ from torch.nn import functional as F
 
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
-from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
+from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.training.export import write_checkpoint
 
 TARGET = from_hf(hf_config())

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig, from_json, read
-from dspark.lab.proof.tiny_pair import drafter_config, hf_config
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
+from dspark.random_models.tiny_pair import drafter_config, hf_config
 
 TARGET = from_hf(hf_config())
 

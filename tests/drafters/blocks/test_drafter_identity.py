@@ -11,9 +11,9 @@ from dspark.app.settings import Machine, Ranks
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.handshake_name import handshake_name
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.lab.proof.tiny_pair import write_drafter
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_digests import file_digest
+from dspark.random_models.tiny_pair import write_drafter
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.source import open_target
 from dspark_workers.server import WorkerSettings

@@ -12,9 +12,9 @@ from dspark.drafters.blocks.drafter_config import from_json
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_embedding, target_head
 from dspark.errors import UserError
-from dspark.lab.proof.tiny_pair import draft_ids, drafter_weights, write_target
 from dspark.models.engines.on_torch.loading import as_tensor
 from dspark.models.shapes import EMBED, HEAD
+from dspark.random_models.tiny_pair import draft_ids, drafter_weights, write_target
 from dspark.targets.source import open_target
 from dspark.training import portable
 from tests.drafters.blocks.drafter_rounds import TAPS, difference, rounds

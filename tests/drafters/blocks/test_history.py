@@ -9,9 +9,9 @@ import torch
 from dspark.drafters.blocks.history import TokenHistory
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.kind import DraftPolicy
-from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
+from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane
 from tests.drafts import GivenBlocks

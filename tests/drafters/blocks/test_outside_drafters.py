@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from dspark.app.doctor.drafted_rounds import DraftedRounds, distance
 from dspark.drafters.blocks import dflash, dspark_checkpoint
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.drafter_config import from_json, read
@@ -17,14 +18,13 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import DraftPolicy, Loading
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
-from dspark.lab import tiny_hybrid
-from dspark.lab.drafted_rounds import DraftedRounds, distance
 from dspark.lab.fake_cuda import FakeCuda
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.shares import Share, check_ranks
 from dspark.native import step_library
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.tiny_pair import write_target
 from dspark.sampling.philox import Keys
 from dspark.startup.pair import find_pair
 from dspark.startup.speculative import SpeculativeConfig, resolve

@@ -11,10 +11,10 @@ import torch
 from dspark.drafters.blocks import packed_drafter
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
-from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
 from dspark.native import step_library
+from dspark.random_models.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
 from tests.models.stored import from_tensor
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")

@@ -15,9 +15,9 @@ from dspark import native
 from dspark.drafters.blocks import dspark_checkpoint, phrases
 from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
 from dspark.drafters.kind import Chain, DraftPolicy, Loading, Outlook
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import PHRASES
+from dspark.random_models.tiny_pair import write_drafter, write_target
 from dspark.targets.outline import open_outline
 from dspark_proto import Lane
 from tests.drafters.blocks.given_phrases import FOUND, KINSHIP, MATCH, SAID, VOTES, trusting

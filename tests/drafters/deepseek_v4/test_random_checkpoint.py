@@ -4,7 +4,7 @@ import pytest
 
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.errors import UserError
-from dspark.lab.bench import random_v4
+from dspark.random_models import random_v4
 
 
 def test_the_full_size_is_that_of_the_published_shards():

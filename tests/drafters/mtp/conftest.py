@@ -1,7 +1,7 @@
 import pytest
 
-from dspark.lab import tiny_hybrid
-from dspark.lab.proof.tiny_pair import write_target_with_head
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.tiny_pair import write_target_with_head
 
 
 @pytest.fixture(scope="package")

@@ -18,9 +18,9 @@ from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import kind as draft_model
 from dspark.errors import UserError
 from dspark.hub import hollow_model, hub_api, partial_model
-from dspark.lab import tiny_hybrid
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
+from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice
 from dspark.startup.speculative import SpeculativeConfig, parse, resolve
 from dspark.targets.outline import SourceOutline, open_outline

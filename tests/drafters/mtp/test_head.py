@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import torch
 
+from dspark.app.doctor.drafted_rounds import GREEDY, SPARSE
 from dspark.drafters.kind import Chain
 from dspark.drafters.mtp.shortlist import RECENT, Shortlists
-from dspark.lab import tiny_hybrid
-from dspark.lab.drafted_rounds import GREEDY, SPARSE
 from dspark.lab.fake_cuda import FakeCuda
+from dspark.random_models import tiny_hybrid
 from dspark.sampling.philox import Keys
 from dspark_workers.chain import ChainSampler, Draft
 from tests.drafters.mtp import plain_head

@@ -5,7 +5,7 @@ import pytest
 from dspark.drafters.kind import Loading
 from dspark.errors import UserError
 from dspark.lab.bench import mtp_round
-from dspark.lab.proof.tiny_pair import write_target_with_head
+from dspark.random_models.tiny_pair import write_target_with_head
 from dspark.targets.outline import open_outline
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from tests.drafters.mtp.heads import Named, parts_of

@@ -16,9 +16,9 @@ import httpx
 import numpy as np
 import pytest
 
+from dspark.app.doctor.drafted_rounds import GREEDY
 from dspark.app.local_worker import free_port
 from dspark.drafters.kind import Chain
-from dspark.lab.drafted_rounds import GREEDY
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.sampling.philox import Keys
 from dspark.targets.loading import load_for_serving

@@ -12,7 +12,7 @@ import transformers
 from safetensors.torch import save_file
 from torch.nn import functional as F
 
-from dspark.lab import tiny_hybrid
+from dspark.random_models import tiny_hybrid
 from tests.drafters.mtp import plain_head
 from tests.drafters.mtp.heads import published
 

@@ -18,7 +18,7 @@ from dspark.lab.bench.acceptance import (
     ratio_survival,
     reply_bytes,
 )
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
+from dspark.random_models.tiny_pair import write_drafter, write_target
 from dspark.sampling.dyadic import sparse_row
 from dspark.sampling.row import Row
 

@@ -12,11 +12,11 @@ import pytest
 from dspark.errors import UserError
 from dspark.lab.bench import speculation, speculation_report
 from dspark.lab.bench.cases import Case, Prompts, named_case
-from dspark.lab.bench.held_out import PREDICTIONS, PROMPT_SETS
 from dspark.lab.bench.record import Record, Turn
 from dspark.lab.bench.remote_pair import RemotePair, Split, split_cores
 from dspark.lab.bench.speculation import BenchOptions
 from dspark.lab.bench.streamed_completions import Answer
+from dspark.training.held_out import PREDICTIONS, PROMPT_SETS
 from dspark_spark.engine.stopwatch import Stopwatch
 from tests.conftest import TinyPair
 

@@ -11,10 +11,10 @@ import torch
 
 from dspark.errors import UserError
 from dspark.lab.bench import perplexity
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import Segment
 from dspark.native import step_library
+from dspark.random_models.tiny_pair import write_target
 from dspark.targets.source import open_target
 
 IDS = [(11 * i) % 251 for i in range(101)]

@@ -15,7 +15,6 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.app import cores
-from dspark.app.commands import chaos as command
 from dspark.app.local_worker import READY_PREFIX
 from dspark.lab.chaos import cluster as clusters
 from dspark.lab.chaos import run as runs
@@ -25,6 +24,7 @@ from dspark.lab.chaos.pairs import Pair
 from dspark.lab.chaos.processes import StartError, process_state
 from dspark.lab.chaos.proxy_handle import ProxyError
 from dspark.lab.chaos.quiesce import leaks
+from dspark.lab.commands import chaos as command
 
 
 class StrawProxy:

@@ -7,11 +7,11 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app.commands.chaos import register
 from dspark.errors import UserError
 from dspark.lab.chaos.endurance_plot import draw
 from dspark.lab.chaos.folder import HISTORY, RESULT, judge_again
 from dspark.lab.chaos.timeline import read_timeline
+from dspark.lab.commands.chaos import register
 
 FLAT = {
     "mib": lambda minute: min(minute, 20) * 5,  # it grows only while it warms up

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, family, left_on_signals, process_state, rss_kib
+from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, family, process_state, rss_kib
+from dspark.process.signals import left_on_signals
 from tests.processes import wait_until
 
 SLEEPER = "print('hello'); print('ready now', flush=True); import time; time.sleep(600)"

@@ -9,7 +9,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app.commands import sim as command
+from dspark.lab.commands import sim as command
 from dspark.lab.sim import campaign, plants
 
 app = typer.Typer()

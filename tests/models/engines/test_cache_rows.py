@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native import step_library
+from dspark.random_models.tiny_pair import write_target
 from dspark.targets.source import open_target
 
 TOKENS = list(range(10, 110))

@@ -8,7 +8,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cli, cores, doctor, endpoints, local_worker, roles
+from dspark.app import cli, cores, endpoints, local_worker, roles
+from dspark.app.doctor import machine as doctor
 from dspark.app.settings import Machine
 from dspark.errors import UserError
 from dspark.models.files import gguf_container

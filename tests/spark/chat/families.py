@@ -5,8 +5,8 @@ The templates are not the published ones. They keep what the endpoint must cope 
 
 import json
 
-from dspark.lab import tiny_hybrid
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.random_models import tiny_hybrid
 from tests.models.conversations import tokenizer_with_control_tokens
 
 QUOTE = '<|"|>'

@@ -11,8 +11,8 @@ from safetensors.torch import load_file, save_file
 
 from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.drafters.small_model import drafter as small_drafter
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.native import step_library
+from dspark.random_models.tiny_pair import write_target
 from dspark.sampling.philox import Keys
 from dspark.startup.speculative import CopySettings
 from dspark.targets.loading import load_for_serving

@@ -7,9 +7,9 @@ from itertools import accumulate
 
 import pytest
 
-from dspark.lab.bench.code_prompts import EDITS
 from dspark.lab.bench.perplexity import OWN_TEXT
 from dspark.sampling.stopping_rules import EarlyStop, Load
+from dspark.training.code_prompts import EDITS
 from dspark_spark.engine.pacing.step_times import PROFILED_ROWS
 from tests.spark.engine.expert_target import STEP_S, Served
 

@@ -14,8 +14,8 @@ import pytest
 from llguidance import LLMatcher, LLTokenizer
 
 from dspark.lab.proof.chi_square import chi_square, z_test
-from dspark.lab.proof.tiny_pair import byte_tokenizer
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_pair import byte_tokenizer
 from dspark.sampling import block_verification, guidance
 from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.grammar_trial import translated

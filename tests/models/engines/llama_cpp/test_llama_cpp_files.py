@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 
 from dspark.errors import DeviceFailedError
-from dspark.lab.tiny_gguf import HIDDEN, VOCAB, write_gguf
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
@@ -22,6 +21,7 @@ from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.segments import Segment
 from dspark.process import huge_pages
+from dspark.random_models.tiny_gguf import HIDDEN, VOCAB, write_gguf
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 

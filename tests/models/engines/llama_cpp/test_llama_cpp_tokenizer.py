@@ -7,12 +7,12 @@ import gguf
 import pytest
 from gguf import TokenType
 
-from dspark.lab.tiny_gguf import CONTROL, TEMPLATE, USER_DEFINED, write_gguf
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
 from dspark.models.engines.register import read_tokenizer
 from dspark.models.files.gguf_source import embedded_gguf
+from dspark.random_models.tiny_gguf import CONTROL, TEMPLATE, USER_DEFINED, write_gguf
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
 

@@ -6,15 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app import binding, doctor, llama_options, roles
+from dspark.app import binding, llama_options, roles
+from dspark.app.doctor import machine as doctor
 from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
 from dspark.errors import UserError
-from dspark.lab.tiny_gguf import HEADS, LAYERS, write_gguf
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import library, llama_install, offload
+from dspark.random_models.tiny_gguf import HEADS, LAYERS, write_gguf
 from dspark.startup import context_length, memory_plan
 from dspark.targets.source import open_target
 from dspark_workers import server

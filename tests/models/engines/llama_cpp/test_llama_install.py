@@ -10,13 +10,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app import doctor, llama_setup, unused_gpu
+from dspark.app import llama_setup, unused_gpu
+from dspark.app.doctor import machine as doctor
 from dspark.app.settings import Machine
 from dspark.errors import UserError
-from dspark.lab.tiny_gguf import write_gguf
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import library, llama_install
+from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from tests.processes import ROOT
 

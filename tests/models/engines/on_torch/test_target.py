@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from dspark.lab.proof.tiny_pair import hf_config, target_weights
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.batched_attention import BatchedAttention
 from dspark.models.engines.on_torch.decoder import TargetModel
@@ -17,6 +16,7 @@ from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
+from dspark.random_models.tiny_pair import hf_config, target_weights
 from tests.models.conftest import Pair
 
 LENGTH = 64

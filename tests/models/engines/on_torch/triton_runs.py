@@ -8,14 +8,14 @@ from pathlib import Path
 
 import torch
 
+from dspark.app.doctor import device_check
 from dspark.drafters.blocks.on_torch.drafter_contexts import ContextMemory, SlotAttention
-from dspark.lab import device_check
 from dspark.lab.fake_cuda import FakeCuda
-from dspark.lab.proof import tiny_pair
 from dspark.models.engines.on_torch import split_kernels
 from dspark.models.engines.on_torch.coded import Experts, on_triton
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stack, Together
 from dspark.models.families import from_hf
+from dspark.random_models import tiny_pair
 from tests.models.engines.on_torch import coded_cases as cases
 
 CARDS = 89, 90, 121

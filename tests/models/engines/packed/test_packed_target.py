@@ -13,7 +13,6 @@ import torch
 from gguf import GGMLQuantizationType
 
 from dspark.lab.bench import step
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.loading import load_target
@@ -24,6 +23,7 @@ from dspark.models.files.stored_tensor import as_floats
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
 from dspark.native import step_library
+from dspark.random_models.tiny_pair import write_target
 from dspark.targets.loading import PACKED, PACKED16, load_for_serving
 from dspark.targets.source import GgufSource, open_target
 from tests.models.stored import from_tensor

@@ -11,7 +11,6 @@ import torch
 
 from dspark.app import roles
 from dspark.app.settings import Decoding, Machine
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed import quantize
 from dspark.models.engines.packed.quantize import rows_in
@@ -20,6 +19,7 @@ from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
 from dspark.native import step_library
+from dspark.random_models.tiny_pair import write_target
 from dspark.targets.loading import PACKED, PACKED16, load_for_serving
 from dspark.targets.source import GgufSource, open_target
 from dspark_spark.http import fingerprint

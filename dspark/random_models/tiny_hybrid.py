@@ -16,10 +16,10 @@ import numpy as np
 from gguf import GGMLQuantizationType as Kind
 from tokenizers import pre_tokenizers
 
-from dspark.lab.pair_tokenizer import pair_tokenizer
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_files import SINGLE
+from dspark.random_models.pair_tokenizer import pair_tokenizer
 
 SPECIALS = ("<|endoftext|>", "<|im_end|>", "<|im_start|>")
 MARKS = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<tool_response>", "</tool_response>")

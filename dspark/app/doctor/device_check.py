@@ -15,12 +15,9 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from dspark.app.doctor.drafted_rounds import DraftedRounds, distance
 from dspark.drafters.kind import Loading
 from dspark.drafters.register import kind_of
-from dspark.lab import tiny_experts
-from dspark.lab.bench import random_v4
-from dspark.lab.drafted_rounds import DraftedRounds, distance
-from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_target
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.attention import lay_out
 from dspark.models.engines.on_torch.decoder import TargetModel
@@ -28,6 +25,8 @@ from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.staging import Staging
 from dspark.models.segments import Segment
+from dspark.random_models import random_v4, tiny_experts
+from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_target
 from dspark.sampling import device_rows
 from dspark.sampling.dyadic import MASS, draw, sparse_row
 from dspark.targets.loading import load_for_serving

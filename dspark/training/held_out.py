@@ -8,7 +8,7 @@ after what people ask, which is another distribution and the harder one. The set
 
 from __future__ import annotations
 
-from dspark.lab.bench.code_prompts import EDITS, NEW_CODE
+from dspark.training.code_prompts import EDITS, NEW_CODE
 
 PROMPTS = (
     "Explain why the sky is blue to a ten-year-old.",

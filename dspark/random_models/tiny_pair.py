@@ -19,12 +19,12 @@ from torch import Tensor
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.shapes import drafter_shapes
-from dspark.lab import tiny_hybrid
-from dspark.lab.pair_tokenizer import pair_tokenizer
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.pair_tokenizer import pair_tokenizer
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint
 

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.commands.bench import Cases, Prompts, PromptSet
-from dspark.app.commands.serving_bench import progress
 from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
+from dspark.lab.commands.bench import Cases, Prompts, PromptSet
+from dspark.lab.commands.serving_bench import progress
 from dspark.reports import plots
 
 _PeerModels = Annotated[
@@ -72,9 +72,9 @@ def peers(
     """Compare `dspark serve` with llama.cpp and ik_llama.cpp, on the same model and prompts, through HTTP."""
     from dspark.lab.bench import peers as peers_benchmark
     from dspark.lab.bench import peers_plot, peers_report
-    from dspark.lab.bench.held_out import PROMPT_SETS
     from dspark.lab.bench.llama_servers import IK, LLAMA, Peer
     from dspark.lab.bench.peer_servers import Room, physical_cores
+    from dspark.training.held_out import PROMPT_SETS
 
     if plot:
         plots.check_output(plot, "--plot")

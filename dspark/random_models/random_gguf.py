@@ -19,12 +19,12 @@ from gguf import GGMLQuantizationType as Format
 from numpy.typing import NDArray
 
 from dspark.errors import UserError
-from dspark.lab import tiny_hybrid
-from dspark.lab.bench.random_blocks import RandomBlocks
-from dspark.lab.bench.random_models import MODELS, Model
-from dspark.lab.chaos.processes import left_on_signals
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
+from dspark.process.signals import left_on_signals
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.published_sizes import MODELS, Model
+from dspark.random_models.random_blocks import RandomBlocks
 
 MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
 _INTO_THE_STREAM = ("attn_output", "ssm_out", "ffn_down")

@@ -13,7 +13,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app.commands import fuzz as wire_fuzz
+from dspark.lab.commands import fuzz as wire_fuzz
 from dspark_proto import DrafterConnection, MessageType
 
 KEYS = {
@@ -166,7 +166,7 @@ def test_minutes_end_a_run(app: typer.Typer, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("jobs", ["1", "2"])
 def test_an_interrupt_keeps_the_summary(jobs: str, tmp_path: Path) -> None:
-    code = "import sys, typer; from dspark.app.commands.fuzz import fuzz; typer.run(fuzz)"
+    code = "import sys, typer; from dspark.lab.commands.fuzz import fuzz; typer.run(fuzz)"
     arguments = ["--frames", "100000000", "--jobs", jobs, "--json", "--out", str(tmp_path)]
     child = subprocess.Popen(
         [sys.executable, "-c", _READY + code, *arguments], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True

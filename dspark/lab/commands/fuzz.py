@@ -144,7 +144,7 @@ def run_jobs(share: Share, jobs: int, stop: Stop, show: Show | None = None) -> d
 
 def _start_job(share: Share, number: int, jobs: int) -> subprocess.Popen[str]:
     frames = share.frames // jobs + (number < share.frames % jobs)
-    command = [sys.executable, "-P", "-m", "dspark.app.commands.fuzz"]
+    command = [sys.executable, "-P", "-m", "dspark.lab.commands.fuzz"]
     command += ["--frames", str(frames), "--seed", str(share.seed)]
     command += ["--first-batch", str(share.first + number * share.stride), "--stride", str(share.stride * jobs)]
     command += [] if share.minutes is None else ["--minutes", str(share.minutes)]

@@ -1,21 +1,18 @@
-"""Commands around the vLLM plugin: `dspark outline` and `dspark bench vllm`."""
+"""`dspark outline`, which makes what a worker needs of a large target."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from dspark.app.options import Json
 from dspark.errors import UserError
 
 
-def register(app: typer.Typer, bench_app: typer.Typer) -> None:
-    """Add the commands."""
+def register(app: typer.Typer) -> None:
+    """Add the command."""
     app.command()(outline)
-    bench_app.command("vllm")(bench_vllm)
 
 
 def outline(
@@ -38,17 +35,3 @@ def outline(
     except OSError as error:
         raise UserError(f"{error.filename or output}: {error.strerror}") from None
     typer.echo(f"{output}: {sum(file.stat().st_size for file in output.iterdir()) / 1e6:.1f} MB")
-
-
-def bench_vllm(
-    requests: Annotated[int, typer.Option(min=1, max=256, help="How many requests the batch has.")] = 16,
-    hidden_size: Annotated[int, typer.Option(min=1, max=32768, help="The target's hidden size.")] = 4096,
-    taps: Annotated[int, typer.Option(min=1, max=8, help="How many layers are tapped.")] = 3,
-    steps: Annotated[int, typer.Option(min=1, help="How many steps are timed.")] = 300,
-    as_json: Json = False,
-) -> None:
-    """Time what the vLLM plugin adds to a step, apart from drafter and link. It needs no vLLM."""
-    from dspark.lab.bench import plugin_step
-
-    result = plugin_step.measure(requests, hidden_size, taps, steps)
-    typer.echo(json.dumps(result, indent=2) if as_json else plugin_step.as_text(result))

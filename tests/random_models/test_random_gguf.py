@@ -14,11 +14,11 @@ from gguf import GGMLQuantizationType as Format
 
 from dspark.drafters.mtp import mtp_tensors
 from dspark.errors import UserError
-from dspark.lab.bench import random_gguf
-from dspark.lab.bench.random_blocks import RandomBlocks
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import from_gguf
+from dspark.random_models import random_gguf
+from dspark.random_models.random_blocks import RandomBlocks
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 

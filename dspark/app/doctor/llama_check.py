@@ -10,10 +10,10 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.lab.bench import random_gguf
 from dspark.models.engines import register
 from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
 from dspark.models.segments import Segment
+from dspark.random_models import random_gguf
 from dspark.targets.source import open_target
 
 Rows = NDArray[np.float32]

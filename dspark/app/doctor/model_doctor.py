@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dspark.app.doctor import Report, engine_options
+from dspark.app.doctor.machine import Report, engine_options
 from dspark.drafters.blocks import phrases
 from dspark.errors import UserError
 from dspark.hub import cache_digests, hub, hub_cache

@@ -11,7 +11,6 @@ from typing import Annotated
 import typer
 
 from dspark.app import console, roles
-from dspark.app.commands.serving_bench import AdaptiveDepth, bench_features, bench_load, progress
 from dspark.app.options import (
     DEFAULT_SPECULATIVE,
     Copy,
@@ -25,6 +24,7 @@ from dspark.app.options import (
     Target,
     Threads,
 )
+from dspark.lab.commands.serving_bench import AdaptiveDepth, bench_features, bench_load, progress
 
 
 def register(app: typer.Typer) -> None:
@@ -42,7 +42,7 @@ def register(app: typer.Typer) -> None:
 
 
 class PromptSet(StrEnum):
-    """Names of `dspark.lab.bench.held_out.PROMPT_SETS`."""
+    """Names of `dspark.training.held_out.PROMPT_SETS`."""
 
     SELF = "self"
     PEOPLE = "people"
@@ -198,7 +198,7 @@ def bench_random_model(
     layers: Annotated[int | None, typer.Option(min=1, help="Write only so many layers, for a quick trial.")] = None,
 ) -> None:
     """Write a GGUF with the sizes of a published model and random weights, to measure speed without a download."""
-    from dspark.lab.bench import random_gguf
+    from dspark.random_models import random_gguf
 
     file = output.expanduser()
     random_gguf.write(file, random_gguf.named(name, layers), mix.upper(), progress)
@@ -219,7 +219,8 @@ def bench_deepseek_v4(
     """Measure the memory and the round of a worker with DeepSeek-V4's drafter on the CPU."""
     directory = checkpoint.expanduser().resolve()
     machine = roles.prepare_machine(str(directory), "cpu", "auto", threads, 1, 16)
-    from dspark.lab.bench import deepseek_v4, random_v4, step
+    from dspark.lab.bench import deepseek_v4, step
+    from dspark.random_models import random_v4
 
     if not (directory / "config.json").is_file():
         random_v4.write(directory, random_v4.SMALL if small else random_v4.FLASH, progress)

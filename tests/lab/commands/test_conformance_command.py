@@ -15,7 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.wrong_usage import USAGE
+from dspark.lab.commands.wrong_usage import USAGE
 from dspark.lab.conformance import progress, runs
 from dspark_proto.conformance import (
     ExitCode,

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.commands.serving_bench import progress
 from dspark.app.options import Json
+from dspark.lab.commands.serving_bench import progress
 
 
 def ranks(

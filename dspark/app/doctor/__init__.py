@@ -1,0 +1,1 @@
+"""`dspark doctor`: the checks of a machine, of its GPU and of a model."""

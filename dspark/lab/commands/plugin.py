@@ -1,0 +1,24 @@
+"""`dspark bench vllm`: options and output; the work is done in `dspark.lab.bench`."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated
+
+import typer
+
+from dspark.app.options import Json
+
+
+def bench_vllm(
+    requests: Annotated[int, typer.Option(min=1, max=256, help="How many requests the batch has.")] = 16,
+    hidden_size: Annotated[int, typer.Option(min=1, max=32768, help="The target's hidden size.")] = 4096,
+    taps: Annotated[int, typer.Option(min=1, max=8, help="How many layers are tapped.")] = 3,
+    steps: Annotated[int, typer.Option(min=1, help="How many steps are timed.")] = 300,
+    as_json: Json = False,
+) -> None:
+    """Time what the vLLM plugin adds to a step, apart from drafter and link. It needs no vLLM."""
+    from dspark.lab.bench import plugin_step
+
+    result = plugin_step.measure(requests, hidden_size, taps, steps)
+    typer.echo(json.dumps(result, indent=2) if as_json else plugin_step.as_text(result))

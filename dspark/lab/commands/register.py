@@ -1,0 +1,43 @@
+"""Where each command of the laboratory is. None of them imports its work before it runs."""
+
+from __future__ import annotations
+
+import typer
+
+from dspark.app import help_pages
+from dspark.lab.commands import (
+    bench,
+    chaos,
+    conformance,
+    device_bench,
+    fuzz,
+    peers,
+    perplexity,
+    plan,
+    plugin,
+    prove,
+    ranks,
+    sim,
+    soak,
+    wire,
+)
+from dspark.lab.commands.wrong_usage import ConformanceGroup
+
+app = typer.Typer(rich_markup_mode=None, add_completion=False)
+bench_app = typer.Typer(cls=help_pages.Group, no_args_is_help=True, help="Measure speed, acceptance and perplexity.")
+conformance_app = typer.Typer(
+    cls=ConformanceGroup, no_args_is_help=True, help="Test a drafter, a verifier or a codec against the wire standard."
+)
+for group, name, parts in (
+    (bench_app, "bench", (bench, device_bench, peers, perplexity, ranks)),
+    (conformance_app, "conformance", (wire, conformance)),
+):
+    app.add_typer(group, name=name)
+    for part in parts:
+        part.register(group)
+for part in (prove, fuzz, sim, chaos):
+    part.register(app)
+app.command()(soak.soak)
+bench_app.command("plan")(plan.bench_plan)
+bench_app.command("vllm")(plugin.bench_vllm)
+help_pages.use_for_commands(app, bench_app, conformance_app)

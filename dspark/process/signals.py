@@ -1,0 +1,31 @@
+"""The signals that end a process, turned into exceptions so that it can clean up."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+def ending_signals() -> list[signal.Signals]:
+    """Those of `kill` and of a terminal that closes, unless they are ignored, as under `nohup`."""
+    return [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) != signal.SIG_IGN]
+
+
+@contextmanager
+def left_on_signals() -> Iterator[None]:
+    """The `ending_signals` leave the block as an interrupt does, so that its owner can stop the children."""
+
+    def leave(number: int, frame: object) -> None:
+        for one in numbers:  # a terminal and its shell each send one, and the second must not cut the stopping short
+            signal.signal(one, signal.SIG_IGN)
+        raise SystemExit(128 + number)
+
+    numbers = ending_signals() if threading.current_thread() is threading.main_thread() else []
+    before = {number: signal.signal(number, leave) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
