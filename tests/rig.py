@@ -14,10 +14,10 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from dspark.drafters import draft_model
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.drafters.kind import Drafter, Loading
-from dspark.drafters.small_model import kind as draft_model
 from dspark.models.engines.on_torch.loading import load_embedding, load_target
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.text.tokenizer import ChatTokenizer

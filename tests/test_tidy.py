@@ -21,70 +21,10 @@ FIRST_RECORDER = ROOT / "tests" / "compatibility" / "record.py"
 TEST_FILES = sorted(set(ALL) - {*SOURCES, FIRST_RECORDER})
 LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
-ROOMS = {
-    "dspark_proto": set(),
-    "dspark": {"dspark_proto", "dspark.models", "dspark.drafters"},
-    "dspark.drafters": {"dspark_proto", "dspark", "dspark.models", "dspark.parallel", "dspark.sampling"},
-    "dspark.native": {"dspark"},
-    "dspark.sampling": {"dspark_proto", "dspark.native"},
-    "dspark.models": {"dspark", "dspark.native"},
-    "dspark.parallel": {"dspark", "dspark.models"},
-    "dspark.training": {"dspark_proto", "dspark", "dspark.models"},
-    "dspark_workers": {
-        "dspark.drafters",
-        "dspark_proto",
-        "dspark",
-        "dspark.sampling",
-        "dspark.models",
-        "dspark.parallel",
-    },
-    "dspark_spark.drafting": {"dspark.drafters", "dspark_proto", "dspark", "dspark.sampling", "dspark.models"},
-    "dspark_spark.ranks": {
-        "dspark_proto",
-        "dspark",
-        "dspark.sampling",
-        "dspark.models",
-        "dspark.parallel",
-        "dspark_spark.engine",
-    },
-    "dspark_spark.monitoring": {"dspark", "dspark_spark.drafting"},
-    "dspark_spark.engine": {
-        "dspark_spark.monitoring",
-        "dspark_proto",
-        "dspark",
-        "dspark.sampling",
-        "dspark.models",
-        "dspark_spark.drafting",
-    },
-    "dspark_spark.http": {"dspark", "dspark_spark.engine", "dspark_spark.monitoring"},
-    "dspark_spark.ui": {"dspark.models", "dspark_spark.engine", "dspark_spark.monitoring"},
-    "dspark_vllm": {
-        "dspark_proto",
-        "dspark",
-        "dspark.sampling",
-        "dspark.models",
-        "dspark_spark.drafting",
-        "dspark_spark.monitoring",
-        "dspark_spark.engine",
-    },
-    "dspark_spark": {
-        "dspark_proto",
-        "dspark",
-        "dspark.models",
-        "dspark_spark.drafting",
-        "dspark_spark.engine",
-        "dspark.parallel",
-        "dspark_spark.ranks",
-        "dspark_spark.monitoring",
-    },
-}
-"""What each room may import besides itself. `dspark.app` composes all of them, and `dspark.lab` may import anything."""
-OLD_NAMES = {"dspark/cli.py", "dspark/model_check/__main__.py"}
-"""Entry points that stay where they were released; each of them is one import."""
-
-
+ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"
+OLD_NAMES = {"dspark/cli.py", "dspark/model_check/__main__.py", "dspark/speculative.py", "dspark/models/outline.py"}
+"""Names that stay where they were released; each of them is one import."""
 PACKAGES = {"dspark", "dspark_proto", "dspark_workers", "dspark_spark", "dspark_vllm"}
-INNER = {*ROOMS, "dspark.app", "dspark.lab"}
 
 
 def room_folder(path: Path) -> str:
@@ -220,39 +160,65 @@ def test_no_child_process_imports_from_the_working_directory(path: Path) -> None
     assert [command for command in commands if re.match(r"\[sys.executable, (?!'-P')", command)] == []
 
 
-def room_of(module: str) -> str:
-    """The room that a module of ours lies in: a package of a root, or the root itself."""
-    root, _, rest = module.partition(".")
-    package = f"{root}.{rest.partition('.')[0]}"
-    return package if package in INNER else root
+@cache
+def layers() -> dict[str, dict[str, int]]:
+    """The drawings of the manual: for all packages ("") and for some of them, the height of each part."""
+    found = {}
+    for package, drawing in re.findall(r"```layers ?(\S*)\n(.*?)```", ARCHITECTURE.read_text("utf-8"), re.DOTALL):
+        rows = [line.partition("#")[0].split() for line in reversed(drawing.splitlines())]
+        found[package] = {part: height for height, row in enumerate(rows) for part in row}
+    return found
 
 
-def imported(path: Path) -> Iterator[tuple[str, bool]]:
-    """Modules of ours that a file imports, and whether it does so before anything runs."""
-    tree = parsed(path)
-    late = [range(f.lineno, f.end_lineno + 1) for f in nodes(tree, ast.FunctionDef, ast.AsyncFunctionDef)]
-    types = {n for i in nodes(tree, ast.If) if "TYPE_CHECKING" in ast.dump(i.test) for n in i.body}
-    for node in nodes(tree, ast.Import, ast.ImportFrom):
-        at_once = not any(node.lineno in lines for lines in late) and node not in types
-        if isinstance(node, ast.ImportFrom) and node.level == 0 and (node.module or "").split(".")[0] in PACKAGES:
-            yield from ((f"{node.module}.{alias.name}", at_once) for alias in node.names)
-        elif isinstance(node, ast.Import):
-            yield from ((alias.name, at_once) for alias in node.names if alias.name.split(".")[0] in PACKAGES)
+def place(module: str, package: str) -> tuple[str, int] | None:
+    """The part of a package's drawing that a module lies in, and its height. None for a module outside the package."""
+    prefix = package and f"{package}."
+    if not module.startswith(prefix) or module.removeprefix(prefix) in ("__init__", "dspark.__init__"):
+        return None
+    inner = f"{module.removeprefix(prefix)}."
+    parts = [part for part in layers()[package] if inner.startswith(f"{part}.")]
+    assert parts, f"{module} is missing in the layers of {package or 'all packages'} in {name(ARCHITECTURE)}"
+    return (part := max(parts, key=len)), layers()[package][part]
+
+
+def goes_down(module: str, used: str) -> bool:
+    places = ((place(module, package), place(used, package)) for package in layers())
+    return all(own[0] == other[0] or own[1] > other[1] for own, other in places if own and other)
+
+
+def imported(path: Path) -> Iterator[str]:
+    """What a file imports of ours, also in a function or only for its types."""
+    for node in nodes(parsed(path), ast.Import, ast.ImportFrom):
+        start = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+        names = (start + alias.name for alias in node.names if alias.name != "__version__")
+        yield from (used for used in names if used.partition(".")[0] in PACKAGES)
+
+
+@pytest.mark.parametrize(
+    ("module", "used"),
+    [
+        ("dspark.app.cli", "dspark.lab.bench"),
+        ("dspark_workers.server", "dspark_spark.build"),
+        ("dspark.models.files.gguf_source", "dspark.models.engines.register"),
+        ("dspark.models.engines.packed.target", "dspark.models.engines.on_torch.decoder"),
+        ("dspark_spark.chat.thinking", "dspark_spark.http.reply"),
+    ],
+)
+def test_an_import_upwards_or_sideways_is_found(module: str, used: str) -> None:
+    assert not goes_down(module, used)
 
 
 @holds_for(SOURCES)
-def test_rooms_import_what_they_may(path: Path) -> None:
+def test_imports_go_down_the_layers_of_the_manual(path: Path) -> None:
     if name(path) in OLD_NAMES:
+        assert sum(isinstance(node, ast.ImportFrom) for node in parsed(path).body) == 1
         return
-    module = ".".join(path.relative_to(ROOT / room_folder(path)).with_suffix("").parts)
     # Examples are programs of strangers: they may import what the protocol's package may.
-    own = "dspark_proto" if module.startswith("examples.") else room_of(module)
-    used = {(room_of(module), at_once) for module, at_once in imported(path)}
-    if own == "dspark.app":  # a command may import the laboratory when it runs
-        assert ("dspark.lab", True) not in used
-    elif own != "dspark.lab":
-        assert {room for room, _ in used} - {own} <= ROOMS[own]
-    if own == "dspark_proto":
+    module = re.sub(
+        r"^examples", "dspark_proto", ".".join(path.relative_to(ROOT / room_folder(path)).with_suffix("").parts)
+    )
+    assert [used for used in imported(path) if not goes_down(module, used)] == []
+    if module.startswith("dspark_proto"):
         assert set(imports(parsed(path))) & {"torch", "numpy"} == set()
 
 

@@ -32,7 +32,7 @@ def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[s
     if machine.engine == LLAMA or binding.fill(Options, machine).needs_llama:  # it reads only GGUFs
         return embedded, http
     if config.enabled and config.model is not None and kind_of(config.model, config.method) is dspark_checkpoint:
-        named = drafter_config.read(hub.locate_drafter(config.model))
+        named = drafter_config.read(hub.locate_drafter(config.model, drafter_config.from_json))
         if named.tap_size != drafter_config.read(DEFAULT_DRAFTER).tap_size:  # trained without --target too
             return embedded, http
     try:

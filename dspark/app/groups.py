@@ -72,8 +72,8 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         roles.run_worker(settings)
         return
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+    from dspark.drafters.draft_model import ModelSpec
     from dspark.drafters.mtp import kind as mtp
-    from dspark.drafters.small_model.kind import ModelSpec
     from dspark.models.engines.shares import check_ranks
     from dspark.startup import context_length
     from dspark.targets.identity import tokenizer_hash

@@ -12,14 +12,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker
+from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker, memory_plan
 from dspark.app.console import say
 from dspark.app.settings import Decoding, Drafting, Link, Machine, WorkerHttp
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, ModelEngine, Options
 from dspark.process import logs
 from dspark.process.device_health import check_device
-from dspark.startup import memory_plan
 
 if TYPE_CHECKING:
     from dspark.app.placement import Place

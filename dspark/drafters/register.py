@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dspark.drafters import foreign
+from dspark.drafters import draft_model, foreign
 from dspark.drafters.blocks import dflash, dspark_checkpoint
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.kind import Kind
 from dspark.drafters.mtp import kind as mtp
-from dspark.drafters.small_model import kind as draft_model
 
 KINDS: tuple[Kind, ...] = (
     foreign,

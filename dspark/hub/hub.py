@@ -15,14 +15,21 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from dspark.drafters.blocks import drafter_config
 from dspark.hub import cache_digests, download, gguf_names, hub_api, hub_cache
 from dspark.hub.hollow_model import hollow_model
 from dspark.hub.hub_api import HubError, Listing
 from dspark.hub.hub_cache import absence, cached_snapshot
 from dspark.models.config import ModelConfigError, read_json
-from dspark.models.engines.register import check_config
-from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE, for_text, gguf_files, listed_weights, shards
+from dspark.models.files.weight_files import (
+    INDEX,
+    MASK_EMBEDDING,
+    PHRASES,
+    SINGLE,
+    for_text,
+    gguf_files,
+    listed_weights,
+    shards,
+)
 from dspark.process import shared_files
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
@@ -36,12 +43,14 @@ DESCRIPTIONS = [
     "chat_template.jinja",
     "chat_template.json",
     "additional_chat_templates/default.jinja",
-    drafter_config.MASK_EMBEDDING,
+    MASK_EMBEDDING,
     PHRASES,
     INDEX,
 ]
 REMEMBERED_S = 24 * 3600
 
+Check = Callable[[dict[str, Any]], object]
+"""Gets a config.json before the weights are downloaded, and raises ModelConfigError if it is of no use."""
 Admit = Callable[[Path], None]
 """Gets a `hollow_model` before the weights are downloaded, and raises ModelConfigError if they would be of no use."""
 
@@ -55,27 +64,23 @@ class TooLargeError(ModelConfigError):
 
 
 class _Role(NamedTuple):
-    """option: how errors call it. needed: beside the weights, one file of each group.
-
-    check: raises for a config.json of no use.
-    """
+    """option: how errors call it. needed: beside the weights, one file of each group."""
 
     option: str
     needed: tuple[tuple[str, ...], ...]
-    check: Callable[[dict[str, Any]], object]
 
 
-_TARGET = _Role("--target", (("config.json",), ("tokenizer.json", "tekken.json")), check_config)
-_DRAFTER = _Role("the drafter", (("config.json",),), drafter_config.from_json)
+_TARGET = _Role("--target", (("config.json",), ("tokenizer.json", "tekken.json")))
+_DRAFTER = _Role("the drafter", (("config.json",),))
 
 
-def locate_drafter(where: str | Path) -> Path:
+def locate_drafter(where: str | Path, check: Check | None = None) -> Path:
     """The directory of a drafter. `run/checkpoint` of a training that has not ended is no name on the hub."""
     path = Path(where).expanduser()
-    return path if path.parent.is_dir() else locate(str(where), _DRAFTER)
+    return path if path.parent.is_dir() else locate(str(where), _DRAFTER, check=check)
 
 
-def locate(where: str, role: _Role = _TARGET, admit: Admit | None = None) -> Path:
+def locate(where: str, role: _Role = _TARGET, admit: Admit | None = None, check: Check | None = None) -> Path:
     """The file or directory that a model's name stands for; what exists on disk wins. Raises ModelConfigError."""
     path = Path(where).expanduser()
     if path.exists() or not NAME.fullmatch(where):
@@ -86,7 +91,7 @@ def locate(where: str, role: _Role = _TARGET, admit: Admit | None = None) -> Pat
     found = _cached(repository, tag, role)
     if found is None:
         with explained(repository, tag, role):
-            return _download(repository, tag, role, admit)
+            return _download(repository, tag, role, admit, check)
     if found.suffix == ".gguf":
         hub_cache.note_gguf(repository, tag, found)
         return _mended_gguf(repository, found)
@@ -164,7 +169,7 @@ def has_safetensors(listed: Listing) -> bool:
     return "config.json" in names and bool({SINGLE, INDEX} & names) and any(n.endswith(".safetensors") for n in names)
 
 
-def _download(repository: str, tag: str, role: _Role, admit: Admit | None) -> Path:
+def _download(repository: str, tag: str, role: _Role, admit: Admit | None, check: Check | None) -> Path:
     at_hand = hub_cache.any_cached_gguf(repository, tag) if role is _TARGET else None
     try:
         listed = hub_api.listing(repository, patient=at_hand is None)
@@ -179,7 +184,8 @@ def _download(repository: str, tag: str, role: _Role, admit: Admit | None) -> Pa
     spare = "tekken.json" if "tokenizer.json" in listed.files else None
     descriptions = [name for name in DESCRIPTIONS if name in listed.files and name != spare]
     folder = download.fetch(listed, descriptions)
-    role.check(read_json(folder / "config.json"))
+    if check:
+        check(read_json(folder / "config.json"))
     weights = for_text(folder, _weights_in(listed))
     if admit:
         _ask(admit, listed, weights, [folder / name for name in descriptions])

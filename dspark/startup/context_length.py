@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.draft_model import ModelSpec
 from dspark.drafters.kind import DrafterSpec, Kind, Loading
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp import network
 from dspark.drafters.small_model.contexts import LINE_STATES
-from dspark.drafters.small_model.kind import ModelSpec
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description

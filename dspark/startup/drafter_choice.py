@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from dspark.drafters import draft_model
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import NoHeadError
-from dspark.drafters.small_model import kind as draft_model
 from dspark.hub import hub
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description

@@ -123,7 +123,7 @@ def open_target(where: str, digest_whole_files: bool = False, admit: Admit = ser
         downloaded = True
         admit(DirectorySource(where, hollow) if hollow.is_dir() else GgufSource(where, hollow))
 
-    path = hub.locate(where, admit=ask)
+    path = hub.locate(where, admit=ask, check=register.check_config)
     hub_name = where if path != Path(where).expanduser() else None
     if path.suffix == ".gguf" and path.is_file():
         return GgufSource(hub_name or Path(GGUF_PART.sub("", path.name)).stem.lower(), path, digest_whole_files)

@@ -21,7 +21,7 @@ from rich.console import Console
 from torch import Tensor
 
 from dspark.drafters.blocks import phrases
-from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.drafter_config import DrafterConfig, from_json
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_head
 from dspark.errors import UserError
@@ -358,7 +358,7 @@ def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterC
         directory = directory or shipped_drafter(options.initial_target, "--initial run/checkpoint")
     if directory is None:
         return None
-    checkpoint = DrafterCheckpoint(hub.locate_drafter(directory))
+    checkpoint = DrafterCheckpoint(hub.locate_drafter(directory, from_json))
     checkpoint.config.check_plain("--initial")
     try:
         checkpoint.config.check_target(its_target.config)

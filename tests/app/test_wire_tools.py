@@ -118,7 +118,7 @@ def ready(*command: str) -> tuple[subprocess.Popen[str], str]:
 
 MIDDLE = """
 import sys, typer
-from dspark.app.commands import wire
+from dspark.lab.commands import wire
 app = typer.Typer()
 wire.register(app)
 app()

@@ -11,10 +11,10 @@ from safetensors.torch import load_file, save_file
 
 from dspark.app import roles
 from dspark.app.settings import Machine
+from dspark.drafters import draft_model
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import Loading
-from dspark.drafters.small_model import kind as draft_model
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
 from dspark.models.engines.shares import Share

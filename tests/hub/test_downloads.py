@@ -108,7 +108,7 @@ def test_a_download_ends_with_its_parent_and_keeps_whole_files(sharded, stop, mo
 
     usual, sharded.send = sharded.send, send
     program = (
-        "import signal; from dspark.models.files import download, hub_api; download.WITHOUT_PROCESS = 0;"
+        "import signal; from dspark.hub import download, hub_api; download.WITHOUT_PROCESS = 0;"
         "signal.signal(signal.SIGINT, signal.default_int_handler);"
         f"download.fetch(hub_api.listing('org/Tiny'), {list(SHARDS)})"
     )

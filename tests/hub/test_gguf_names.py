@@ -7,8 +7,8 @@ import huggingface_hub
 import pytest
 
 from dspark.app.doctor import model_doctor
+from dspark.drafters import draft_model
 from dspark.drafters.register import kind_of
-from dspark.drafters.small_model import kind as draft_model
 from dspark.hub.gguf_names import pick
 from dspark.hub.hub import locate, locate_drafter
 from dspark.models.config import ModelConfigError

@@ -16,7 +16,7 @@ from tests.rig import build_pool_rig
 
 
 def logged(code):
-    head = "import logging; from dspark import logs; log = logging.getLogger('dspark_spark.x')\n"
+    head = "import logging; from dspark.process import logs; log = logging.getLogger('dspark_spark.x')\n"
     return subprocess.run([sys.executable, "-c", head + code], capture_output=True, text=True).stderr.splitlines()
 
 

@@ -6,11 +6,11 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from dspark.drafters import draft_model
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.sharded import ShardedNetwork
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
-from dspark.drafters.small_model import kind as draft_model
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel

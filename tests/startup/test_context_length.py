@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app import roles
+from dspark.app import memory_plan, roles
 from dspark.app.settings import Machine
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Loading
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.native import step_library
-from dspark.startup import context_length, memory_plan
+from dspark.startup import context_length
 from dspark.targets.source import open_target
 from tests.startup.large_model import GIB, LLAMA_8B, engine
 

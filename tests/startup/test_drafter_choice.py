@@ -8,11 +8,10 @@ import socket
 
 import pytest
 
-from dspark.drafters import foreign
+from dspark.drafters import draft_model, foreign
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.drafters.register import kind_of
-from dspark.drafters.small_model import kind as draft_model
 from dspark.models.config import ModelConfigError, TargetSizes
 from dspark.random_models.tiny_pair import write_target
 from dspark.startup import drafter_choice, siblings

@@ -16,10 +16,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from dspark.drafters.draft_model import ModelSpec
 from dspark.drafters.kind import DrafterSpec, Kind, Loading, drafts_in_passes
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import kind_of
-from dspark.drafters.small_model.kind import ModelSpec
 from dspark.errors import UserError
 from dspark.models.engines.engine import Options
 from dspark.parallel.group import RankGroup

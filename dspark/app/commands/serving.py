@@ -18,13 +18,13 @@ from dspark.app import (
     groups,
     link_keys,
     llama_options,
+    memory_plan,
     options,
     placement,
     roles,
 )
 from dspark.app.local_worker import QUICKEST_SCHEME
 from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, Shorthands, WorkerHttp
-from dspark.startup import memory_plan
 from dspark.startup.capacity import WORKER_SLOTS
 
 if TYPE_CHECKING:

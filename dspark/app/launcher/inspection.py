@@ -25,11 +25,11 @@ from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
+from dspark.drafters import draft_model
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import METHODS, kind_of
-from dspark.drafters.small_model import kind as draft_model
 from dspark.errors import UserError
 from dspark.hub import hub
 from dspark.hub.model_files import ModelFiles
@@ -237,7 +237,7 @@ def _inside_a_model(name: str, wanted: Facts) -> Facts:
 
 
 def _checkpoint(name: str, whole: bool) -> Facts:
-    directory = hub.locate_drafter(name).absolute()
+    directory = hub.locate_drafter(name, drafter_config.from_json).absolute()
     drafter_config.read(directory)
     files = weight_files(directory)
     size = sum(file.stat().st_size for file in files)

@@ -120,9 +120,9 @@ class Demands:
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
         """Raises UserError."""
+        from dspark.drafters.draft_model import ModelSpec
         from dspark.drafters.mtp import kind as mtp
         from dspark.drafters.register import METHODS, kind_of
-        from dspark.drafters.small_model.kind import ModelSpec
         from dspark.models.engines.shares import check_ranks
         from dspark.startup.speculative import SpeculativeConfig, resolve
         from dspark.targets.identity import tokenizer_hash

@@ -27,11 +27,10 @@ from dspark.models.config import (
     positive,
     read_json,
 )
+from dspark.models.files.weight_files import MASK_EMBEDDING
 
 MARKOV_HEADS = ("vanilla", "gated", "rnn")
 MAX_BLOCK = 32
-MASK_EMBEDDING = "mask_embedding.pt"
-"""Some DFlash checkpoints keep the mask token's embedding in this file, and draft badly without it."""
 
 
 class Convolution(NamedTuple):

@@ -87,7 +87,7 @@ def claims(where: str) -> bool:
 
 
 def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) -> CheckpointSpec:
-    directory = locate_drafter(where)
+    directory = locate_drafter(where, drafter_config.from_json)
     network = drafter_config.read(directory)
     if (own := METHOD if network.markov_rank else "dflash") != method:
         raise ModelConfigError(f'the method of the drafter {where} is {own}, not {method}: leave "method" out')

@@ -83,9 +83,9 @@ class _Tiny:
 @lru_cache(maxsize=1)
 def _tiny() -> tuple[_Tiny, _Tiny]:
     """A drafter that reads taps, and the tiny target as its own draft model."""
+    from dspark.drafters import draft_model
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
     from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
-    from dspark.drafters.small_model import kind as draft_model
     from dspark.drafters.small_model.contexts import ModelContexts
     from dspark.drafters.small_model.drafter import ModelDrafter
     from dspark.models.engines.on_torch.loading import load_embedding

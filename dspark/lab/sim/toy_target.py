@@ -11,8 +11,8 @@ import numpy as np
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.drafters.draft_model import ModelSpec
 from dspark.drafters.mtp.kind import MtpSpec
-from dspark.drafters.small_model.kind import ModelSpec
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options, Source
 from dspark.lab.sim.oracle import Committed

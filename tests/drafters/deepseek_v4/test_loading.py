@@ -14,12 +14,12 @@ from typer.testing import CliRunner
 from dspark.app import roles
 from dspark.app.cli import app
 from dspark.app.launcher import inspection
+from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.errors import UserError
-from dspark.hub.hub import locate_drafter
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.startup.drafter_choice import choose, needs_worker
@@ -287,7 +287,7 @@ def test_the_drafter_comes_from_the_revision_that_vllm_serves(served, model):
 
 def test_what_cannot_work_is_refused_before_any_shard_comes(served):
     with pytest.raises(UserError, match="only runs in a worker"):
-        locate_drafter("org/Tiny")
+        dspark_checkpoint.read("org/Tiny", None)
     with pytest.raises(UserError, match="let vLLM serve it"):
         roles.resolve_drafter("org/Tiny", "{}")  # the first step of `dspark serve`
     index = Path(open_outline("org/Tiny").files.directory, "model.safetensors.index.json")

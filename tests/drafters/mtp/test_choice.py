@@ -10,12 +10,12 @@ from dspark.app import roles
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
 from dspark.app.settings import Machine
+from dspark.drafters import draft_model
 from dspark.drafters.blocks.stored_drafter import target_head
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import head_of, with_ends
 from dspark.drafters.register import kind_of
-from dspark.drafters.small_model import kind as draft_model
 from dspark.errors import UserError
 from dspark.hub import hollow_model, hub_api, partial_model
 from dspark.models.config import ModelConfigError

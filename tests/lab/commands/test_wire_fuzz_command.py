@@ -183,7 +183,7 @@ def test_an_interrupt_keeps_the_summary(jobs: str, tmp_path: Path) -> None:
 
 _READY = """
 import sys
-from dspark.app.commands import fuzz as wire_fuzz
+from dspark.lab.commands import fuzz as wire_fuzz
 def say(frames, *_):
     if frames:
         print("running", file=sys.stderr, flush=True)

@@ -20,8 +20,8 @@ from typer.testing import CliRunner
 from dspark.app import cli, roles
 from dspark.app.placement import place
 from dspark.app.settings import Machine, Ranks
+from dspark.drafters import draft_model
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
-from dspark.drafters.small_model import kind as draft_model
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description

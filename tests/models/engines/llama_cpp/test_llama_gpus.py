@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app import binding, llama_options, roles
+from dspark.app import binding, llama_options, memory_plan, roles
 from dspark.app.doctor import machine as doctor
 from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
 from dspark.errors import UserError
@@ -16,7 +16,7 @@ from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import library, llama_install, offload
 from dspark.random_models.tiny_gguf import HEADS, LAYERS, write_gguf
-from dspark.startup import context_length, memory_plan
+from dspark.startup import context_length
 from dspark.targets.source import open_target
 from dspark_workers import server
 

@@ -131,7 +131,7 @@ def _offloaded_context(
 
 def draft_model(machine: Machine, drafter: ResolvedDrafter | None) -> ModelEngine | None:
     """The engine that a worker of this machine takes for a draft model; None for other drafters. Raises UserError."""
-    from dspark.drafters.small_model.kind import ModelSpec
+    from dspark.drafters.draft_model import ModelSpec
 
     spec = drafter and drafter.config
     options = binding.fill(Options, llama_options.of_local_worker(machine))
