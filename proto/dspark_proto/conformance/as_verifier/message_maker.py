@@ -1,0 +1,167 @@
+"""The messages that a verifier may send next, made from the books of its slots."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...bodies import BodyDescriptor, describe
+from ...buffers import Buffer
+from ...digest import prefix_digest
+from ...frame import encode_frame
+from ...limits import NO_COMMIT
+from ...messages import (
+    Context,
+    Open,
+    Step,
+    StepItem,
+)
+from ...prefix import NO_KEY, Key
+from ...registry import (
+    DTYPE_BYTES,
+    BodyKind,
+    Checksum,
+    Dtype,
+    Lane,
+    SupportPolicy,
+    WireVersion,
+)
+from ..forge import token_bytes_of
+from ..judging import SlotBook
+from .handshake import Handshake
+
+SESSION = 1000
+
+
+class MessageMaker:
+    """Legal messages for the slots as they stand, for a case to send or to spoil. Sends nothing."""
+
+    def __init__(self, handshake: Handshake, slots: dict[int, SlotBook]) -> None:
+        self._handshake = handshake
+        self.facts = handshake.facts
+        self.slots = slots
+        self.generation = 0
+        self._sessions = SESSION
+
+    def new_generation(self) -> int:
+        """A generation above every earlier one."""
+        self.generation += 1
+        return self.generation
+
+    def open_message(self, slot: int = 0, **changes: Any) -> tuple[Open, Key]:
+        """An OPEN in the ratio lane with a fresh session and generation."""
+        self.generation += 1
+        self._sessions += 1
+        tokens_only = self._handshake.terms.wire_version == WireVersion.V1_0
+        lanes = 1 << (Lane.GREEDY - 1) if tokens_only else self.facts.compatibility.lanes
+        lane = changes.pop("lane", None) or next(lane for lane in Lane if lanes & 1 << (lane - 1))
+        most = SupportPolicy.K1 if tokens_only else self._handshake.terms.max_support
+        values: dict[str, Any] = {
+            "session": self._sessions,
+            "seed": 2**64 - 5,
+            "draft_temperature_micro": 1_000_000 if lane is Lane.RATIO else 0,
+            "support": max(policy for policy in SupportPolicy if 0 < policy <= most),
+            "lane": lane,
+            "choice": 0,
+            "context_start": 0,
+            "start_digest": bytes(8),
+            "processor_version": 0,
+            "grammar_version": 0,
+            "stop_version": 0,
+        }
+        return Open(**(values | changes)), Key(slot, self.generation)
+
+    def token_at(self, book: SlotBook, position: int) -> int:
+        """The token at ``position``, invented where nothing was decided."""
+        return book.tokens.setdefault(position, (3 + 7 * position) % min(97, self.facts.compatibility.vocab_size))
+
+    def digest(self, book: SlotBook, end: int) -> bytes:
+        """Of every position before ``end``."""
+        return prefix_digest([self.token_at(book, p) for p in range(book.start, end)], book.start_digest)
+
+    def taps(self, rows: int, fill: int = 1) -> bytes:
+        """Raw tap rows: small, finite numbers. For a drafter without taps, token ids of the value ``fill``."""
+        if not self.facts.compatibility.reads_taps:
+            return token_bytes_of([fill] * rows)
+        return bytes([fill]) * (rows * self._handshake.terms.tap_row_bytes)
+
+    def _token_ids(self, book: SlotBook, rows: int) -> bytes:
+        return token_bytes_of([self.token_at(book, book.end + row) for row in range(rows)])
+
+    def _body(self, book: SlotBook, rows: int, fill: int) -> bytes:
+        """What the drafter reads of the next ``rows`` positions: their taps, or their token ids."""
+        return self.taps(rows, fill) if self.facts.compatibility.reads_taps else self._token_ids(book, rows)
+
+    def context_frame(self, slot: int, rows: int, *, tokens: bool = True, fill: int = 1, **changes: Any) -> bytes:
+        """A CONTEXT that continues the slot's context; the book is not touched."""
+        book = self.slots[slot]
+        bodies: list[bytes] = [self._body(book, rows, fill)]
+        descriptors = [self.describe_taps(bodies[0], rows)]
+        if (tokens and self.facts.compatibility.reads_taps) or self.facts.compatibility.reads_final_norm:
+            bodies.append(self._token_ids(book, rows))
+            descriptors.append(self._describe_tokens(bodies[1], rows))
+        values: dict[str, Any] = {
+            "session": book.session,
+            "first_position": book.end,
+            "rows": rows,
+            "bodies": tuple(descriptors),
+        }
+        key = changes.pop("key", Key(slot, book.generation))
+        return bytes(encode_frame(Context(**(values | changes)), key, bodies))
+
+    def _describe_tokens(self, ids: Buffer, rows: int, checksum: Checksum | None = None) -> BodyDescriptor:
+        return describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, ids, checksum or self._handshake.terms.checksum_kind)
+
+    def describe_taps(self, taps: Buffer, rows: int, checksum: Checksum | None = None) -> Any:
+        """Descriptor of a TAPS body, or of the TOKENS that stand in its place."""
+        if not self.facts.compatibility.reads_taps:
+            return self._describe_tokens(taps, rows, checksum)
+        dtype = self.facts.compatibility.tap_dtype
+        entries = self._handshake.terms.tap_row_bytes // DTYPE_BYTES[dtype]
+        return describe(BodyKind.TAPS, dtype, rows, entries, taps, checksum or self._handshake.terms.checksum_kind)
+
+    def item(self, slot: int = 0, *, accept: int | None = 0, fill: int = 1, **changes: Any) -> StepItem:
+        """The next STEP item of a slot. ``accept``: how many drafts of the last reply to commit, None for no commit.
+
+        Its body is in ``taps`` also where that is token ids, so that one case serves both kinds of drafter.
+        """
+        book = self.slots[slot]
+        accepted, token, rows = NO_COMMIT, 0, 1
+        if book.reply is not None and accept is not None:
+            last = book.reply.item
+            accepted = min(accept, last.depth)
+            for index in range(accepted):
+                book.tokens[last.anchor_position + 1 + index] = book.reply.tokens[index]
+            token = self.token_at(book, last.anchor_position + 1 + accepted)
+            rows = accepted + 1
+        rows = changes.pop("tap_rows", rows)
+        anchor = book.end + rows
+        values: dict[str, Any] = {
+            "session": book.session,
+            "slot": slot,
+            "generation": book.generation,
+            "round": book.round + 1,
+            "anchor_token": self.token_at(book, anchor),
+            "anchor_position": anchor,
+            "prefix_digest": self.digest(book, anchor),
+            "depth": self._handshake.terms.max_depth,
+            "lane": book.lane,
+            "accepted_count": accepted,
+            "commit_token": token,
+            "tap_first": book.end,
+            "tap_rows": rows,
+            "taps": self._body(book, rows, fill),
+            "token_ids": self._token_ids(book, rows) if self.facts.compatibility.reads_final_norm else b"",
+        }
+        return StepItem(**(values | changes))
+
+    def step_frame(self, *items: StepItem) -> bytes:
+        """The STEP of these items; the books are not touched."""
+        bodies, described = [], []
+        for item in (item for item in items if item.tap_rows):
+            bodies.append(item.taps)
+            described.append(self.describe_taps(item.taps, item.tap_rows))
+            if self.facts.compatibility.reads_final_norm:
+                bodies.append(item.token_ids)
+                described.append(self._describe_tokens(item.token_ids, item.tap_rows))
+        key = Key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
+        return bytes(encode_frame(Step(items, tuple(described)), key, bodies))

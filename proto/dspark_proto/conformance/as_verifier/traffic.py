@@ -1,0 +1,114 @@
+"""Frames to and from a drafter under test, with the housekeeping that no case should have to do."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from ...buffers import Buffer
+from ...errors import ProtocolError
+from ...facts_file import Facts
+from ...frame import Frame, decode_frame, encode_frame
+from ...messages import (
+    STATUS_OK,
+    Completion,
+    Message,
+    Ping,
+    Pong,
+    Row,
+)
+from ...prefix import NO_KEY, Key
+from ..clock import NS_PER_MS
+from ..judging import shown
+from ..links import Link
+from ..verdicts import Skipped, TimedOut, Unmet
+
+EPOCH = 0x1122334455667788
+
+
+class Traffic:
+    """Frames to and from the testee. ``epoch`` is the harness's own, ``credit_limit`` the testee's latest."""
+
+    def __init__(self, link: Link, facts: Facts) -> None:
+        self.link = link
+        self.facts = facts
+        self.epoch = EPOCH
+        self.credit_limit = 0
+
+    def send(self, *frames: Buffer) -> None:
+        """Whole frames, in order."""
+        self.link.send(*frames)
+
+    def say(self, message: Message, key: Key = NO_KEY, bodies: Sequence[Buffer] = ()) -> bytes:
+        """Encode and send; returns the frame."""
+        frame = bytes(encode_frame(message, key, bodies))
+        self.send(frame)
+        return frame
+
+    def next_raw(self, timeout_ms: int | None = None, what: str = "an answer") -> bytes:
+        """The next frame as bytes. Raises :class:`TimedOut`."""
+        frame = self.link.receive(self.facts.deadline_ms if timeout_ms is None else timeout_ms)
+        if frame is None:
+            raise TimedOut(f"{what} did not come")
+        return frame
+
+    def next(self, what: str = "an answer") -> tuple[Frame, bytes]:
+        """The next frame that is not housekeeping."""
+        end_ns = self.link.clock.now_ns() + self.facts.deadline_ms * NS_PER_MS
+        while self.link.clock.now_ns() <= end_ns:
+            raw = self.next_raw(what=what)
+            frame = self.decoded(raw)
+            if not self.housekeeping(frame.message):
+                return frame, raw
+        raise TimedOut(f"{what} did not come")
+
+    def housekeeping(self, message: Message) -> bool:
+        """Answer a PING, or note the credit of a PONG 0; False for any other message."""
+        if isinstance(message, Ping):
+            self.say(Pong(self.epoch, message.nonce, 0, 0))
+        elif isinstance(message, Pong) and message.nonce == 0:
+            self.note_credit(message)
+        else:
+            return False
+        return True
+
+    def expect(self, kind: type[Message], what: str = "") -> tuple[Frame, bytes]:
+        """The next frame must be of ``kind``."""
+        frame, raw = self.next(what or kind.NAME)
+        if not isinstance(frame.message, kind):
+            raise Unmet(what or kind.NAME, shown(frame), actual_frame=raw)
+        return frame, raw
+
+    def drafted(self) -> bool:
+        """Whether the next reply is a proposal; a COMPLETION with an error code is the other answer."""
+        frame, raw = self.next("the reply to a STEP")
+        if isinstance(frame.message, Completion) and frame.message.status != STATUS_OK:
+            return False
+        if not isinstance(frame.message, Row):
+            raise Unmet("ROW or COMPLETION", shown(frame), actual_frame=raw)
+        while not isinstance(frame.message, Completion):
+            frame, raw = self.next("COMPLETION")
+        return True
+
+    def wait(self, ms: int) -> None:
+        """Say nothing for ``ms``; what arrives meanwhile must be housekeeping."""
+        if self.link.clock.real and ms > self.facts.max_wait_ms:
+            raise Skipped(f"it waits for {ms / 1000:g} s: --max-wait {math.ceil(ms / 1000)} runs it")
+        end_ns = self.link.clock.now_ns() + ms * NS_PER_MS
+        while (left := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
+            raw = self.link.receive(left)
+            if raw is not None and not isinstance(self.decoded(raw).message, Ping | Pong):
+                raise Unmet("no frame", shown(self.decoded(raw)), actual_frame=raw)
+
+    def decoded(self, raw: bytes) -> Frame:
+        """The frame, which must be well-formed."""
+        try:
+            return decode_frame(raw)
+        except ProtocolError as error:
+            raise Unmet("a well-formed frame", str(error), actual_frame=raw) from None
+
+    def note_credit(self, pong: Pong) -> None:
+        """Take the PONG's credit, which must not have shrunk."""
+        if pong.credit_limit < self.credit_limit:
+            raise Unmet(f"credit that only grows, at least {self.credit_limit}", str(pong.credit_limit))
+        self.credit_limit = pong.credit_limit

@@ -1,0 +1,247 @@
+"""What a case for a drafter drives.
+
+Helpers do the legal thing and judge the answer by the standard; a case deviates where it wants to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ...buffers import Buffer
+from ...digest import EMPTY_DIGEST
+from ...facts_file import Facts
+from ...frame import Frame
+from ...hello import Accept, Hello, Reject
+from ...messages import (
+    Cancel,
+    Close,
+    Commit,
+    Completion,
+    ErrorMessage,
+    Reset,
+    Row,
+    StepItem,
+)
+from ...prefix import Key
+from ...registry import (
+    Cause,
+    ErrorCode,
+    Scope,
+)
+from ..judging import Reply, SlotBook, judged, same, shown
+from ..links import Link, joined
+from ..verdicts import Remarks, Unmet, Unsupported, WrongCode
+from .handshake import Handshake
+from .message_maker import MessageMaker
+from .probe import Probe
+from .traffic import Traffic
+
+PROMPT = 4
+
+
+class DrafterUnderTest(Remarks):
+    """Whole legal steps and verdicts; a case that deviates uses ``wire``, ``handshake``, ``make`` and ``probe``."""
+
+    def __init__(self, link: Link, facts: Facts, another: Callable[[], Link | None] = lambda: None) -> None:
+        self.link = link
+        self.facts = facts
+        self.opened: list[Link] = []
+        self._another = another
+        self.slots: dict[int, SlotBook] = {}
+        self.wire = Traffic(link, facts)
+        self.handshake = Handshake(self.wire, self.slots)
+        self.make = MessageMaker(self.handshake, self.slots)
+        self.probe = Probe(self.wire, self.handshake)
+
+    @property
+    def terms(self) -> Accept:
+        """Of the connection."""
+        return self.handshake.terms
+
+    # Legal steps
+
+    def hello(self, **changes: Any) -> Accept:
+        """Connect."""
+        return self.handshake.greet(self.handshake.offer(**changes))
+
+    def open(self, slot: int = 0, *, prompt: int = PROMPT, **changes: Any) -> SlotBook:
+        """OPEN a slot and give it ``prompt`` rows of context."""
+        message, key = self.make.open_message(slot, **changes)
+        self.wire.say(message, key)
+        book = SlotBook(slot, message.session, key.generation, message.support, message.lane)
+        book.start = book.end = message.context_start
+        book.start_digest = message.start_digest
+        book.seed, book.choice, book.opened = message.seed, message.choice, key.generation
+        self.slots[slot] = book
+        if prompt:
+            self.context(slot, prompt)
+        return book
+
+    def context(self, slot: int = 0, rows: int = 1, **changes: Any) -> None:
+        """Send CONTEXT."""
+        self.wire.send(self.make.context_frame(slot, rows, **changes))
+        self.slots[slot].end += rows
+
+    def step(self, *items: StepItem) -> bytes:
+        """Send a STEP and book it."""
+        frame = self.make.step_frame(*items)
+        self.wire.send(frame)
+        for item in items:
+            book = self.slots[item.slot]
+            book.round, book.end, book.reply = item.round, item.anchor_position, None
+        return frame
+
+    def round(self, slot: int = 0, **changes: Any) -> Reply:
+        """A whole legal round."""
+        item = self.make.item(slot, **changes)
+        self.step(item)
+        return self.reply(item)
+
+    def commit(self, slot: int = 0, accepted: int = 0, **changes: Any) -> bytes:
+        """Commit the last reply by message; returns the frame."""
+        book = self.slots[slot]
+        assert book.reply is not None
+        last = book.reply.item
+        for index in range(accepted):
+            book.tokens[last.anchor_position + 1 + index] = book.reply.tokens[index]
+        position = last.anchor_position + accepted + 1
+        values: dict[str, Any] = {
+            "session": book.session,
+            "accepted_count": accepted,
+            "token": self.make.token_at(book, position),
+            "position": position,
+            "prefix_digest": self.make.digest(book, position),
+        }
+        key = changes.pop("key", book.key)
+        return self.wire.say(Commit(**(values | changes)), key)
+
+    def reset(
+        self,
+        slot: int = 0,
+        *,
+        prompt: int = PROMPT,
+        cause: Cause = Cause.ROUND_TIMED_OUT,
+        start_digest: bytes = EMPTY_DIGEST,
+    ) -> SlotBook:
+        """RESET to a new generation, with a new prompt."""
+        book = self.slots[slot]
+        generation = self.make.new_generation()
+        self.wire.say(Reset(book.session, cause, 0, start_digest), Key(slot, generation))
+        fresh = SlotBook(slot, book.session, generation, book.support, book.lane, start_digest=start_digest)
+        fresh.seed, fresh.choice, fresh.opened = book.seed, book.choice, book.opened
+        self.slots[slot] = fresh
+        if prompt:
+            self.context(slot, prompt)
+        return fresh
+
+    def cancel(self, slot: int = 0) -> None:
+        """CANCEL."""
+        book = self.slots[slot]
+        book.generation = self.make.new_generation()
+        self.wire.say(Cancel(book.session, Cause.CLIENT_GONE), Key(slot, book.generation))
+
+    def close(self, slot: int = 0) -> None:
+        """CLOSE a session."""
+        book = self.slots.pop(slot)
+        generation = self.make.new_generation()
+        self.wire.say(Close(book.session, Cause.FINISHED), Key(slot, generation))
+
+    def second(self) -> DrafterUnderTest:
+        """Another verifier beside this one."""
+        link = self._another()
+        if link is None:
+            raise Unsupported("a second connection")
+        self.opened.append(link)
+        return DrafterUnderTest(link, self.facts)
+
+    # Verdicts
+
+    def rejected(self, hello: Hello, code: ErrorCode) -> Reject:
+        """The testee must REJECT with ``code``."""
+        answer = self.handshake.answer_to(hello)
+        if not isinstance(answer, Reject):
+            raise Unmet(f"REJECT {code.name}", "ACCEPT")
+        if answer.code is not code:
+            raise WrongCode(f"REJECT {code.name}", f"REJECT {answer.code.name}")
+        self.handshake.check_echo(hello, answer)
+        self.refused = True
+        return answer
+
+    def reply(self, item: StepItem) -> Reply:
+        """The reply to ``item``, every rule of ROW and COMPLETION checked."""
+        (found,) = self.replies(item)
+        return found
+
+    def replies(self, *items: StepItem) -> list[Reply]:
+        """The replies to all ``items``, in the order of the items; other frames are a fault."""
+        wanted = {Key(item.slot, item.generation, item.round): item for item in items}
+        rows: dict[Key, list[tuple[Frame, bytes]]] = {key: [] for key in wanted}
+        done: dict[Key, Reply] = {}
+        while len(done) < len(wanted):
+            frame, raw = self.wire.next("the reply to a STEP")
+            key = frame.prefix.key
+            if key not in wanted or key in done or not isinstance(frame.message, Row | Completion):
+                raise Unmet(f"ROW or COMPLETION of {sorted(map(str, wanted))}", shown(frame), actual_frame=raw)
+            rows[key].append((frame, raw))
+            if isinstance(frame.message, Completion):
+                done[key] = judged(self.facts, self.handshake.terms, self.slots[key.slot], wanted[key], rows[key])
+                self.slots[key.slot].reply = done[key]
+        return [done[key] for key in wanted]
+
+    def drops(self, code: ErrorCode, *frames: Buffer) -> None:
+        """``frames`` must be dropped: counted under ``code``, answered by nothing."""
+        before = self.probe.counters()
+        self.wire.send(*frames)
+        self.probe.silence()
+        self._counted(code, before, len(frames))
+
+    def _counted(self, code: ErrorCode, before: dict[ErrorCode, int], times: int) -> None:
+        after = self.probe.counters()
+        grown = {c.name: n - before.get(c, 0) for c, n in after.items() if n != before.get(c, 0)}
+        if len(grown) == 1 and grown.get(code.name) is None and set(grown.values()) == {times}:
+            raise WrongCode(f"{times} counted as {code.name}", f"{times} as {next(iter(grown))}")
+        same("counters that grew", {code.name: times}, grown)
+        self.refused = True
+
+    def refuses(self, code: ErrorCode, frame: Buffer, key: Key, scope: Scope = Scope.SLOT) -> None:
+        """``frame`` must be answered by ERROR with that code, key and at least that scope, and counted."""
+        before = self.probe.counters()
+        self.wire.send(frame)
+        self.told(code, key, scope)
+        self.probe.silence()
+        self._counted(code, before, 1)
+
+    def told(self, code: ErrorCode, key: Key, scope: Scope = Scope.SLOT) -> None:
+        """The next frame must be this ERROR."""
+        frame, raw = self.wire.expect(ErrorMessage, f"ERROR {code.name}")
+        error = frame.message
+        assert isinstance(error, ErrorMessage)
+        if error.code is not code:
+            raise WrongCode(f"ERROR {code.name}", f"ERROR {error.code.name}", actual_frame=raw)
+        same("ERROR key", key, frame.prefix.key, raw)
+        if error.scope < scope:
+            raise Unmet(f"scope {scope.name} or wider", error.scope.name, actual_frame=raw)
+        if error.scope > scope:
+            self.tolerate(f"ERROR {code.name} has scope {error.scope.name} where {scope.name} is enough")
+        self.refused = True
+
+    def alive(self, slot: int = 0) -> None:
+        """The slot still drafts; its last round is not committed."""
+        self.round(slot, accept=None)
+
+    def is_dead(self, slot: int = 0) -> None:
+        """The slot's generation must be dead: a STEP is dropped until RESET, which revives it."""
+        self.drops(ErrorCode.SLOT_NEEDS_RESET, self.make.step_frame(self.make.item(slot, accept=None)))
+        self.reset(slot)
+        self.alive(slot)
+
+    def require(self, condition: bool, what: str) -> None:
+        """Skip the case on a testee that does not offer ``what``."""
+        if not condition:
+            raise Unsupported(what)
+
+    def same_bytes(self, expected: Sequence[bytes], actual: Sequence[bytes]) -> None:
+        """Two replies must be equal to the last byte."""
+        if tuple(expected) != tuple(actual):
+            raise Unmet("the identical bytes", "other bytes", joined(expected), joined(actual))
