@@ -22,6 +22,8 @@ class Description(TargetSizes):
     """Of the cache, for each position of each slot."""
     slot_bytes: int = 0
     """Of the cache, for each slot however long its text is: a recurrent state."""
+    saved_state_bytes: int = 0
+    """Of the host's memory, for each copy that `save_state` gives."""
     spare_bytes: int = 0
     """Of the cache, however many slots it has: recurrent states that belong to no request."""
     cache_grows: bool = False
@@ -48,6 +50,7 @@ class Description(TargetSizes):
     def of_decoder(cls, config: DecoderConfig, number_bytes: int, *, compiled: bool) -> Description:
         """Of a decoder in the compiled pass or on torch. number_bytes: of a number in its cache."""
         recurrent = config.delta_net
+        state_bytes = 4 * recurrent.slot_numbers if recurrent else 0
         return cls(
             config.hidden_size,
             config.vocab_size,
@@ -56,7 +59,8 @@ class Description(TargetSizes):
             max_context=config.max_context,
             even_passes=config.experts is None,
             position_bytes=2 * config.position_numbers * number_bytes,
-            slot_bytes=4 * recurrent.slot_numbers if recurrent else 0,
+            slot_bytes=state_bytes,
+            saved_state_bytes=state_bytes,
             cache_grows=compiled,
             eos_ids=config.eos_ids,
             tap_layers=(*range(config.layers), FINAL_NORM),

@@ -119,8 +119,8 @@ class RecurrentTarget(Target, Protocol):
     keeps for each position, and a slot can go on behind those rows only after `restore_state`."""
 
     def save_state(self, cache: Any, slot: int, position: int) -> Any:
-        """A copy in the host's memory, of at most `slot_bytes`, of the slot's state behind its first `position` tokens.
-        A segment must be allowed to start there. May raise MemoryError."""
+        """A copy in the host's memory, of at most `saved_state_bytes`, of the slot's state behind its first `position`
+        tokens. A segment must be allowed to start there. May raise MemoryError."""
 
     def restore_state(self, cache: Any, state: Any, slot: int) -> None:
         """The slot's next segment may start where the state was saved, which stays as it is."""

@@ -46,7 +46,13 @@ class StrictStates:
     def __init__(
         self, inner: Target, state_bytes: int, rollback: int = REPLAYED_ROWS, complain: Callable[[str], None] = _refuse
     ) -> None:
-        self.description = replace(inner.description, slot_bytes=state_bytes, rollback=rollback, saves_states=True)
+        self.description = replace(
+            inner.description,
+            slot_bytes=state_bytes,
+            saved_state_bytes=state_bytes,
+            rollback=rollback,
+            saves_states=True,
+        )
         self.copies: Counter[str] = Counter()
         self._inner, self._rollback, self._complain = cast(SavingTarget, inner), rollback, complain
 

@@ -12,7 +12,7 @@ from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
 from dspark.models.engines.llama_cpp import library, probe
 from dspark.models.engines.llama_cpp.setup import Setup
-from dspark.models.engines.llama_cpp.target import LlamaCppTarget
+from dspark.models.engines.llama_cpp.target import HEADER_BYTES, LlamaCppTarget
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
 from dspark.models.engines.shares import Share
 from dspark.models.files.gguf_container import gguf_paths
@@ -60,6 +60,7 @@ class LlamaCppEngine(ModelEngine):
             even_passes=not file.optional(f"{architecture}.expert_count", 0),
             position_bytes=facts.position_bytes,
             slot_bytes=(2 + self._snapshots) * state_bytes if facts.recurrent else 0,
+            saved_state_bytes=state_bytes + HEADER_BYTES * (facts.window + sizes.layers) if facts.recurrent else 0,
             spare_bytes=spares * (1 + self._snapshots) * facts.state_bytes,
             eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
             tap_layers=(*range(facts.tapped), *[FINAL_NORM] * (architecture in NORMED)),

@@ -18,8 +18,8 @@ FEWEST_ROWS, MOST_ROWS = 32, 2048
 MOST_OUTPUTS = 256
 """Rows of logits in one pass: a GPU sets memory aside for them."""
 MOST_CELLS = 1 << 30
-_POSITION_HEADER, _PIECE_HEADER = 64, 1 << 14
-"""More than llama.cpp writes beside the numbers that it saves."""
+HEADER_BYTES, _PIECE_HEADER = 64, 1 << 14
+"""More than llama.cpp writes beside the numbers that it saves: for a position or a layer, and for a piece."""
 
 
 class LlamaCppTarget:
@@ -63,7 +63,7 @@ class LlamaCppTarget:
 
     def saved_bytes(self, cache: Slots, count: int) -> int:
         pieces = 1 + count // (self._model.window or cache.length)
-        return count * (self.description.position_bytes + _POSITION_HEADER) + pieces * _PIECE_HEADER
+        return count * (self.description.position_bytes + HEADER_BYTES) + pieces * _PIECE_HEADER
 
     def save_rows(self, cache: Slots, slot: int, count: int) -> Any:
         return cache.save_text(slot, count) if isinstance(cache, RecurrentSlots) else cache.save(slot, count)

@@ -36,7 +36,7 @@ class SavedPrefixes:
         self, model: Target, rows: Any, texts: HeldTexts, *, limit: int, tap_bytes: int, grain: int, least: int
     ) -> None:
         self.copies: dict[Text, Any] = {}
-        self.holds_states = 0 < limit >= model.description.slot_bytes
+        self.holds_states = 0 < limit >= model.description.saved_state_bytes
         self._sizes: dict[Text, int] = {}
         self._model, self._rows, self._texts = cast(SavingTarget, model), rows, texts
         self._limit, self._tap_bytes, self._grain, self._least = limit, tap_bytes, grain, least
@@ -44,7 +44,7 @@ class SavedPrefixes:
     @property
     def size(self) -> int:
         """The bytes of the texts with their taps, and of the states."""
-        return sum(self._sizes.values()) + len(self._texts.copied) * self._model.description.slot_bytes
+        return sum(self._sizes.values()) + len(self._texts.copied) * self._model.description.saved_state_bytes
 
     def offer(self, text: Text, slot: int, needed: Text | None = None) -> None:
         """The text loses its slot. Save as much of it as is worth the room, and give up the rest.
@@ -53,7 +53,7 @@ class SavedPrefixes:
         """
         if self._limit and text.count and self._model.description.saves_prefixes:
             room = self._limit - (self._sizes[needed] if needed else 0)
-            room -= self._model.description.slot_bytes if text.states else 0
+            room -= self._model.description.saved_state_bytes if text.states else 0
             counts = range(self._grain, text.count + 1, self._grain)
             if (fitting := self._grain * bisect_right(counts, room, key=self._bytes)) < text.count:
                 self._texts.evict(text, fitting)
@@ -72,7 +72,7 @@ class SavedPrefixes:
 
     def save_state(self, state: State, needed: Text | None = None) -> bool:
         """Give a state that only its slot has a copy, if it is worth the room."""
-        while self.size + self._model.description.slot_bytes > self._limit:
+        while self.size + self._model.description.saved_state_bytes > self._limit:
             if not self._evict_below(self._texts.state_worth(state), needed):
                 return False
         state.copy = self.copy_of(state)

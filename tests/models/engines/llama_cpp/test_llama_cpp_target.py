@@ -191,7 +191,7 @@ def test_a_prefix_is_not_computed_again_and_takes_what_is_stated(files, name):
     model.restore_rows(cache, saved, 2, 96)
     texts[1] = texts[2] = texts[0]
     if own.saves_states:
-        assert state.data.nbytes <= own.slot_bytes
+        assert 0.75 * own.saved_state_bytes <= state.data.nbytes <= own.saved_state_bytes
         for slot in range(3):
             model.restore_state(cache, state, slot)
     checked.forward(*(Segment(slot, 96, tokens(dice, 1)) for slot in range(3)))
