@@ -1,4 +1,4 @@
-"""A checkpoint with the tensors, formats and sizes of DeepSeek-V4-Flash's drafter, and random weights."""
+"""A checkpoint with the tensors and sizes of the drafter of DeepSeek-V4-Flash or V4.1-Flash, and random weights."""
 
 from __future__ import annotations
 
@@ -55,6 +55,23 @@ SMALL = {
     **{"n_routed_experts": 16, "num_experts_per_tok": 2},
 }
 """The smallest that the compiled kernels take."""
+_TEXT_V41 = {
+    **FLASH,
+    **{"model_type": "deepseek_v41_text", "hidden_size": 5120, "num_hidden_layers": 40, "q_lora_rank": 1280},
+    **{"n_routed_experts": 384, "dspark_n_routed_experts": 128, "dspark_num_experts_per_tok": 3},
+    **{"moe_intermediate_size": 2304, "rms_norm_eps": 1e-20, "max_position_embeddings": 1_048_576},
+    "dspark_target_layer_ids": [37, 38, 39],
+}
+
+
+def v41(**changes: Any) -> dict[str, Any]:
+    """The config.json of V4.1-Flash, with other values for some fields of its `text_config`."""
+    coding = {"quant_method": "fp8", "weight_block_size": [32, 32], "scale_fmt": "ue8m0", "expert_dtype": "fp4"}
+    return {"model_type": "deepseek_v41", "quantization_config": coding, "text_config": _TEXT_V41 | changes}
+
+
+FLASH_V41 = v41()
+SMALL_V41 = v41(**{name: size for name, size in SMALL.items() if size != FLASH[name]}, dspark_n_routed_experts=8)
 
 _POOL = 4_194_301
 """Tensors are cut from so many random values, in a circle. It is a prime, so no two rows of a matrix are equal."""

@@ -1,4 +1,4 @@
-"""What the config.json of a DeepSeek-V4 model says about the drafter in its checkpoint.
+"""What the config.json of a DeepSeek-V4 or V4.1 model says about the drafter in its checkpoint.
 
 The file describes the target, whose layers the stages resemble. `rope_scaling` and `compress_rope_theta` belong to its
 compressed layers, and `num_nextn_predict_layers` is 1 in a model of three stages: none of them is obeyed.
@@ -8,15 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, check_sizes, fields_of, integer, positive
 from dspark.models.files.weight_files import V4_DRAFTER_MARK
 
-TILE = 128
-"""Rows and columns of an FP8 matrix that share a scale."""
-ROUNDED_RUN = 64
-"""Values of a key that share a scale when it is rounded."""
 _LONGEST_BLOCK = 32
 _ONLY = {
     "scoring_func": "sqrtsoftplus",
@@ -26,7 +22,6 @@ _ONLY = {
     "num_key_value_heads": 1,
     "hidden_act": "silu",
     "attention_bias": False,
-    "weight_block_size": [TILE, TILE],
 }
 """Fields that change the arithmetic, and the one value of each that is computed."""
 _COUNTS = {
@@ -58,6 +53,49 @@ _NUMBERS = {
     "swiglu_limit": "swiglu_limit",
 }
 """Both: by our name, the field of config.json."""
+_COUNTS_OF_V41 = _COUNTS | {"experts": "dspark_n_routed_experts", "chosen_experts": "dspark_num_experts_per_tok"}
+"""There the fields without the prefix are the target's."""
+
+
+class Design(NamedTuple):
+    """What a generation of the drafter does in its own way, and no field of config.json says.
+
+    tile: rows and columns of an FP8 matrix that share a scale. rounded_run: values of a key that share one when it is
+    rounded. rounds_rotated: the values that carry the position are rounded too. norms_heads: each query head is normed.
+    reads_late: a sublayer weighs its input streams as the sublayer before it says, and so do the heads.
+    taps_inputs: config.json names the layers that the taps enter. markov: the names of that head's two tables.
+    """
+
+    name: str
+    tile: int
+    rounded_run: int
+    rounds_rotated: bool
+    norms_heads: bool
+    reads_late: bool
+    taps_inputs: bool
+    markov: tuple[str, str]
+
+
+V4 = Design(
+    "DeepSeek-V4",
+    tile=128,
+    rounded_run=64,
+    rounds_rotated=False,
+    norms_heads=True,
+    reads_late=False,
+    taps_inputs=False,
+    markov=("markov_w1", "markov_w2"),
+)
+V41 = Design(
+    "DeepSeek-V4.1",
+    tile=32,
+    rounded_run=32,
+    rounds_rotated=True,
+    norms_heads=False,
+    reads_late=True,
+    taps_inputs=True,
+    markov=("embed", "head"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +103,10 @@ class V4Config:
     """target_layer_ids: zero-based layers, the mean of whose output streams is a tap; the last layer may be one.
 
     draft_vocab_size: the whole vocabulary, or a rank's part. tail: the context rows that a block sees. rotated: the
-    last values of a head, which carry its position. rounds_keys: the others pass through FP8, as they did in training.
+    last values of a head, which carry its position. rounds_keys: keys pass through FP8, as they did in training.
     """
 
+    design: Design
     stages: int
     target_layer_ids: tuple[int, ...]
     noise_token_id: int
@@ -98,11 +137,12 @@ class V4Config:
     swiglu_limit: float
 
     def __post_init__(self) -> None:
-        taps, last = list(self.target_layer_ids), self.target_layers - 1
+        first, run = int(self.design.taps_inputs), self.design.rounded_run
+        taps, last = [layer + first for layer in self.target_layer_ids], self.target_layers - 1
         for holds, rule in (
             (
-                taps and taps == sorted(set(taps)) and 0 <= taps[0] <= taps[-1] <= last,
-                f"{V4_DRAFTER_MARK} {taps} must be ascending layer numbers from 0 to {last}",
+                taps and taps == sorted(set(taps)) and first <= taps[0] <= taps[-1] <= last,
+                f"{V4_DRAFTER_MARK} {taps} must be ascending layer numbers from {first} to {last}",
             ),
             (
                 0 <= self.noise_token_id < self.vocab_size,
@@ -110,18 +150,23 @@ class V4Config:
             ),
             (self.block_size <= _LONGEST_BLOCK, f"dspark_block_size must be at most {_LONGEST_BLOCK}"),
             (self.heads % self.groups == 0, f"num_attention_heads {self.heads} is no multiple of o_groups"),
-            (self.chosen_experts <= self.experts, "num_experts_per_tok is more than n_routed_experts"),
+            (self.chosen_experts <= self.experts, "num_experts_per_tok is more than the drafter has experts"),
             (
                 self.rotated % 2 == 0 and self.rotated < self.head_dim,
                 "qk_rope_head_dim must be even and below head_dim",
             ),
             (
-                not self.rounds_keys or (self.head_dim - self.rotated) % ROUNDED_RUN == 0,
-                f"head_dim less qk_rope_head_dim is no multiple of {ROUNDED_RUN}: set dspark_round_keys to false",
+                not self.rounds_keys or self.rounded % run == 0,
+                f"head_dim gives {self.rounded} values to round, no multiple of {run}: set dspark_round_keys to false",
             ),
         ):
             if not holds:
                 raise ModelConfigError(rule)
+
+    @property
+    def rounded(self) -> int:
+        """The first values of a key, which `rounds_keys` concerns."""
+        return self.head_dim - (0 if self.design.rounds_rotated else self.rotated)
 
     @property
     def tap_width(self) -> int:
@@ -145,8 +190,11 @@ class V4Config:
 def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
     """stages: how many `mtp.N.` the checkpoint has. Raises ModelConfigError naming the missing or refused field."""
     with fields_of("config.json"):
-        _check_arithmetic(raw, stages)
-        sizes: dict[str, Any] = {ours: _count(raw, field) for ours, field in _COUNTS.items()}
+        kind, raw = raw.get("model_type"), {**raw, **(raw.get("text_config") or {})}
+        design = V41 if str(kind).startswith("deepseek_v41") or _COUNTS_OF_V41["experts"] in raw else V4
+        _check_arithmetic(raw, stages, design)
+        counts = _COUNTS_OF_V41 if design is V41 else _COUNTS
+        sizes: dict[str, Any] = {ours: _count(raw, field) for ours, field in counts.items()}
         sizes |= {ours: positive(raw, field) for ours, field in _NUMBERS.items()}
         rounds_keys = raw.get("dspark_round_keys", True)
         if not isinstance(rounds_keys, bool):
@@ -154,7 +202,8 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
         if not isinstance(raw[V4_DRAFTER_MARK], list):
             raise ModelConfigError(f"{V4_DRAFTER_MARK} must be a list of layer numbers, it is {raw[V4_DRAFTER_MARK]!r}")
         taps = tuple(integer({V4_DRAFTER_MARK: layer}, V4_DRAFTER_MARK) for layer in raw[V4_DRAFTER_MARK])
-        return V4Config(stages, taps, integer(raw, "dspark_noise_token_id"), rounds_keys, **sizes)
+        taps = tuple(layer - design.taps_inputs for layer in taps)
+        return V4Config(design, stages, taps, integer(raw, "dspark_noise_token_id"), rounds_keys, **sizes)
 
 
 def _count(raw: Mapping[str, Any], field: str) -> int:
@@ -163,16 +212,7 @@ def _count(raw: Mapping[str, Any], field: str) -> int:
     return integer(raw, field)
 
 
-def _check_arithmetic(raw: Mapping[str, Any], stages: int) -> None:
-    if (
-        V4_DRAFTER_MARK not in raw
-        or "dspark_n_routed_experts" in raw
-        or str(raw.get("model_type")).startswith("deepseek_v41")
-    ):
-        raise ModelConfigError(
-            "the drafter of DeepSeek-V4.1 is not supported, only that of DeepSeek-V4: its taps, hyper-connections and "
-            'attention differ. Let vLLM run it beside the target, with its own "method": "dspark"'
-        )
+def _check_arithmetic(raw: Mapping[str, Any], stages: int, design: Design) -> None:
     if not stages:
         raise ModelConfigError(
             f"config.json has {V4_DRAFTER_MARK}, and the checkpoint has no tensor mtp.*: "
@@ -180,7 +220,7 @@ def _check_arithmetic(raw: Mapping[str, Any], stages: int) -> None:
             "its drafter, so name the original as the drafter"
         )
     fields = {**raw, **(raw.get("quantization_config") or {})}
-    for name, value in _ONLY.items():
+    for name, value in (_ONLY | {"weight_block_size": [design.tile] * 2}).items():
         if fields.get(name) not in (None, value):
             raise ModelConfigError(f"{name} {fields[name]!r} is not supported in this drafter: only {value!r} is")
     if any((raw.get("compress_ratios") or [])[-stages:]):

@@ -1,4 +1,4 @@
-"""The DSpark drafter of DeepSeek-V4, for all requests of a round at once.
+"""The DSpark drafter of DeepSeek-V4 and V4.1, for all requests of a round at once.
 
     context  c = main_norm(main_proj(taps))             every stage keeps a key of c for the last `tail` positions
     block    [anchor, noise, ...] at n, n + 1, ...      every row sees the same context and the whole block
@@ -6,8 +6,9 @@
              logits = head(norm(h)) + W2 W1[prev]       prev starts as the anchor
              confidence = sigmoid(w . [h ; W1[prev]])   of h before the norm
 
-Source: `inference/model.py` of DeepSeek-V4-Flash-0731. Ranks split the routed experts and the vocabulary, which are
-19 of 20 bytes; each computes the rest whole, so a round has one sum for each stage and one for the anchors.
+Source: `inference/model.py` of DeepSeek-V4-Flash-0731 and of V4.1-Flash; `config.Design` lists how they differ.
+Ranks split the routed experts and the vocabulary, which are 19 of 20 bytes; each computes the rest whole, so a round
+has one sum for each stage and one for the anchors.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from torch.nn import functional as F
 
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 from dspark.drafters.deepseek_v4.config import V4Config
-from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, normed
-from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD
+from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, normed, weighed
+from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, markov
 from dspark.drafters.deepseek_v4.weights import Weights
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.shares import Ranks, part_of
@@ -52,15 +53,16 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self.config = replace(c, draft_vocab_size=len(self._tokens))
         self.device, self.dtype = torch.device(device), dtype
         self._summed = ranks.sum_tensor if ranks else lambda whole: whole
-        weights, last = Weights(stored, self.device, dtype), f"mtp.{c.stages - 1}."
+        weights, last = Weights(stored, self.device, dtype, c.design.tile), f"mtp.{c.stages - 1}."
         self._embedding = weights.table(EMBEDDING, self._tokens)
         self._noise = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
         self._main, self._main_norm = weights.matrix("mtp.0.main_proj.weight"), weights.floats("mtp.0.main_norm.weight")
         self._stages = [Stage(c, weights, f"mtp.{number}.", held, self._summed) for number in range(c.stages)]
-        self._last_mixer, self._norm = StreamMixer(c, weights, f"{last}hc_head"), weights.floats(f"{last}norm.weight")
+        self._last_mixer = None if c.design.reads_late else StreamMixer(c, weights, f"{last}hc_head")
+        self._norm = weights.floats(f"{last}norm.weight")
         self._head = weights.matrix(HEAD, self._tokens)
-        self._markov_w1 = weights.table(f"{last}markov_head.markov_w1.weight")
-        self._markov_w2 = weights.matrix(f"{last}markov_head.markov_w2.weight", self._tokens)
+        looked_up, multiplied = markov(c)
+        self._markov_w1, self._markov_w2 = weights.table(looked_up), weights.matrix(multiplied, self._tokens)
         self._confidence = weights.floats(f"{last}confidence_head.proj.weight")
         self._frequencies = (c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)).to(self.device)
         self._rows = torch.arange(c.block_size, device=self.device)
@@ -85,9 +87,10 @@ class V4Network(TorchBlockNetwork[Tensor]):
         streams = rows[:, :, None].expand(-1, -1, c.streams, -1)
         rotation = self._rotation(ends[:, None] + self._rows)
         unseen = F.pad(self._places >= ends[:, None], (0, c.block_size))[:, None, None]
+        handed = None
         for stage, ring in zip(self._stages, memory.unbind(), strict=True):
-            streams = stage(streams, rotation, ring[slots], unseen)
-        return self._last_mixer.read(streams)[0]
+            streams, handed = stage(streams, handed, rotation, ring[slots], unseen)
+        return weighed(streams, self._last_mixer.read(streams)[0] if self._last_mixer else handed)
 
     def base_logits(self, hidden: Tensor) -> Tensor:
         return self._head(normed(hidden, self.config, self._norm))

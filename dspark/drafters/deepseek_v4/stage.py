@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.drafters.deepseek_v4.config import ROUNDED_RUN, V4Config
+from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES
 from dspark.drafters.deepseek_v4.weights import Weights
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
@@ -41,13 +41,18 @@ class Rotation(NamedTuple):
         return Rotation(self.cos, -self.sin)(heads)
 
 
-def through_fp8(x: Tensor) -> Tensor:
+def through_fp8(x: Tensor, run: int) -> Tensor:
     """What is left of x in E4M3, with a power of two as the scale of each run. Not every device has that type."""
-    runs = torch.unflatten(x, -1, (-1, ROUNDED_RUN))
+    runs = torch.unflatten(x, -1, (-1, run))
     sizes = runs.abs()
     scale = (sizes.amax(-1, keepdim=True).clamp(min=_LEAST_PEAK) / _FP8_LARGEST).log2().ceil()
     step = torch.maximum(sizes.log2().floor() - _FP8_MANTISSA_BITS, scale + _FP8_LOWEST_POWER).exp2()
     return ((runs / step).round() * step).flatten(-2)
+
+
+def weighed(streams: Tensor, weights: Tensor | None) -> Tensor:
+    """One vector for each row. Without weights it is the first stream."""
+    return streams[..., 0, :] if weights is None else (weights[..., None] * streams).sum(-2)
 
 
 class StreamMixer:
@@ -61,15 +66,19 @@ class StreamMixer:
         self._scale = torch.cat([scale.expand(size) for scale, size in zip(scales, self._sizes, strict=True)])
 
     def read(self, streams: Tensor) -> tuple[Tensor, list[Tensor]]:
-        """One vector for each row, and the logits of what `around` does with the result."""
+        """The weights of each row's streams, and the logits of what `around` does with the result."""
         z = F.linear(normed(streams.flatten(-2), self._c), self._fn)
         before, *others = torch.split(torch.addcmul(self._base, z, self._scale), list(self._sizes), -1)
-        return ((before.sigmoid() + self._c.stream_eps)[..., None] * streams).sum(-2), others
+        return before.sigmoid() + self._c.stream_eps, others
 
-    def around(self, streams: Tensor, sublayer: Callable[[Tensor], Tensor]) -> Tensor:
-        x, (after, mixing) = self.read(streams)
+    def around(
+        self, streams: Tensor, handed: Tensor | None, sublayer: Callable[[Tensor], Tensor]
+    ) -> tuple[Tensor, Tensor]:
+        """The new streams, and the weights that are `handed` to the next sublayer."""
+        before, (after, mixing) = self.read(streams)
+        x = weighed(streams, handed if self._c.design.reads_late else before)
         carried = self._balanced(mixing).mT @ streams
-        return torch.addcmul(carried, after.sigmoid()[..., None], sublayer(x)[..., None, :], value=2)
+        return torch.addcmul(carried, after.sigmoid()[..., None], sublayer(x)[..., None, :], value=2), before
 
     def _balanced(self, logits: Tensor) -> Tensor:
         """Sinkhorn's steps towards rows and columns that sum to one: [..., from stream, to stream]."""
@@ -99,13 +108,13 @@ class LatentAttention:
         keys = rotation(normed(self._kv(x), c, self._kv_norm)[..., None, :])[..., 0, :]
         if not c.rounds_keys:
             return keys
-        return torch.cat((through_fp8(keys[..., : -c.rotated]), keys[..., -c.rotated :]), -1)
+        return torch.cat((through_fp8(keys[..., : c.rounded], c.design.rounded_run), keys[..., c.rounded :]), -1)
 
     def __call__(self, x: Tensor, rotation: Rotation, context: Tensor, unseen: Tensor) -> Tensor:
         """x [requests, block, d]. context: its keys [requests, window, head_dim]. unseen: a mask of all keys."""
         c = self._c
         q = torch.unflatten(self._q_up(normed(self._q_down(x), c, self._q_norm)), -1, (c.heads, c.head_dim))
-        q = rotation(normed(q, c))
+        q = rotation(normed(q, c) if c.design.norms_heads else q)
         keys = torch.cat((context.float(), self.keys(x, rotation)), 1)
         scores = torch.unflatten(q.flatten(1, 2) @ keys.mT, 1, (-1, c.heads)) * c.head_dim**-0.5
         scores = scores.masked_fill(unseen, -torch.inf)
@@ -151,9 +160,12 @@ class Stage:
         self._attention_norm = weights.floats(f"{prefix}attn_norm.weight")
         self._experts_norm = weights.floats(f"{prefix}ffn_norm.weight")
 
-    def __call__(self, streams: Tensor, rotation: Rotation, context: Tensor, unseen: Tensor) -> Tensor:
+    def __call__(
+        self, streams: Tensor, handed: Tensor | None, rotation: Rotation, context: Tensor, unseen: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Takes and gives what `StreamMixer.around` does."""
         c = self._c
-        streams = self._attention_mixer.around(
-            streams, lambda x: self.attention(normed(x, c, self._attention_norm), rotation, context, unseen)
+        streams, handed = self._attention_mixer.around(
+            streams, handed, lambda x: self.attention(normed(x, c, self._attention_norm), rotation, context, unseen)
         )
-        return self._experts_mixer.around(streams, lambda x: self._experts(normed(x, c, self._experts_norm)))
+        return self._experts_mixer.around(streams, handed, lambda x: self._experts(normed(x, c, self._experts_norm)))

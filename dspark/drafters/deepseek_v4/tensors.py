@@ -1,6 +1,6 @@
 """The tensors of the drafter: names, shapes and the formats in which DeepSeek publishes them.
 
-    FP8  NAME.weight F8_E4M3 [out, in]    NAME.scale F8_E8M0, one for each tile of 128 x 128
+    FP8  NAME.weight F8_E4M3 [out, in]    NAME.scale F8_E8M0, one for each tile of 128 x 128, in V4.1 of 32 x 32
     FP4  NAME.weight I8 [out, in / 2]     NAME.scale F8_E8M0, one for 32 inputs of a row
 
 Any tensor may come as plain floats instead.
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from math import ceil
 from typing import Literal, NamedTuple
 
-from dspark.drafters.deepseek_v4.config import TILE, V4Config
+from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.models.files.weight_files import DRAFTER_PREFIX
 
 EMBEDDING, HEAD = "embed.weight", "head.weight"
@@ -25,10 +25,11 @@ Shape = tuple[int, ...]
 
 
 class Entry(NamedTuple):
-    """shape: of the values, a matrix as [out, in]."""
+    """shape: of the values, a matrix as [out, in]. tile: of FP8."""
 
     shape: Shape
     format: Literal["F32", "BF16", "FP8", "FP4"]
+    tile: int = 0
 
 
 def stage_count(names: Iterable[str]) -> int:
@@ -43,7 +44,7 @@ def table(c: V4Config) -> dict[str, Entry]:
     entries = {
         EMBEDDING: Entry((c.vocab_size, d), "BF16"),
         HEAD: Entry((c.vocab_size, d), "BF16"),
-        "mtp.0.main_proj.weight": Entry((d, c.tap_width), "FP8"),
+        "mtp.0.main_proj.weight": Entry((d, c.tap_width), "FP8", c.design.tile),
         "mtp.0.main_norm.weight": Entry((d,), "BF16"),
     }
     stage = _stage(c)
@@ -51,11 +52,15 @@ def table(c: V4Config) -> dict[str, Entry]:
         entries |= {f"mtp.{number}.{name}": entry for name, entry in stage.items()}
     return entries | {
         f"{last}norm.weight": Entry((d,), "BF16"),
-        **_mixer(c, f"{last}hc_head", c.streams, scales=1),
-        f"{last}markov_head.markov_w1.weight": Entry((c.vocab_size, c.markov_rank), "BF16"),
-        f"{last}markov_head.markov_w2.weight": Entry((c.vocab_size, c.markov_rank), "BF16"),
+        **({} if c.design.reads_late else _mixer(c, f"{last}hc_head", c.streams, scales=1)),
+        **dict.fromkeys(markov(c), Entry((c.vocab_size, c.markov_rank), "BF16")),
         f"{last}confidence_head.proj.weight": Entry((1, d + c.markov_rank), "BF16"),
     }
+
+
+def markov(c: V4Config) -> list[str]:
+    """The table in which the previous token is looked up, and the matrix that makes logits of its row."""
+    return [f"mtp.{c.stages - 1}.markov_head.{name}.weight" for name in c.design.markov]
 
 
 def in_file(name: str, entry: Entry) -> dict[str, tuple[str, Shape]]:
@@ -64,7 +69,7 @@ def in_file(name: str, entry: Entry) -> dict[str, tuple[str, Shape]]:
         return {name: (entry.format, entry.shape)}
     rows, columns = entry.shape
     if entry.format == "FP8":
-        tiles = ceil(rows / TILE), ceil(columns / TILE)
+        tiles = ceil(rows / entry.tile), ceil(columns / entry.tile)
         return {name: ("F8_E4M3", entry.shape), scale_of(name): ("F8_E8M0", tiles)}
     return {name: ("I8", (rows, columns // 2)), scale_of(name): ("F8_E8M0", (rows, ceil(columns / FP4_RUN)))}
 
@@ -75,23 +80,24 @@ def scale_of(name: str) -> str:
 
 def _stage(c: V4Config) -> dict[str, Entry]:
     d, all_heads, all_groups = c.hidden_size, c.heads * c.head_dim, c.groups * c.group_rank
+    tile = c.design.tile
     expert = dict(zip(EXPERT_MATRICES, ((c.expert_size, d), (c.expert_size, d), (d, c.expert_size)), strict=True))
     return {
         **_mixer(c, "hc_attn", (2 + c.streams) * c.streams, scales=3),
         "attn_norm.weight": Entry((d,), "BF16"),
-        "attn.wq_a.weight": Entry((c.query_rank, d), "FP8"),
+        "attn.wq_a.weight": Entry((c.query_rank, d), "FP8", tile),
         "attn.q_norm.weight": Entry((c.query_rank,), "BF16"),
-        "attn.wq_b.weight": Entry((all_heads, c.query_rank), "FP8"),
-        "attn.wkv.weight": Entry((c.head_dim, d), "FP8"),
+        "attn.wq_b.weight": Entry((all_heads, c.query_rank), "FP8", tile),
+        "attn.wkv.weight": Entry((c.head_dim, d), "FP8", tile),
         "attn.kv_norm.weight": Entry((c.head_dim,), "BF16"),
         "attn.attn_sink": Entry((c.heads,), "F32"),
-        "attn.wo_a.weight": Entry((all_groups, all_heads // c.groups), "FP8"),
-        "attn.wo_b.weight": Entry((d, all_groups), "FP8"),
+        "attn.wo_a.weight": Entry((all_groups, all_heads // c.groups), "FP8", tile),
+        "attn.wo_b.weight": Entry((d, all_groups), "FP8", tile),
         **_mixer(c, "hc_ffn", (2 + c.streams) * c.streams, scales=3),
         "ffn_norm.weight": Entry((d,), "BF16"),
         "ffn.gate.weight": Entry((c.experts, d), "BF16"),
         "ffn.gate.bias": Entry((c.experts,), "F32"),
-        **{f"ffn.shared_experts.{w}.weight": Entry(shape, "FP8") for w, shape in expert.items()},
+        **{f"ffn.shared_experts.{w}.weight": Entry(shape, "FP8", tile) for w, shape in expert.items()},
         **{f"ffn.experts.{n}.{w}.weight": Entry(shape, "FP4") for n in range(c.experts) for w, shape in expert.items()},
     }
 

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from dspark.drafters.deepseek_v4.config import TILE
 from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES, scale_of
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.coded import Experts, bf16_linear, fp8_linear
@@ -22,10 +21,10 @@ _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
 class Weights:
-    """stored: as `V4Checkpoint` has checked them. dtype: of the activations that meet large matrices."""
+    """stored: as `V4Checkpoint` has checked them. dtype: of the activations that meet large matrices. tile: of FP8."""
 
-    def __init__(self, stored: Mapping[str, RawTensor], device: torch.device, dtype: torch.dtype) -> None:
-        self._stored, self.device, self.dtype = stored, device, dtype
+    def __init__(self, stored: Mapping[str, RawTensor], device: torch.device, dtype: torch.dtype, tile: int) -> None:
+        self._stored, self.device, self.dtype, self._tile = stored, device, dtype, tile
 
     def floats(self, name: str, rows: range | None = None) -> Tensor:
         """A small tensor, in fp32."""
@@ -54,15 +53,15 @@ class Weights:
         return Experts(coded, held.start, limit, self.device, self.dtype)
 
     def _product(self, name: str, rows: range) -> Product:
-        part = self._stored[name].rows(rows)
+        part, tile = self._stored[name].rows(rows), self._tile
         if part.dtype == "BF16":
             return bf16_linear(part.data, self.device, self.dtype)
         if part.dtype in FLOATS:
             return Linear(self._mapped(name, rows).to(self.device, self.dtype, copy=True))
-        if rows.start % TILE:
-            raise ModelConfigError(f"{name} is in FP8, whose tiles have {TILE} rows: o_lora_rank must be a multiple")
-        scales = self._stored[scale_of(name)].data[rows.start // TILE : -(-rows.stop // TILE)]
-        return fp8_linear(part.data, scales, self.device, self.dtype)
+        if rows.start % tile:
+            raise ModelConfigError(f"{name} is in FP8, whose tiles have {tile} rows: o_lora_rank must be a multiple")
+        scales = self._stored[scale_of(name)].data[rows.start // tile : -(-rows.stop // tile)]
+        return fp8_linear(part.data, scales, self.device, self.dtype, tile)
 
     def _mapped(self, name: str, rows: range | None) -> Tensor:
         raw = self._stored[name] if rows is None else self._stored[name].rows(rows)

@@ -54,6 +54,22 @@ CODED = KNOWN | {"hidden_size": 160, "q_lora_rank": 136, "o_lora_rank": 128, "mo
 """Its FP8 matrices have several tiles, the last of them cut."""
 
 
+def as_v41(fields):
+    """The config.json of a V4.1 with these sizes. Its target has other experts than its drafter."""
+    own = {f"dspark_{name}": fields[name] for name in ("n_routed_experts", "num_experts_per_tok")}
+    others = {"head_dim": 96, "rms_norm_eps": 1e-20, "n_routed_experts": 24, "num_experts_per_tok": 6}
+    text = {name: value for name, value in fields.items() if name != "architectures"} | own | others
+    return {
+        "architectures": ["DeepseekV41ForCausalLM"],
+        "model_type": "deepseek_v41",
+        "quantization_config": {"quant_method": "fp8", "weight_block_size": [32, 32]},
+        "text_config": text | {"model_type": "deepseek_v41_text"},
+    }
+
+
+KNOWN_V41, CODED_V41 = as_v41(KNOWN), as_v41(CODED)
+
+
 def generator(name):
     return np.random.RandomState(zlib.crc32(name.encode()))
 
@@ -92,14 +108,15 @@ def as_published(c, without=()):
     return stored
 
 
-def decoded(stored):
+def decoded(stored, tile=128):
     """The same values in fp32."""
 
     def floats(name, tensor):
         if tensor.dtype in ("F32", "BF16"):
             dtype = torch.float32 if tensor.dtype == "F32" else torch.bfloat16
             return torch.from_numpy(tensor.data.copy()).view(dtype).view(tensor.shape).float()
-        return (decode_fp4 if tensor.dtype == "I8" else decode_fp8)(tensor.data, stored[tensors.scale_of(name)].data)
+        coded = tensor.data, stored[tensors.scale_of(name)].data
+        return decode_fp4(*coded) if tensor.dtype == "I8" else decode_fp8(*coded, tile)
 
     return {name: floats(name, tensor) for name, tensor in stored.items() if not name.endswith(".scale")}
 
@@ -120,7 +137,7 @@ def by_stage(stored):
 
 def write_model(directory, fields=CODED, edit=lambda stored: None, layer_bytes=64):
     """A target that no family of ours computes, in the order of DeepSeek's shards: 1, 5, 6, 7 and 8 are a worker's."""
-    stored = as_published(config.from_json(CODED, 3))
+    stored = as_published(config.from_json(CODED_V41 if "text_config" in fields else CODED, 3))
     edit(stored)
     layers = [
         {f"layers.{n}.ffn.gate.tid2eid": RawTensor("I8", (layer_bytes,), np.full((layer_bytes, 1), n, np.uint8))}

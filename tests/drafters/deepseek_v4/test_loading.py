@@ -29,7 +29,7 @@ from dspark.targets.outline import open_outline
 from dspark_proto import Lane
 from dspark_vllm.pair import find_pair
 from dspark_workers.server import WorkerSettings, build, find_drafter
-from tests.drafters.deepseek_v4.checkpoints import CODED, KNOWN, as_published, raw, write_model
+from tests.drafters.deepseek_v4.checkpoints import CODED, CODED_V41, KNOWN, as_published, as_v41, raw, write_model
 from tests.hub.local_hub import COMMIT, Hub, hub  # noqa: F401
 
 FLASH = KNOWN | {
@@ -106,6 +106,13 @@ def test_worker_plugin_and_verifier_agree_on_the_targets_own_drafter(model):
     assert (found.directory, found.depth, found.config.tail) == (model, 5, 8)
     facts = json.loads(CliRunner().invoke(app, ["conformance", "facts", "--target", str(model)]).stdout)
     assert facts["compatibility"]["draft_identity"] == offer.compatibility.draft_identity
+
+
+def test_v41_taps_what_enters_the_layers_that_it_names(tmp_path):
+    offer = hello(write_model(tmp_path, CODED_V41)).compatibility
+    assert offer == plugins_hello(tmp_path)
+    assert (offer.tap_layers, plugins_pair(tmp_path).aux_layers) == ((0, 1, 2), [1, 2, 3])
+    assert np.isfinite(first_logits(tmp_path)).all()
 
 
 def test_a_foreign_drafter_may_tap_the_last_layer_of_such_a_target(model, tmp_path):
@@ -199,8 +206,9 @@ def test_a_missing_or_misshapen_tensor_is_refused_by_name(tmp_path, edit, messag
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"model_type": "deepseek_v41", "text_config": CODED}, "DeepSeek-V4.1 is not supported"),
-        (CODED | {"dspark_n_routed_experts": 4}, "DeepSeek-V4.1 is not supported"),
+        ({"model_type": "deepseek_v41", "text_config": CODED}, "lacks the field 'dspark_n_routed_experts'"),
+        (CODED_V41 | {"quantization_config": {"weight_block_size": [128, 128]}}, r"only \[32, 32\]"),
+        (as_v41(CODED | {"dspark_target_layer_ids": [0, 1, 2]}), r"\[0, 1, 2\] .* from 1 to 3"),
         (CODED | {"compress_ratios": [0, 0, 4, 128, 0, 4, 0]}, "compress_ratios must end with 3 zeros"),
         (CODED | {"scoring_func": "softmax"}, "scoring_func 'softmax'"),
         (CODED | {"quantization_config": {"weight_block_size": [32, 32]}}, "weight_block_size"),

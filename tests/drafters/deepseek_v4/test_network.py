@@ -13,10 +13,11 @@ from torch.nn import functional as F
 from dspark.drafters.deepseek_v4 import config, network, stage, weights
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.lab.fake_cuda import FakeCuda
-from tests.drafters.deepseek_v4.checkpoints import CODED, KNOWN, as_published, decoded, in_floats, raw
+from tests.drafters.deepseek_v4.checkpoints import CODED, KNOWN, KNOWN_V41, as_published, decoded, in_floats, raw
 
 SMALL, LARGER = config.from_json(KNOWN, 3), config.from_json(CODED, 3)
-FLOATS = in_floats(SMALL)
+SMALL_V41 = config.from_json(KNOWN_V41, 3)
+FLOATS, FLOATS_V41 = in_floats(SMALL), in_floats(SMALL_V41)
 ANSWERS = {
     (3, False): (
         "66 89 89 89 69",
@@ -33,6 +34,13 @@ ANSWERS = {
 }
 """By context length and rounding of keys, from DeepSeek's `inference/model.py` in fp32 with these weights and anchor 7:
 the greedy drafts, the logit of token 0 in each row, and the confidence logits."""
+ANSWERS_V41 = {
+    (3, False): ("61 74 91 91 91", "1.6870 1.4427 1.3046 1.1792 1.3271", "0.4132 0.9892 0.9101 1.3198 1.1652"),
+    (8, False): ("53 66 51 74 51", "0.5595 0.5609 0.3020 0.8689 0.8737", "-1.2182 -0.9097 -0.4086 0.1844 0.2900"),
+    (20, False): ("52 91 91 91 91", "-0.7668 1.3240 0.9392 0.9618 0.8166", "0.0370 2.3704 1.2087 1.2853 1.2173"),
+    (20, True): ("52 91 91 91 91", "-0.7533 1.0600 0.9699 0.9884 0.8723", "0.1986 1.0770 1.3114 1.3955 1.3050"),
+}
+"""The same from NVIDIA's implementation of V4.1, in nemo-automodel 0.7.0."""
 
 
 def taps_for(c, rows=20, seed=0):
@@ -48,7 +56,8 @@ def block_after(net, length, piece=None):
 
 def distance_from_the_answer(net, length, piece=None):
     """Along the known drafts; infinite where a greedy draft is another."""
-    drafts, *wanted = (np.array(text.split(), float) for text in ANSWERS[length, net.config.rounds_keys])
+    answers = ANSWERS_V41 if net.config.design.name == config.V41.name else ANSWERS
+    drafts, *wanted = (np.array(text.split(), float) for text in answers[length, net.config.rounds_keys])
     block, tokens = block_after(net, length, piece), [7, *map(int, drafts)]
     logits = np.array([net.draft_logits(block, tokens[: row + 1]) for row in range(5)])
     beliefs = [net.confidence_logit(block[1][row], tokens[row]) for row in range(5)]
@@ -57,8 +66,9 @@ def distance_from_the_answer(net, length, piece=None):
 
 @pytest.mark.parametrize("piece", [None, 3], ids=["seeded", "round the ring"])
 @pytest.mark.parametrize(("length", "rounds_keys"), ANSWERS)
-def test_the_answers_of_deepseeks_code(length, rounds_keys, piece):
-    assert distance_from_the_answer(V4Network(replace(SMALL, rounds_keys=rounds_keys), FLOATS), length, piece) < 1e-4
+@pytest.mark.parametrize(("c", "stored"), [(SMALL, FLOATS), (SMALL_V41, FLOATS_V41)], ids=["V4", "V4.1"])
+def test_the_known_answers(c, stored, length, rounds_keys, piece):
+    assert distance_from_the_answer(V4Network(replace(c, rounds_keys=rounds_keys), stored), length, piece) < 1e-4
 
 
 MISTAKES = {
@@ -72,7 +82,7 @@ MISTAKES = {
     "a window of 7": (network, "self._places >= ends[:, None]", "self._places == ends[:, None] % c.tail"),
     "no inverse rotation": (stage, "Rotation(self.cos, -self.sin)(heads)", "heads"),
     "the block one position late": (network, "ends[:, None] + self._rows", "ends[:, None] + self._rows + 1"),
-    "no second norm on q": (stage, "rotation(normed(q, c))", "rotation(q)"),
+    "no second norm on q": (stage, "if c.design.norms_heads", "if False"),
     "no sink": (stage, "self._sink.expand(", "(self._sink - torch.inf).expand("),
     "the bias in the routing weights": (stage, "affinity.gather(", "(affinity + self._bias).gather("),
     "the mixing transposed": (stage, "self._balanced(mixing).mT", "self._balanced(mixing)"),
@@ -175,7 +185,7 @@ def test_keys_are_rounded_as_torch_rounds_to_fp8():
     x[0], x[1, :4] = 0, torch.tensor([448, 17, 19, 2.0**-10])  # the largest code, and ties
     runs = x.view(64, 2, 64)
     scale = 2 ** (runs.abs().amax(-1, keepdim=True).clamp(min=1e-4) / 448).log2().ceil()
-    assert torch.equal(stage.through_fp8(x), ((runs / scale).to(torch.float8_e4m3fn).float() * scale).view(x.shape))
+    assert torch.equal(stage.through_fp8(x, 64), ((runs / scale).to(torch.float8_e4m3fn).float() * scale).view(x.shape))
 
 
 def test_requests_of_a_batch_and_of_a_used_slot_do_not_touch_each_other():

@@ -1,6 +1,6 @@
 """What the bytes of a coded matrix mean. The products' faster twins are held to these functions.
 
-A scale byte b multiplies by 2^(b - 127). FP8 (E4M3) has one for each tile of 128 x 128 weights, FP4 (E2M1) one for 32
+A scale byte b multiplies by 2^(b - 127). FP8 (E4M3) has one for each square tile of weights, FP4 (E2M1) one for 32
 inputs of a row; byte i of an FP4 row has input 2i in its low half.
 """
 
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 FP8_TILE = 128
+"""The usual side of a tile. DeepSeek-V4.1 has 32."""
 FP4_BLOCK = 32
 
 Coded = tuple[np.ndarray, np.ndarray]
@@ -21,11 +22,11 @@ Expert = Sequence[Coded]
 """w1 (gate), w3 (up) and w2 (down), in FP4."""
 
 
-def decode_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> Tensor:
-    """[out, in] in fp32, from codes [out, in] and scales [out / 128, in / 128], both rounded up."""
-    check_fp8(weight, scale)
+def decode_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor, tile: int = FP8_TILE) -> Tensor:
+    """[out, in] in fp32, from codes [out, in] and scales [out / tile, in / tile], both rounded up."""
+    check_fp8(weight, scale, tile)
     outputs, inputs = weight.shape
-    tiles = _powers(as_tensor(scale)).repeat_interleave(FP8_TILE, 0).repeat_interleave(FP8_TILE, 1)
+    tiles = _powers(as_tensor(scale)).repeat_interleave(tile, 0).repeat_interleave(tile, 1)
     return as_tensor(weight).view(torch.float8_e4m3fn).float().mul_(tiles[:outputs, :inputs])
 
 
@@ -43,8 +44,8 @@ def decode_bf16(bits: np.ndarray) -> Tensor:
     return as_tensor(bits).view(torch.bfloat16)
 
 
-def check_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> None:
-    wanted = [-(-size // FP8_TILE) for size in weight.shape]
+def check_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor, tile: int) -> None:
+    wanted = [-(-size // tile) for size in weight.shape]
     if weight.ndim != 2 or list(scale.shape) != wanted:
         raise ValueError(f"FP8 codes {list(weight.shape)} need scales {wanted}, not {list(scale.shape)}")
 

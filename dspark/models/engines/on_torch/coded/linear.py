@@ -29,16 +29,18 @@ _PIECE = 1 << 22
 """Weights that are decoded at a time, so that no whole matrix ever lies in the host's memory as floats."""
 
 
-def fp8_linear(weight: np.ndarray, scale: np.ndarray, device: torch.device | str, dtype: torch.dtype) -> Product:
-    """weight: codes [out, in]; scale: [out / 128, in / 128], rounded up."""
+def fp8_linear(
+    weight: np.ndarray, scale: np.ndarray, device: torch.device | str, dtype: torch.dtype, tile: int = FP8_TILE
+) -> Product:
+    """weight: codes [out, in]; scale: [out / tile, in / tile], rounded up. tile: 128 or 32."""
     weight, scale = as_bytes(weight), as_bytes(scale)
-    check_fp8(weight, scale)
-    if torch.device(device).type == "cpu" and on_cpu.takes(weight.shape[1]):
+    check_fp8(weight, scale, tile)
+    if torch.device(device).type == "cpu" and tile == FP8_TILE and on_cpu.takes(weight.shape[1]):
         return on_cpu.Product(weight, scale)
 
     def decoded(rows: slice) -> Tensor:
-        tiles = slice(rows.start // FP8_TILE, rows.stop // FP8_TILE)
-        return decode_fp8(as_tensor(weight[rows]), as_tensor(scale[tiles]))
+        tiles = slice(rows.start // tile, rows.stop // tile)
+        return decode_fp8(as_tensor(weight[rows]), as_tensor(scale[tiles]), tile)
 
     return _on_torch(decoded, weight.shape[0], weight.shape[1], device, dtype)
 
