@@ -9,12 +9,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dspark.hub import cache_digests, download_process
+from dspark.hub import download_process
 from dspark.hub.download_process import Job
 from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
 
@@ -27,30 +27,22 @@ Progress = Callable[[str, int], None]
 
 
 def fetch(listed: Listing, names: Sequence[str]) -> Path:
-    """Those of the files that the snapshot lacks or has damaged; returns it. Raises what `hub_api.diagnosis` reads."""
+    """Those of the files that the snapshot lacks; returns it. Raises what `hub_api.diagnosis` reads."""
     from huggingface_hub import constants
 
     snapshot, folder = listed.snapshot, folder_of(listed.repository)
-
-    def damaged() -> list[str]:
-        return [name for name in names if cache_digests.is_damaged(snapshot / name)]
-
-    found = damaged()
-    # The client's own lock would let each of the ranks that start together replace a damaged file in turn.
-    with _locked(folder, "dspark-mending") if found else nullcontext():
-        found = found and damaged()
-        if files := listed.named([name for name in names if name in found or not (snapshot / name).is_file()]):
-            _clear_up(folder)
-            _check_room(folder, files)
-            job = Job(constants.ENDPOINT, str(folder.parent), listed.repository, listed.commit, files, found)
-            is_little = all(file.size for file in files) and sum(file.size for file in files) <= WITHOUT_PROCESS
-            with _bar(files) as show:
-                (_here if is_little else _in_a_process)(job, show)
-            _clear_up(folder)
+    if files := listed.named([name for name in names if not (snapshot / name).is_file()]):
+        _clear_up(folder)
+        _check_room(folder, files)
+        job = Job(constants.ENDPOINT, str(folder.parent), listed.repository, listed.commit, files)
+        is_little = all(file.size for file in files) and sum(file.size for file in files) <= WITHOUT_PROCESS
+        with _bar(files) as show:
+            (_here if is_little else _in_a_process)(job, show)
+        _clear_up(folder)
     return snapshot
 
 
-def _locked(folder: Path, name: str, timeout: float | None = None) -> AbstractContextManager[object]:
+def _locked(folder: Path, name: str, timeout: float) -> AbstractContextManager[object]:
     """By a blob's name, it is the lock that the client and llama.cpp hold while they write it."""
     from huggingface_hub.utils import WeakFileLock  # type: ignore[attr-defined]
 

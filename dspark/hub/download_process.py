@@ -30,14 +30,11 @@ _ATTEMPTS = 4
 
 
 class Job(NamedTuple):
-    """damaged: names of the files that the cache has already, with wrong bytes."""
-
     endpoint: str
     cache: str
     repository: str
     commit: str
     files: list[HubFile]
-    damaged: list[str]
 
 
 def bring(job: Job, file: HubFile, on_progress: Callable[[int], None]) -> None:
@@ -48,7 +45,7 @@ def bring(job: Job, file: HubFile, on_progress: Callable[[int], None]) -> None:
         arrived[0] = have
         on_progress(min(have, file.size))
 
-    link = _fetched(job, file.name, file.name in job.damaged, count)
+    link = _fetched(job, file.name, False, count)
     is_whole = cache_digests.confirm(link, file.digest)
     if not is_whole and not arrived[0]:  # the client has taken a damaged copy of another commit or repository
         is_whole = cache_digests.confirm(_fetched(job, file.name, True, count), file.digest)

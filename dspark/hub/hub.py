@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from dspark.hub import cache_digests, download, gguf_names, hub_api, hub_cache
+from dspark.hub import download, gguf_names, hub_api, hub_cache
 from dspark.hub.hollow_model import hollow_model
 from dspark.hub.hub_api import HubError, Listing
 from dspark.hub.hub_cache import absence, cached_snapshot
@@ -86,43 +86,15 @@ def locate(where: str, role: _Role = _TARGET, admit: Admit | None = None, check:
     if path.exists() or not NAME.fullmatch(where):
         return path
     repository, _, tag = where.partition(":")
-    if not tag and (folder := cached_snapshot(repository)) is not None:
-        mend(repository, folder, DESCRIPTIONS)
     found = _cached(repository, tag, role)
     if found is None:
         with explained(repository, tag, role):
             return _download(repository, tag, role, admit, check)
     if found.suffix == ".gguf":
         hub_cache.note_gguf(repository, tag, found)
-        return _mended_gguf(repository, found)
-    mend(repository, found, listed_weights(found))
-    if role is _TARGET:
+    elif role is _TARGET:
         _look_for(repository, found, "tokenizer_config.json")
     return found
-
-
-def _mended_gguf(repository: str, file: Path) -> Path:
-    snapshot = hub_cache.snapshot_of(repository, file)
-    mend(repository, snapshot, gguf_files(str(file.relative_to(snapshot))))
-    return file
-
-
-def mend(repository: str, snapshot: Path, names: Sequence[str]) -> None:
-    """Fetch again those of a snapshot's files that are damaged. Raises ModelConfigError that names file and command."""
-    if not (damaged := [name for name in names if cache_digests.is_damaged(snapshot / name)]):
-        return
-    print(f"damaged in the cache: {', '.join(damaged)} of {repository}; fetching again", file=sys.stderr, flush=True)
-    for copy in filter(None, (cache_digests.set_aside(snapshot / name) for name in damaged)):
-        print(f"in case it was edited, the old file is kept as {copy}", file=sys.stderr, flush=True)
-    try:
-        download.fetch(hub_api.listing(repository, snapshot.name), damaged)
-    except Exception as error:  # as in `explained`
-        failure = hub_api.diagnosis(error)
-        reason = _disk_trouble(failure) or failure
-        raise ModelConfigError(
-            f"{snapshot / damaged[0]} is damaged, and cannot be fetched again ({reason}): "
-            f"once it can, start again, or run `hf download {repository} {' '.join(damaged)} --force-download`"
-        ) from None
 
 
 def _look_for(repository: str, snapshot: Path, name: str) -> None:
@@ -178,7 +150,7 @@ def _download(repository: str, tag: str, role: _Role, admit: Admit | None, check
             raise
         reason = hub_api.diagnosis(error)
         print(f"taking {at_hand.name} from the cache, since the hub fails ({reason})", file=sys.stderr, flush=True)
-        return _mended_gguf(repository, at_hand)
+        return at_hand
     if tag or not has_safetensors(listed):
         return _download_gguf(listed, tag, role, admit)
     spare = "tekken.json" if "tokenizer.json" in listed.files else None
@@ -197,7 +169,7 @@ def _download(repository: str, tag: str, role: _Role, admit: Admit | None, check
 def _download_gguf(listed: Listing, tag: str, role: _Role, admit: Admit | None) -> Path:
     repository, name, main = listed.repository, _chosen_gguf(listed, tag, role), cached_snapshot(listed.repository)
     if main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
-        file = _mended_gguf(repository, main / name)
+        file = main / name
     else:
         try:
             if admit:

@@ -1,4 +1,4 @@
-"""What the hub's cache holds, by its documented layout: importing the client's own look-up takes most of a second.
+"""What the hub's cache holds, by its documented layout. The client looks up only a file whose name is known.
 
 Any edit of a repository is a new commit with a snapshot of its own, and `refs/main` names only one. So a note keeps the
 commit and the file that each tag of a GGUF has stood for.

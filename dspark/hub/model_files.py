@@ -79,8 +79,6 @@ class ModelFiles:
     def path(self, name: str) -> Path:
         """The file, downloaded if need be. Raises ModelConfigError."""
         file = self.directory / name
-        if self.repository is not None:
-            hub.mend(self.repository, self.directory, [name])
         if file.is_file():
             return file
         if self.repository is None:
@@ -190,8 +188,6 @@ def described(where: str, revision: str | None = None) -> dict[str, Any]:
 def _snapshot(repository: str, revision: str | None) -> Path | None:
     """The cached snapshot with all files but the weights, or None for a GGUF. No request is made if they are there."""
     folder = hub_cache.cached_snapshot(repository, revision)
-    if folder:
-        hub.mend(repository, folder, hub.DESCRIPTIONS)
     if hub_cache.cached_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
         return None
     if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):

@@ -2,20 +2,19 @@
 
 import errno
 import json
-import os
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
+from huggingface_hub import hf_hub_download
 from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.models.config import ModelConfigError
 from dspark.targets.loading import load_for_serving
-from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 
 WEIGHTS = "model.safetensors"
@@ -24,16 +23,22 @@ DAMAGES = {"cut": lambda data: data[: len(data) // 2], "zeroed": lambda data: da
 
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("name", [WEIGHTS, "tokenizer.json", "config.json"])
-def test_a_damaged_file_is_fetched_again_or_named_with_the_command(hub, name, damage):
+def test_doctor_names_a_damaged_file_and_the_command_that_mends_it(hub, name, damage):
     file = open_target("org/Tiny").path / name
+    assert CliRunner().invoke(app, ["doctor", "org/Tiny"]).exit_code == 0
     file.write_bytes(DAMAGES[damage](hub.files[name]))
-    os.utime(file, (1, 1))  # the clock of file times is coarse
-    hub.status = (403, "")
-    with pytest.raises(ModelConfigError, match=f"{name} is damaged.*hf download org/Tiny {name} --force-download"):
-        open_target("org/Tiny")
-    hub.status = (200, "")
-    (open_outline if damage == "cut" else open_target)("org/Tiny").identity()
+    result = CliRunner().invoke(app, ["doctor", "org/Tiny"])
+    assert (result.exit_code, f"{name}: its digest is not the hub's" in result.output) == (1, True)
+    _, _, repository, named, _, commit, force = result.output.split("`")[1].split()
+    hf_hub_download(repository, named, revision=commit, force_download=force == "--force-download")
     assert file.read_bytes() == hub.files[name]
+
+
+def test_a_config_that_was_edited_in_the_cache_is_used_as_it_is(hub):
+    file = open_target("org/Tiny").path / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"max_position_embeddings": 777}))
+    hub.asked.clear()
+    assert (open_target("org/Tiny").config.max_context, hub.asked) == (777, [])
 
 
 def test_a_missing_tokenizer_config_is_fetched_and_asked_for_once(hub):
@@ -60,17 +65,6 @@ def test_a_full_or_read_only_cache_is_not_blamed_on_the_network(hub, monkeypatch
         open_target("org/Tiny")
 
 
-def test_doctor_finds_damage_that_kept_size_and_time(hub):
-    file = open_target("org/Tiny").path / WEIGHTS
-    assert CliRunner().invoke(app, ["doctor", "org/Tiny"]).exit_code == 0
-    before = file.stat()
-    file.write_bytes(DAMAGES["zeroed"](hub.files[WEIGHTS]))
-    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
-    result = CliRunner().invoke(app, ["doctor", "org/Tiny"])
-    assert (result.exit_code, f"{WEIGHTS}: its digest is not the hub's" in result.output) == (1, True)
-    assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == hub.files[WEIGHTS]
-
-
 def test_a_directory_of_ones_own(tiny_pair, tmp_path):
     folder = shutil.copytree(tiny_pair.target, tmp_path / "mine")
     assert CliRunner().invoke(app, ["doctor", str(folder)]).exit_code == 0
@@ -81,34 +75,6 @@ def test_a_directory_of_ones_own(tiny_pair, tmp_path):
     assert ("is all zeros" in shown, "tokenizer.json: is no whole tokenizer" in shown) == (True, True)
     with pytest.raises(ModelConfigError, match=r"tokenizer\.json is no whole tokenizer"):
         open_target(str(folder)).tokenizer()
-
-
-def test_a_config_that_was_edited_in_the_cache_is_kept(hub):
-    file = open_target("org/Tiny").path / "config.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"max_position_embeddings": 777}))
-    os.utime(file, (1, 1))
-    hub.asked.clear()
-    assert (open_target("org/Tiny").config.max_context, hub.asked) == (777, [])
-    result = CliRunner().invoke(app, ["doctor", "org/Tiny"])
-    assert (result.exit_code, "counts as edited" in result.output) == (1, True)
-    assert open_target("org/Tiny").config.max_context == 777
-
-
-def test_a_chat_template_that_was_edited_in_the_cache_is_never_lost(hub, capsys):
-    hub.files["chat_template.jinja"] = original = b"{% for m in messages %}{{ m.content }}{% endfor %}"
-    file = open_target("org/Tiny").path / "chat_template.jinja"
-
-    def template_after(edit):
-        file.write_bytes(edit)
-        os.utime(file, (1, 1))
-        return open_target("org/Tiny").tokenizer().template_source.encode(), capsys.readouterr().err
-
-    used, said = template_after(b"Mine: " + original)
-    assert (used, "was edited in the cache" in said) == (b"Mine: " + original, True)
-    for broken in (original[:-5], bytes(len(original)), b""):
-        used, said = template_after(broken)
-        assert used == original
-        assert Path(said.partition("is kept as ")[2].splitlines()[0]).read_bytes() == broken
 
 
 @pytest.mark.parametrize("dtype", ["packed", "fp32"])

@@ -215,10 +215,7 @@ def test_the_lock_is_the_one_that_other_tools_take(hub):
     assert held == [SINGLE]
 
 
-@pytest.mark.parametrize("is_damaged", [False, True])
-def test_ranks_that_start_together_download_a_file_once(hub, is_damaged):
-    if is_damaged:
-        (locate("org/Tiny") / SINGLE).write_bytes(b"cut")
+def test_ranks_that_start_together_download_a_file_once(hub):
     hub.downloads.clear()
     listed, together = hub_api.listing("org/Tiny"), threading.Barrier(3, timeout=PATIENCE_S)
     with ThreadPoolExecutor(3) as ranks:
@@ -268,7 +265,7 @@ def test_a_mirror_may_name_a_large_file_by_its_pointer(hub, monkeypatch):
     monkeypatch.setattr(cache_digests, "LARGEST_IN_GIT", 100_000)
     monkeypatch.setattr("tests.hub.local_hub.digest_of", lambda _: hashlib.sha1(b"a pointer").hexdigest())
     file = download.fetch(hub_api.listing("org/Tiny"), [SINGLE]) / SINGLE
-    assert (file.read_bytes(), cache_digests.is_damaged(file)) == (hub.files[SINGLE], False)
+    assert (file.read_bytes(), cache_digests.recorded_digest(file)) == (hub.files[SINGLE], None)
 
 
 @pytest.mark.parametrize("size", [0, 5])

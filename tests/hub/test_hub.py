@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from dspark.hub import cache_digests, hub_api
+from dspark.hub import hub_api
 from dspark.hub.hub import locate, locate_drafter
 from dspark.hub.hub_cache import cached_snapshot
 from dspark.models.config import ModelConfigError
@@ -159,26 +159,14 @@ def test_an_empty_reference_names_no_snapshot(hub):
     assert open_target("org/Tiny").path == snapshot
 
 
-def test_a_rank_that_has_opened_reference_or_note_reads_them_whole(hub):
-    blob = cache_digests.blob_of(open_target("org/Tiny").path / SINGLE)
-    reference, note = blob.parent.parent / "refs" / "main", blob.parent.parent / "dspark-checked" / blob.name
+def test_a_rank_that_has_opened_the_reference_reads_it_whole(hub):
+    reference = open_target("org/Tiny").path.parents[1] / "refs" / "main"
     reference.write_text("an older commit")
-    before = reference.read_text(), note.read_text()
-    with reference.open() as opened_reference, note.open() as opened_note:
+    with reference.open() as opened:
         open_target("org/Tiny")
-        cache_digests.remember(blob, False)
-        assert (opened_reference.read(), opened_note.read()) == before
-    assert (reference.read_text(), note.read_text()) == (COMMIT, "damaged")
+        assert opened.read() == "an older commit"
+    assert reference.read_text() == COMMIT
     assert list(reference.parent.iterdir()) == [reference]
-
-
-def test_a_slower_rank_does_not_overwrite_the_copy_of_an_edited_file(hub):
-    file = open_target("org/Tiny").path / "config.json"
-    file.write_bytes(b"{ an edit with a slip")
-    copy = cache_digests.set_aside(file)
-    open_target("org/Tiny")
-    cache_digests.set_aside(file)
-    assert copy.read_bytes() == b"{ an edit with a slip"
 
 
 @pytest.mark.parametrize("has_both", [True, False])

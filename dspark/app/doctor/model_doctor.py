@@ -22,7 +22,7 @@ from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, 
 from dspark.targets.source import EMBEDDED, open_target
 from dspark_proto.limits import VOCAB_MAX
 
-_EDITED = "its digest is not the hub's, but it parses, so it counts as edited and is used as it is"
+_OWN_REMEDY = "copy or download it again"
 
 
 def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
@@ -35,25 +35,27 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
         raise UserError(
             f"{model}: it is neither on this disk nor in the hub's cache: `dspark serve {model}` fetches it"
         )
-    remedy = f"the next `dspark serve {model}` fetches it again" if is_cached else "copy or download it again"
     report = Report()
     folder = path if path.is_dir() else path.parent
     for file in _files(path):
         problem, has_digest = _problem(file), cache_digests.recorded_digest(file) is not None
-        if problem == _EDITED:
-            report.facts[str(file.relative_to(folder))] = "EDITED"
-            report.findings.append(f"{file}: {problem}: `hf download --force-download` brings back the original")
-            continue
         whole = "its digest matches" if has_digest else "readable; no digest is known"
         report.facts[str(file.relative_to(folder))] = "DAMAGED" if problem else whole
         if problem:
-            report.findings.append(f"{file}: {problem}: {remedy}")
+            report.findings.append(f"{file}: {problem}: {_remedy(model, file) if is_cached else _OWN_REMEDY}")
     report.usable = not report.findings
     if report.usable and (folder / "tokenizer.json").is_file() and not chat_template(folder, tokenizer_config(folder)):
         report.findings.append("it has no chat template: a chat model lacks its tokenizer_config.json")
     if report.usable:
         _ask_engines(report, path, engine_options(device, engine))
     return report
+
+
+def _remedy(model: str, file: Path) -> str:
+    repository = model.partition(":")[0]
+    snapshot = hub_cache.snapshot_of(repository, file)
+    command = f"hf download {repository} {file.relative_to(snapshot)} --revision {snapshot.name} --force-download"
+    return f"unless you have edited it, run `{command}`"
 
 
 def _in_cache(model: str) -> Path | None:
@@ -113,12 +115,7 @@ def _problem(file: Path) -> str | None:
     if not file.is_file():
         return "it is missing"
     if digest := cache_digests.recorded_digest(file):
-        is_whole = cache_digests.matches(file, digest)
-        if not is_whole and cache_digests.is_edited(file):
-            return _EDITED  # a note of damage would make the next start replace somebody's work
-        if blob := cache_digests.blob_of(file):
-            cache_digests.remember(blob, is_whole)
-        return None if is_whole else "its digest is not the hub's"
+        return None if cache_digests.matches(file, digest) else "its digest is not the hub's"
     try:
         if file.suffix == ".safetensors":
             tensors = safetensors_file.raw(file).items()

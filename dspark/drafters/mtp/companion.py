@@ -93,7 +93,6 @@ def _on_hub(repository: str, model: Path) -> Path | None:
             shared_files.put_bytes(note, chosen.encode())
     if not chosen:
         return None
-    hub.mend(repository, snapshot, gguf_files(chosen))
     if not hub_cache.is_whole(snapshot, chosen):
         with hub.explained(repository):
             hub.fetch_weights(hub_api.listing(repository, commit), f"{chosen} of {repository}", gguf_files(chosen))
