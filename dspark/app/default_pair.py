@@ -32,11 +32,11 @@ def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[s
     if machine.engine == LLAMA or binding.fill(Options, machine).needs_llama:  # it reads only GGUFs
         return embedded, http
     if config.enabled and config.model is not None and kind_of(config.model, config.method) is dspark_checkpoint:
-        named = drafter_config.read(hub.locate_drafter(config.model, drafter_config.from_json))
+        named = drafter_config.read(hub.locate_drafter(config.model, drafter_config.from_json).download())
         if named.tap_size != drafter_config.read(DEFAULT_DRAFTER).tap_size:  # trained without --target too
             return embedded, http
     try:
-        hub.locate(TARGET)
+        hub.locate(TARGET).download()
     except UserError as error:
         console.say(f"warning: serving the smaller --target embedded instead of {error}")
         return embedded, http

@@ -75,9 +75,8 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     from dspark.drafters.draft_model import ModelSpec
     from dspark.drafters.mtp import kind as mtp
     from dspark.models.engines.shares import check_ranks
-    from dspark.startup import context_length
     from dspark.targets.identity import tokenizer_hash
-    from dspark_workers.server import find_drafter, follow
+    from dspark_workers.server import find_drafter, follow, plan_drafter
 
     source, kind, spec, loading = find_drafter(settings)
     if kind is mtp:
@@ -87,8 +86,7 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     sizes, identity = kind.sizes(spec.location), spec.compatibility(source, tokenizer_hash(source.tokenizer()))
     check_ranks(sizes, place.size)
     if not machine.max_context:  # nodes that choose for themselves must come to the same
-        memory = context_length.free_memory(machine.device, steady=not place.owns_group)
-        length = context_length.of_drafter(kind, spec, loading, memory * place.memories(machine.device)).tokens
+        length = plan_drafter(spec, loading, place.memories(machine.device), steady=not place.owns_group).context.tokens
         machine, settings = replace(machine, max_context=length), replace(settings, length=length)
     weights = spec.weights_digest(source.digest_whole_files) if isinstance(spec, CheckpointSpec) else None
     facts = {

@@ -14,14 +14,7 @@ from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.llama_cpp.library import SWITCH
 from dspark.models.engines.llama_cpp.llama_install import CPU, GUIDE, Backend
 from dspark.models.files.target_source import TargetSource
-from dspark.targets.source import GgufSource, open_target, servable
-
-
-class _Judged(Exception):
-    """Ends a download after the headers."""
-
-    def __init__(self, needs: bool | None) -> None:
-        self.needs = needs
+from dspark.targets.source import GgufSource, locate, servable
 
 
 def _needs(source: TargetSource) -> bool | None:
@@ -51,14 +44,9 @@ def _check_is_whole(source: GgufSource) -> None:
 
 def needs_llama(target: str) -> bool | None:
     """Whether dspark's own engines refuse it. None where it is no GGUF or a damaged one, which `serve` explains."""
-
-    def judge(source: TargetSource) -> None:
-        raise _Judged(_needs(source))
-
     try:
-        return _needs(open_target(target, admit=judge))
-    except _Judged as judged:
-        return judged.needs
+        located = locate(target)  # its headers last as long as it does
+        return _needs(located.source)
     except UserError:
         return None
 

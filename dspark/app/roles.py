@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker, memory_plan
+from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker
 from dspark.app.console import say
 from dspark.app.settings import Decoding, Drafting, Link, Machine, WorkerHttp
 from dspark.models.engines import register
@@ -22,9 +22,8 @@ from dspark.process.device_health import check_device
 
 if TYPE_CHECKING:
     from dspark.app.placement import Place
-    from dspark.startup.pair import Pair
+    from dspark.startup.pair import Described, Pair
     from dspark.startup.speculative import ResolvedDrafter
-    from dspark.targets.source import Admit
     from dspark_spark.build import Spark
     from dspark_workers.server import WorkerSettings
 
@@ -54,53 +53,87 @@ def prepare(machine: Machine) -> Machine:
     return machine
 
 
-def admission(machine: Machine, place: Place | None = None) -> Admit:
-    """What the target of a prepared machine must pass before it is downloaded."""
-    from dspark.startup.admission import for_verifier
+def describe(machine: Machine, place: Place | None = None) -> Described:
+    """The first two `steps` of start-up, for the target of a prepared machine. Raises UserError, as all of them do."""
+    from dspark.startup import steps
+    from dspark.targets.source import locate
 
-    def memory() -> float:
-        from dspark.startup import context_length
-
-        check_device(machine.device)
-        memories = place.memories(machine.device) if place else 1
-        return context_length.free_memory(machine.device, steady=True) * memories
-
-    return for_verifier(_verifier_options(machine, place), memory)
+    options = binding.fill(Options, machine, ranks=place.size if place else 1, role="verifier")
+    return steps.describe(locate(machine.target, machine.digest_whole_files), options)
 
 
-def _verifier_options(machine: Machine, place: Place | None) -> Options:
-    return binding.fill(Options, machine, ranks=place.size if place else 1, role="verifier")
+def start(
+    machine: Machine,
+    target: Described,
+    speculative: str,
+    place: Place | None = None,
+    *,
+    workers: int = 0,
+    has_workers: bool | None = None,
+) -> tuple[Machine, Pair]:
+    """Choose, fit and download. workers: how many will run the drafter on the same device, with the same context."""
+    from dspark.startup import steps
+    from dspark.startup.speculative import parse
+
+    pair = steps.choose(target, parse(speculative), say, has_workers=has_workers)
+    machine, pair = fit(machine, pair, place, workers)
+    return machine, steps.download(pair, say)
+
+
+def fit(machine: Machine, pair: Pair, place: Place | None = None, workers: int = 0) -> tuple[Machine, Pair]:
+    """`steps.fit` by a machine's options, and the machine with what the plan has chosen."""
+    from dspark.startup import steps
+    from dspark.startup.plan import Wishes
+
+    wishes = Wishes(
+        slots=machine.slots,
+        context=machine.max_context,
+        kv_cache_tokens=machine.kv_cache_tokens,
+        caches_prefixes=machine.enable_prefix_caching,
+        saved_gib=machine.prefix_cache_gib,
+    )
+    pair = steps.fit(pair, wishes, say, _worker_options(machine), workers, _memories(machine, place))
+    assert pair.plan is not None
+    if pair.plan.draft_layers is not None:
+        machine = replace(machine, n_gpu_layers_draft=pair.plan.draft_layers)
+    return replace(machine, max_context=pair.plan.context.tokens, prefix_cache_gib=pair.plan.saved_gib), pair
+
+
+def _worker_options(machine: Machine) -> Options:
+    return binding.fill(Options, llama_options.of_local_worker(machine))
+
+
+def _memories(machine: Machine, place: Place | None) -> int:
+    return place.memories(machine.device) if place else 1
 
 
 def open_engine(machine: Machine, place: Place | None = None) -> ModelEngine:
-    """Open the target of a prepared machine, and choose its engine. May download; raises UserError."""
-    from dspark.targets.source import open_target
+    """Start-up without a drafter and a plan, for a rank above 0."""
+    from dspark.startup import steps
 
-    source = open_target(machine.target, machine.digest_whole_files, admission(machine, place))
-    return register.choose(source, _verifier_options(machine, place))
+    steps.admit(target := describe(machine, place), _memories(machine, place))
+    return steps.download_target(target).engine
 
 
 def open_pair(
-    machine: Machine,
-    speculative: str,
-    log: Callable[[str], None] = say,
-    *,
-    place: Place | None = None,
-    has_workers: bool | None = None,
+    machine: Machine, speculative: str, log: Callable[[str], None] = say, *, has_workers: bool | None = None
 ) -> Pair:
-    """`open_engine`, and the drafter that a --speculative-config names or leaves open."""
-    from dspark.startup.pair import find_pair
+    """Start-up without a plan, for checks and benchmarks that give the context themselves."""
+    from dspark.startup import steps
     from dspark.startup.speculative import parse
 
     wanted = parse(speculative)
-    return find_pair(machine.target, open_engine(machine, place), wanted, log, has_workers=has_workers)
+    steps.admit(target := describe(machine))
+    return steps.download(steps.choose(target, wanted, log, has_workers=has_workers), log)
 
 
 def announce_loading(machine: Machine, engine: ModelEngine) -> None:
     """Say what will compute the target, and how."""
-    from dspark.models.engines.llama_cpp.offload import whereabouts
-
-    how = f"--engine {engine.name}, {engine.dtype}, {whereabouts(engine)}, {machine.threads} threads"
+    where = engine.options.device
+    if engine.gpus and (offload := engine.footprint().offload):
+        every, names = len(offload.parts) - 1, " and ".join(gpu.name for gpu in offload.gpus)
+        where = f"{every if offload.layers is None else offload.layers} of {every} layers on {names}"
+    how = f"--engine {engine.name}, {engine.dtype}, {where}, {machine.threads} threads"
     how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
     say(f"loading the target {machine.target!r} ({how})")
     if machine.enable_prefix_caching and not engine.description.copies_prefixes:
@@ -147,6 +180,7 @@ def local_workers(
 
     scheme: TCP by default, so that a benchmark can put a relay in between.
     """
+    from dspark.drafters.draft_model import ModelSpec
     from dspark.drafters.register import kind_of
 
     check_device(machine.device)
@@ -158,7 +192,9 @@ def local_workers(
         yield []
         return
     # Both raise for a drafter that no worker of ours can load.
-    if memory_plan.draft_model(machine, resolved) is None:
+    if isinstance(resolved.config, ModelSpec):
+        resolved.config.engine(_worker_options(machine))
+    else:
         kind_of(str(resolved.directory)).sizes(resolved.directory)
     drafting = drafting or Drafting()
     if not resolved.in_passes and resolved.depth > resolved.config.usual_depth:
@@ -229,7 +265,8 @@ def load_spark(
     check_device(machine.device)
     has_workers = bool(others.get("worker") or others.get("workers_file"))
     pair = pair or open_pair(machine, decoding.speculative, lambda line: None, has_workers=has_workers)
-    machine = machine if machine.max_context else memory_plan.with_context(machine, pair)
+    if not machine.max_context:
+        machine, pair = fit(machine, pair)
     others["engine"] = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
     return build(pair, binding.fill(SparkSettings, decoding, link or Link(), **others))
 

@@ -26,7 +26,7 @@ from dspark.startup.capacity import VERIFIER_SLOTS
 class Machine:
     """For every role on one machine: the engines' `Options`, `EngineSettings`, `WorkerSettings` and local workers.
 
-    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `memory_plan.with_context` a context of 0
+    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `roles.fit` a context of 0
     and a `prefix_cache_gib` of None.
     """
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from dspark.drafters.blocks.drafter_layouts import LAYOUTS
 from dspark.drafters.kind import Drafter, Loading
-from dspark.drafters.small_model.contexts import Model, ModelContexts
+from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel
 from dspark.drafters.translation.drafter import TranslatingDrafter
@@ -24,12 +24,13 @@ from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Share
 from dspark.models.files.target_source import TargetSource
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets import identity
 from dspark.targets.outline import TargetOutline
-from dspark.targets.source import EMBEDDED, open_target
+from dspark.targets.source import EMBEDDED, LocatedTarget, locate, open_target
 from dspark_proto import Compatibility, Dtype
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class ModelSpec:
     """A `DrafterSpec`. drafted: how many of the first ids both models have."""
 
     location: Path
-    source: TargetSource
+    located: LocatedTarget
     vocab_size: int
     max_context: int
     drafted: int = 0
@@ -61,10 +62,26 @@ class ModelSpec:
     usual_support: None = None
     tail: None = None
 
-    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+    @property
+    def source(self) -> TargetSource:
+        return self.located.source
+
+    def footprint(self, options: Options) -> Footprint:
+        return replace(self.engine(options).footprint(), states_per_slot=LINE_STATES)
+
+    def download(self) -> None:
         with _as_drafter(self.location):
+            self.located.download()
+
+    def has_tokens_of(self, target: TargetOutline, tokenizer_hash: bytes) -> bool:
+        """Otherwise its drafts are translated. Raises ModelConfigError where they cannot be."""
+        with _as_drafter(self.location), self.located.files.named():
             own = register.read_tokenizer(self.source)
-        is_same = identity.tokenizer_hash(own) == tokenizer_hash or not _other_tokens(self.location, own, target)
+        return identity.tokenizer_hash(own) == tokenizer_hash or not _other_tokens(self.location, own, target)
+
+    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        is_same = self.has_tokens_of(target, tokenizer_hash)
+        self.download()
         self.source.digest_whole_files = target.digest_whole_files
         return Compatibility(
             vocab_size=self.vocab_size,
@@ -79,7 +96,8 @@ class ModelSpec:
 
     def engine(self, options: Options) -> ModelEngine:
         """The one that a worker with these options takes. Raises ModelConfigError."""
-        return _engine(self.source, options)
+        with self.located.files.named():
+            return _engine(self.source, options)
 
 
 def claims(where: str) -> bool:
@@ -100,9 +118,12 @@ def claims(where: str) -> bool:
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
     with _as_drafter(where):
-        source = open_target(where)
-        own = register.choose(source, Options()).description
-    return ModelSpec(Path(where), source, target.vocab_size, own.max_context, min(own.vocab_size, target.vocab_size))
+        located = locate(where)
+        with located.files.named():
+            own = register.choose(located.source, Options()).description
+            if not located.files.is_whole:
+                register.read_tokenizer(located.source)
+    return ModelSpec(Path(where), located, target.vocab_size, own.max_context, min(own.vocab_size, target.vocab_size))
 
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:

@@ -12,6 +12,8 @@ from typing import NoReturn
 
 from dspark.drafters.kind import Loading
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.engines.engine import Options
+from dspark.models.engines.footprint import Footprint
 from dspark.targets.outline import TargetOutline
 from dspark_proto import FINAL_NORM, Compatibility, Dtype
 from dspark_proto.facts_file import facts_from_file
@@ -57,6 +59,12 @@ class ForeignSpec:
                 f"{self.location}: tap_layers {taps}: give ascending layer numbers from 0 to {target.layers - 1}, "
                 f"or {FINAL_NORM} for the tap behind the final norm"
             )
+
+    def footprint(self, options: Options) -> Footprint:
+        return Footprint(max_context=self.max_context)
+
+    def download(self) -> None:
+        """It has no files here but its facts."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self._expect(target_identity=target.identity(), tokenizer_hash=tokenizer_hash)

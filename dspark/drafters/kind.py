@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
 from dspark.models.engines.engine import AUTO, Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Shareable
 from dspark.models.segments import FINAL_NORM, Logits, Taps
 from dspark.targets.outline import TargetOutline
@@ -67,6 +68,12 @@ class DrafterSpec(Protocol):
 
     @property
     def max_context(self) -> int: ...
+
+    def footprint(self, options: Options) -> Footprint:
+        """What one worker with these options takes for it. Raises ModelConfigError."""
+
+    def download(self) -> None:
+        """Fetch those of its files that a verifier needs too, for `compatibility`. Raises ModelConfigError."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Its identity: what both sides say in HELLO. Raises ModelConfigError."""
@@ -289,7 +296,7 @@ class Kind(Protocol):
         """Whether this is one of its drafters, by a look that downloads no weights."""
 
     def read(self, where: str, target: DecoderConfig | TargetSizes) -> DrafterSpec:
-        """The drafter, checked against the target."""
+        """The drafter, checked against the target. Its weights may still be on the hub."""
 
     def load(self, location: Path, target: TargetOutline, loading: Loading) -> Drafter:
         """On a worker's only rank, or its leader."""

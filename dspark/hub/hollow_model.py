@@ -1,24 +1,28 @@
 """A model of the hub with its headers and without its weights, so that engines can judge it before its download.
 
 Its files have their true sizes, with holes where the weights would be. So every reader takes them as they are.
+Only the rotary factors and the last norm are there, since they belong to its configuration and tell its drafter.
 """
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from dspark.hub import hub_api
 from dspark.hub.hub_api import Listing, NoRangesError
+from dspark.models.config import ModelConfigError
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_config import ROPE_TENSORS
 from dspark.models.files.gguf_container import places_in_header
 
 FIRST_BYTES = 1 << 18
 """Enough for a header without a vocabulary. A GGUF does not say how long its header is, so each request takes more."""
+_LAST_NORM = re.compile(r"((model|language_model)\.)*norm\.weight")
 
 
 class _NoRoomError(Exception):
@@ -84,7 +88,7 @@ def _gguf(file: _Hollow) -> None:
     known = len(file.start)
     while (places := places_in_header(file.path, known)) is None:
         known += len(file.fill(known, 3 * known))
-    for name in ROPE_TENSORS & places.keys():
+    for name in {*ROPE_TENSORS, "output_norm.weight"} & places.keys():
         file.fill(*places[name])
 
 
@@ -92,3 +96,7 @@ def _safetensors(file: _Hollow) -> None:
     known, end = len(file.start), min(safetensors_file.header_bytes(file.start), file.size)
     if end > known:
         file.fill(known, end - known)
+    with suppress(ModelConfigError):  # its reader says what is wrong
+        for name, place in safetensors_file.places(file.path).items():
+            if _LAST_NORM.fullmatch(name):
+                file.fill(*place)

@@ -11,7 +11,8 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -51,16 +52,6 @@ REMEMBERED_S = 24 * 3600
 
 Check = Callable[[dict[str, Any]], object]
 """Gets a config.json before the weights are downloaded, and raises ModelConfigError if it is of no use."""
-Admit = Callable[[Path], None]
-"""Gets a `hollow_model` before the weights are downloaded, and raises ModelConfigError if they would be of no use."""
-
-
-class TooLargeError(ModelConfigError):
-    """file_bytes: a GGUF below this size may fit."""
-
-    def __init__(self, text: str, file_bytes: float) -> None:
-        super().__init__(text)
-        self.file_bytes = file_bytes
 
 
 class _Role(NamedTuple):
@@ -74,27 +65,93 @@ _TARGET = _Role("--target", (("config.json",), ("tokenizer.json", "tekken.json")
 _DRAFTER = _Role("the drafter", (("config.json",),))
 
 
-def locate_drafter(where: str | Path, check: Check | None = None) -> Path:
+@dataclass
+class Located:
+    """path: the file or directory that a name stands for, once `download` has fetched `weights` of `listed`."""
+
+    path: Path
+    listed: Listing | None = None
+    weights: Sequence[str] = ()
+    tag: str = ""
+    role: _Role = _TARGET
+    _hollows: list[Path] = field(default_factory=list, compare=False)
+    _temporary: ExitStack = field(default_factory=ExitStack, compare=False)
+
+    @property
+    def is_whole(self) -> bool:
+        return self.listed is None
+
+    def headers(self, gguf: str | None = None) -> Path | None:
+        """In place of `path`, or of another GGUF of the listing, a `hollow_model` that lasts until the download.
+
+        None where the hub gives no parts of files. Raises ModelConfigError.
+        """
+        assert self.listed is not None
+        weights, is_gguf = gguf_files(gguf) if gguf else self.weights, gguf or self.path.suffix == ".gguf"
+        described = [] if is_gguf else [self.path / name for name in DESCRIPTIONS if (self.path / name).is_file()]
+        with explained(self.listed.repository, self.tag, self.role):
+            folder = self._temporary.enter_context(hollow_model(self.listed, weights, described))
+        if folder is None:
+            return None
+        self._hollows.append(folder)
+        return folder / weights[0] if is_gguf else folder
+
+    @contextmanager
+    def named(self) -> Iterator[None]:
+        """An error about the headers names the repository instead of their temporary folder."""
+        try:
+            yield
+        except ModelConfigError as error:
+            for folder in self._hollows if self.listed else ():
+                error.args = (str(error).replace(str(folder), cast(Listing, self.listed).repository),)
+            raise
+
+    def smaller_ggufs(self, most: float) -> str:
+        """The tags of the repository's largest other files below so many bytes."""
+        if (listed := self.listed) is None or self.path.suffix != ".gguf":
+            return ""
+        others = (name for name in gguf_names.models(list(listed.files)) if name != self.weights[0])
+        sizes = {name: _size(listed, gguf_files(name)) for name in others}
+        fitting = sorted((name for name in sizes if 0 < sizes[name] < most), key=lambda name: -sizes[name])
+        return ", ".join(f":{gguf_names.short_name(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting[:3])
+
+    def download(self) -> Path:
+        """Raises ModelConfigError."""
+        if (listed := self.listed) is not None:
+            repository, is_gguf = listed.repository, self.path.suffix == ".gguf"
+            with explained(repository, self.tag, self.role):
+                fetch_weights(listed, f"{self.path.name} of {repository}" if is_gguf else repository, self.weights)
+                # Moving `main` for one GGUF would hide those that were fetched before, from other tools too.
+                if not is_gguf or cached_snapshot(repository) is None:
+                    hub_cache.refer_to(listed)
+            if is_gguf:
+                hub_cache.note_gguf(repository, self.tag, self.path)
+            self.listed = None
+            self._temporary.close()
+        return self.path
+
+
+def locate_drafter(where: str | Path, check: Check | None = None) -> Located:
     """The directory of a drafter. `run/checkpoint` of a training that has not ended is no name on the hub."""
     path = Path(where).expanduser()
-    return path if path.parent.is_dir() else locate(str(where), _DRAFTER, check=check)
+    return Located(path) if path.parent.is_dir() else locate(str(where), _DRAFTER, check)
 
 
-def locate(where: str, role: _Role = _TARGET, admit: Admit | None = None, check: Check | None = None) -> Path:
-    """The file or directory that a model's name stands for; what exists on disk wins. Raises ModelConfigError."""
+def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Located:
+    """What exists on disk wins. Of the hub's files, all but the weights are fetched. Raises ModelConfigError."""
     path = Path(where).expanduser()
     if path.exists() or not NAME.fullmatch(where):
-        return path
+        return Located(path)
     repository, _, tag = where.partition(":")
     found = _cached(repository, tag, role)
     if found is None:
         with explained(repository, tag, role):
-            return _download(repository, tag, role, admit, check)
+            return _on_hub(repository, tag, role, check)
     if found.suffix == ".gguf":
         hub_cache.note_gguf(repository, tag, found)
     elif role is _TARGET:
         _look_for(repository, found, "tokenizer_config.json")
-    return found
+    return Located(found)
 
 
 def _look_for(repository: str, snapshot: Path, name: str) -> None:
@@ -121,7 +178,7 @@ def indexed_weights(repository: str, snapshot: Path) -> list[str]:
 
 
 def is_cached(repository: str) -> bool:
-    """Whether `locate` finds the model without a download."""
+    """Whether `locate` finds the model whole."""
     return _cached(repository, "", _TARGET) is not None
 
 
@@ -141,7 +198,7 @@ def has_safetensors(listed: Listing) -> bool:
     return "config.json" in names and bool({SINGLE, INDEX} & names) and any(n.endswith(".safetensors") for n in names)
 
 
-def _download(repository: str, tag: str, role: _Role, admit: Admit | None, check: Check | None) -> Path:
+def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Located:
     at_hand = hub_cache.any_cached_gguf(repository, tag) if role is _TARGET else None
     try:
         listed = hub_api.listing(repository, patient=at_hand is None)
@@ -150,38 +207,18 @@ def _download(repository: str, tag: str, role: _Role, admit: Admit | None, check
             raise
         reason = hub_api.diagnosis(error)
         print(f"taking {at_hand.name} from the cache, since the hub fails ({reason})", file=sys.stderr, flush=True)
-        return at_hand
+        return Located(at_hand)
     if tag or not has_safetensors(listed):
-        return _download_gguf(listed, tag, role, admit)
+        name, main = _chosen_gguf(listed, tag, role), cached_snapshot(repository)
+        if main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
+            hub_cache.note_gguf(repository, tag, main / name)
+            return Located(main / name)
+        return Located(listed.snapshot / name, listed, gguf_files(name), tag, role)
     spare = "tekken.json" if "tokenizer.json" in listed.files else None
-    descriptions = [name for name in DESCRIPTIONS if name in listed.files and name != spare]
-    folder = download.fetch(listed, descriptions)
+    folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != spare])
     if check:
         check(read_json(folder / "config.json"))
-    weights = for_text(folder, _weights_in(listed))
-    if admit:
-        _ask(admit, listed, weights, [folder / name for name in descriptions])
-    fetch_weights(listed, repository, weights)
-    hub_cache.refer_to(listed)
-    return folder
-
-
-def _download_gguf(listed: Listing, tag: str, role: _Role, admit: Admit | None) -> Path:
-    repository, name, main = listed.repository, _chosen_gguf(listed, tag, role), cached_snapshot(listed.repository)
-    if main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
-        file = main / name
-    else:
-        try:
-            if admit:
-                _ask(admit, listed, gguf_files(name))
-        except TooLargeError as error:
-            raise ModelConfigError(f"{error}{_smaller_ggufs(listed, name, error.file_bytes)}") from None
-        fetch_weights(listed, f"{Path(name).name} of {repository}", gguf_files(name))
-        if main is None:  # moving it would hide what was fetched before, from other tools too
-            hub_cache.refer_to(listed)
-        file = listed.snapshot / name
-    hub_cache.note_gguf(repository, tag, file)
-    return file
+    return Located(folder, listed, for_text(folder, _weights_in(listed)), tag, role)
 
 
 def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
@@ -196,24 +233,6 @@ def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
         raise ModelConfigError(f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
     lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
     raise ModelConfigError(f"{start} {lacking}")
-
-
-def _smaller_ggufs(listed: Listing, refused: str, most: float) -> str:
-    sizes = {name: _size(listed, gguf_files(name)) for name in gguf_names.models(list(listed.files)) if name != refused}
-    fitting = sorted((name for name in sizes if 0 < sizes[name] < most), key=lambda name: -sizes[name])
-    hints = ", ".join(f":{gguf_names.short_name(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting[:3])
-    return hints and f"; smaller files there are {hints}"
-
-
-def _ask(admit: Admit, listed: Listing, weights: Sequence[str], descriptions: Sequence[Path] = ()) -> None:
-    """Where the headers cannot be had alone, the model is judged after its download."""
-    with hollow_model(listed, weights, descriptions) as folder:
-        if folder is not None:
-            try:
-                admit(folder if descriptions else folder / weights[0])
-            except ModelConfigError as error:
-                error.args = (str(error).replace(str(folder), listed.repository),)
-                raise
 
 
 def _size(listed: Listing, names: Sequence[str]) -> int:

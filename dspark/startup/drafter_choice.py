@@ -22,7 +22,6 @@ from dspark.startup.siblings import Sibling, sibling_of, small_models
 from dspark.startup.speculative import SHIPPED, SUFFIX, TRAINING, NoDrafterError, SpeculativeConfig, model_mark
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline, open_outline
-from dspark.targets.source import Admit, servable
 
 _OTHERWISE = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
 
@@ -38,7 +37,7 @@ def usual_drafter(
     revision: str | None = None,
     outline: TargetOutline | None = None,
 ) -> str:
-    """The drafter for a worker; may download it. Raises NoDrafterError.
+    """The drafter for a worker. Raises NoDrafterError.
 
     option: how to name another. outline: the target's, where the caller has opened it.
     """
@@ -106,7 +105,7 @@ def _small_model(
     say(f"drafts come from {what} {name} ({cost}); choose otherwise with {option}")
     try:
         spec = draft_model.read(name, target.config)
-        spec.compatibility(target, tokenizer_hash(target.tokenizer()))
+        spec.has_tokens_of(target, tokenizer_hash(target.tokenizer()))
     except ModelConfigError as error:
         raise NoSiblingError(str(error)) from None
     return name, spec
@@ -130,15 +129,12 @@ def _on_offer(sibling: Sibling, what: str, ask_again: bool) -> str:
     raise NoSiblingError(f"{what} {', and '.join(reasons)}: once it can, run `hf download {name}`")
 
 
-def needs_worker(wanted: SpeculativeConfig, target_name: str, admit: Admit = servable) -> bool:
-    """Whether the choice would be a drafter in a worker, even where there is none. Downloads no drafter, but a target
-    that is a GGUF, with its companion file.
-    """
+def needs_worker(wanted: SpeculativeConfig, target_name: str, target: TargetOutline) -> bool:
+    """Whether the choice would be a drafter in a worker, even where there is none."""
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted.enabled and not wanted.copies_only
     if deepseek_v4.inside(target_name):
         return True
-    target = open_outline(target_name, admit=admit)
     return sibling_of(target.config) is not None or model_mark(target) in SHIPPED or brings_head(target_name, target)
 
 

@@ -10,6 +10,7 @@ from dspark.models.engines.engine import ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
+from dspark.startup.plan import Plan
 from dspark.startup.speculative import (
     SUFFIX,
     CopySettings,
@@ -17,20 +18,48 @@ from dspark.startup.speculative import (
     ResolvedDrafter,
     SpeculativeConfig,
     copy_settings,
-    resolve,
+    read_drafter,
 )
 from dspark.targets.outline import SourceOutline
+from dspark.targets.source import LocatedTarget
 from dspark_proto.limits import DEPTH_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
-    """Nothing is loaded yet. engine: the target's. speculative: with the choice made. drafter: None without workers."""
+class Described:
+    """A target with the engine that will compute it."""
 
+    located: LocatedTarget
     engine: ModelEngine
     outline: SourceOutline
+
+
+@dataclass(frozen=True, slots=True)
+class Pair:
+    """Nothing is loaded yet. speculative: with the choice made. drafter: None without workers.
+
+    is_named: the user has named the drafter, so copies cannot take its place. plan: once it is fitted.
+    """
+
+    target: Described
     speculative: SpeculativeConfig
     drafter: ResolvedDrafter | None
+    is_named: bool = True
+    plan: Plan | None = None
+
+    @property
+    def engine(self) -> ModelEngine:
+        return self.target.engine
+
+    @property
+    def outline(self) -> SourceOutline:
+        return self.target.outline
+
+    def with_copies(self, because: str, say: Callable[[str], None]) -> Pair:
+        """In place of a drafter that dspark has chosen and cannot use."""
+        say(f"warning: drafts are copied from each request's own text instead, because {because}")
+        speculative = self.speculative.model_copy(update={"method": SUFFIX, "model": None})
+        return replace(self, speculative=speculative, drafter=None)
 
     def tokenizer(self) -> ChatTokenizer:
         return self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
@@ -42,42 +71,37 @@ class Pair:
 
 
 def find_pair(
-    target_name: str,
-    engine: ModelEngine,
-    wanted: SpeculativeConfig,
-    say: Callable[[str], None],
-    *,
-    has_workers: bool | None,
+    target: Described, wanted: SpeculativeConfig, say: Callable[[str], None], *, has_workers: bool | None
 ) -> Pair:
-    """May download the drafter. Raises ModelConfigError.
+    """Raises ModelConfigError.
 
     has_workers: the user has started a drafter somewhere, so there is no falling back to copies or to no drafts.
     None: the caller starts the workers that it needs.
     """
-    outline, deepest = SourceOutline(engine.source, engine.description), _deepest(engine)
+    target_name, engine, outline, deepest = target.located.name, target.engine, target.outline, _deepest(target.engine)
     if wanted.enabled and deepest < (wanted.num_speculative_tokens or 1):
         say(f"a round has at most {deepest} drafts, since the engine {engine.name} can take back no more")
     if not deepest:
-        return Pair(engine, outline, SpeculativeConfig(num_speculative_tokens=0), None)
+        return Pair(target, SpeculativeConfig(num_speculative_tokens=0), None)
     chosen, spec = drafter_choice.choose(wanted, target_name, say, has_workers=has_workers, outline=outline)
     try:
-        drafter = resolve(chosen, target_name, engine.description, outline=outline, spec=spec)
+        drafter = read_drafter(chosen, target_name, engine.description, outline=outline, spec=spec)
     except NoDrafterError as error:
         if has_workers:
             raise
         say(f"warning: the target runs alone, because {error}")
-        return Pair(engine, outline, chosen, None)
+        return Pair(target, chosen, None)
     if drafter is None:
-        return Pair(engine, outline, chosen, None)
+        return Pair(target, chosen, None)
     missing = [layer for layer in drafter.config.target_layer_ids if layer not in engine.description.tap_layers]
+    pair = Pair(target, chosen, replace(drafter, depth=min(drafter.depth, deepest)), is_named=chosen == wanted)
     if not missing:
-        return Pair(engine, outline, chosen, replace(drafter, depth=min(drafter.depth, deepest)))
+        return pair
     read = "the hidden state behind the last norm" if FINAL_NORM in missing else f"layers {missing}"
     reason = f"the drafter {drafter.directory} reads {read}, of which the engine {engine.name} gives no taps"
-    if has_workers or chosen == wanted:
+    if has_workers or pair.is_named:
         raise ModelConfigError(f'{reason}: name a draft model instead, or use {{"method": "{SUFFIX}"}}')
-    say(f"warning: drafts are copied from each request's own text instead, because {reason}")
-    return Pair(engine, outline, wanted.model_copy(update={"method": SUFFIX}), None)
+    return pair.with_copies(reason, say)
 
 
 def _deepest(engine: ModelEngine) -> int:

@@ -13,7 +13,7 @@ import hashlib
 import math
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
@@ -227,6 +227,16 @@ def shipped_drafter(target_name: str, option: str, outline: TargetOutline | None
 
 
 def resolve(
+    speculative: SpeculativeConfig, target_name: str, target: DecoderConfig | TargetSizes, **known: Any
+) -> ResolvedDrafter | None:
+    """`read_drafter` and its download in one call, for a verifier that plans no memory."""
+    drafter = read_drafter(speculative, target_name, target, **known)
+    if drafter:
+        drafter.config.download()
+    return drafter
+
+
+def read_drafter(
     speculative: SpeculativeConfig,
     target_name: str,
     target: DecoderConfig | TargetSizes,

@@ -40,7 +40,7 @@ def generation_config(choice: str, target: str) -> Mapping[str, Any]:
         return {}
     if choice == AUTO and target == "embedded":
         return EMBEDDED_SAMPLING
-    path = hub.locate(target) if choice == AUTO else Path(choice).expanduser()
+    path = hub.locate(target).download() if choice == AUTO else Path(choice).expanduser()
     if choice == AUTO and path.suffix == ".gguf" and path.is_file():
         return _of_gguf(GgufContainer(path).under("general.sampling."))
     if (file := path / FILE).is_file():

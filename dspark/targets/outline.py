@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from dspark.hub import partial_model
+from dspark.hub.hub import Located
 from dspark.hub.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
 from dspark.hub.partial_model import PartialModel
 from dspark.models import families
@@ -32,7 +33,7 @@ from dspark.models.files.tensor_names import OUTSIDE_LAYERS, unwrapped
 from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE, has_drafter
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import stored_tokenizer
-from dspark.targets.source import EMBEDDED, Admit, GgufSource, open_target
+from dspark.targets.source import EMBEDDED, GgufSource, locate
 
 IDENTITY = "dspark-outline.json"
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
@@ -72,10 +73,17 @@ class TargetOutline(Protocol):
 class SourceOutline:
     """Of a target whose files are open already. Its tokenizer is read once, and may be an engine's.
 
-    parts: where the source is such a model's GGUF.
+    parts: where the source is such a model's GGUF. awaited: its files, where the source may have only their headers.
     """
 
-    def __init__(self, source: TargetSource, config: TargetSizes, parts: PartialModel | None = None) -> None:
+    def __init__(
+        self,
+        source: TargetSource,
+        config: TargetSizes,
+        parts: PartialModel | None = None,
+        awaited: Located | None = None,
+    ) -> None:
+        self.awaited = None if awaited is None or awaited.is_whole else awaited
         self.name, self.digest_whole_files, self.config = source.name, source.digest_whole_files, config
         self.path, self._source, self._parts = source.path, source, parts
         self._tokenizer: ChatTokenizer | None = None
@@ -218,20 +226,23 @@ def open_outline(
     where: str,
     digest_whole_files: bool = False,
     revision: str | None = None,
-    admit: Admit = read_tokenizer,
     *,
     in_parts: bool = False,
 ) -> TargetOutline:
     """Takes the names that `open_target` takes. Raises ModelConfigError.
 
-    revision: of a model on the hub. admit: is asked about a GGUF, which is downloaded whole. in_parts: of a model
+    revision: of a model on the hub. A GGUF is downloaded whole. in_parts: of a model
     on the hub that may have an MTP head, only the tensors that are read are downloaded, unless all must be digested.
     """
     files = None if where == EMBEDDED else find_files(where, revision)
     if in_parts and not digest_whole_files and (partial := _in_parts(where, files)) is not None:
         return partial
     if files is None:
-        source = open_target(where, digest_whole_files, admit)
+        located = locate(where, digest_whole_files)
+        if not located.files.is_whole:
+            with located.files.named():
+                read_tokenizer(located.source)
+        source = located.download()
         assert isinstance(source, GgufSource)
         return SourceOutline(source, source.file.sizes())
     return DirectoryOutline(files.repository or files.directory.resolve().name.lower(), files, digest_whole_files)

@@ -6,7 +6,7 @@ lazily, so that a worker can read the embedding alone and `--help` reads nothing
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from pathlib import Path
@@ -16,7 +16,7 @@ from dspark.hub.model_files import ModelFiles
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, naming, read_json
 from dspark.models.engines import register
-from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.engines.engine import Options
 from dspark.models.families.family import Family, Fields
 from dspark.models.files import checkpoint_tensors, safetensors_file, tensor_names
 from dspark.models.files.gguf_source import embedded_gguf
@@ -97,42 +97,63 @@ class DirectorySource:
         return len(weight_files(self.path)) < len(listed_weights(self.path))
 
 
-Admit = Callable[[TargetSource], object]
-"""Gets a model of the hub with its headers only, and raises ModelConfigError where its download would be of no use."""
+class LocatedTarget:
+    """What a name stands for. Of a model that is still on the hub, `source` has only the headers until `download`."""
+
+    def __init__(self, name: str, files: hub.Located, digest_whole_files: bool) -> None:
+        self.name, self.files = name, files
+        headers = None if files.is_whole else files.headers()
+        if headers is None and not files.is_whole:
+            _remember_identity(self._source(files.download(), digest_whole_files))
+        self.source = self._source(headers or files.path, digest_whole_files)
+
+    def download(self) -> TargetSource:
+        """Raises ModelConfigError."""
+        if not self.files.is_whole:
+            self.source = self._source(self.files.download(), self.source.digest_whole_files)
+            _remember_identity(self.source)
+        return self.source
+
+    def _source(self, path: Path, digest_whole_files: bool) -> TargetSource:
+        if self.name == EMBEDDED:
+            return GgufSource("smollm2-135m-instruct", path, digest_whole_files)
+        hub_name = self.name if path != Path(self.name).expanduser() else None
+        if path.suffix == ".gguf" and path.is_file():
+            return GgufSource(hub_name or Path(GGUF_PART.sub("", path.name)).stem.lower(), path, digest_whole_files)
+        if (path / "config.json").is_file():
+            return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
+        raise ModelConfigError(
+            f"--target {self.name!r}: neither 'embedded', nor a .gguf file, nor a directory with a config.json, "
+            "nor the ORG/NAME of a model on the hub"
+        )
 
 
-def servable(source: TargetSource, options: Options | None = None) -> ModelEngine:
-    """An `Admit`: some engine computes the model, and some engine reads its tokenizer."""
-    engine = register.choose(source, options or Options())
-    register.read_tokenizer(source)
-    return engine
+def _remember_identity(source: TargetSource) -> None:
+    """That of a model whose vision tower stays on the hub, so that no later start needs the network."""
+    if isinstance(source, DirectorySource) and source.lacks_tower:
+        source.identity()
 
 
-def open_target(where: str, digest_whole_files: bool = False, admit: Admit = servable) -> TargetSource:
+def locate(where: str, digest_whole_files: bool = False) -> LocatedTarget:
     """`embedded` (SmolLM2-135M-Instruct from its wheel), a .gguf file, a model directory, or ORG/NAME.
 
-    Raises ModelConfigError that says what was looked for and where.
+    No weights are downloaded, unless the hub gives no parts of files. Raises ModelConfigError that says what was looked
+    for and where.
     """
-    if where == EMBEDDED:
-        return GgufSource("smollm2-135m-instruct", embedded_gguf(), digest_whole_files)
+    files = hub.Located(embedded_gguf()) if where == EMBEDDED else hub.locate(where, check=register.check_config)
+    return LocatedTarget(where, files, digest_whole_files)
 
-    downloaded = False
 
-    def ask(hollow: Path) -> None:
-        nonlocal downloaded
-        downloaded = True
-        admit(DirectorySource(where, hollow) if hollow.is_dir() else GgufSource(where, hollow))
+def servable(source: TargetSource) -> None:
+    """Raises ModelConfigError unless some engine computes the model, and some engine reads its tokenizer."""
+    register.choose(source, Options())
+    register.read_tokenizer(source)
 
-    path = hub.locate(where, admit=ask, check=register.check_config)
-    hub_name = where if path != Path(where).expanduser() else None
-    if path.suffix == ".gguf" and path.is_file():
-        return GgufSource(hub_name or Path(GGUF_PART.sub("", path.name)).stem.lower(), path, digest_whole_files)
-    if (path / "config.json").is_file():
-        source = DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
-        if downloaded and source.lacks_tower:
-            source.identity()  # it is remembered, so that no later start needs the network
-        return source
-    raise ModelConfigError(
-        f"--target {where!r}: neither 'embedded', nor a .gguf file, nor a directory with a config.json, "
-        "nor the ORG/NAME of a model on the hub"
-    )
+
+def open_target(where: str, digest_whole_files: bool = False) -> TargetSource:
+    """`locate` and download in one call, for those who choose no drafter and plan no memory."""
+    located = locate(where, digest_whole_files)
+    if not located.files.is_whole:
+        with located.files.named():
+            servable(located.source)
+    return located.download()

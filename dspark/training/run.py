@@ -358,7 +358,7 @@ def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterC
         directory = directory or shipped_drafter(options.initial_target, "--initial run/checkpoint")
     if directory is None:
         return None
-    checkpoint = DrafterCheckpoint(hub.locate_drafter(directory, from_json))
+    checkpoint = DrafterCheckpoint(hub.locate_drafter(directory, from_json).download())
     checkpoint.config.check_plain("--initial")
     try:
         checkpoint.config.check_target(its_target.config)

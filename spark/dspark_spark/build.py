@@ -9,8 +9,8 @@ from pathlib import Path
 
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.parallel.group import RankGroup
-from dspark.startup import context_length
 from dspark.startup.pair import Pair
+from dspark.startup.plan import check_context
 from dspark.startup.speculative import ResolvedDrafter
 from dspark.targets.outline import TargetOutline
 from dspark_proto.transports import Security
@@ -68,7 +68,7 @@ class Spark:
 def build(pair: Pair, settings: SparkSettings) -> Spark:
     """Load everything. Raises ModelConfigError before anything heavy when the configuration does not fit."""
     target, options, group = pair.engine, pair.engine.options, settings.group
-    context_length.check(settings.engine.max_context, target.description)
+    check_context(settings.engine.max_context, target.description.max_context)
     drafter = pair.drafter if settings.workers or settings.workers_file else None
     # Only the planner can tell when a copy promises more than the drafter: at a fixed depth the drafter has all rounds.
     copies = pair.copies(drafter is not None and settings.copy and settings.engine.adaptive_depth)

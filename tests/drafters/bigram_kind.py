@@ -14,6 +14,8 @@ import numpy as np
 
 from dspark.drafters.kind import Chain, Drafter, Loading, Outlook
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.engines.engine import Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.segments import Logits, Taps
 from dspark.targets.identity import token_map_hash
@@ -38,6 +40,12 @@ class BigramSpec:
     usual_support: None = None
     tail: int = 1
     max_context: int = POSITION_MAX
+
+    def footprint(self, options: Options) -> Footprint:
+        return Footprint(max_context=self.max_context, weight_bytes=4 * self.vocab_size**2)
+
+    def download(self) -> None:
+        """It lies on this disk."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         return Compatibility(

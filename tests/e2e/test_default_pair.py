@@ -53,7 +53,7 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
     said = []
     monkeypatch.setattr(console, "say", said.append)
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: None)
-    monkeypatch.setattr("dspark.hub.hub._download", unreachable)
+    monkeypatch.setattr("dspark.hub.hub._on_hub", unreachable)
     assert choose(Machine(TARGET), Http(), '{"method": "dspark"}', lambda _: False) == (Machine("embedded"), Http())
     assert f"hf download {TARGET}" in said[0]
 

@@ -81,7 +81,7 @@ def test_shards_come_at_once_under_one_bar_and_a_wait_is_shown(sharded, shown, c
     sharded.answer = lambda request: (
         busy.pop() if busy and request.name in SHARDS and request.command == "GET" else None
     )
-    folder = locate("org/Tiny")
+    folder = locate("org/Tiny").download()
     assert {name: (folder / name).read_bytes() for name in SHARDS} == SHARDS
     assert (shown[-1], any(1 << 20 <= count < 3 << 20 for count in shown)) == (sum(map(len, SHARDS.values())), True)
     assert "Rate limited" in capsys.readouterr().err
@@ -92,7 +92,7 @@ def test_the_failure_of_the_process_is_explained_and_keeps_what_is_whole(sharded
     gated = 403, {"X-Error-Code": "GatedRepo"}
     sharded.answer = lambda request: gated if request.name == "2.safetensors" else None
     with pytest.raises(ModelConfigError, match="it is gated: accept"):
-        locate("org/Tiny")
+        locate("org/Tiny").download()
     assert [file.name for file in sharded.cache.rglob("*.safetensors")] == ["1.safetensors"]
 
 
@@ -168,7 +168,7 @@ def test_xet_brings_what_it_stores(sharded, shown, monkeypatch):
     pytest.importorskip("hf_xet")
     sharded.RequestHandlerClass = XetHub
     monkeypatch.delenv("HF_HUB_DISABLE_XET", raising=False)
-    assert (locate("org/Tiny") / "2.safetensors").read_bytes() == XetHub.CONTENT
+    assert (locate("org/Tiny").download() / "2.safetensors").read_bytes() == XetHub.CONTENT
     assert ("/xet/block" in sharded.asked, "2.safetensors" in sharded.downloads) == (True, False)
     assert shown.count(sum(map(len, SHARDS.values()))) + shown.count(len(XetHub.CONTENT)) > 1, "Xet's progress is lost"
 
@@ -176,26 +176,29 @@ def test_xet_brings_what_it_stores(sharded, shown, monkeypatch):
 @pytest.mark.parametrize("path", ["/api/", SINGLE])
 def test_a_rate_limit_is_waited_out(hub, waits, path):
     hub.answer = lambda request: LIMITED if path in request.path and sum(waits) < 200 else None
-    assert (locate("org/Tiny") / SINGLE).is_file()
+    assert (locate("org/Tiny").download() / SINGLE).is_file()
 
 
 def test_a_limit_that_lasts_is_named_with_its_wait(hub, waits):
     hub.answer = lambda request: LIMITED
     with pytest.raises(ModelConfigError, match=r"still limits requests .*Retry after 200 seconds.*start again later"):
-        locate("org/Tiny")
+        locate("org/Tiny").download()
 
 
 @pytest.mark.parametrize("path", ["/api/", SINGLE])
 def test_a_busy_server_is_asked_again(hub, waits, path):
     busy = [(503, {})] * 2
     hub.answer = lambda request: busy.pop() if busy and path in request.path and request.command == "GET" else None
-    assert ((locate("org/Tiny") / SINGLE).is_file(), busy) == (True, [])
+    assert ((locate("org/Tiny").download() / SINGLE).is_file(), busy) == (True, [])
 
 
 def test_a_cut_connection_goes_on_where_it_was(hub, waits, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.DOWNLOAD_CHUNK_SIZE", 1 << 12)
     hub.send = lambda request, name, content: request.wfile.write(content[: len(hub.files[SINGLE]) // 2 + 5000])
-    assert ((locate("org/Tiny") / SINGLE).read_bytes(), hub.downloads.count(SINGLE)) == (hub.files[SINGLE], 2)
+    assert ((locate("org/Tiny").download() / SINGLE).read_bytes(), hub.downloads.count(SINGLE)) == (
+        hub.files[SINGLE],
+        2,
+    )
 
 
 def test_the_lock_is_the_one_that_other_tools_take(hub):
@@ -211,7 +214,7 @@ def test_the_lock_is_the_one_that_other_tools_take(hub):
         request.wfile.write(content)
 
     hub.send = send
-    locate("org/Tiny")
+    locate("org/Tiny").download()
     assert held == [SINGLE]
 
 
@@ -238,7 +241,7 @@ def test_partial_files_that_nobody_writes_are_deleted(hub):
         (blobs / name).touch()
         os.utime(blobs / name, (1, 1))
     with FileLock(hub.cache / ".locks" / blobs.parent.name / "locked.lock"):
-        locate("org/Tiny")
+        locate("org/Tiny").download()
     assert sorted(file.name for file in partial_files(hub)) == ["c.incomplete", "locked.12345678.incomplete"]
 
 
@@ -248,15 +251,15 @@ def test_wrong_bytes_do_not_stay_in_the_cache(hub, monkeypatch, has_links):
     usual = hub.send
     hub.send = lambda request, name, content: usual(request, name, bytes(len(content)) if name == SINGLE else content)
     with pytest.raises(ModelConfigError, match="wrong digest"):
-        locate("org/Tiny")
+        locate("org/Tiny").download()
     hub.send = usual
     assert is_sound(hub)
-    file = locate("org/Tiny") / SINGLE
+    file = locate("org/Tiny").download() / SINGLE
     assert (file.is_symlink(), file.read_bytes()) == (has_links, hub.files[SINGLE])
 
 
 def test_a_damaged_file_of_another_commit_is_not_taken_over(hub):
-    (locate("org/Tiny") / SINGLE).write_bytes(b"cut")
+    (locate("org/Tiny").download() / SINGLE).write_bytes(b"cut")
     hub.commit = "d" * 40
     assert (download.fetch(hub_api.listing("org/Tiny"), [SINGLE]) / SINGLE).read_bytes() == hub.files[SINGLE]
 

@@ -49,16 +49,16 @@ def test_the_file_is_the_one_that_llama_cpp_picks(names, tag, picked):
 def test_a_tag_that_fits_no_file_is_answered_with_the_usual_one(hub):
     hub.files = dict.fromkeys(["m-BF16.gguf", *PARTS, *BESIDE], b"")
     with pytest.raises(ModelConfigError, match=r"no GGUF for :Q2_K: .* as in org/Tiny:m-Q8_0; it has m-BF16, m-Q8_0$"):
-        locate("org/Tiny:Q2_K")
+        locate("org/Tiny:Q2_K").download()
 
 
 def test_all_parts_of_a_split_gguf_are_downloaded(hub):
     hub.files = {PARTS[0]: b"1", PARTS[1]: b"2", "m-f16.gguf": b"b"}
-    first = locate("org/Tiny:Q8_0")
+    first = locate("org/Tiny:Q8_0").download()
     (first.parent.parent / PARTS[1]).unlink()  # an interrupted download
-    assert [file.read_bytes() for file in sorted(locate("org/Tiny:Q8_0").parent.iterdir())] == [b"1", b"2"]
+    assert [file.read_bytes() for file in sorted(locate("org/Tiny:Q8_0").download().parent.iterdir())] == [b"1", b"2"]
     hub.asked.clear()
-    assert (locate("org/Tiny:m-Q8_0"), hub.asked) == (first, [])
+    assert (locate("org/Tiny:m-Q8_0").download(), hub.asked) == (first, [])
 
 
 def test_without_a_tag_every_role_takes_the_same_gguf(hub, tmp_path):
@@ -66,10 +66,10 @@ def test_without_a_tag_every_role_takes_the_same_gguf(hub, tmp_path):
     write_gguf(tmp_path / "m.gguf")
     del hub.files[SINGLE]
     hub.files |= {INDEX: b"{}", "m-Q8_0.gguf": b"other", "m-Q4_K_M.gguf": (tmp_path / "m.gguf").read_bytes()}
-    locate("org/Tiny:Q8_0")
+    locate("org/Tiny:Q8_0").download()
     assert kind_of("org/Tiny") is draft_model
     with pytest.raises(ModelConfigError, match=r"no config\.json with safetensors weights"):
-        locate_drafter("org/Tiny")
+        locate_drafter("org/Tiny").download()
     identity = open_outline("org/Tiny").identity()
     hub.asked.clear()
     assert identity == open_target(str(tmp_path / "m.gguf")).identity() == open_target("org/Tiny").identity()
@@ -79,23 +79,23 @@ def test_without_a_tag_every_role_takes_the_same_gguf(hub, tmp_path):
 @pytest.mark.parametrize("first", ["org/Tiny:Q4_K_M", "org/Tiny"])
 def test_a_later_commit_neither_hides_nor_replaces_a_cached_model(hub, first):
     hub.files |= {"m-Q4_K_M.gguf": b"old", "m-Q8_0.gguf": b"8"}
-    path = locate(first)
+    path = locate(first).download()
     hub.commit, hub.files["m-Q4_K_M.gguf"] = "d" * 40, b"uploaded again"
-    second = locate("org/Tiny:Q8_0")
+    second = locate("org/Tiny:Q8_0").download()
     hub.asked.clear()
-    assert (locate(first), locate("org/Tiny:Q8_0"), hub.asked) == (path, second, [])
+    assert (locate(first).download(), locate("org/Tiny:Q8_0").download(), hub.asked) == (path, second, [])
     assert second.name in model_doctor.examine("org/Tiny:Q8_0").facts
 
 
 def test_only_a_download_of_that_file_by_another_tool_updates_it(hub):
     hub.files = {"m-Q4_K_M.gguf": b"old", "m-Q8_0.gguf": b"8"}
     huggingface_hub.hf_hub_download("org/Tiny", "m-Q4_K_M.gguf")
-    locate("org/Tiny:Q4_K_M")
+    locate("org/Tiny:Q4_K_M").download()
     hub.commit, hub.files["m-Q4_K_M.gguf"] = "d" * 40, b"new"
     huggingface_hub.hf_hub_download("org/Tiny", "m-Q8_0.gguf")
-    assert locate("org/Tiny:Q4_K_M").read_bytes() == b"old"
+    assert locate("org/Tiny:Q4_K_M").download().read_bytes() == b"old"
     huggingface_hub.hf_hub_download("org/Tiny", "m-Q4_K_M.gguf")
-    assert locate("org/Tiny:Q4_K_M").read_bytes() == b"new"
+    assert locate("org/Tiny:Q4_K_M").download().read_bytes() == b"new"
 
 
 @pytest.mark.parametrize("name", ["org/Tiny:Q4_K_M", "org/Tiny"])
@@ -106,21 +106,24 @@ def test_without_the_hub_any_snapshot_will_do(hub, name, capsys):
         hub.commit, hub.files["m-Q4_K_M.gguf"] = commit * 40, commit.encode()
         huggingface_hub.hf_hub_download("org/Tiny", file)
     hub.status = (503, "")
-    assert (locate(name).read_bytes(), "taking m-Q4_K_M.gguf from the cache" in capsys.readouterr().err) == (b"d", True)
+    assert (locate(name).download().read_bytes(), "taking m-Q4_K_M.gguf from the cache" in capsys.readouterr().err) == (
+        b"d",
+        True,
+    )
     shutil.rmtree(hub.cache)
     hub.status = (403, "")
     with pytest.raises(ModelConfigError, match="hf download"):
-        locate(name)
+        locate(name).download()
 
 
 def test_a_drafter_in_the_cache_is_not_taken_for_its_model(hub):
     hub.files = {"dflash-m-Q8_0.gguf": b"drafter", "m-Q8_0.gguf": b"model"}
     huggingface_hub.hf_hub_download("org/Tiny", "dflash-m-Q8_0.gguf")
-    assert locate("org/Tiny:Q8_0").read_bytes() == b"model"
+    assert locate("org/Tiny:Q8_0").download().read_bytes() == b"model"
 
 
 def test_another_name_of_a_cached_file_does_not_fetch_its_new_upload(hub):
     hub.files = {"m-Q4_K_M.gguf": b"old"}
-    path = locate("org/Tiny:Q4_K_M")
+    path = locate("org/Tiny:Q4_K_M").download()
     hub.commit, hub.files["m-Q4_K_M.gguf"] = "d" * 40, b"new"
-    assert [locate("org/Tiny"), locate("org/Tiny")] == [path, path]
+    assert [locate("org/Tiny").download(), locate("org/Tiny").download()] == [path, path]

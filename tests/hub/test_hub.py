@@ -34,17 +34,17 @@ def test_a_model_is_downloaded_once(hub, tmp_path, capsys):
 
 def test_a_drafter_is_downloaded_once(hub, tiny_pair, tmp_path, monkeypatch):
     hub.files = {file.name: file.read_bytes() for file in tiny_pair.drafter.iterdir()}
-    assert (locate_drafter("org/Tiny") / "model.safetensors").read_bytes() == hub.files["model.safetensors"]
+    assert (locate_drafter("org/Tiny").download() / "model.safetensors").read_bytes() == hub.files["model.safetensors"]
     hub.asked.clear()
     monkeypatch.chdir(tmp_path)
-    assert locate_drafter("org/Tiny").is_dir()
-    assert not locate_drafter("original/checkpoint").exists()
+    assert locate_drafter("org/Tiny").download().is_dir()
+    assert not locate_drafter("original/checkpoint").download().exists()
     assert hub.asked == []
 
 
 def test_a_drafters_phrases_come_with_it(hub, tiny_pair):
     hub.files = {file.name: file.read_bytes() for file in tiny_pair.drafter.iterdir()} | {PHRASES: b"packed"}
-    assert (locate_drafter("org/Tiny") / PHRASES).read_bytes() == b"packed"
+    assert (locate_drafter("org/Tiny").download() / PHRASES).read_bytes() == b"packed"
 
 
 def test_an_interrupted_download_goes_on(hub):
@@ -172,9 +172,9 @@ def test_a_rank_that_has_opened_the_reference_reads_it_whole(hub):
 @pytest.mark.parametrize("has_both", [True, False])
 def test_mistrals_vocabulary_is_fetched_where_there_is_no_other(hub, has_both):
     hub.files["tekken.json"] = hub.files["tokenizer.json"] if has_both else hub.files.pop("tokenizer.json")
-    assert (locate("org/Tiny") / "tekken.json").is_file() != has_both
+    assert (locate("org/Tiny").download() / "tekken.json").is_file() != has_both
     hub.asked.clear()
-    assert (locate("org/Tiny").name, hub.asked) == (COMMIT, [])
+    assert (locate("org/Tiny").download().name, hub.asked) == (COMMIT, [])
 
 
 def test_a_shard_with_only_a_vision_tower_is_not_downloaded_and_still_counts_for_the_identity(hub, tmp_path):

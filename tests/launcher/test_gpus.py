@@ -12,6 +12,9 @@ from dspark.app import rank_process
 from dspark.app.launcher import gpus, inspection, room, systemd, vllm_role
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.models.engines.engine import ModelEngine
+from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.on_torch.loading import read_weights
 from dspark.process.host_memory import memory_limits
 from dspark.targets.source import open_target
@@ -90,6 +93,13 @@ def facts_of(cluster):
     return json.loads(json.dumps(inspection.inspect(questions, "salt", gpus=True)))
 
 
+def weigh(monkeypatch, size):
+    """Every model and drafter."""
+    monkeypatch.setattr(inspection, "_bytes_on_gpu", lambda directory: size)
+    for kind in (ModelEngine, CheckpointSpec):
+        monkeypatch.setattr(kind, "footprint", lambda *_: Footprint(max_context=1, weight_bytes=size))
+
+
 SECOND = {"env": {gpus.VISIBLE: "GPU-1a"}}
 
 
@@ -112,7 +122,7 @@ SECOND = {"env": {gpus.VISIBLE: "GPU-1a"}}
 )
 def test_preflight_weighs_the_model_against_its_gpus(user, cards, monkeypatch, free, group, verdicts):
     cards(*free)
-    monkeypatch.setattr(inspection, "_bytes_on_gpu", lambda directory: 16 * GIB)
+    weigh(monkeypatch, 16 * GIB)
     cluster = read(user.write(device="cuda", groups={"main": group}))
     found = [one for one in room.findings(cluster, "local", facts_of(cluster)) if one[0] == "gpus"]
     assert [verdict for *_, verdict in found] == verdicts, found
@@ -120,16 +130,17 @@ def test_preflight_weighs_the_model_against_its_gpus(user, cards, monkeypatch, f
 
 def test_weights_on_a_gpu_without_memory_of_its_own_count_as_the_hosts(user, cards, monkeypatch):
     cards(("[N/A]", "[N/A]"))
-    monkeypatch.setattr(inspection, "_bytes_on_gpu", lambda directory: 16 * GIB)
+    weigh(monkeypatch, 16 * GIB)
     cluster = read(user.write(device="cuda", workers={"pool": {}}))
     found = room.findings(cluster, "local", facts_of(cluster) | {"memory": 20 * GIB})
     assert list(found) == [("memory", "20.0 GiB available, weights take at least 32.0", "FAIL")]
 
 
 def test_weights_are_counted_in_the_16_bits_of_a_gpu(user):
+    demands = {"options": {"device": "cuda", "dtype": "bf16"}}
     for name in (str(user.pair.target), "embedded"):
         numbers = sum(one.numel() for _, one in read_weights(open_target(name)))
-        assert inspection._target(name, "spark", 1, False)["gpu_bytes"] == pytest.approx(2 * numbers, rel=0.02)
+        assert inspection._target(name, "spark", 1, False, demands)["gpu_bytes"] == pytest.approx(2 * numbers, rel=0.02)
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ def test_the_drafter_that_ships_bounds_the_depth_too(tmp_path):
 
 
 def test_check_says_what_it_could_not_look_at_and_downloads_nothing(checked, monkeypatch):
-    monkeypatch.setattr("dspark.hub.hub._download", lambda *_: pytest.fail("a download"))
+    monkeypatch.setattr("dspark.hub.hub._on_hub", lambda *_: pytest.fail("a download"))
     assert "files that are not here: nobody/nothing" in checked("target: nobody/nothing").output
     assert checked().output.count("\n") == 1
 

@@ -13,12 +13,12 @@ from dspark.app.placement import place
 from dspark.app.settings import Machine, Ranks
 from dspark.hub import download, hollow_model
 from dspark.models.config import ModelConfigError
+from dspark.models.description import Description
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.register import ENGINES
 from dspark.random_models.tiny_pair import write_packable_target
-from dspark.startup import context_length
 from dspark.targets.outline import open_outline
-from dspark.targets.source import open_target
+from dspark.targets.source import locate, open_target
 from tests.models.gguf_files import write_gguf
 
 GIB = 1 << 30
@@ -52,8 +52,7 @@ def memory(monkeypatch):
     """Sets what a machine has in all; next to nothing of it is free."""
 
     def set_to(size):
-        for module in (context_length, inspection):
-            monkeypatch.setattr(module, "free_memory", lambda device, steady=False: size if steady else 1)
+        monkeypatch.setattr("dspark.startup.memory.free_memory", lambda device, steady=False: size if steady else 1)
 
     return set_to
 
@@ -88,8 +87,9 @@ def test_a_directory_is_refused_for_its_tokenizer(hub, no_weights):
 def test_tensors_that_belong_to_the_configuration_are_read(hub, tmp_path, monkeypatch):
     monkeypatch.setattr(hollow_model, "FIRST_BYTES", 500)
     publish(hub, tmp_path, lambda writer: writer.add_tensor("rope_freqs.weight", np.arange(1, 9, dtype=np.float32)))
-    seen = []
-    assert [open_target("org/Tiny", admit=lambda source: seen.append(source.config)).config] == seen
+    located = locate("org/Tiny")
+    assert not located.files.is_whole
+    assert located.source.config == located.download().config
 
 
 def test_a_mirror_without_ranges_is_not_refused(hub, tmp_path):
@@ -104,6 +104,7 @@ class MambaEngine(ModelEngine):
         if source.file.container.required("general.architecture") != "mamba":
             raise ModelConfigError("it is no Mamba")
 
+    description = Description(8, 8, 1, False, max_context=8, even_passes=True, position_bytes=1)
     check_options = weight_bytes = _load = staticmethod(lambda *_: 0)
 
 

@@ -143,7 +143,7 @@ def test_a_verifier_without_workers_goes_on_copying_for_such_a_target(tiny_pair,
     said = []
     config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), said.append, has_workers=False)
     assert (config.copies_only, "needs a --worker" in said[0]) == (True, True)
-    assert not drafter_choice.needs_worker(parse("{}"), str(tiny_pair.target))
+    assert not drafter_choice.needs_worker(parse("{}"), str(tiny_pair.target), open_outline(str(tiny_pair.target)))
 
 
 def test_a_sibling_that_cannot_be_had_is_a_warning_and_copies_take_over(tiny_pair, monkeypatch):
@@ -169,6 +169,7 @@ def gated(hub, monkeypatch):
 
 def test_a_gated_sibling_gives_way_to_its_mirror(tiny_pair, gated):
     assert drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter") == "open/Small"
+    open_target("open/Small")
     gated.asked.clear()
     config, (line,) = chosen(tiny_pair.target)
     assert (config.model, "open/Small (in the cache)" in line, gated.asked) == ("open/Small", True, [])

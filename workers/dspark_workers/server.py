@@ -25,8 +25,9 @@ from dspark.models.engines.engine import Options
 from dspark.parallel.group import RankGroup
 from dspark.process import certificates, device_health, garbage, logs
 from dspark.process.refusals import ModelNames
-from dspark.startup import context_length
+from dspark.startup import memory
 from dspark.startup.drafter_choice import usual_drafter
+from dspark.startup.plan import Plan, Wishes, make_plan
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
@@ -126,27 +127,33 @@ def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
     return wanted
 
 
+def plan_drafter(spec: DrafterSpec, loading: Loading, memories: int = 1, *, steady: bool = False) -> Plan:
+    """See `memory_for`. Raises UserError."""
+    own = spec.footprint(loading.options)
+    wishes = Wishes(slots=loading.slots, context=loading.length, spare_slots=int(own.on_gpu))
+    return make_plan(own, memory.memory_for([own], loading.device, memories, steady=steady), wishes)
+
+
 def follow(settings: WorkerSettings) -> None:
     """Be a peer of a sharded worker until its leader stops. Raises GroupBrokenError."""
     assert settings.group is not None
     with settings.group.following():  # the leader may be stopped while this rank loads
         target, kind, spec, loading = find_drafter(settings)
+        spec.download()
         kind.follow(spec.location, target, loading)
 
 
 def build(settings: WorkerSettings) -> Worker:
     """Load the drafter. Raises ModelConfigError before anything listens."""
     target, kind, spec, loading = find_drafter(settings)
-    compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
     if not isinstance(spec, ModelSpec) and (option := replace(loading.options, role="draft model").needs_llama):
         logger.warning("%s has no effect: llama.cpp computes draft models only, and %s is none", option, spec.location)
-    if offloaded := context_length.with_layers(spec, loading):
-        context, loading = offloaded
-    else:
-        memory = 0 if loading.length else context_length.free_memory(loading.device)
-        context = context_length.of_drafter(kind, spec, loading, memory)
-    loading = replace(loading, length=context.tokens)
-    context_length.check_drafter(spec, loading)
+    plan = plan_drafter(spec, loading)
+    context, loading = plan.context, replace(loading, length=plan.context.tokens)
+    if plan.layers is not None:
+        loading = replace(loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.layers))
+    spec.download()
+    compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
     if settings.parent_pid is None:  # `serve` has said it
         logger.info("drafting for the target %s; %s", target.name, str(context).replace("the model", "the drafter"))
     parameters = HelloParameters(

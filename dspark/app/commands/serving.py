@@ -18,7 +18,6 @@ from dspark.app import (
     groups,
     link_keys,
     llama_options,
-    memory_plan,
     options,
     placement,
     roles,
@@ -28,6 +27,7 @@ from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, R
 from dspark.startup.capacity import WORKER_SLOTS
 
 if TYPE_CHECKING:
+    from dspark.startup.pair import Described
     from dspark_spark.build import Spark
 
 Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
@@ -93,11 +93,9 @@ def serve(
     all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
     machine = roles.prepare(place.share_of(machine))
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-    pair = roles.open_pair(machine, decoding.speculative, place=place)
-    pair = memory_plan.within_memory(machine, pair, decoding.speculative, place, workers)
+    machine, pair = roles.start(machine, roles.describe(machine, place), decoding.speculative, place, workers=workers)
     roles.mention_gpu(machine, pair.engine)
     defaults = endpoints.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    machine = memory_plan.with_context(machine, pair, place, workers)
     whole = replace(machine, threads=all_threads)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
@@ -151,17 +149,22 @@ def spark(
         groups.follow_spark(place, machine, link.secret_file)
         return
     machine = roles.prepare(place.share_of(machine))
-    _check_workers(machine, place, decoding, bool(worker) + bool(workers_file))
+    has_workers = bool(worker or workers_file)
+    target = None if has_workers else roles.describe(machine, place)
+    if (worker and workers_file) or (target and _needs_worker(target, decoding)):
+        raise typer.BadParameter(
+            "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
+            param_hint="--worker",
+        )
     security = link_keys.link_security(link)
     endpoint = endpoints.open_endpoint(http)
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-    has_workers = bool(worker or workers_file)
-    pair = roles.open_pair(machine, decoding.speculative, place=place, has_workers=has_workers)
+    target = target or roles.describe(machine, place)
+    machine, pair = roles.start(machine, target, decoding.speculative, place, has_workers=has_workers)
     roles.mention_gpu(machine, pair.engine)
     defaults = endpoints.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
     if has_workers and pair.speculative.copies_only:
         console.say("warning: copies need no drafter, so the workers are not asked")
-    machine = memory_plan.with_context(machine, pair, place)
     roles.announce_loading(machine, pair.engine)
     sources = {"worker": worker, "workers_file": workers_file, "copy": copy}
     load = partial(roles.load_spark, machine, decoding, link, pair, security=security, **sources)
@@ -169,16 +172,11 @@ def spark(
     groups.serve(place, machine, pair.engine, link.secret_file, endpoint, load, run)
 
 
-def _check_workers(machine: Machine, place: placement.Place, decoding: Decoding, options_given: int) -> None:
+def _needs_worker(target: Described, decoding: Decoding) -> bool:
     from dspark.startup.drafter_choice import needs_worker
     from dspark.startup.speculative import parse
 
-    admit = roles.admission(machine, place)
-    if options_given > 1 or (not options_given and needs_worker(parse(decoding.speculative), machine.target, admit)):
-        raise typer.BadParameter(
-            "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
-            param_hint="--worker",
-        )
+    return needs_worker(parse(decoding.speculative), target.located.name, target.outline)
 
 
 def worker(

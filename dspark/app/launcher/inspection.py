@@ -12,7 +12,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import fields, replace
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -27,31 +27,35 @@ from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
 from dspark.drafters import draft_model
 from dspark.drafters.blocks import drafter_config
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
+from dspark.drafters.kind import DrafterSpec, Kind
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import METHODS, kind_of
 from dspark.errors import UserError
 from dspark.hub import hub
 from dspark.hub.model_files import ModelFiles
 from dspark.models.config import read_json
-from dspark.models.engines.llama_cpp import llama_install
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import check_ranks
 from dspark.models.files.target_source import TargetSource
-from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import has_drafter, weight_files
 from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import memory_limits
-from dspark.startup.admission import for_verifier
-from dspark.startup.context_length import free_memory, parameters
+from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import usual_drafter
+from dspark.startup.plan import Memory
 from dspark.startup.speculative import SHIPPED
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import DirectoryOutline, open_outline, weights_identity
-from dspark.targets.source import GgufSource, open_target, servable
+from dspark.targets.source import locate
 from dspark_proto.transports import memlock
 from dspark_proto.transports.security import read_private, read_secret
 
 Facts = dict[str, Any]
+_Look = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 
 def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
@@ -137,38 +141,41 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
             with suppress(UserError):  # vLLM has yet to download them
                 facts["gpu_bytes"] = _bytes_on_gpu(outline.files.directory)
         return facts
-    options = _demands(demands).engine_options() if demands else None
-    admit = for_verifier(options, lambda: ranks * _memory_of_a_rank(options.device)) if options else servable
-    source = open_target(name, whole, admit)
-    return {"digest": source.identity(), **_weights(source, ranks, "ranks")}
+    located, options = locate(name, whole), _options_of(demands)
+    if not located.files.is_whole:  # `room` judges the ranks of a host together, after the download
+        host = memory.free_memory("cpu", steady=True)
+        card = max((card["total"] or host for card in host_gpus.cards()), default=math.inf)
+        admission.admit(steps.describe(located, options), Memory(ranks * host, ranks * card))
+    source = located.download()
+    held = _held(lambda options: register.choose(source, options).footprint(), demands)
+    return {"digest": source.identity(), **held, **_shared(source, ranks, "ranks")}
 
 
-def _memory_of_a_rank(device: str) -> float:
-    """The most that it can have; `room` judges the ranks of a host together, after the download."""
-    host = free_memory("cpu", steady=True)
-    return host if device == "cpu" else max((card["total"] or host for card in host_gpus.cards()), default=math.inf)
+def _options_of(demands: Facts | None) -> Options:
+    return _demands(demands).engine_options() if demands else Options()
 
 
-def _weights(source: TargetSource, ranks: int, key: str) -> Facts:
-    """Their size, and an error if so many ranks cannot share them. key: what the file calls that number."""
-    path = source.path
-    facts: Facts = {"bytes": sum(file.stat().st_size for file in (weight_files(path) if path.is_dir() else [path]))}
-    if isinstance(source, GgufSource) and ranks == 1 and llama_install.built_for_gpus():
-        facts["bytes"] = facts["gpu_bytes"] = 0  # llama.cpp may divide it between host and GPUs in any way
-    elif isinstance(source, GgufSource):  # its blocks become numbers of 16 bits
-        facts["gpu_bytes"] = sum(2 * int(one.n_elements) for one in source.file.container.tensors.values())
-    else:
-        facts["gpu_bytes"] = _bytes_on_gpu(path)
-    if ranks > 1:
-        try:
+def _held(footprint: Callable[[Options], Footprint], demands: Facts | None) -> Facts:
+    """What weights take of the role's device, before `--quantization`: launchers of all releases allow for that."""
+    with suppress(UserError):  # the check of the options says why no engine takes them
+        own = footprint(replace(_options_of(demands), quantization="none"))
+        # llama.cpp may divide them between host and GPUs in any way.
+        return dict.fromkeys(("bytes", "gpu_bytes"), 0 if own.offload else int(own.weight_bytes))
+    return {}
+
+
+def _shared(source: TargetSource, ranks: int, key: str) -> Facts:
+    """An error if so many ranks cannot share the model. key: what the file calls that number."""
+    try:
+        if ranks > 1:
             check_ranks(source.config, ranks)
-        except UserError as error:
-            facts["error"] = str(error).replace("--tensor-parallel-size", key)
-    return facts
+    except UserError as error:
+        return {"error": str(error).replace("--tensor-parallel-size", key)}
+    return {}
 
 
 def _bytes_on_gpu(directory: Path) -> int:
-    """What its weights take there at least: floats of 32 bits become half as long, and all else stays as it is."""
+    """What vLLM's weights take there at least: floats of 32 bits become half as long, and all else stays as it is."""
     config = read_json(directory / "config.json")
     is_wide = (config.get("dtype") or config.get("torch_dtype") or "float32") == "float32"
     dropped = ModelFiles(directory).drafter_weights() if has_drafter(config) else []  # a worker holds those
@@ -192,57 +199,47 @@ def _drafters(wanted: Facts) -> dict[str, Facts]:
 def _drafter(name: str, wanted: Facts) -> Facts:
     name = mtp.name_of(wanted["target"]) if name == mtp.METHOD else name
     kind, method = kind_of(name), wanted.get("method")
-    if kind is mtp:
-        facts = _mtp_head(name, wanted)
-    elif kind is deepseek_v4:
-        facts = _inside_a_model(name, wanted)
-    else:
-        facts = _draft_model(name, wanted) if kind is draft_model else _checkpoint(name, wanted["whole"])
+    looks: dict[Kind, _Look] = {mtp: _mtp_head, deepseek_v4: _inside_a_model, draft_model: _draft_model}
+    spec, facts = looks.get(kind, _checkpoint)(name, wanted)
+    if wanted["kind"] == WORKER:
+        facts |= _held(spec.footprint, wanted.get("demands"))
     if method in METHODS and method != kind.METHOD:
         facts["error"] = f"its method is {kind.METHOD}, and speculative_config says {method}: leave `method` out"
     return facts
 
 
-def _draft_model(name: str, wanted: Facts) -> Facts:
+def _draft_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
     target = open_outline(wanted["target"], wanted["whole"])
     spec = draft_model.read(name, target.config)
     digest = spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity
-    facts = _weights(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
-    facts["bytes"] //= 4  # at least: a worker on a CPU packs floats into bytes
-    return facts | {"digest": digest, "directory": str(spec.source.path.absolute())}
+    facts = _shared(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
+    return spec, facts | {"digest": digest, "directory": str(spec.source.path.absolute())}
 
 
-def _mtp_head(name: str, wanted: Facts) -> Facts:
-    """Only a worker needs the weights, of which each takes half a byte at least."""
+def _mtp_head(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
     target = open_outline(wanted["target"], wanted["whole"], in_parts=wanted["kind"] == WORKER)
     spec = mtp.read(name, target.config)
-    facts: Facts = {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
-    if wanted["kind"] == WORKER:
-        if wanted["ranks"] > 1:
-            raise UserError(mtp.ONE_RANK)
-        numbers = parameters(mtp.sizes(spec.location))
-        facts |= {"bytes": numbers // 2, "gpu_bytes": 2 * numbers}
-    return facts
+    if wanted["kind"] == WORKER and wanted["ranks"] > 1:
+        raise UserError(mtp.ONE_RANK)
+    return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
 
 
-def _inside_a_model(name: str, wanted: Facts) -> Facts:
+def _inside_a_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
     """Only a worker needs the weights. A snapshot in the cache lacks files, so the hub's name stays a name."""
-    checkpoint = deepseek_v4.read(name, open_outline(wanted["target"]).config).checkpoint
-    facts: Facts = {"digest": weights_identity(checkpoint.files, wanted["whole"], of_drafter=True)}
-    if checkpoint.files.repository is None:
-        facts["directory"] = str(checkpoint.files.directory.absolute())
+    spec = deepseek_v4.read(name, open_outline(wanted["target"]).config)
+    files = spec.checkpoint.files
+    facts: Facts = {"digest": weights_identity(files, wanted["whole"], of_drafter=True)}
+    if files.repository is None:
+        facts["directory"] = str(files.directory.absolute())
     if wanted["kind"] == WORKER:
-        facts["bytes"] = facts["gpu_bytes"] = sum(tensor.data.nbytes for tensor in checkpoint.tensors().values())
-    return facts
+        spec.checkpoint.tensors()
+    return spec, facts
 
 
-def _checkpoint(name: str, whole: bool) -> Facts:
-    directory = hub.locate_drafter(name, drafter_config.from_json).absolute()
-    drafter_config.read(directory)
-    files = weight_files(directory)
-    size = sum(file.stat().st_size for file in files)
-    sizes = {"bytes": size, "gpu_bytes": _bytes_on_gpu(directory)}
-    return {"digest": file_digest(files, whole), **sizes, "directory": str(directory)}
+def _checkpoint(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
+    files = hub.locate_drafter(name, drafter_config.from_json)
+    spec = CheckpointSpec(files.path, drafter_config.read(files.path), files)
+    return spec, {"digest": spec.weights_digest(wanted["whole"]), "directory": str(files.path.absolute())}
 
 
 def _key(flag: str, name: str, salt: str, kind: str) -> Facts:

@@ -112,11 +112,12 @@ class Demands:
 
     def check_target(self, target: str) -> None:
         """Raises UserError. Workers and vLLM take targets of any family."""
-        from dspark.startup import context_length
+        from dspark.startup.plan import check_context
         from dspark.targets.source import open_target
 
         if self.kind == SPARK:
-            context_length.check(self.context, register.choose(open_target(target), self.engine_options()).description)
+            own = register.choose(open_target(target), self.engine_options()).description
+            check_context(self.context, own.max_context)
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
         """Raises UserError."""

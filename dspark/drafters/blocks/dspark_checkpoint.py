@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark.drafters.blocks import drafter_config
@@ -11,10 +12,13 @@ from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.handshake_name import handshake_name
 from dspark.drafters.blocks.network import BlockNetwork
+from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import Drafter, Loading
-from dspark.hub.hub import locate_drafter
+from dspark.hub.hub import Located, locate_drafter
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, naming
+from dspark.models.engines.engine import Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Share
 from dspark.models.files.weight_digests import file_digest
 from dspark.targets.outline import TargetOutline
@@ -25,10 +29,11 @@ METHOD = "dspark"
 
 @dataclass(frozen=True, slots=True)
 class CheckpointSpec:
-    """A `DrafterSpec`. network: what the checkpoint's config.json says."""
+    """A `DrafterSpec`. network: what the checkpoint's config.json says. files: where they may be on the hub."""
 
     location: Path
     network: DrafterConfig
+    files: Located | None = field(default=None, compare=False)
 
     @property
     def usual_support(self) -> int | None:
@@ -64,11 +69,32 @@ class CheckpointSpec:
     def max_context(self) -> int:
         return self.network.max_context
 
+    def footprint(self, options: Options) -> Footprint:
+        """Packed weights are taken to have 16 bits, which a compact checkpoint's are below."""
+        own, width = self.network, 4 if options.dtype == "fp32" else 2
+        numbers = sum(map(math.prod, drafter_shapes(own).values())) + own.vocab_size * own.hidden_size
+        position_bytes = 2 * own.layers * own.kv_heads * own.head_dim * width
+        return Footprint(
+            max_context=own.max_context,
+            weight_bytes=width * numbers,
+            position_bytes=position_bytes if own.tail is None else 0,
+            slot_bytes=position_bytes * (own.tail or 0),
+            table_bytes=0 if own.tail is None else 8 * own.head_dim,
+            cache_grows=options.packed,
+            on_gpu=options.device != "cpu",
+        )
+
+    def download(self) -> None:
+        if self.files:
+            self.files.download()
+
     def weights_digest(self, whole_files: bool) -> str:
         """What ranks must agree on. Two checkpoints may have one name in HELLO, but their parts do not mix."""
+        self.download()
         return file_digest(StoredDrafter(self.location).files, whole_files)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        self.download()
         name = handshake_name(StoredDrafter(self.location), target.digest_whole_files)
         return Compatibility(
             vocab_size=self.vocab_size,
@@ -87,13 +113,13 @@ def claims(where: str) -> bool:
 
 
 def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) -> CheckpointSpec:
-    directory = locate_drafter(where, drafter_config.from_json)
-    network = drafter_config.read(directory)
+    files = locate_drafter(where, drafter_config.from_json)
+    network = drafter_config.read(files.path)
     if (own := METHOD if network.markov_rank else "dflash") != method:
         raise ModelConfigError(f'the method of the drafter {where} is {own}, not {method}: leave "method" out')
-    with naming(directory):
+    with naming(files.path):
         network.check_target(target)
-    return CheckpointSpec(directory, network)
+    return CheckpointSpec(files.path, network, files)
 
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:

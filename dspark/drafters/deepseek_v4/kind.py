@@ -5,6 +5,7 @@ A verifier downloads none of its weights, and a worker only the shards that hold
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,11 +13,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dspark.drafters.blocks import loading as blocks
+from dspark.drafters.deepseek_v4 import tensors
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.drafters.kind import Drafter, Loading
 from dspark.hub.model_files import described, find_files
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.engines.engine import Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_files import has_drafter
 from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline, weights_identity
@@ -29,6 +33,7 @@ if TYPE_CHECKING:
 METHOD = "dspark"
 LONGER_BLOCK = 7
 """Servers also run the published weights on blocks of this length. Its rows see each other, so all drafts change."""
+_BYTES = {"F32": 4, "BF16": 2, "FP8": 1, "FP4": 17 / 32}
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +50,20 @@ class V4Spec:
     tail: int
     max_context: int
     usual_support: None = None
+
+    def footprint(self, options: Options) -> Footprint:
+        """Its weights count as they are published. Its cache is a window, but its rotations grow with the context."""
+        own = self.checkpoint.config
+        weight_bytes = sum(math.prod(one.shape) * _BYTES[one.format] for one in tensors.table(own).values())
+        return Footprint(
+            max_context=self.max_context,
+            weight_bytes=weight_bytes,
+            table_bytes=8 * own.head_dim,
+            on_gpu=options.device != "cpu",
+        )
+
+    def download(self) -> None:
+        """Only a worker needs its shards, and `sizes` fetches them."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         return Compatibility(

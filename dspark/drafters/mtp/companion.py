@@ -39,7 +39,10 @@ def is_one(path: Path) -> bool:
 
 
 def of(model: SourceOutline) -> GgufFile | None:
-    """May download it. Raises ModelConfigError."""
+    """It is downloaded if the model is. Raises ModelConfigError."""
+    if model.awaited and (listed := model.awaited.listed):
+        headers = (model.awaited.headers(name) for name in ranked(listed.files, model.awaited.weights[0]))
+        return next((GgufFile(path) for path in headers if path), None)
     if hub.NAME.fullmatch(model.name):
         found = _on_hub(model.name.partition(":")[0], model.path)
         return GgufFile(found) if found else None

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +16,8 @@ from dspark.drafters.mtp import companion, network
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, with_ends
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.engines.engine import Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
 from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline, open_outline
@@ -34,7 +36,10 @@ ONE_RANK = "an MTP head is one layer, and runs on one rank: give its worker --te
 
 @dataclass(frozen=True, slots=True)
 class MtpSpec:
-    """A `DrafterSpec`. place: where in its model the head lies, in words. digest: of the ends of its files."""
+    """A `DrafterSpec`. place: where in its model the head lies, in words. digest: of the ends of its files.
+
+    sizes: of its layer, tied where the target is.
+    """
 
     location: Path
     place: str
@@ -42,11 +47,18 @@ class MtpSpec:
     tap_width: int
     max_context: int
     digest: str
+    sizes: DecoderConfig
     target_layer_ids: tuple[int, ...] = (FINAL_NORM,)
     max_depth: int = MAX_DEPTH
     usual_depth: int = 3
     usual_support: None = None
     tail: None = None
+
+    def footprint(self, options: Options) -> Footprint:
+        return network.footprint(self.sizes, options)
+
+    def download(self) -> None:
+        """A verifier needs only its digest."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """A shortlist is the worker's own affair, so the token map is that of the whole vocabulary."""
@@ -122,4 +134,5 @@ def _spec(where: str, head: StoredHead, target: DecoderConfig | TargetSizes) -> 
                 f"the MTP head of {head.model.name} has {field} {getattr(own, field)}, and the target "
                 f"{getattr(target, field)}: a head drafts only for its own model and for fine-tunes of that"
             )
-    return MtpSpec(Path(where), head.place, own.vocab_size, own.hidden_size, own.max_context, head.identity(False))
+    digest, sizes = head.identity(False), replace(own, tied_embeddings=target.tied_embeddings)
+    return MtpSpec(Path(where), head.place, own.vocab_size, own.hidden_size, own.max_context, digest, sizes)

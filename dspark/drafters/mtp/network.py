@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.packed import native_support
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Logits, Segment
@@ -52,8 +53,8 @@ def load(config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Opt
     return TorchMtp(config, stored, options, positions)
 
 
-def footprint(config: DecoderConfig, options: Options) -> tuple[float, int]:
-    """Bytes of what `load` makes, with embedding and last matrix, and of its cache for each position.
+def footprint(config: DecoderConfig, options: Options) -> Footprint:
+    """Of what `load` makes: each worker has its own copy of the embedding and the last matrix.
 
     Packed weights are taken to have 8 bits, which a GGUF's may be below.
     """
@@ -61,7 +62,13 @@ def footprint(config: DecoderConfig, options: Options) -> tuple[float, int]:
     width = 2 if is_packed or options.dtype == "bf16" else 4
     numbers = sum(map(math.prod, mtp_shapes(config).values()))
     numbers += (1 if config.tied_embeddings else 2) * config.vocab_size * config.hidden_size
-    return numbers * (_CODE_BYTES if is_packed else width), 2 * config.position_numbers * width
+    return Footprint(
+        max_context=config.max_context,
+        weight_bytes=numbers * (_CODE_BYTES if is_packed else width),
+        position_bytes=2 * config.position_numbers * width,
+        cache_grows=options.packed,
+        on_gpu=options.device != "cpu",
+    )
 
 
 def _is_compiled(config: DecoderConfig, options: Options) -> bool:

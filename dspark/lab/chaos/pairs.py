@@ -80,7 +80,9 @@ def embedded_pair(directory: Path, method: str = DSPARK) -> Pair:
     from dspark.startup.speculative import EMBEDDED_DRAFTER
 
     target, first = (
-        (str(hub.locate(LARGER)), hub.locate(SIBLING)) if method == DRAFT_MODEL else ("embedded", EMBEDDED_DRAFTER)
+        (str(hub.locate(LARGER).download()), hub.locate(SIBLING).download())
+        if method == DRAFT_MODEL
+        else ("embedded", EMBEDDED_DRAFTER)
     )
     drafters = () if method == COPIES else (first, _as_another_version(first, directory / "drafter-2"))
     return Pair(target, drafters, max_tokens=48, context=320, draft_deadline_ms=1000, method=method)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from copy import copy
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -20,7 +20,6 @@ from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
 from dspark.models.config import DecoderConfig
 from dspark.models.description import Description
 from dspark.models.engines.shares import Share
-from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import ForwardResult, Segment
 from dspark.parallel.group import RankGroup
 from dspark.startup.speculative import ResolvedDrafter
@@ -138,10 +137,10 @@ def toy_drafter(options: Options) -> ResolvedDrafter | None:
     if options.source is Source.COPIES:
         return None
     if options.source is Source.TOKENS:
-        model = ModelSpec(Path(), cast(TargetSource, None), options.vocab, options.context_max)
+        model = ModelSpec(Path(), cast(Any, None), options.vocab, options.context_max)
         return ResolvedDrafter(model, options.depth, None, int(options.support), options.rule)
     if options.final_norm:
-        head = MtpSpec(Path(), "", options.vocab, TAP_WIDTH, options.context_max, "")
+        head = MtpSpec(Path(), "", options.vocab, TAP_WIDTH, options.context_max, "", cast(Any, None))
         return ResolvedDrafter(head, options.depth, None, int(options.support), options.rule)
     config = DrafterConfig(
         hidden_size=TAP_WIDTH,

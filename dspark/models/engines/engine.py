@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 from dspark.models.config import ModelConfigError
+from dspark.models.engines.footprint import Footprint
 
 if TYPE_CHECKING:
     from dspark.models.description import Description
@@ -35,7 +36,7 @@ class Options:
     """The options of these names, with `--dtype auto` decided. ranks: how many share the model.
 
     role: a verifier can judge `DeviceLogits`, and a draft model may be less exact, since it changes no text.
-    The fields behind it are llama.cpp's. n_gpu_layers: all of them if it is None or negative, unless `offload.fit`
+    The fields behind it are llama.cpp's. n_gpu_layers: all of them if it is None or negative, unless the plan of memory
     finds too little room; with AUTO_LAYERS, a GPU that only llama.cpp can use is also a reason to choose it.
     """
 
@@ -117,6 +118,20 @@ class ModelEngine(ABC):
     @abstractmethod
     def weight_bytes(self) -> float:
         """What the weights will take of the device's memory, on all ranks together."""
+
+    def footprint(self) -> Footprint:
+        """From its description. An engine that can divide a model between host and GPUs says more."""
+        own = self.description
+        return Footprint(
+            max_context=own.max_context,
+            weight_bytes=self.weight_bytes(),
+            position_bytes=own.position_bytes,
+            slot_bytes=own.slot_bytes,
+            spare_bytes=own.spare_bytes,
+            saved_state_bytes=own.saved_state_bytes if own.saves_states else 0,
+            cache_grows=own.cache_grows,
+            on_gpu=self.options.device != "cpu",
+        )
 
     def load(self, positions: int | None = None, share: Share | None = None) -> Target:
         """The model, or this rank's part of it. positions: the most that a slot will have; None for the context."""

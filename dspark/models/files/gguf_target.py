@@ -1,4 +1,4 @@
-"""A GGUF as a `TargetSource`. It lies below `source`, which asks the engines, so that they can tell it from others."""
+"""A GGUF as a `TargetSource`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an engine may ask of a target's files. `source` opens them, and for that asks the engines in turn."""
+"""What an engine may ask of a target's files. `dspark.targets.source` opens them."""
 
 from __future__ import annotations
 

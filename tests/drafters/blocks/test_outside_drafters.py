@@ -19,17 +19,16 @@ from dspark.drafters.kind import DraftPolicy, Loading
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.lab.fake_cuda import FakeCuda
-from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.shares import Share, check_ranks
 from dspark.native import step_library
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.tiny_pair import write_target
 from dspark.sampling.philox import Keys
-from dspark.startup.pair import find_pair
+from dspark.startup import steps
 from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.outline import open_outline
-from dspark.targets.source import open_target
+from dspark.targets.source import locate, open_target
 from dspark.training import portable
 from dspark_proto import Lane
 from tests.drafters.blocks.drafter_rounds import TAPS, difference, rounds
@@ -114,8 +113,8 @@ def test_a_drafter_for_qwen_3_5_borrows_embedding_and_head_from_inside_the_wrapp
     target = tiny_hybrid.write(tmp_path / "target")
     theirs = CASES[case](target)
     directory = theirs.save(tmp_path / "drafter")
-    engine = register.choose(open_target(str(target)), Options())
-    pair = find_pair(str(target), engine, SpeculativeConfig(model=str(directory)), print, has_workers=True)
+    described = steps.describe(locate(str(target)), Options())
+    pair = steps.choose(described, SpeculativeConfig(model=str(directory)), print, has_workers=True)
     assert pair.drafter.config.target_layer_ids == (0, 2)
     for where in target, write_gguf(target, tmp_path / "target.gguf"):
         ours = load_drafter(

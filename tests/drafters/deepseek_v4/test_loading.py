@@ -100,7 +100,7 @@ def test_worker_plugin_and_verifier_agree_on_the_targets_own_drafter(model):
     assert offer.compatibility == plugins_hello(model)
     assert (offer.compatibility.tap_layers, offer.compatibility.tap_width) == ((1, 2, 3), 160)
     assert offer.compatibility.draft_identity != offer.compatibility.target_identity
-    assert needs_worker(SpeculativeConfig(), str(model))
+    assert needs_worker(SpeculativeConfig(), str(model), open_outline(str(model)))
     assert choose(SpeculativeConfig(), str(model), print)[0].model == str(model)
     found = resolve(SpeculativeConfig(method="dspark"), str(model), open_outline(str(model)).config)
     assert (found.directory, found.depth, found.config.tail) == (model, 5, 8)

@@ -21,7 +21,7 @@ from dspark.hub import hollow_model, hub_api, partial_model
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.random_models import tiny_hybrid
-from dspark.startup import drafter_choice
+from dspark.startup import drafter_choice, steps
 from dspark.startup.speculative import SpeculativeConfig, parse, resolve
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
@@ -57,7 +57,7 @@ def test_the_targets_own_head_is_taken_and_named(dense, config):
 
 
 def test_a_worker_takes_the_same_and_the_whole_model_stays_a_draft_model(dense):
-    assert drafter_choice.needs_worker(SpeculativeConfig(), str(dense))
+    assert drafter_choice.needs_worker(SpeculativeConfig(), str(dense), open_outline(str(dense)))
     for named in (None, "mtp", f"mtp:{dense}"):
         assert of_worker(dense, named)[2] == chosen(dense)[0].config
     assert kind_of(str(dense)) is draft_model
@@ -215,6 +215,17 @@ def test_a_companion_on_the_hub_is_downloaded_and_then_remembered(dense, tmp_pat
         hub.asked.clear()
         assert_same(of_worker("org/Tiny:Q8_0")[0], open_outline(str(tmp_path / "m-Q8_0.gguf")))
     assert hub.asked == []
+
+
+def test_a_companion_on_the_hub_is_planned_from_its_header(dense, tmp_path, hub, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("dspark.targets.outline.read_tokenizer", lambda source: None)  # these GGUFs have none
+    files = {"m-Q8_0.gguf": WITHOUT_HEAD, "mtp-m-Q8_0.gguf": HEAD_ALONE}
+    hub.files = {name: write_gguf(dense, tmp_path / name, keep=keep).read_bytes() for name, keep in files.items()}
+    machine = Machine("org/Tiny:Q8_0", dtype="fp32")
+    _, pair = roles.fit(machine, steps.choose(roles.describe(machine), SpeculativeConfig(), print), workers=1)
+    assert (pair.drafter.config.place, hub.downloads) == ("companion file mtp-m-Q8_0.gguf", [])
+    digest = steps.download(pair, print).drafter.config.digest
+    assert (digest, hub.downloads) == (of_worker(str(tmp_path / "m-Q8_0.gguf"))[2].digest, list(files))
 
 
 def test_a_silent_hub_is_asked_for_a_companion_once(hub, monkeypatch):  # noqa: F811

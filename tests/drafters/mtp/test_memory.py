@@ -5,38 +5,35 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app import memory_plan, roles
+from dspark.app import roles
 from dspark.app.settings import Machine
-from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp import network
 from dspark.drafters.mtp.stored import head_of, with_ends
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import Options
-from dspark.models.engines.llama_cpp import offload
-from dspark.startup import context_length
+from dspark.models.engines.footprint import Offload, Part
+from dspark.startup import memory
 from dspark.targets.outline import open_outline
-from tests.startup.large_model import GIB, LLAMA_8B, engine
+from tests.startup.large_model import GIB, LLAMA_8B, engine, pair_of
 
 
 @pytest.fixture
 def planned(dense, monkeypatch, capsys):
     """For a target of 15 GiB whose head has 2.4 GiB in bf16: its machine, its pair, and what was said."""
-    real = roles.open_pair(Machine(str(dense), dtype="fp32"), "{}", lambda line: None)
-    monkeypatch.setattr(memory_plan, "check_device", lambda device: None)
-    monkeypatch.setattr(mtp, "sizes", lambda location: replace(LLAMA_8B, layers=1))
 
     def plan(gib, speculative="{}", workers=1, gpu_gib=0, **options):
-        monkeypatch.setattr(context_length, "free_memory", lambda device: gib * GIB)
+        real = roles.open_pair(Machine(str(dense), dtype="fp32"), speculative, lambda line: None)
+        head = replace(real.drafter, config=replace(real.drafter.config, sizes=replace(LLAMA_8B, layers=1)))
+        monkeypatch.setattr(memory, "free_memory", lambda device, steady: gib * GIB)
         machine = Machine(**{"dtype": "bf16", "device": "cuda", "slots": 8} | options)
-        pair = replace(real, engine=engine(LLAMA_8B, machine.device))
+        target = engine(LLAMA_8B, machine.device)
         if gpu_gib:  # as llama.cpp has it
-            pair.engine.gpus = [Device("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]
-            parts = [offload.Part(n, n / 33 * pair.engine.weight_bytes(), n / 33) for n in range(34)]
-            monkeypatch.setattr(offload, "parts", lambda engine: parts)
-        pair = memory_plan.within_memory(machine, pair, speculative, workers=workers)
-        return SimpleNamespace(
-            machine=memory_plan.with_context(machine, pair, workers=workers), pair=pair, said=capsys.readouterr().out
-        )
+            gpus = [Device("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]
+            parts = [Part(n / 33 * target.weight_bytes(), n / 33) for n in range(34)]
+            own = replace(target.footprint(), on_gpu=False, offload=Offload(gpus, parts))
+            target.footprint = lambda: own
+        machine, pair = roles.fit(machine, pair_of(target, head, real.speculative, real.is_named), workers=workers)
+        return SimpleNamespace(machine=machine, pair=pair, said=capsys.readouterr().out)
 
     return plan
 
@@ -52,7 +49,7 @@ def test_each_local_head_shortens_the_context(planned, gib, options):
 
 def test_a_head_on_llama_cpps_gpu_leaves_it_fewer_layers(planned):
     plans = [planned(20, '{"method": "mtp"}', workers, gpu_gib=20) for workers in (0, 1)]
-    assert plans[0].pair.engine.options.n_gpu_layers == 33 > plans[1].pair.engine.options.n_gpu_layers
+    assert plans[0].pair.plan.layers == 33 > plans[1].pair.plan.layers
 
 
 @pytest.mark.parametrize(
@@ -78,4 +75,4 @@ def test_a_head_that_nobody_named_is_left_out_where_it_has_no_room(planned, gib,
 def test_the_count_is_that_of_the_tensors_that_a_worker_loads(dense):
     head = head_of(outline := open_outline(str(dense)))
     stored = sum(one.data.nbytes for one in with_ends(head, outline).values())
-    assert network.footprint(head.config, Options(dtype="bf16"))[0] == pytest.approx(stored, rel=0.02)
+    assert network.footprint(head.config, Options(dtype="bf16")).weight_bytes == pytest.approx(stored, rel=0.02)

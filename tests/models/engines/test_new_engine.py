@@ -29,7 +29,7 @@ from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.register import ENGINES
 from dspark.models.segments import ForwardResult
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.startup import context_length
+from dspark.startup.plan import Memory, Wishes, make_plan
 from dspark.targets.source import GgufSource, open_target
 from dspark_proto import Lane
 
@@ -233,7 +233,7 @@ def test_the_context_is_planned_from_the_description(reciter):
 
     def tokens(**changes):
         engine.description = replace(engine.description, **changes)
-        return context_length.of_target(engine, (1 + 4 * 8 * 17) << 20, slots=8).tokens
+        return make_plan(engine.footprint(), Memory((1 + 4 * 8 * 17) << 20), Wishes(slots=8)).context.tokens
 
     assert tokens() == 16384  # a quarter of the memory beside the weights gives each slot 17 MiB
     assert tokens(slot_bytes=2 << 20) == 8192

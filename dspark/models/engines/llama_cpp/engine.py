@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 from dspark.models.config import REPLAYED_ROWS, ModelConfigError
@@ -10,7 +11,8 @@ from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
-from dspark.models.engines.llama_cpp import library, probe
+from dspark.models.engines.footprint import Footprint
+from dspark.models.engines.llama_cpp import library, offload, probe
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.engines.llama_cpp.target import HEADER_BYTES, LlamaCppTarget
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
@@ -97,6 +99,10 @@ class LlamaCppEngine(ModelEngine):
 
     def weight_bytes(self) -> float:
         return sum(part.stat().st_size for part in self._parts)
+
+    def footprint(self) -> Footprint:
+        scores, layers = offload.score_bytes(self), offload.of(self)
+        return replace(super().footprint(), cache_is_cleared=True, score_bytes=scores, on_gpu=False, offload=layers)
 
     def _load(self, positions: int | None, share: Share | None) -> LlamaCppTarget:
         setup = Setup.of(self.options, step_library.threads())

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app import binding, llama_options, memory_plan, roles
+from dspark.app import binding, llama_options, roles
 from dspark.app.doctor import machine as doctor
 from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
 from dspark.errors import UserError
@@ -16,7 +16,8 @@ from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import library, llama_install, offload
 from dspark.random_models.tiny_gguf import HEADS, LAYERS, write_gguf
-from dspark.startup import context_length
+from dspark.startup import memory, plan
+from dspark.startup.plan import LEAST, MARGIN, Memory, Wishes, make_plan
 from dspark.targets.source import open_target
 from dspark_workers import server
 
@@ -36,6 +37,18 @@ def plug_in(monkeypatch):
     load = library.Model.__init__
     monkeypatch.setattr(library.Model, "__init__", lambda self, path, setup, on=(), **k: load(self, path, setup, **k))
     return plug
+
+
+def needs(engine, slots, tokens):
+    """Bytes on the GPUs for each number of layers."""
+    own = engine.footprint()
+    every = (replace(own, offload=replace(own.offload, layers=n)) for n in range(len(own.offload.parts)))
+    return [plan._on_gpus(one, slots).at(tokens) for one in every]
+
+
+def context_of(engine, host, slots, **changes):
+    own = replace(engine.footprint(), cache_is_cleared=False, **changes)
+    return make_plan(own, Memory(host), Wishes(slots=slots)).context.tokens
 
 
 @pytest.fixture(scope="module")
@@ -96,16 +109,16 @@ def test_a_directory_drafts_without_its_options(sibling_pair, caplog, engine):
 def test_the_plan_counts_every_state_that_is_allocated(plug_in, tmp_path, role):
     plug_in("Vulkan", 8 * GIB)
     engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf", "lfm2")), Options(role=role))
-    model, whole = engine.load(), offload.parts(engine)[-1]
+    model, whole = engine.load(), offload.of(engine).parts[-1]
     caches = [model.new_cache(1, 16) for _ in range(1 + (role == "verifier"))]  # the second is the planner's
     lines = [line for cache in caches for _, line in cache.context.heard if " rs_seq" in line]
     states = sum(int(re.search(r"(\d+) cells", line)[1]) for line in lines) * (1 + caches[0].context.snapshots)
     state_bytes = engine.description.slot_bytes / (2 + caches[0].context.snapshots)
-    assert whole.bytes_with(engine, 1, 0) - whole.weight_bytes == (states + 1) * state_bytes  # and the slot's copy
+    assert needs(engine, 1, 0)[-1] - whole.weight_bytes == (states + 1) * state_bytes  # and the slot's copy
     if role == "verifier":
         cache_bytes = (states + 1) * state_bytes + 4096 * engine.description.position_bytes
-        memory = engine.weight_bytes() + 4 * cache_bytes
-        assert [context_length.of_target(engine, memory - less, slots=1).tokens for less in (0, 8)] == [4096, 2048]
+        host = engine.weight_bytes() + 4 * cache_bytes
+        assert [context_of(engine, host - less, 1, offload=None) for less in (0, 8)] == [4096, 2048]
 
 
 def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded, monkeypatch):
@@ -113,7 +126,7 @@ def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded,
     engine = register.choose(embedded, Options("llama.cpp"))
     tensors = embedded.file.container.tensors
     size = {part: sum(int(t.n_bytes) for name, t in tensors.items() if part in name) for part in (".29.", ".0.ffn_up")}
-    none, head, one, *_, whole = offload.parts(engine)
+    none, head, one, *_, whole = offload.of(engine).parts
     assert (none.weight_bytes, head.cache, whole.cache) == (0, 0, 1)
     assert (one.weight_bytes - head.weight_bytes, one.cache) == (size[".29."], 1 / 30)
     assert whole.weight_bytes == sum(int(tensor.n_bytes) for tensor in tensors.values())  # its embedding is its head
@@ -121,14 +134,13 @@ def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded,
         embedded.file.container, "tensors", {n.replace("_up.", "_up_exps."): t for n, t in tensors.items()}
     )
     engine.options = replace(engine.options, n_cpu_moe=1)
-    assert offload.parts(engine)[-1].weight_bytes == whole.weight_bytes - size[".0.ffn_up"]
+    assert offload.of(engine).parts[-1].weight_bytes == whole.weight_bytes - size[".0.ffn_up"]
 
 
 def planned(tiny, capsys, **options):
     """The context, the layers of target and draft model, and the line before loading."""
     machine = Machine(tiny, dtype="packed", slots=2, n_gpu_layers_draft=AUTO_LAYERS, **options)
-    pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
-    machine = memory_plan.with_context(machine, pair, workers=1)
+    machine, pair = roles.start(machine, roles.describe(machine), f'{{"model": "{tiny}"}}', workers=1)
     roles.announce_loading(machine, pair.engine)
     return machine.max_context, pair.engine.options.n_gpu_layers, machine.n_gpu_layers_draft, capsys.readouterr().out
 
@@ -136,7 +148,7 @@ def planned(tiny, capsys, **options):
 def test_auto_takes_the_layers_that_fit_and_the_context_takes_the_rest(plug_in, tiny, capsys):
     plug_in("Vulkan", GIB)
     engine = register.choose(open_target(tiny), Options())
-    need = [part.bytes_with(engine, 2, context_length.LEAST) for part in offload.parts(engine)]
+    need = needs(engine, 2, LEAST)
     every = LAYERS + 1
     for free, wanted in [
         (need[-1] + need[3], (2048, 3, every)),
@@ -145,7 +157,7 @@ def test_auto_takes_the_layers_that_fit_and_the_context_takes_the_rest(plug_in, 
         (4 * need[-1], (4096, every, every)),
         (-1, (4096, 0, 0)),
     ]:
-        plug_in("Vulkan", int(offload.MARGIN + free + offload.MARGIN * (free > 0)))  # one for each process
+        plug_in("Vulkan", int(MARGIN + free + MARGIN * (free > 0)))  # one for each process
         *found, said = planned(tiny, capsys, n_gpu_layers=AUTO_LAYERS)
         assert tuple(found) == wanted
         assert f"{wanted[1]} of {every} layers on Vulkan0" in said
@@ -158,27 +170,23 @@ def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp
 
     plug_in("Vulkan", 8 * GIB)
     engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf")), Options())
-    plain = offload.parts(engine)
+    plain = offload.of(engine).parts
     engine.source = open_target(write_gguf(tmp_path / "head.gguf", change=with_head))
     engine.description = replace(engine.description, layers=engine.source.file.sizes().layers)
-    _, head, with_mtp, *_, whole = offload.parts(engine)
+    _, head, with_mtp, *_, whole = offload.of(engine).parts
     assert (with_mtp.weight_bytes, with_mtp.cache) == (head.weight_bytes, 0)
     assert (whole.weight_bytes, whole.cache) == (plain[-2].weight_bytes, 1)
-    offload.fit(engine, 1, 16)
-    assert engine.options.n_gpu_layers == LAYERS + 1
-    assert offload.whereabouts(engine) == f"{LAYERS + 1} of {LAYERS + 1} layers on Vulkan0"
+    assert make_plan(engine.footprint(), Memory(GIB), Wishes(slots=1, context=16)).layers == LAYERS + 1
 
 
 def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
     plug_in("Vulkan", 8 * GIB)
     usual, without = (register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off"))
-    whole = offload.parts(usual)[-1]
-    assert whole.bytes_with(without, 2, 4096) - whole.bytes_with(usual, 2, 4096) == 2 * 4096 * 512 * HEADS * 4
-    plug_in("Vulkan", int(offload.MARGIN + whole.bytes_with(without, 2, 4095)))
+    assert needs(without, 2, 4096)[-1] - needs(usual, 2, 4096)[-1] == 2 * 4096 * 512 * HEADS * 4
+    plug_in("Vulkan", int(MARGIN + needs(without, 2, 4095)[-1]))
     engines = [register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off")]
-    assert [context_length.of_offloaded(engine, GIB, slots=2).tokens for engine in engines] == [4096, 2048]
-    memory = 4 * whole.bytes_with(usual, 2, 4096)
-    assert [context_length.of_target(engine, memory, slots=2).tokens for engine in engines] == [4096, 2048]
+    assert [context_of(engine, GIB, 2) for engine in engines] == [4096, 2048]
+    assert [context_of(engine, 4 * needs(usual, 2, 4096)[-1], 2, offload=None) for engine in engines] == [4096, 2048]
 
 
 @pytest.mark.parametrize(
@@ -190,22 +198,22 @@ def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch
     machine = Machine(tiny, dtype="packed", slots=8, max_context=4096, n_gpu_layers=layers, n_gpu_layers_draft=0)
     pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
     needed = (caches + workers) * 8 * 4096 * pair.engine.description.position_bytes
-    monkeypatch.setattr(context_length, "free_memory", lambda device: needed + 2 * pair.engine.weight_bytes())
-    assert memory_plan.with_context(machine, pair, workers=workers).max_context == 4096
+    monkeypatch.setattr(memory, "free_memory", lambda device, steady: needed + 2 * pair.engine.weight_bytes())
+    assert roles.fit(machine, pair, workers=workers)[0].max_context == 4096
     if needed:
-        monkeypatch.setattr(context_length, "free_memory", lambda device: needed)
+        monkeypatch.setattr(memory, "free_memory", lambda device, steady: needed)
         with pytest.raises(UserError, match=r"8 requests of 4,096 tokens .* GiB .*fewer --slots, .*--max-context"):
-            memory_plan.with_context(machine, pair, workers=workers)
+            roles.fit(machine, pair, workers=workers)
 
 
 def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatch):
-    monkeypatch.setattr(context_length, "free_memory", lambda device: 1 << 20)
+    monkeypatch.setattr(memory, "free_memory", lambda device, steady: 1 << 20)
     machine = Machine(tiny, dtype="packed", max_context=4096)
     settings = roles.worker_settings(machine, Drafting(), Link(), WorkerHttp(), Path(tiny), "ipc://unused", None)
     with pytest.raises(UserError, match="fewer --slots"):
         server.build(settings)
     machine = Machine("embedded", dtype="packed", max_context=4096)
-    assert memory_plan.with_context(machine, roles.open_pair(machine, '{"method": "ngram"}')).max_context == 4096
+    assert roles.fit(machine, roles.open_pair(machine, '{"method": "ngram"}'))[0].max_context == 4096
 
 
 def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, embedded, monkeypatch, caplog):
@@ -223,19 +231,19 @@ def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, em
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):
     plug_in("Vulkan", 8 * GIB)
     machine = Machine(write_gguf(tmp_path / "tiny.gguf", "lfm2"), dtype="packed")
-    assert memory_plan.with_context(machine, roles.open_pair(machine, "{}")).prefix_cache_gib > 0
+    assert roles.fit(machine, roles.open_pair(machine, "{}"))[0].prefix_cache_gib > 0
 
 
 def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):
-    plug_in("CUDA", offload.MARGIN + 300, offload.MARGIN + 600)
-    rooms = [offload.room(register.choose(open_target(tiny), Options(tensor_split=s))) for s in ("", "3,1", "0,1", "1")]
-    assert rooms == [900, 400, 600, 300]
+    plug_in("CUDA", MARGIN + 300, MARGIN + 600)
+    engines = (register.choose(open_target(tiny), Options(tensor_split=s)) for s in ("", "3,1", "0,1", "1"))
+    assert [plan._room(offload.of(engine)) for engine in engines] == [900, 400, 600, 300]
 
 
 @pytest.mark.parametrize(("kind", "tokens"), [("gpu", 4096), ("igpu", 2048)])
 def test_the_cache_of_an_integrated_gpu_takes_the_hosts_memory(plug_in, tiny, kind, tokens):
     plug_in("Vulkan", 8 * GIB, kind=kind)
-    assert context_length.of_offloaded(register.choose(open_target(tiny), Options()), 1 << 20, slots=2).tokens == tokens
+    assert context_of(register.choose(open_target(tiny), Options()), 1 << 20, 2) == tokens
 
 
 @pytest.mark.parametrize("fault", [1, pytest.param(1.3, marks=pytest.mark.slow)])

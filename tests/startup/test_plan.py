@@ -1,31 +1,45 @@
 """The default context: the model's own, as far as memory allows. And the line about a GPU that is not used."""
 
 import json
+import math
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from dspark.app import memory_plan, roles
+from dspark.app import roles
 from dspark.app.settings import Machine
 from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import Loading
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
+from dspark.models.engines.footprint import Footprint
 from dspark.native import step_library
-from dspark.startup import context_length
+from dspark.startup import memory, steps
+from dspark.startup.plan import Memory, Wishes, make_plan
 from dspark.targets.source import open_target
-from tests.startup.large_model import GIB, LLAMA_8B, engine
+from dspark_workers.server import plan_drafter
+from tests.startup.large_model import GIB, LLAMA_8B, engine, pair_of
 
 compiled = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
 
 
-def chosen(memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, **options):
-    return context_length.of_target(engine(config, device, dtype), memory_gib * GIB, slots=slots, **options)
+def chosen(memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, beside=(), host_gib=1000, **wishes):
+    room = Memory(memory_gib * GIB) if device == "cpu" else Memory(host_gib * GIB, memory_gib * GIB)
+    return make_plan(engine(config, device, dtype).footprint(), room, Wishes(slots=slots, **wishes), beside).context
 
 
 def with_context(machine, speculative="{}", place=None, workers=0):
-    return memory_plan.with_context(machine, roles.open_pair(machine, speculative, lambda line: None), place, workers)
+    return roles.fit(machine, roles.open_pair(machine, speculative, lambda line: None), place, workers)[0]
+
+
+@pytest.fixture
+def asked(monkeypatch):
+    """The arguments of each plan."""
+    seen = []
+    monkeypatch.setattr(steps, "make_plan", lambda *arguments: seen.append(arguments) or make_plan(*arguments))
+    return seen
 
 
 @pytest.mark.parametrize(
@@ -64,7 +78,7 @@ def test_fp32_has_more_room_in_the_compiled_pass_than_on_torch():
 
 def test_a_containers_limit_counts(monkeypatch):
     monkeypatch.setattr("dspark.process.host_memory.memory_limits", lambda: [12345])
-    assert context_length.free_memory("cpu") == 12345
+    assert memory.free_memory("cpu") == 12345
 
 
 def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
@@ -78,23 +92,29 @@ def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
         with_context(replace(machine, max_context=own + 1))
 
 
-def test_a_worker_takes_the_drafters_own():
+def test_a_worker_takes_the_drafters_own(monkeypatch):
     from dspark.startup.speculative import EMBEDDED_DRAFTER
 
     spec = dspark_checkpoint.read(str(EMBEDDED_DRAFTER), open_target("embedded").config)
-    loading = Loading("cpu", "packed", 16, 0)
-    lengths = [
-        context_length.of_drafter(dspark_checkpoint, spec, replace(loading, length=length), memory).tokens
-        for length, memory in ((0, 64 * GIB), (0, 1), (100, 1), (10**6, 1))
-    ]
-    assert lengths == [8192, 2048, 100, 8192]
+
+    def tokens(length, free):
+        monkeypatch.setattr(memory, "free_memory", lambda device, steady: free)
+        return plan_drafter(spec, Loading("cpu", "packed", 16, length)).context.tokens
+
+    assert [tokens(0, 64 * GIB), tokens(0, 1), tokens(100, 1)] == [8192, 2048, 100]
 
 
 @pytest.mark.parametrize(("slots", "tokens"), [(1, 16384), (2, 8192)])
-def test_a_worker_on_a_gpu_counts_the_slot_that_takes_the_padding(slots, tokens):
+def test_a_worker_on_a_gpu_counts_the_slot_that_takes_the_padding(monkeypatch, slots, tokens):
     """Half of what the weights leave holds 32,768 tokens, and a little more."""
-    kind, spec = SimpleNamespace(sizes=lambda _: LLAMA_8B), SimpleNamespace(max_context=131072, location="", tail=None)
-    assert context_length.of_drafter(kind, spec, Loading("cuda", "bf16", slots, 0), 23 * GIB).tokens == tokens
+    monkeypatch.setattr(memory, "free_memory", lambda device, steady: 23 * GIB)
+    spec = SimpleNamespace(footprint=lambda options: engine().footprint())
+    assert plan_drafter(spec, Loading("cuda", "bf16", slots, 0)).context.tokens == tokens
+
+
+def test_a_drafter_with_a_window_is_bounded_by_its_rotations():
+    own = Footprint(max_context=1 << 20, weight_bytes=10 * GIB, table_bytes=4096, on_gpu=True)
+    assert make_plan(own, Memory(GIB, 25 * GIB), Wishes(slots=16)).context.tokens == 65536
 
 
 def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
@@ -115,15 +135,8 @@ def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
     assert said("cpu") == ""
 
 
-def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, monkeypatch):
-    assert [chosen(80, beside=[engine()] * count).tokens for count in (0, 1, 2)] == [32768, 8192, 4096]
-    seen = []
-
-    def of_target(*_, beside, **__):
-        seen.append([model.source.path for model in beside])
-        return context_length.Context(64, 64)
-
-    monkeypatch.setattr(context_length, "of_target", of_target)
+def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, asked):
+    assert [chosen(80, beside=[engine().footprint()] * count).tokens for count in (0, 1, 2)] == [32768, 8192, 4096]
     machine, speculative = (
         Machine(str(sibling_pair.target), dtype="fp32"),
         json.dumps({"model": str(sibling_pair.drafter)}),
@@ -131,36 +144,38 @@ def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, monke
     two_gpus = SimpleNamespace(memories=lambda device: 2)
     with_context(machine, speculative, two_gpus, workers=3)
     with_context(machine, '{"method": "ngram"}', two_gpus, workers=3)
-    assert seen == [[sibling_pair.drafter] * 6, []]
+    weight_bytes = roles.open_engine(replace(machine, target=str(sibling_pair.drafter))).weight_bytes()
+    assert [[one.weight_bytes for one in drafters] for *_, drafters in asked] == [[weight_bytes] * 6, []]
 
 
-def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, monkeypatch):
+def test_a_dspark_drafter_counts_with_the_bytes_that_it_loads(tiny_pair, asked):
+    with_context(Machine(str(tiny_pair.target), dtype="fp32"), tiny_pair.speculative(), workers=1)
+    ((own, *_, (drafter,)),), target = asked, open_target(str(tiny_pair.target))
+    stored = StoredDrafter(tiny_pair.drafter).with_embedding(target)
+    assert drafter.weight_bytes == pytest.approx(sum(4 * math.prod(one.shape) for one in stored.values()), rel=0.02)
+    assert 0 < drafter.position_bytes < own.position_bytes
+
+
+def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, asked):
     assert [chosen(80, device="cpu", tap_bytes=size).tokens for size in (0, 80 << 10)] == [16384, 8192]
-    assert [chosen(80, tap_bytes=80 << 10, host_memory=gib * GIB).tokens for gib in (64, 8)] == [32768, 4096]
-    seen = []
-
-    def of_target(*_, tap_bytes, **__):
-        seen.append(tap_bytes)
-        return context_length.Context(64, 64)
-
-    monkeypatch.setattr(context_length, "of_target", of_target)
+    assert [chosen(80, tap_bytes=80 << 10, host_gib=gib).tokens for gib in (64, 8)] == [32768, 4096]
     for caching in (False, True):
         with_context(
             Machine(str(tiny_pair.target), dtype="fp32", enable_prefix_caching=caching), tiny_pair.speculative()
         )
     config = json.loads((tiny_pair.drafter / "config.json").read_text())
     token = 2 * config["hidden_size"] * len(config["target_layer_ids"])
-    assert seen == [token, 2 * token]
+    assert [wishes.tap_bytes for _, _, wishes, _ in asked] == [token, 2 * token]
 
 
 def with_memory(monkeypatch, gib, state_bytes=0, **options):
     """Context and memory for saved prefixes of an 8B model in bf16, whose weights take 15 GiB."""
-    monkeypatch.setattr(context_length, "free_memory", lambda device: gib * GIB)
-    monkeypatch.setattr(memory_plan, "check_device", lambda device: None)
+    monkeypatch.setattr(memory, "free_memory", lambda device, steady: gib * GIB)
     machine = Machine(dtype="bf16", **options)
-    pair = SimpleNamespace(engine=engine(LLAMA_8B, machine.device, "bf16"), drafter=None)
-    pair.engine.description = replace(pair.engine.description, slot_bytes=state_bytes, saves_states=state_bytes > 0)
-    machine = memory_plan.with_context(machine, pair)
+    target = engine(LLAMA_8B, machine.device, "bf16")
+    states = {"slot_bytes": state_bytes, "saved_state_bytes": state_bytes, "saves_states": state_bytes > 0}
+    target.description = replace(target.description, **states)
+    machine, _ = roles.fit(machine, pair_of(target))
     return machine.max_context, machine.prefix_cache_gib
 
 
@@ -195,6 +210,11 @@ def test_saved_prefixes_count_in_the_memory(monkeypatch, capsys, memory_gib, opt
 )
 def test_a_recurrent_target_gets_memory_for_its_states_unasked(monkeypatch, options, wanted):
     assert with_memory(monkeypatch, 32, state_bytes=GIB // 16, **options)[1] == wanted
+
+
+def test_states_are_set_aside_at_the_size_of_a_copy_and_not_of_a_slot():
+    own = replace(engine().footprint(), slot_bytes=GIB, saved_state_bytes=GIB // 16)
+    assert make_plan(own, Memory(64 * GIB, 80 * GIB), Wishes(slots=8, saved_gib=None)).saved_gib == 2.0
 
 
 def test_the_memory_for_states_is_set_aside_before_the_context_is_chosen(monkeypatch):

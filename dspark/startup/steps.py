@@ -1,0 +1,104 @@
+"""Start-up runs one way: locate, describe, choose, fit, download, load. Each step takes the result of the one before.
+
+`targets.source.locate` is the first, and `dspark_spark.build` the last. Until `download`, a model of the hub has only
+its headers here, so the user learns of a refusal, and of the plan, before waiting for its weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from dspark.models.config import ModelConfigError
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.startup import admission, memory
+from dspark.startup.pair import Described, Pair, find_pair
+from dspark.startup.plan import GIB, Wishes, make_plan
+from dspark.startup.speculative import SpeculativeConfig
+from dspark.targets.outline import SourceOutline
+from dspark.targets.source import LocatedTarget
+
+Say = Callable[[str], None]
+
+
+def describe(located: LocatedTarget, options: Options) -> Described:
+    """The first engine that takes the files says what the target is. Raises ModelConfigError."""
+    with located.files.named():
+        engine = register.choose(located.source, options)
+        outline = SourceOutline(located.source, engine.description, awaited=located.files)
+        if not located.files.is_whole:
+            outline.tokenizer()
+    return Described(located, engine, outline)
+
+
+def choose(target: Described, wanted: SpeculativeConfig, say: Say, *, has_workers: bool | None = None) -> Pair:
+    """What drafts for it. See `find_pair`."""
+    with target.located.files.named():
+        return find_pair(target, wanted, say, has_workers=has_workers)
+
+
+def fit(
+    pair: Pair, wishes: Wishes, say: Say, workers: Options | None = None, count: int = 0, memories: int = 1
+) -> Pair:
+    """The pair with its plan, and without a drafter for which there is no room. Raises UserError.
+
+    workers, count: options and number of those that will run the drafter on this machine. memories: see `memory_for`.
+    """
+    admit(pair.target, memories)
+    own, described, drafter = pair.engine.footprint(), pair.engine.description, pair.drafter
+    # Workers and taps are not split: the one rank beside them must have room for all of them.
+    drafters = [drafter.config.footprint(workers)] * count * memories if drafter and workers and count else []
+    caches = wishes.caches_prefixes and described.copies_prefixes
+    if not (caches and (described.saves_prefixes or described.saves_states)):
+        wishes = replace(wishes, saved_gib=0.0)
+    if drafter:
+        # Taps are in bf16. With the cache, as many again are kept of requests that have ended.
+        tap_bytes = 2 * drafter.config.tap_width * (1 + caches) * (1 if own.on_gpu else memories)
+        # Of the drafters that dspark chooses, only an MTP head is large beside its target.
+        may_go = not pair.is_named and drafter.in_passes and drafter.config.tap_width > 0
+        wishes = replace(wishes, tap_bytes=tap_bytes, drafter_may_go=may_go)
+    plan = make_plan(own, memory.memory_for([own, *drafters], pair.engine.options.device, memories), wishes, drafters)
+    if plan.drops_drafter:
+        pair = pair.with_copies(
+            f"the target leaves no room for the MTP head ({count * drafters[0].weight_bytes / GIB:.1f} GiB and its "
+            "cache): give fewer --slots, run `dspark worker` elsewhere, or insist with --drafter mtp",
+            say,
+        )
+    say(str(plan.context))
+    if plan.saved_gib:
+        say(f"up to {plan.saved_gib:g} GiB of memory keep cached prefixes beyond the slots (--prefix-cache-gib)")
+    return replace(pair, plan=plan)
+
+
+def admit(target: Described, memories: int = 1) -> None:
+    """The part of `fit` that a caller without a plan needs too."""
+    if not target.located.files.is_whole:
+        engine = target.engine
+        admission.admit(target, memory.memory_for([engine.footprint()], engine.options.device, memories, steady=True))
+
+
+def download_target(target: Described) -> Described:
+    """Raises ModelConfigError."""
+    if target.located.files.is_whole:
+        return target
+    target.located.download()
+    return describe(target.located, target.engine.options)
+
+
+def download(pair: Pair, say: Say) -> Pair:
+    """The pair on whole files, with the layers of its plan: ready to be loaded. Raises ModelConfigError."""
+    try:
+        if pair.drafter:
+            pair.drafter.config.download()
+    except ModelConfigError as error:
+        if pair.is_named:
+            raise
+        pair = pair.with_copies(str(error), say)
+    if (target := download_target(pair.target)) is not pair.target:
+        # The choice stands. But a drafter that lies in the target's files was read from their headers.
+        drafter = pair.drafter and find_pair(target, pair.speculative, lambda line: None, has_workers=True).drafter
+        pair = replace(pair, target=target, drafter=drafter)
+    if pair.plan and pair.plan.layers is not None:
+        pair.engine.options = replace(pair.engine.options, n_gpu_layers=pair.plan.layers)
+    return pair
