@@ -1,4 +1,5 @@
-"""A target without weights whose next token depends on its whole text, to put `StrictStates` around."""
+"""A target without weights whose next token depends on its whole text, to put `StrictStates` around; and what else
+the tests of the cache share."""
 
 import numpy as np
 
@@ -22,6 +23,32 @@ def continuation(prompt, count):
         answer.append(_behind(digest))
         digest = hash((digest, answer[-1]))
     return answer
+
+
+def spoiled(tokens, at):
+    return (*tokens[:at], tokens[at] % (VOCAB - 1) + 1, *tokens[at + 1 :])
+
+
+def count_rows(monkeypatch, owner, method):
+    """A list that gets the rows of each call of an engine's pass."""
+    rows, run = [], getattr(owner, method)
+
+    def counted(*arguments, **options):
+        rows.append(sum(len(part.tokens) for part in arguments[-1]))
+        return run(*arguments, **options)
+
+    monkeypatch.setattr(owner, method, counted)
+    return rows
+
+
+class Tokens:
+    eos_ids, thought_end = (END,), 9999
+
+    def encode(self, text):
+        return [self.thought_end]
+
+    def decode_bytes(self, token_ids):
+        return b"a" * len(token_ids)
 
 
 class Hashing:

@@ -22,8 +22,9 @@ Taps: TypeAlias = NDArray[np.uint16]
 class Segment:
     """New tokens of one request: they get KV rows [start, start + len(tokens)) of `slot`.
 
-    firm: a promise that no later segment of this text starts before that position; by default `start`. A target with
-    a recurrent state keeps what it needs to take back the positions from there on, but at most its `rollback`.
+    firm: a promise that no later segment of this text starts before that position. By default the first row stays, as
+    an anchor's does. A target with a recurrent state keeps what it needs to take back the positions from there on, but
+    at most its `rollback`.
     """
 
     slot: int

@@ -1,7 +1,7 @@
-"""Where the recurrent state of each slot stands.
+"""Which positions each slot with a recurrent state can go on from, on every engine: `settled`, and those behind it.
 
-A slot has one state, which has taken in its text up to the position `settled`. Of the rows behind that it keeps only
-the inputs. The next pass replays those that its segment leaves standing, so a rejected draft never reaches the state.
+On dspark's own engines the state has taken in its text up to `settled`. Of the rows behind that it keeps only the
+inputs. The next pass replays those that its segment leaves standing, so a rejected draft never reaches the state.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Settling:
         advances = []
         for segment in segments:
             settled, end = self.settled(segment.slot, segment.start), segment.start + len(segment.tokens)
-            promised = segment.start if segment.firm is None else min(segment.firm, end)
+            promised = min(segment.start + 1 if segment.firm is None else segment.firm, end)
             advances.append(Advance(settled, max(settled, promised, end - self._rollback)))
         return advances
 

@@ -6,11 +6,15 @@ only a new process helps. An exception's type and text do not say which kind it 
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
+
+logger = logging.getLogger(__name__)
 
 IDLE_S = 5.0
 """How long a device may go without work before it is asked, so that no request has to find out."""
@@ -37,6 +41,18 @@ def is_out_of_memory(error: Exception) -> bool:
     return isinstance(error, MemoryError) or any(
         text in str(error) for text in ("out of memory", "can't allocate memory", "CUBLAS_STATUS_ALLOC_FAILED")
     )
+
+
+def if_memory_allows(copy: Callable[..., object], *arguments: object) -> Any:
+    """For a copy that only saves time: its result, True in place of None, or None if memory does not suffice."""
+    try:
+        result = copy(*arguments)
+    except (MemoryError, RuntimeError) as error:
+        if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
+            raise
+        logger.warning("no memory is left to copy a prefix, so it is computed again: give less --prefix-cache-gib")
+        return None
+    return True if result is None else result
 
 
 @contextmanager

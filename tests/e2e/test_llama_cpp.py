@@ -1,6 +1,7 @@
 """The engine llama.cpp as a user serves with it."""
 
 import json
+import os
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -24,6 +25,18 @@ from tests.llama_cpp_models import write_qwen
 pytestmark = pytest.mark.usefixtures("with_llama_cpp")
 SMALL = ("--threads", "1", "--max-context", "600", "--slots", "4")
 PATIENT = ("--port", "0", "--fixed-depth", "--draft-deadline-ms", "60000")
+COUNTING = """
+import os, sys
+if "worker" not in sys.orig_argv:
+    from dspark.models.engines.llama_cpp.library import Context
+
+    def counted(self, parts, run=Context.run):
+        with open(os.path.join(os.path.dirname(__file__), "rows"), "a") as file:
+            print(sum(len(part.tokens) for part in parts), file=file)
+        run(self, parts)
+
+    Context.run = counted
+"""
 FRANCE = [{"role": "user", "content": "What is the capital of France? Answer in a full sentence."}]
 
 
@@ -34,6 +47,20 @@ def served(*words, role="serve"):
         httpx.Client(base_url=url, timeout=300, trust_env=False) as client,
     ):
         yield client
+
+
+@pytest.fixture
+def rows_run(tmp_path, monkeypatch):
+    """Gives the rows that llama.cpp has run for the verifier since the last call."""
+    (tmp_path / "sitecustomize.py").write_text(COUNTING)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+
+    def since():
+        rows = sum(map(int, (tmp_path / "rows").read_text().split()))
+        (tmp_path / "rows").write_text("")
+        return rows
+
+    return since
 
 
 def post(client, route="completions", **body):
@@ -63,39 +90,46 @@ def check_greedy_text(client):
     return drafted
 
 
-def check_second_turns(client):
-    """Two short texts at once go on behind their answers."""
+def check_second_turns(client, rows_run):
+    """Two short texts at once go on behind their answers, and the library runs little more than their new tokens."""
 
-    def two_turns(first):
-        body = {"max_tokens": 45, "ignore_eos": True}
-        prompt = [*range(first, first + 40)]
-        prompt += [*ids(post(client, prompt=prompt, **body))[0], 5, 6, 7]
-        return post(client, prompt=prompt, **body), post(client, prompt=prompt, cache_salt=f"fresh {first}", **body)
+    def both(prompts, **body):
+        with ThreadPoolExecutor(2) as clients:
+            return list(clients.map(lambda prompt: post(client, prompt=prompt, ignore_eos=True, **body), prompts))
 
-    with ThreadPoolExecutor(2) as clients:
-        for cached, fresh in clients.map(two_turns, (50, 120)):
-            assert cached["usage"]["prompt_tokens_details"]["cached_tokens"] >= 80
-            assert ids(cached) == ids(fresh)
+    prompts = [[*range(first, first + 40)] for first in (50, 120)]
+    prompts = [
+        [*one, *ids(answer)[0], 5, 6, 7] for one, answer in zip(prompts, both(prompts, max_tokens=45), strict=True)
+    ]
+    rows_run()
+    hits = [one["usage"]["prompt_tokens_details"]["cached_tokens"] for one in both(prompts, max_tokens=1)]
+    assert min(hits) >= 80
+    assert 0 <= rows_run() - (2 * 88 - sum(hits)) <= 2 * 8  # the rows of a last round may be replayed
+    cached, fresh = (both(prompts, max_tokens=45, cache_salt=salt) for salt in ("", "fresh"))
+    assert list(map(ids, cached)) == list(map(ids, fresh))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["olmo2", "lfm2"], ids=["window", "snapshots"])
-def test_a_second_turn_finds_the_first_answer_in_the_cache(tmp_path, architecture):
+def test_a_second_turn_finds_the_first_answer_in_the_cache(tmp_path, rows_run, architecture):
     target, small = (write_gguf(tmp_path / f"{noise}.gguf", architecture, noise=noise) for noise in (0, 0.03))
     with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
-        check_second_turns(client)
+        check_second_turns(client, rows_run)
         check_greedy_text(client)
 
 
-def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path):
+def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path, rows_run):
     target, small = (write_gguf(tmp_path / f"{noise}.gguf", "mamba", noise=noise) for noise in (0, 0.03))
     prompt, sampling = [3, 14, 15, 92], Sampling(SamplingPolicy(1.0, top_k=3))
     law = target_law(Path(target), prompt, sampling, 3)
     with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
         assert engine_of(client) == "llama.cpp"
-        answers = check_greedy_text(client)
-        assert min(one["usage"]["prompt_tokens_details"]["cached_tokens"] for one in answers) >= 256
-        check_second_turns(client)
+        check_greedy_text(client)
+        rows_run()
+        usage = post(client, prompt=[*range(200), *range(90), 9], max_tokens=1)["usage"]
+        hit = usage["prompt_tokens_details"]["cached_tokens"]
+        assert (hit >= 256, rows_run() - (291 - hit) in range(8)) == (True, True)
+        check_second_turns(client, rows_run)
         for speculate in (False, True):
             body = {"prompt": prompt, "max_tokens": 4, "n": 16, "ignore_eos": True, **sampling.body()}
             answers = [post(client, **body, dspark_speculate=speculate) for _ in range(25)]

@@ -17,7 +17,7 @@ from typing import Any, Protocol, cast
 from dspark.models.message_ends import message_ends
 from dspark.models.segments import ForwardResult, RecurrentTarget, Segment
 from dspark.models.settling import Settling
-from dspark.process.device_health import is_out_of_memory
+from dspark.process.device_health import if_memory_allows
 
 LINE_STATES = 3
 """The most states that a line saves."""
@@ -115,7 +115,7 @@ class ModelContexts:
         """Take in the next `count` tokens of the backlog."""
         context = self._contexts[slot]
         line = self._line(context)
-        start = context.agreed = self._reachable(line, _common(line.tokens, context.text, context.agreed))
+        start = context.agreed = self._go_back(line, _common(line.tokens, context.text, context.agreed))
         end = min([start + count, *self._marks(context, line, start)[:1]])
         self._run([_segment(context, line, start, context.text[start:end])], [])
         if context.marks[:1] == [end]:
@@ -132,7 +132,7 @@ class ModelContexts:
             agreed = min(context.agreed, len(context.text) + len(tail) - count)
             wanted = [*context.text[agreed:], *tail]
             same = min(_common(line.tokens[agreed:], wanted), len(wanted) - count)  # the last ones give the logits
-            if (start := self._reachable(line, agreed + same)) < agreed + same:
+            if (start := self._go_back(line, agreed + same)) < agreed + same:
                 agreed, same, wanted = 0, start, [*context.text, *tail]
             context.agreed = min(agreed + same, len(context.text))
             segments.append(_segment(context, line, agreed + same, wanted[same:]))
@@ -164,6 +164,17 @@ class ModelContexts:
         """A model that cannot take back so much of a line goes on from a saved state, or computes the line anew."""
         return start if self._settling is None or self._settling.allows(line.number, start) else _saved(line, start)
 
+    def _go_back(self, line: _Line, position: int) -> int:
+        """Make the line ready for a pass from `_reachable` on, or from 0 where its state cannot be restored."""
+        if self._settling is None or self._settling.allows(line.number, position):
+            return position
+        self._settling.place(line.number)
+        start, model = _saved(line, position), cast(RecurrentTarget, self._model)
+        if start and not if_memory_allows(model.restore_state, self.cache, line.states[start], line.number):
+            start, line.states = 0, {}
+        self._settling.place(line.number, start, start)
+        return start
+
     def _marks(self, context: _Context, line: _Line, start: int) -> list[int]:
         """Those behind `start`. They are chosen for a new text, and again whenever a further message has ended."""
         if self._eos_ids is None:
@@ -177,11 +188,9 @@ class ModelContexts:
     def _save_state(self, line: _Line, position: int) -> None:
         while len(line.states) >= LINE_STATES:
             del line.states[next(iter(line.states))]
-        try:
-            line.states[position] = cast(RecurrentTarget, self._model).save_state(self.cache, line.number, position)
-        except (MemoryError, RuntimeError) as error:  # the next turn then computes more
-            if not is_out_of_memory(error):
-                raise
+        state = if_memory_allows(cast(RecurrentTarget, self._model).save_state, self.cache, line.number, position)
+        if state is not None:
+            line.states[position] = state
 
     def _run(self, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
         """A line claims new tokens only once the pass has succeeded."""
@@ -196,14 +205,10 @@ class ModelContexts:
         return result
 
     def _run_on_states(self, settling: Settling, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
-        for segment in segments:
-            line, start = self._lines[segment.slot], segment.start
-            line.states = {at: state for at, state in line.states.items() if at <= start}
-            if not settling.allows(line.number, start):
-                cast(RecurrentTarget, self._model).restore_state(self.cache, line.states[start], line.number)
-                settling.place(line.number, start, start)
         advances = settling.plan(segments)
         for segment in segments:
+            line = self._lines[segment.slot]
+            line.states = {at: state for at, state in line.states.items() if at <= segment.start}
             settling.place(segment.slot)  # a pass that fails leaves no state
         result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
         settling.passed(segments, advances)
@@ -220,10 +225,10 @@ class ModelContexts:
                 line.scope, line.tokens, line.states = context.scope, [], {}
                 if self._settling is not None:
                     self._settling.place(line.number)
-                if count:
-                    self._model.copy_rows(self.cache, source.number, line.number, count)
+                if count and if_memory_allows(self._model.copy_rows, self.cache, source.number, line.number, count):
                     line.tokens = context.text[:count]
                     line.states = {at: state for at, state in source.states.items() if at <= count}
+                count = len(line.tokens)
             self._free.remove(line)
             context.line, context.agreed = line, count
         return context.line

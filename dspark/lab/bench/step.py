@@ -34,7 +34,7 @@ def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[st
 
     def segment(slot: int, start: int, rows: int) -> Segment:
         first = slot * len(text) // STREAMS + start
-        return Segment(slot, start, [text[at % len(text)] for at in range(first, first + rows)])
+        return Segment(slot, start, [text[at % len(text)] for at in range(first, first + rows)], firm=start)
 
     def cases(slot: int) -> dict[str, Callable[[], object]]:
         return {

@@ -34,7 +34,7 @@ from dspark.startup.speculative import CopySettings, ResolvedDrafter
 from dspark_spark.drafting.leases import NS, DraftSource
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import Delta
-from dspark_spark.engine.batch import Batch, width
+from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.saved_prefixes import MOST_SAVED
 from dspark_spark.engine.cache.state_cache import StateCache
@@ -389,8 +389,7 @@ class Engine:
             sequence.counters.judged(len(proposal.tokens), delivered)
             self._tally.judged(len(proposal.tokens), delivered, copied=proposal.copied)
         if isinstance(delta, Delta) and delta.finish_reason is not None:
-            rollback = self.model.description.rollback
-            if outcome.taps is not None and rollback is not None and width(proposal) > rollback:
+            if outcome.taps is not None and self.model.description.rollback is not None:
                 self._advance(outcome, before, 0)  # the state before its anchor is out of reach
             self._finish(sequence, delta)
             return

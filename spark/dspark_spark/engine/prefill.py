@@ -26,7 +26,7 @@ class PrefillPlanner:
     def chunks(self, running: list[Sequence]) -> list[tuple[Sequence, int]]:
         """This turn's chunks. One that leaves nothing to compute samples a token, and so starts a round."""
         # Forced tokens are part of an answer under way: they wait for no prompt.
-        chunks = [(sequence, sequence.to_prefill) for sequence in running if sequence.catching_up]
+        chunks = [(one, self._to_mark(one, one.to_prefill)) for one in running if one.catching_up]
         prompts = [sequence for sequence in running if not sequence.decoding and not sequence.catching_up]
         if prompts:
             chunks += self._share(prompts, others_decode=len(prompts) < len(running))
@@ -41,11 +41,13 @@ class PrefillPlanner:
         for sequence in prompts:
             # A prompt that is scored needs a whole row of logits for each token of its chunk.
             small = sequence.scores_prompt or (others_decode and sequence.prefill_end > self._budget)
-            chunk = min(self._small if small else self._budget, sequence.to_prefill)
-            if sequence.marks and sequence.computed + chunk - sequence.marks[0] > self._rollback:
-                chunk = sequence.marks[0] - sequence.computed
+            chunk = self._to_mark(sequence, min(self._small if small else self._budget, sequence.to_prefill))
             if chunk <= left:
                 left -= chunk
                 chunks.append((sequence, chunk))
         self._passed_over = None if any(sequence is oldest for sequence, _ in chunks) else oldest.arrival
         return sorted(chunks, key=lambda chunk: chunk[0].arrival)
+
+    def _to_mark(self, sequence: Sequence, chunk: int) -> int:
+        to_mark = sequence.marks[0] - sequence.computed if sequence.marks else chunk
+        return to_mark if chunk - to_mark > self._rollback else chunk

@@ -1,6 +1,7 @@
 """A draft model with a recurrent state takes rounds back, and computes little of a chat again."""
 
 import random
+from unittest.mock import Mock
 
 import pytest
 
@@ -79,6 +80,16 @@ def test_a_turn_computes_only_what_follows_the_last_message_that_stays(idle):
 def test_another_scope_gets_no_state():
     drafting, text = Drafting(), message(100)
     assert [drafting.start(0, text, scope) for scope in "aba"] == [101, 101, 0]
+
+
+@pytest.mark.parametrize("idle", [True, False], ids=["between rounds", "in the first round"])
+@pytest.mark.parametrize("call", ["copy_rows", "save_state", "restore_state"])
+def test_a_copy_without_memory_is_a_miss(call, idle):
+    drafting, system = Drafting(), message(100)
+    setattr(drafting.contexts._model, call, Mock(side_effect=MemoryError))
+    drafting.start(0, system + message(50))
+    assert drafting.start(1, system + message(9), idle=idle) + drafting.round(1, 4, 2) == 111 + 4
+    assert drafting.round(1, 4, 2) == 4
 
 
 def test_after_a_failed_pass_it_goes_on_from_a_saved_state():

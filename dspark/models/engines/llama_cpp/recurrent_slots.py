@@ -1,8 +1,8 @@
 """The slots of a model with a recurrent state, which llama.cpp can take back little or not at all.
 
 Where the architecture has snapshots, the state goes back within the last pass for nothing. Otherwise it is copied
-before the rows that may be taken back, and the tokens that stay are replayed from there. A slot keeps its tokens, so
-every position can be reached, at worst from the beginning of the text.
+before the rows that may be taken back, and the tokens that stay are replayed from there. `Settling` says which
+positions must stay within such reach. Any other is refused, since it would take a replay of the whole text.
 
 A pass of several sequences moves states between llama.cpp's cells, also those of sequences that sit out, and leaves the
 snapshots where they are: going back would then load another text's state. A pass of one sequence moves nothing. So a
@@ -22,6 +22,7 @@ from dspark.models.engines.llama_cpp.library import Context
 from dspark.models.engines.llama_cpp.passes import Passes, Stretch
 from dspark.models.engines.llama_cpp.slots import Saved, Slots
 from dspark.models.segments import Segment
+from dspark.models.settling import Settling
 
 
 class State(NamedTuple):
@@ -54,30 +55,29 @@ class RecurrentSlots(Slots):
 
     def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
         super().__init__(context, slots, length)
-        self._rollback, self._texts = rollback, [_Text() for _ in range(slots)]
+        self._settling, self._texts = Settling(slots, rollback), [_Text() for _ in range(slots)]
         self._no_state = context.save(self._spare, state_only=True)
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
         """Rows that stay in any case get a pass before the others only where the state is kept between the two."""
         early, late, alone, copies, row = [], [], [], [], 0
-        for segment in segments:
-            self._check(segment.slot, segment.start, len(self._texts[segment.slot].tokens))
-        for segment in segments:
-            slot, text = segment.slot, self._texts[segment.slot]
-            held = self._go_back(slot, segment.start)
-            text.tokens[segment.start :], text.floor = segment.tokens, None
-            if text.copy and text.copy.position > segment.start:
+        advances = self._settling.plan(segments)
+        for segment, (_, firm) in zip(segments, advances, strict=True):
+            slot, start, text = segment.slot, segment.start, self._texts[segment.slot]
+            self._settling.place(slot)  # so it stays if the pass fails
+            held = self._go_back(slot, start if text.floor is None else min(start, firm))  # snapshots end here
+            text.tokens[start:], text.floor = segment.tokens, None
+            if text.copy and text.copy.position > start:
                 text.copy = None
-            whole = Stretch(slot, held, text.tokens[held:], row, segment.start - held)
-            split, is_copied = self._split(segment, held)
+            whole, end = Stretch(slot, held, text.tokens[held:], row, start - held), len(text.tokens)
+            split = self._split(held, start, firm, end)
             early += [whole.part(0, split - held)] if split > held else []
-            last, lowest = whole.part(split - held, len(whole.tokens)), self._lowest(segment)
-            floor = max(lowest, split + 1)
-            if self.context.snapshots and not is_copied and segment.start <= lowest and floor < len(text.tokens):
-                alone.append((last, floor))
+            last = whole.part(split - held, end - held)
+            if self.context.snapshots and split < firm < end:
+                alone.append((last, firm))
             else:
                 late.append(last)
-            copies += [slot] * (is_copied and not (text.copy and text.copy.position == split))
+                copies += [slot] * (split <= firm < end and not (text.copy and text.copy.position == split))
             row += len(segment.tokens)
         self._run(passes, early)
         for slot in copies:
@@ -86,14 +86,17 @@ class RecurrentSlots(Slots):
         for stretch, floor in alone:
             self._run(passes, [stretch])
             self._texts[stretch.slot].floor = floor
+        self._settling.passed(segments, advances)
 
     def clear(self, slot: int) -> None:
         super().clear(slot)
         self._texts[slot] = _Text()
+        self._settling.place(slot)
 
     def copy(self, source: int, slot: int, count: int) -> None:
         self._fill(source, count)
         if slot != source:
+            self.clear(slot)
             super().copy(source, slot, count)
             self._texts[slot] = _Text(self._texts[source].tokens[:count], has_state=False)
 
@@ -107,36 +110,29 @@ class RecurrentSlots(Slots):
         self._texts[slot] = _Text(saved.tokens[:count], has_state=False)
 
     def save_state(self, slot: int, position: int) -> State:
+        self._settling.settled(slot, position)
+        if position < self._rows[slot]:
+            self._give_up_snapshots(slot)  # they work once, and the positions before this one must stay within reach
         if (copy := self._texts[slot].copy) and copy.position == position:
             return copy
         self._reach(slot, position)
         return self._state(slot)
 
     def restore_state(self, state: State, slot: int) -> None:
+        self._settling.place(slot)
         self._fill(slot, state.position)
         self._put(state, slot)
-        text = self._texts[slot]
-        text.tokens, text.copy = text.tokens[: state.position], state
+        del self._texts[slot].tokens[state.position :]
+        self._texts[slot].copy = state
+        self._settling.place(slot, state.position, state.position)
 
-    def _lowest(self, segment: Segment) -> int:
-        """The lowest position at which the slot's next segment is expected."""
-        # Without a promise the first row is taken to stay: a copy for each token would cost more than a rare replay.
-        firm = segment.start + 1 if segment.firm is None else segment.firm
-        return max(firm, segment.start + len(segment.tokens) - self._rollback)
-
-    def _split(self, segment: Segment, held: int) -> tuple[int, bool]:
-        """Where the segment's last pass begins, and whether the state is copied there. held: where it stands now."""
-        start, end, lowest = segment.start, segment.start + len(segment.tokens), self._lowest(segment)
-        if lowest >= end:
-            return held, False
-        if self.context.snapshots:
-            if end - held <= self.context.snapshots + 1 and lowest >= start:
-                return held, False
-            if start < lowest <= start + 1:  # an anchor and its drafts, behind a replay
-                return start, False
-        if lowest < start:  # an earlier pass has made the copy
-            return held, False
-        return (start if lowest <= start + 1 else lowest), True
+    def _split(self, held: int, start: int, firm: int, end: int) -> int:
+        """Where a segment's last pass begins. held: where the state stands now."""
+        if not held <= firm < end:  # nothing is taken back, or an earlier pass has made the copy
+            return held
+        if held < firm and end - held <= self.context.snapshots + 1:  # snapshots never undo a pass's first row
+            return held
+        return start if firm == start + 1 else firm  # an anchor shares the pass of its drafts
 
     def _go_back(self, slot: int, position: int) -> int:
         """Put the state at the position, or as near before it as can be done without a pass. Returns where."""
@@ -155,12 +151,11 @@ class RecurrentSlots(Slots):
         floor, self._texts[slot].floor = self._texts[slot].floor, None
         return floor is not None and self.context.cut(slot, position)
 
-    def _give_up_snapshots(self) -> None:
-        """Each slot that has some goes back as far as it may have to, and keeps a copy of that state."""
-        for slot, text in enumerate(self._texts):
-            if (floor := text.floor) is not None and self._use_snapshot(slot, floor):
-                self._rows[slot] = floor
-                text.copy = self._state(slot)
+    def _give_up_snapshots(self, slot: int) -> None:
+        """If it has some, it goes back as far as it may have to, and keeps a copy of that state."""
+        if (floor := self._texts[slot].floor) is not None and self._use_snapshot(slot, floor):
+            self._rows[slot] = floor
+            self._texts[slot].copy = self._state(slot)
 
     def _put(self, state: State, slot: int) -> None:
         self._texts[slot].has_state, self._texts[slot].floor = False, None
@@ -184,8 +179,8 @@ class RecurrentSlots(Slots):
 
     def _run(self, passes: Passes, stretches: Sequence[Stretch]) -> None:
         stretches = [stretch for stretch in stretches if len(stretch.tokens)]
-        if len(stretches) > 1:
-            self._give_up_snapshots()
+        for slot in range(self.slots) if len(stretches) > 1 else ():
+            self._give_up_snapshots(slot)
         for stretch in stretches:  # so it stays if the pass fails
             self._texts[stretch.slot].has_state, self._texts[stretch.slot].floor = False, None
         passes.run(stretches)

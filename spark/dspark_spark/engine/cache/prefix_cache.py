@@ -10,6 +10,7 @@ import math
 
 from dspark.models.message_ends import OPENING
 from dspark.models.segments import Target
+from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.held_texts import HeldTexts, Text
@@ -73,7 +74,7 @@ class PrefixCache:
         self._hold_computed()
         text = self._text_of(sequence)
         shared = self._compare(text)
-        text.known, text.ended = max(shared.values()), self._texts.started
+        text.known, text.ended = max(shared.values(), default=0), self._texts.started
         source, hit = self._longest_hit(sequence, text, shared)
         self._texts.hold(text, hit - hit % BLOCK)  # from here on, losing the source costs only what lies behind it
         continues = bool(hit) and self._continues(text, source)
@@ -93,15 +94,16 @@ class PrefixCache:
             self._saved.offer(self.free.pop(slot), slot, needed=source if hit and origin is None else None)
         if thrifty and not (hit and slot == origin):
             self._give_back(slot)
-        if hit and origin is None:
-            self._saved.restore(source, slot, hit)
+        if hit and slot != origin and not if_memory_allows(self._copy, source, origin, slot, hit):
+            hit = 0
+            self._texts.cut(text)
+            self._give_back(slot)
+        elif hit and origin is None:
             self._restored += hit
             if continues:
                 self._saved.drop(source)
             elif source.count <= 2 * hit:  # such as a system prompt, which would else age while it is in use
                 source.ended = self._texts.started
-        elif hit and origin is not None and slot != origin:
-            self._model.copy_rows(self.rows, origin, slot, hit)
         self._running[slot] = sequence, text
         sequence.slot, sequence.computed = slot, hit
 
@@ -145,6 +147,12 @@ class PrefixCache:
             for other, text in ahead
         )
 
+    def _copy(self, source: Text, origin: int | None, slot: int, count: int) -> None:
+        if origin is None:
+            self._saved.restore(source, slot, count)
+        else:
+            self._model.copy_rows(self.rows, origin, slot, count)
+
     def _will_hold(self, other: Sequence, text: Text, count: int) -> bool:
         """Whether it pays to wait for a running request that begins with the same `count` tokens."""
         return count > other.computed + BLOCK
@@ -166,13 +174,16 @@ class PrefixCache:
                 self._texts.hold(text, count)
 
     def _compare(self, text: Text) -> dict[Text, int]:
-        """How many tokens it shares with each text, those of free slots first."""
-        return {other: text.shared(other) for other in (*self._slots(), *self._saved.copies)}
+        """How many tokens it shares with each text of its scope, those of free slots first.
+
+        Whatever looks at another text's tokens must get it from here: else a hit would tell what another has sent.
+        """
+        return {other: text.shared(other) for other in (*self._slots(), *self._saved.copies) if other.salt == text.salt}
 
     def _longest_hit(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> tuple[Text, int]:
         """Where it is, on ties in a free slot, and how many positions. shared: see `_compare`."""
         hits = {other: self._usable(sequence, min(count, other.count)) for other, count in shared.items()}
-        hit = max(hits.values())
+        hit = max(hits.values(), default=0)
         if hit and sequence.request.speculate and self._taps is not None:
             # Without their taps, cached positions would be missing from the drafter's context.
             hit = self._usable(sequence, self._taps.cached(sequence.tokens[:hit], sequence.request.cache_salt))

@@ -6,18 +6,13 @@ of recurrent states share that memory, also those of texts that have a slot.
 
 from __future__ import annotations
 
-import logging
 from bisect import bisect_right
-from collections.abc import Callable
 from typing import Any, cast
 
-from dspark.errors import GroupBrokenError
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
-from dspark.process.device_health import is_out_of_memory
+from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.held_texts import HeldTexts, State, Text
-
-logger = logging.getLogger(__name__)
 
 MOST_SAVED = 256
 """Texts. Every new request looks at each of them."""
@@ -82,7 +77,7 @@ class SavedPrefixes:
 
     def copy_of(self, state: State) -> Any:
         """From its slot; None without memory."""
-        return _copied(cast(RecurrentTarget, self._model).save_state, self._rows, state.slot, state.position)
+        return if_memory_allows(cast(RecurrentTarget, self._model).save_state, self._rows, state.slot, state.position)
 
     def _pays(self, text: Text) -> bool:
         return self._texts.own(text) >= max(1, self._least, text.count // COPIES_PER_TOKEN)
@@ -126,7 +121,7 @@ class SavedPrefixes:
 
     def _save(self, text: Text, slot: int) -> bool:
         count = self._texts.reach(text)
-        if (copy := _copied(self._model.save_rows, self._rows, slot, count)) is None:
+        if (copy := if_memory_allows(self._model.save_rows, self._rows, slot, count)) is None:
             return False
         if (whole := count - count % BLOCK) < text.count:
             self._texts.cut(text, whole)
@@ -135,14 +130,3 @@ class SavedPrefixes:
 
     def _bytes(self, count: int) -> int:
         return self._model.saved_bytes(self._rows, count) + count * self._tap_bytes
-
-
-def _copied(save: Callable[[Any, int, int], Any], rows: Any, slot: int, count: int) -> Any:
-    """None without memory."""
-    try:
-        return save(rows, slot, count)
-    except (MemoryError, RuntimeError) as error:
-        if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
-            raise
-        logger.warning("no memory is left to save a prefix of %d tokens: give less --prefix-cache-gib", count)
-        return None

@@ -11,6 +11,7 @@ from bisect import insort
 from typing import Any, cast
 
 from dspark.models.segments import RecurrentTarget, Target
+from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.held_texts import State, Text
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
@@ -51,10 +52,8 @@ class StateCache(PrefixCache):
     def computed(self, sequence: Sequence, new: int = 0) -> None:
         self._marks.notice(sequence, new)
         while sequence.marks and sequence.marks[0] <= sequence.computed:
-            mark = sequence.marks.pop(0)
-            if sequence.computed - mark <= (self._model.description.rollback or 0):  # forced tokens are not cut
-                self._hold_computed()
-                self._keep(sequence, mark)
+            self._hold_computed()
+            self._keep(sequence, sequence.marks.pop(0))
             self._marks.extend(sequence)
 
     def release(self, sequence: Sequence, keep: bool) -> None:
@@ -118,13 +117,12 @@ class StateCache(PrefixCache):
             self._texts.lose(last)  # the next pass moves it on
 
     def _restore(self, state: State, slot: int) -> bool:
-        """False without the memory to move it from another slot."""
+        """False without the memory for it."""
         if state.copy is None and state.slot == slot:
             return True
         copy = self._saved.copy_of(state) if state.copy is None else state.copy
-        if copy is not None:
-            cast(RecurrentTarget, self._model).restore_state(self.rows, copy, slot)
-        return copy is not None
+        restore = cast(RecurrentTarget, self._model).restore_state
+        return copy is not None and bool(if_memory_allows(restore, self.rows, copy, slot))
 
     def _keep(self, sequence: Sequence, position: int) -> None:
         """All texts with the same rows get the state, so that it lasts as long as any of them."""

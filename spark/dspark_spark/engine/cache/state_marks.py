@@ -36,7 +36,7 @@ class StateMarks:
     def places(self, text: Text, shared: dict[Text, int], hit: int) -> list[int]:
         """The positions of a new prompt that should have a state at them, or shortly before.
 
-        shared: how many tokens it has in common with each cached text.
+        shared: how many tokens it has in common with each cached text of its scope.
         """
         if not self.has_room:
             return []
@@ -46,7 +46,7 @@ class StateMarks:
             places.append(length - self.chunk)
         if not self.cuts_anywhere:
             places.append(length)  # else a last message that ends shortly before a cut would cost a whole chunk
-        other = max(shared, key=lambda one: (shared[one], one.ended))
+        other = max(shared, key=lambda one: (shared[one], one.ended), default=Text())
         if (left := other.prompt_length - text.known) > BLOCK:
             if text.known - hit >= self.least:  # two prompts part here, so a third one may
                 places.append(text.known)

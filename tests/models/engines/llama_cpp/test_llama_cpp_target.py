@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
@@ -15,6 +16,7 @@ from dspark.random_models.tiny_gguf import ARCHITECTURES, HIDDEN, KV_HEADS, LAYE
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.step_times import forward_timer
 from tests.llama_cpp_models import write_qwen
+from tests.state_models import count_rows
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 EXACT = Options(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
@@ -96,7 +98,7 @@ def test_any_calls_that_the_description_allows(files, name, role, seed):
             start, count = 0 if start > 120 else start, dice.choice([1, 1, 2, 5, 30])
             firm = dice.choice([None, start + count, dice.randint(max(start - 4, 0), start + count)])
             segments.append(Segment(slot, start, tokens(dice, count), firm))
-            promised = max(lowest[slot] if start else 0, start if firm is None else firm)
+            promised = max(lowest[slot] if start else 0, start + 1 if firm is None else firm)
             lowest[slot] = 0 if own.rollback is None else max(promised, start + count - own.rollback)
         rows = sum(len(segment.tokens) for segment in segments)
         checked.forward(*segments, rows=dice.choice([None, [], dice.choices(range(rows), k=3)]))
@@ -138,19 +140,20 @@ def test_requests_without_drafts_share_a_pass(files):
 @pytest.mark.parametrize("name", ["lfm2", pytest.param("qwen", marks=pytest.mark.slow)])
 def test_rounds_of_any_slots_are_taken_back_without_a_long_replay(files, tmp_path, name, seed):
     model, dice = load(files.get(name) or write_qwen(tmp_path)), random.Random(seed)
-    checked, firm = Checked(model, 5), [20] * 5
-    checked.forward(*(Segment(slot, 0, tokens(dice, 20), 20) for slot in range(5)))
+    checked, firm = Checked(model, 5), [60] * 5
+    checked.forward(*(Segment(slot, 0, tokens(dice, 60), 60) for slot in range(5)))
     for _ in range(16):
         segments, before = [], checked.computed
         for slot in dice.sample(range(5), dice.randint(1, 4)):
             start = dice.randint(firm[slot], len(checked.texts[slot]))
-            if dice.random() < 0.2:  # as when a request has ended
-                state = model.save_state(checked.cache, slot, start)
-                model.restore_state(checked.cache, state, slot)
+            with pytest.raises(ValueError, match="recurrent state"):  # nor does it replay the text to get further back
+                model.save_state(checked.cache, slot, firm[slot] - 1)
+            if dice.random() < 0.4:  # at a mark, or as when a request has ended
+                model.save_state(checked.cache, slot, dice.randint(firm[slot], len(checked.texts[slot])))
             segments.append(Segment(slot, start, tokens(dice, dice.choice([1, 1, 3, 5, 5])), start + 1))
             firm[slot] = start + 1
         checked.forward(*segments)
-        assert checked.computed - before <= sum(len(segment.tokens) + 4 for segment in segments)
+        assert checked.computed - before <= sum(len(segment.tokens) + 2 * 4 for segment in segments)
 
 
 def test_other_texts_do_not_overwrite_what_has_left_a_window(files):
@@ -177,6 +180,22 @@ def test_a_draft_model_takes_back_its_passes_without_a_further_one(files, name):
         checked.forward(Segment(0, start, tokens(dice, 1), 50))
     checked.forward(Segment(0, 52, tokens(dice, 1), 53))
     assert (checked.computed, checked.passes) == (54 + 2, 5)
+
+
+@pytest.mark.parametrize("name", ["lfm2", "mamba"])
+def test_a_draft_model_that_is_always_wrong_replays_only_its_last_round(files, name, monkeypatch):
+    model, dice = load(files[name], role="draft model"), random.Random(4)
+    contexts = ModelContexts(model, 1, 160, rollback=model.description.rollback)
+    contexts.open(0, None)
+    text, rows = contexts.text(0), count_rows(monkeypatch, library.Context, "run")
+    text += tokens(dice, 50)
+    for _ in range(20):
+        rows.clear()
+        chain = tokens(dice, 3)
+        for end in (1, 2, 3):
+            contexts.logits([(0, chain[:end])])
+        text.append(chain[0])
+    assert sum(rows) <= 3 + 2
 
 
 @pytest.mark.parametrize("name", ARCHITECTURES)
@@ -217,9 +236,12 @@ def test_a_batch_beyond_the_librarys_limits_takes_several_passes(files, name, mo
 def test_a_full_cache_is_named_and_the_next_pass_is_right(files, name):
     checked, dice = Checked(load(files[name]), 2, 128), random.Random(7)
     checked.forward(Segment(0, 0, tokens(dice, 100), 100))
+    state = checked.model.save_state(checked.cache, 0, 100) if name == "lfm2" else None
     checked.cache.context.run([library.Rows(2, 0, tokens(dice, 150))])
     with pytest.raises(MemoryError, match="cache is full"):
         checked.forward(Segment(0, 100, tokens(dice, 3)), Segment(1, 0, tokens(dice, 100), 100))
+    if state:
+        checked.model.restore_state(checked.cache, state, 0)
     checked.forward(Segment(0, 100, tokens(dice, 3)))
 
 

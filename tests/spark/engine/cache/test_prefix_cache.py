@@ -3,6 +3,7 @@
 import random
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -174,14 +175,15 @@ def test_the_number_of_saved_texts_is_bounded(monkeypatch):
     assert server.cache.counts().saved_texts == 3
 
 
-def test_a_host_without_memory_loses_the_prefix_and_no_request(caplog):
-    def refuse(*_):
-        raise MemoryError
-
-    server, chat = Server(1, 5000), new(500)
-    server.model.save_rows = refuse
-    assert [server.ask(prompt) for prompt in (chat, new(50), chat)] == [0, 0, 0]
+@pytest.mark.parametrize(("call", "slots"), [("save_rows", 1), ("restore_rows", 1), ("copy_rows", 3)])
+def test_a_host_without_memory_loses_the_prefix_and_no_request(caplog, monkeypatch, call, slots):
+    server, system = Server(slots, 5000), new(500)
+    with monkeypatch.context() as patch:
+        patch.setattr(server.model, call, Mock(side_effect=MemoryError))
+        assert [server.ask(prompt) for prompt in (system + new(99), new(50), system + new(99))] == [0, 0, 0]
     assert "--prefix-cache-gib" in caplog.text
+    assert server.cache.counts().restored == 0
+    assert server.ask(system + new(99)) == 496
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -3,6 +3,7 @@
 import random
 from dataclasses import replace
 from itertools import count
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -15,7 +16,7 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from tests.rig import Rig, build_rig, plain_settings
-from tests.state_models import END, VOCAB, Hashing, continuation
+from tests.state_models import END, VOCAB, Hashing, Tokens, continuation, spoiled
 
 pytestmark = pytest.mark.on_packed
 
@@ -30,16 +31,6 @@ def words(length):
 
 def message(length):
     return [*words(length), END]
-
-
-class Tokens:
-    eos_ids, thought_end = (END,), 9999
-
-    def encode(self, text):
-        return [self.thought_end]
-
-    def decode_bytes(self, token_ids):
-        return b"a" * len(token_ids)
 
 
 class Server(Rig):
@@ -67,10 +58,6 @@ class Server(Rig):
         reader = self.answer(prompt, **params)
         assert self.inner.rows == len(prompt) - reader.last.cached_tokens + len(reader.ids) - 1
         return reader.last.cached_tokens
-
-
-def spoiled(tokens, at):
-    return (*tokens[:at], tokens[at] % (VOCAB - 1) + 1, *tokens[at + 1 :])
 
 
 @pytest.mark.parametrize("rollback", [3, 24])
@@ -182,6 +169,16 @@ def test_a_state_stays_within_its_salt():
     server, prompt = Server(1), words(200)
     assert [server.cached(prompt, cache_salt=salt) for salt in "abab"] == [0, 0, 192, 192]
 
+    def hits(*others):
+        """Of a scope whose prompt ends with a guess at the other's."""
+        server = Server(4)
+        for other in others:
+            server.answer(other, cache_salt="a")
+        return [server.cached(one, cache_salt="b") for one in (padding + prompt, padding + question)]
+
+    padding, question = words(300), words(9)
+    assert hits(prompt) == hits(spoiled(prompt, 99)) == hits()
+
 
 def test_spare_states_go_first_and_then_the_chat_that_is_worth_least():
     server, prompts = Server(4, 2 * STATE), [words(500), words(100), words(400)]
@@ -190,14 +187,32 @@ def test_spare_states_go_first_and_then_the_chat_that_is_worth_least():
     assert server.cached(prompts[1]) == 0
 
 
-def test_a_host_without_memory_loses_the_state_and_no_request(caplog, monkeypatch):
-    def refuse(*_):
-        raise MemoryError
-
-    server, prompt = Server(1), words(200)
-    monkeypatch.setattr(server.model, "save_state", refuse)
-    assert [server.cached(one) for one in (prompt, words(100), prompt)] == [0, 0, 0]
+@pytest.mark.parametrize("error", [MemoryError(), RuntimeError("CUDA out of memory")], ids=["host", "device"])
+@pytest.mark.parametrize(
+    ("call", "slots"),
+    [("save_state", 1), ("save_rows", 1), ("restore_rows", 1), ("restore_state", 1), ("copy_rows", 3)],
+)
+def test_a_host_without_memory_loses_the_state_and_no_request(caplog, monkeypatch, call, slots, error):
+    server, system = Server(slots), message(200)
+    with monkeypatch.context() as patch:
+        patch.setattr(server.model, call, Mock(side_effect=error))
+        assert [server.cached(one) for one in (system + words(99), words(100), system + words(99))] == [0, 0, 0]
     assert "--prefix-cache-gib" in caplog.text
+    assert server.cached(system + words(99)) == (0 if call == "save_state" else 192)
+
+
+def test_another_error_of_a_restore_is_no_miss(monkeypatch):
+    server, prompt = Server(1), words(200)
+    server.answer(prompt)
+    monkeypatch.setattr(server.model, "restore_state", Mock(side_effect=RuntimeError("illegal access")))
+    with pytest.raises(RuntimeError, match="illegal access"):
+        server.answer(prompt)
+
+
+def test_a_saved_state_is_charged_its_own_size_and_not_its_slots():
+    server = Server(4, 2 * STATE)
+    server.model.description = replace(server.model.description, slot_bytes=18 * STATE)
+    assert [server.cached(prompt) for prompt in [words(200), words(200)] * 2] == [0, 0, 192, 192]
 
 
 @pytest.mark.parametrize("turns", [1, 9], ids=["in its prompt", "in its answer"])

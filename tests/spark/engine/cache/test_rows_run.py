@@ -1,0 +1,114 @@
+"""`cached_tokens` is held to the rows that each engine really runs, counted where it computes them."""
+
+import random
+from contextlib import suppress
+
+import pytest
+
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.engines.llama_cpp.library import Context
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.packed.network import PackedNetwork
+from dspark.random_models import tiny_gguf, tiny_hybrid
+from dspark.startup.speculative import CopySettings
+from dspark.targets.source import open_target
+from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import Metrics
+from tests.llama_cpp_models import write_qwen
+from tests.rig import Rig, plain_settings
+from tests.state_models import Tokens, count_rows, spoiled
+
+pytestmark = pytest.mark.system
+CHUNK, DEPTH = 32, 4
+PASSES = {"packed": (PackedNetwork, "run"), "torch": (TargetModel, "forward"), "llama.cpp": (Context, "run")}
+MODELS = [
+    *((engine, name) for engine in ("packed", "torch") for name in ("dense", "recurrent")),
+    *(("llama.cpp", name) for name in (*tiny_gguf.ARCHITECTURES, "qwen")),
+]
+
+
+@pytest.fixture(scope="module", params=MODELS, ids="-".join)
+def loaded(request, tmp_path_factory):
+    (engine, name), folder = request.param, tmp_path_factory.mktemp("model")
+    if engine == "llama.cpp":
+        request.getfixturevalue("with_llama_cpp")
+        path = write_qwen(folder) if name == "qwen" else tiny_gguf.write_gguf(folder / "model.gguf", name)
+        options = Options(engine, threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+    else:
+        path = request.getfixturevalue("packed_pair").target if name == "dense" else tiny_hybrid.write(folder)
+        options = Options(engine, dtype="fp32", threads=1)
+    return engine, register.choose(open_target(str(path)), options).load()
+
+
+@pytest.fixture
+def serve(loaded, monkeypatch):
+    engine, model = loaded
+    rows = count_rows(monkeypatch, *PASSES[engine])
+    return lambda slots: Server(model, slots, rows, replays=engine == "llama.cpp" and model.description.saves_states)
+
+
+class Server(Rig):
+    """replays: a round that is taken back runs its accepted rows again."""
+
+    def __init__(self, model, slots, rows, replays):
+        settings = plain_settings(slots, 400, CHUNK, enable_prefix_caching=True, prefix_cache_gib=0.1)
+        core = Engine(model, Tokens(), settings, copies=CopySettings(depth=DEPTH, own_text=False))
+        super().__init__(None, EngineRunner(core, Metrics(DEPTH)), None)
+        self._rows, self._replays = rows, replays
+
+    def together(self, *requests):
+        """Each is a prompt and its parameters. They must run what they report, and at most a round's rows again."""
+        self._rows.clear()
+        readers = [self.ask(prompt, **params) for prompt, params in requests]
+        self.finish(*readers)
+        reported = again = 0
+        for (prompt, _), reader in zip(requests, readers, strict=True):
+            stats = reader.last.stats
+            rounds = len(stats.per_step_verified) + stats.target_only_steps
+            reported += len(prompt) - reader.last.cached_tokens + rounds + stats.verified
+            again += rounds + stats.accepted + 2 * DEPTH
+        assert 0 <= sum(self._rows) - reported <= again * self._replays
+        return readers
+
+
+def words(dice, count):
+    return dice.choices(range(5, 200), k=count)
+
+
+@pytest.mark.parametrize("drafts", [False, True], ids=["plain", "drafts"])
+@pytest.mark.parametrize("between", [False, True], ids=["at once", "behind an unrelated request"])
+def test_a_second_turn_runs_only_what_it_reports(serve, drafts, between):
+    server, dice = serve(1), random.Random(1)
+    prompt, params = words(dice, 200), {"max_tokens": 45}
+    if drafts:
+        params["prediction"] = spoiled(serve(1).answer(prompt, **params).ids, 20)
+    (first,) = server.together((prompt, params))
+    assert (first.last.stats.accepted > 10) == drafts
+    if between:
+        server.together((words(dice, 10), {"max_tokens": 1}))
+    turn = [*prompt, *first.ids, *words(dice, 9)]
+    (second,) = server.together((turn, {"max_tokens": 3}))
+    cuts_anywhere = server.engine.core.model.description.cuts_anywhere
+    assert second.last.cached_tokens >= (240 if cuts_anywhere else 192)
+    assert second.ids == serve(1).answer(turn, max_tokens=3).ids
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 20))])
+def test_any_traffic_runs_only_what_it_reports(serve, seed):
+    """More chats than slots, whose answers end in all ways, some behind the end of a thought."""
+    server, alone, dice = serve(3), serve(1), random.Random(seed)
+    texts = [words(dice, 150)]
+    for _ in range(7):
+        requests, answers = [], []
+        for _ in range(dice.randint(1, 3)):
+            stem = dice.choice(texts)
+            prompt = stem[: dice.choice((250, 250, dice.randrange(250)))] + words(dice, dice.randint(1, 20))
+            answers.append(answer := alone.answer(prompt, max_tokens=dice.randint(1, 24)).ids)
+            prediction = dice.choice([(), spoiled(answer, dice.randrange(len(answer)))])
+            requests.append((prompt, {"max_tokens": len(answer), "prediction": prediction}))
+            texts.append(prompt + answer)
+            with suppress(AttributeError):
+                server.engine.core.cache._marks.thought_end[0] = dice.choice(answer[-6:])
+        assert [reader.ids for reader in server.together(*requests)] == answers
