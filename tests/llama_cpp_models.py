@@ -31,20 +31,9 @@ def _hub_home():
 
 def write_qwen(folder):
     """A Qwen3.5 whose MTP head is often right, as a GGUF with all that llama.cpp asks for."""
-    import gguf
-    from tokenizers.pre_tokenizers import ByteLevel
-
     from dspark.random_models.tiny_pair import write_target_with_head
+    from tests.models.gguf_files import vocabulary_with
     from tests.models.hybrid_files import write_gguf
-
-    def vocabulary(writer):
-        for value in writer.kv_data[0].values():
-            value.type = gguf.GGUFValueType.UINT32 if value.type == gguf.GGUFValueType.INT32 else value.type
-        writer.add_tokenizer_model("gpt2")
-        writer.add_tokenizer_pre("qwen35")
-        writer.add_token_list([*sorted(ByteLevel.alphabet()), *(f"<|{n}|>" for n in range(31)), "ab"])
-        writer.add_token_types([1] * 256 + [3] * 31 + [1])
-        writer.add_token_merges(["a b"])
 
     directory = write_target_with_head(folder / "qwen")
     config = json.loads((directory / "config.json").read_text())["text_config"]
@@ -53,4 +42,5 @@ def write_qwen(folder):
         "rope.dimension_sections": [len(range(axis, head // 8, 3)) for axis in range(3)] + [0],
         "attention.value_length": head,
     }
-    return str(write_gguf(directory, folder / "qwen.gguf", metadata=metadata, extra=vocabulary))
+    vocabulary = vocabulary_with([f"<|{n}|>" for n in range(31)], "qwen35", None, 256)
+    return str(write_gguf(directory, folder / "qwen.gguf", metadata=metadata, vocabulary=vocabulary))

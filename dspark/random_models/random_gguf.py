@@ -23,6 +23,7 @@ from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.process.signals import left_on_signals
 from dspark.random_models import tiny_hybrid
+from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
 from dspark.random_models.published_sizes import MODELS, Model
 from dspark.random_models.random_blocks import RandomBlocks
 
@@ -74,7 +75,7 @@ def _finer(names: list[str]) -> list[str]:
 def write(file: Path, model: Model, mix: str, log: Callable[[str], None]) -> None:
     """The file gets its name when it is whole. Raises UserError, and then leaves nothing behind."""
     kinds, shapes = formats(model, mix), model.shapes()
-    sizes = {name: _bytes(kinds[name], shape) for name, shape in shapes.items()}
+    sizes = {name: stored_bytes(kinds[name], shape) for name, shape in shapes.items()}
     if file.suffix != ".gguf" or file.exists():
         raise UserError(f"--output {file}: name a .gguf file that does not exist yet")
     total, part = sum(sizes.values()), file.with_name(f"{file.name}.{os.getpid()}.part")
@@ -84,7 +85,7 @@ def write(file: Path, model: Model, mix: str, log: Callable[[str], None]) -> Non
         tokenizer, blocks, done = _tokenizer(model), RandomBlocks(), 0
         with left_on_signals():
             try:
-                _write_header(part, model, mix, tokenizer, sizes)
+                _write_header(part, model, mix, tokenizer)
                 with part.open("ab") as out:
                     for name, shape in shapes.items():
                         out.write(bytes(-out.tell() % gguf.GGUF_DEFAULT_ALIGNMENT))
@@ -100,11 +101,6 @@ def write(file: Path, model: Model, mix: str, log: Callable[[str], None]) -> Non
                 part.unlink(missing_ok=True)
     except OSError as error:
         raise UserError(f"--output {file}: {error.strerror}: name a file in a directory that can be written") from None
-
-
-def _bytes(kind: Format, shape: tuple[int, ...]) -> int:
-    weights, size = gguf.GGML_QUANT_SIZES[kind]
-    return int(math.prod(shape) // weights * size)
 
 
 def _tensor(
@@ -142,28 +138,12 @@ def _tokenizer(model: Model) -> GgufTokenizer:
     return replace(own, tokens=own.tokens + words, token_types=own.token_types + [gguf.TokenType.NORMAL] * len(words))
 
 
-def _write_header(path: Path, model: Model, mix: str, tokenizer: GgufTokenizer, sizes: dict[str, int]) -> None:
-    writer, kinds = gguf.GGUFWriter(path, model.architecture), formats(model, mix)
-    writer.add_name("random weights")
-    writer.add_file_type(MIXES[mix])
-    writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
-    for key, value in model.metadata.items():
-        kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
-        writer.add_key_value(f"{model.architecture}.{key}", value, kind)
-    writer.add_tokenizer_model(tokenizer.model)
-    writer.add_tokenizer_pre(tokenizer.pre)
-    writer.add_token_list(tokenizer.tokens)
-    writer.add_token_types(list(map(int, tokenizer.token_types)))
-    writer.add_token_merges(tokenizer.merges)
-    writer.add_bos_token_id(tokenizer.bos_id or 0)
-    writer.add_eos_token_id(tokenizer.eos_id)
-    writer.add_add_bos_token(False)
-    writer.add_chat_template(tokenizer.chat_template)
-    for name, shape in model.shapes().items():
-        writer.add_tensor_info(name, shape, np.dtype(np.float32), sizes[name], kinds[name])
-    try:
-        writer.write_header_to_file()
-        writer.write_kv_data_to_file()
-        writer.write_ti_data_to_file()
-    finally:
-        writer.close()
+def _write_header(path: Path, model: Model, mix: str, tokenizer: GgufTokenizer) -> None:
+    kinds = formats(model, mix)
+    with new_gguf(path, model.architecture, model.metadata, tokenizer) as writer:
+        writer.add_name("random weights")
+        writer.add_file_type(MIXES[mix])
+        writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
+        writer.add_add_bos_token(False)
+        for name, shape in model.shapes().items():
+            announce(writer, name, kinds[name], shape)

@@ -9,7 +9,8 @@ from typing import Any
 import gguf
 import numpy as np
 from gguf import TokenType
-from tokenizers.pre_tokenizers import ByteLevel
+
+from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
 
 HIDDEN, HEADS, KV_HEADS, WIDTH, LAYERS, WINDOW = 64, 2, 1, 96, 4, 8
 ARCHITECTURES = ("gemma2", "lfm2", "mamba")
@@ -52,36 +53,18 @@ def write_gguf(
         else:
             values *= (3 if name == "output.weight" else 1) / shape[-1] ** 0.5
         tensors[name] = values.astype(np.float32)
-    writer = gguf.GGUFWriter(path, architecture, split_max_tensors=-(-len(tensors) // parts) if parts > 1 else 0)
-    common = {"context_length": 4096, "embedding_length": HIDDEN, "block_count": LAYERS}
-    for key, value in (common | numbers).items():
-        if isinstance(value, list):
-            writer.add_array(f"{architecture}.{key}", value)
-        else:
-            writer.add_uint32(f"{architecture}.{key}", value)
-    writer.add_layer_norm_rms_eps(1e-5)
-    _add_vocabulary(writer, pre)
-    if change:
-        change(writer, tensors)
-    for name, values in tensors.items():
-        writer.add_tensor(name, values)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    sizes = {"context_length": 4096, "embedding_length": HIDDEN, "block_count": LAYERS, **numbers}
+    sizes["attention.layer_norm_rms_epsilon"] = 1e-5
+    merged, start = [merge.replace(" ", "") for merge in MERGES], 256 + len(MERGES)
+    more = {TokenType.NORMAL: merged, TokenType.CONTROL: list(CONTROL), TokenType.USER_DEFINED: list(USER_DEFINED)}
+    vocabulary = byte_vocabulary(more, MERGES, pre, start, start + 1, TEMPLATE)
+    most = -(-len(tensors) // parts) if parts > 1 else 0
+    with new_gguf(path, architecture, sizes, vocabulary, split_max_tensors=most) as writer:
+        if change:
+            change(writer, tensors)
+        for name, values in tensors.items():
+            writer.add_tensor(name, values)
     return str(writer.format_shard_names(path)[0])
-
-
-def _add_vocabulary(writer: gguf.GGUFWriter, pre: str) -> None:
-    plain = [*sorted(ByteLevel.alphabet()), *(merge.replace(" ", "") for merge in MERGES)]
-    writer.add_tokenizer_model("gpt2")
-    writer.add_tokenizer_pre(pre)
-    writer.add_token_list([*plain, *CONTROL, *USER_DEFINED])
-    writer.add_token_types([TokenType.NORMAL] * len(plain) + [TokenType.CONTROL] * 2 + [TokenType.USER_DEFINED] * 2)
-    writer.add_token_merges(list(MERGES))
-    writer.add_bos_token_id(len(plain))
-    writer.add_eos_token_id(len(plain) + 1)
-    writer.add_chat_template(TEMPLATE)
 
 
 _HEAD = HIDDEN // HEADS

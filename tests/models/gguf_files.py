@@ -1,16 +1,29 @@
 """GGUF files as llama.cpp's converter writes them; the tensors' names come from the `gguf` library's own table."""
 
-from collections.abc import Callable
-from pathlib import Path
+import json
 
 import gguf
+import numpy as np
 import torch
+from gguf import TokenType
 
-from dspark.models.config import DecoderConfig
 from dspark.models.families import from_hf
-from dspark.random_models.tiny_pair import byte_tokenizer, hf_config, target_weights
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
+from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
+from dspark.random_models.tiny_pair import SPECIALS, hf_config, target_weights
+from dspark.targets.source import open_target
 
 _PAIRED = ("llama", "smollm3", "granite", "granitemoe")
+_KEYS = {
+    "context_length": "max_position_embeddings",
+    "embedding_length": "hidden_size",
+    "block_count": "num_hidden_layers",
+    "feed_forward_length": "intermediate_size",
+    "attention.head_count": "num_attention_heads",
+    "attention.head_count_kv": "num_key_value_heads",
+    "attention.key_length": "head_dim",
+    "attention.layer_norm_rms_epsilon": "rms_norm_eps",
+}
 _OWN_NAMES = {
     "experts.gate_up_proj": ["ffn_gate_exps.weight", "ffn_up_exps.weight"],
     "experts.down_proj": ["ffn_down_exps.weight"],
@@ -29,78 +42,74 @@ def interleave(weight, heads):
     return weight[order]
 
 
-def finish(writer):
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+def write_converted(path, architecture, config, tensors, metadata, vocabulary=None, extra=None, **split):
+    """config: as in config.json. metadata: further keys; None leaves one out.
+
+    tensors: pairs of a name, GGUF's or Hugging Face's, and floats or the bits of bf16.
+    """
+    sizes = {key: config[field] for key, field in _KEYS.items() if field in config} | metadata
+    sizes = {key: value for key, value in sizes.items() if value is not None}
+    (kind,) = (kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
+    names = gguf.get_tensor_name_map(kind, sizes["block_count"])
+    with new_gguf(path, architecture, sizes, vocabulary, **split) as writer:
+        if vocabulary is None:
+            writer.add_eos_token_id(config["eos_token_id"])
+        for name, value in tensors:
+            if architecture in _PAIRED and name.endswith(("q_proj.weight", "k_proj.weight")):
+                value = interleave(value, len(value) // config["head_dim"])
+            if architecture == "gemma3" and name.endswith("norm.weight"):
+                value = value + 1
+            own = name if name.startswith(("blk.", "rope_")) else names.get_name(name, [".weight", ".bias"])
+            assert own, name
+            kind = gguf.GGMLQuantizationType.BF16 if value.dtype == np.uint16 else None
+            writer.add_tensor(own, np.ascontiguousarray(value), raw_dtype=kind)
+        if extra:
+            extra(writer)
+    return writer.format_shard_names(path)[0]
 
 
-def write_gguf(
-    path: Path, extra: Callable[[gguf.GGUFWriter], None] = lambda writer: None, **split: int
-) -> DecoderConfig:
-    """The tiny Llama of `dspark.random_models.tiny_pair` as an fp32 GGUF."""
-    config = from_hf(hf_config())
-    writer = gguf.GGUFWriter(str(path), "llama", **split)
-    writer.add_context_length(config.max_context)
-    writer.add_embedding_length(config.hidden_size)
-    writer.add_block_count(config.layers)
-    writer.add_feed_forward_length(config.intermediate_size)
-    writer.add_head_count(config.heads)
-    writer.add_head_count_kv(config.kv_heads)
-    writer.add_layer_norm_rms_eps(config.rms_eps)
-    writer.add_rope_freq_base(config.rope_theta)
-    writer.add_rope_dimension_count(config.head_dim)
-    vocabulary = sorted(byte_tokenizer(config.vocab_size).get_vocab(with_added_tokens=True).items(), key=lambda v: v[1])
-    writer.add_tokenizer_model("gpt2")
-    writer.add_tokenizer_pre("gpt-2")
-    writer.add_token_list([*(token for token, _ in vocabulary[:-1]), "ab"])
-    writer.add_token_types([1] * 256 + [3] * (config.vocab_size - 257) + [1])
-    writer.add_token_merges(["a b"])
-    writer.add_bos_token_id(256)
-    writer.add_eos_token_id(257)
-    for name, value in target_weights(config).items():
-        if name.endswith(("q_proj.weight", "k_proj.weight")):
-            value = interleave(value, config.heads if "q_proj" in name else config.kv_heads)
-        writer.add_tensor(gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, 4).get_name(name, [".weight"]), value.numpy())
-    extra(writer)
-    finish(writer)
+def vocabulary_with(marks, pre, bos, eos):
+    """Of 288 tokens: the bytes, 31 marks and one merge."""
+    return byte_vocabulary({TokenType.CONTROL: marks, TokenType.NORMAL: ["ab"]}, ["a b"], pre, bos, eos)
+
+
+def write_gguf(path, extra=None, **split):
+    """The tiny Llama of `dspark.random_models.tiny_pair` as an fp32 GGUF; returns its configuration."""
+    config, marks = from_hf(stated := hf_config()), [*SPECIALS, *(f"<|extra{n}|>" for n in range(26))]
+    rope = {"rope.freq_base": config.rope_theta, "rope.dimension_count": config.head_dim, "attention.key_length": None}
+    vocabulary = vocabulary_with(marks, "gpt-2", 256, 257)
+    write_converted(path, "llama", stated, target_weights(config).items(), rope, vocabulary, extra, **split)
     return config
+
+
+def write_granite(path):
+    """The published Granite 4.0 350M."""
+    source = open_target("ibm-granite/granite-4.0-350m")
+    config, stated = (json.loads((source.path / f"{name}.json").read_text()) for name in ("config", "tokenizer"))
+    fields = {"rope.freq_base": "rope_theta", "attention.scale": "attention_multiplier"}
+    fields |= {f"{name}_scale": f"{name}_multiplier" for name in ("embedding", "residual")}
+    scales = {key: float(config[field]) for key, field in (fields | {"logit_scale": "logits_scaling"}).items()}
+    tokens = {token: (text, TokenType.NORMAL) for text, token in stated["model"]["vocab"].items()}
+    for added in stated["added_tokens"]:
+        tokens[added["id"]] = added["content"], TokenType["CONTROL" if added["special"] else "USER_DEFINED"]
+    texts, kinds = zip(*(tokens[token] for token in range(len(tokens))), strict=True)
+    merges = [one if isinstance(one, str) else " ".join(one) for one in stated["model"]["merges"]]
+    template, end = (source.path / "chat_template.jinja").read_text(), config["eos_token_id"]
+    bits = ((name, tensor.data.view(np.uint16).reshape(tensor.shape)) for name, tensor in source.stored())
+    tensors = ((name, (one.astype(np.uint32) << 16).view(np.float32) if one.ndim == 1 else one) for name, one in bits)
+    config |= {"head_dim": source.config.head_dim, "intermediate_size": source.config.intermediate_size}
+    vocabulary = GgufTokenizer(texts, merges, kinds, "dbrx", template, end, end)
+    return write_converted(path, "granite", config, tensors, scales, vocabulary)
 
 
 def convert(model, path, architecture, metadata):
     """A model of transformers in fp32. A key that ends in .weight is a tensor, by default its angles' divisors."""
-    config, writer = model.config.to_dict(), gguf.GGUFWriter(str(path), architecture)
-    common = {
-        "context_length": config["max_position_embeddings"],
-        "embedding_length": config["hidden_size"],
-        "block_count": config["num_hidden_layers"],
-        "feed_forward_length": config["intermediate_size"],
-        "attention.head_count": config["num_attention_heads"],
-        "attention.head_count_kv": config["num_key_value_heads"],
-        "attention.key_length": config["head_dim"],
-        "attention.layer_norm_rms_epsilon": config["rms_norm_eps"],
-    }
-    for key, value in (common | metadata).items():
-        if key.endswith(".weight") and value:
-            writer.add_tensor(key, torch.tensor(value).numpy())
-        elif key.endswith(".weight"):
-            plain = 1e4 ** -(torch.arange(0, config["head_dim"], 2) / config["head_dim"])
-            writer.add_tensor(key, (plain / model.model.rotary_emb.inv_freq).numpy())
-        else:
-            writer.add_key_value(f"{architecture}.{key}", value, gguf.GGUFValueType.get_type(value))
-    writer.add_eos_token_id(257)
-    (kind,) = (kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
-    names = gguf.get_tensor_name_map(kind, config["num_hidden_layers"])
-    for name, value in _converted(model, architecture):
-        if architecture in _PAIRED and name.endswith(("q_proj.weight", "k_proj.weight")):
-            value = interleave(value, len(value) // config["head_dim"])
-        if architecture == "gemma3" and name.endswith("norm.weight"):
-            value = value + 1
-        own = name if name.startswith("blk.") else names.get_name(name, [".weight", ".bias"])
-        assert own, name
-        writer.add_tensor(own, value.contiguous().numpy())
-    finish(writer)
+    config, tensors = model.config.to_dict() | {"eos_token_id": 257}, dict(_converted(model, architecture))
+    for name in (key for key in metadata if key.endswith(".weight")):
+        plain = 1e4 ** -(torch.arange(0, config["head_dim"], 2) / config["head_dim"])
+        tensors[name] = torch.tensor(metadata[name]) if metadata[name] else plain / model.model.rotary_emb.inv_freq
+    sizes = {key: value for key, value in metadata.items() if key not in tensors}
+    write_converted(path, architecture, config, tensors.items(), sizes)
 
 
 def _converted(model, architecture):

@@ -11,7 +11,7 @@ import numpy as np
 
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import as_floats
-from tests.models.gguf_files import finish
+from tests.models.gguf_files import write_converted
 
 _HEAD = {"fc": "eh_proj", "pre_fc_norm_embedding": "enorm", "pre_fc_norm_hidden": "hnorm", "norm": "shared_head_norm"}
 _JOINED = {
@@ -21,13 +21,6 @@ _JOINED = {
     "ffn_gate_up_exps": ("ffn_gate_exps", "ffn_up_exps"),
 }
 _KEYS = {
-    "context_length": "max_position_embeddings",
-    "embedding_length": "hidden_size",
-    "feed_forward_length": "intermediate_size",
-    "attention.head_count": "num_attention_heads",
-    "attention.head_count_kv": "num_key_value_heads",
-    "attention.key_length": "head_dim",
-    "attention.layer_norm_rms_epsilon": "rms_norm_eps",
     "expert_count": "num_experts",
     "expert_used_count": "num_experts_per_tok",
     "expert_feed_forward_length": "moe_intermediate_size",
@@ -40,17 +33,13 @@ _KEYS = {
 }
 
 
-def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadata=(), extra=None, **split):
+def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadata=(), **rest):
     """From a wrapped directory with its head. joined: with every fused tensor that the converter can write."""
     config = json.loads((directory / "config.json").read_text())["text_config"]
     architecture, layers = "qwen35moe" if "num_experts" in config else "qwen35", config["num_hidden_layers"]
     keys = {key: config[field] for key, field in _KEYS.items() if field in config}
     keys |= {"block_count": layers + 1, "nextn_predict_layers": 1, "rope.dimension_count": config["head_dim"] // 4}
     keys["ssm.inner_size"] = config["linear_num_value_heads"] * config["linear_value_head_dim"]
-    writer = gguf.GGUFWriter(str(path), architecture, **split)
-    for key, value in (keys | dict(metadata)).items():
-        writer.add_key_value(f"{architecture}.{key}", value, gguf.GGUFValueType.get_type(value))
-    writer.add_eos_token_id(256)
     names, tensors = gguf.get_tensor_name_map(gguf.MODEL_ARCH.QWEN35MOE, layers + 1), {}
     dense = gguf.get_tensor_name_map(gguf.MODEL_ARCH.QWEN35, layers + 1)
     for name, values in _converted(directory, config):
@@ -60,12 +49,8 @@ def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadat
             if f"blk.{layer}.{parts[0]}.weight" in tensors:
                 halves = [tensors.pop(f"blk.{layer}.{part}.weight") for part in parts]
                 tensors[f"blk.{layer}.{whole}.weight"] = np.concatenate(halves, -2)
-    for name in filter(keep, tensors):
-        writer.add_tensor(name, np.ascontiguousarray(tensors[name]))
-    if extra:
-        extra(writer)
-    finish(writer)
-    return min(path.parent.glob(f"{path.stem}*.gguf"))
+    kept = [(name, values) for name, values in tensors.items() if keep(name)]
+    return write_converted(path, architecture, config, kept, keys | dict(metadata), **rest)
 
 
 def _converted(directory, config):

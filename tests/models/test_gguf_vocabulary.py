@@ -5,7 +5,6 @@ import sys
 from base64 import b64encode
 from dataclasses import replace
 
-import gguf
 import pytest
 from tokenizers import pre_tokenizers
 
@@ -15,10 +14,10 @@ from dspark.models.text import gguf_vocabulary
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.splits import SPLITS
 from dspark.models.text.tokenizer import from_directory, from_gguf
+from dspark.random_models.gguf_writer import new_gguf
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from tests.models.conversations import tokenizer_with_control_tokens, write_tokenizer
-from tests.models.gguf_files import finish
 
 SCORES = {"▁": -9, "a": -9, "b": -9, "c": -9, "ab": -2, "bc": -1, "▁b": -3, "<": -9, "s": -9, ">": -9, "<s": -4}
 PIECES = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), *SCORES, "<end_of_turn>"]
@@ -139,17 +138,10 @@ def test_the_markers_of_phi3_take_the_white_space_behind_them():
 
 
 def test_the_switches_of_a_file_are_obeyed(tmp_path):
-    writer = gguf.GGUFWriter(str(tmp_path / "model.gguf"), "llama")
-    writer.add_tokenizer_model("llama")
-    writer.add_token_list(PIECES)
-    writer.add_token_scores(SENTENCEPIECE.scores)
-    writer.add_token_types(SENTENCEPIECE.token_types)
-    writer.add_bos_token_id(1)
-    writer.add_eos_token_id(2)
-    writer.add_add_bos_token(False)
-    writer.add_add_eos_token(True)
-    writer.add_add_space_prefix(False)
-    finish(writer)
+    with new_gguf(tmp_path / "model.gguf", "llama", {}, SENTENCEPIECE) as writer:
+        writer.add_add_bos_token(False)
+        writer.add_add_eos_token(True)
+        writer.add_add_space_prefix(False)
     assert pieces(GgufFile(tmp_path / "model.gguf").tokenizer(), "abc") == "a bc </s>"
 
 

@@ -16,10 +16,11 @@ from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.register import ENGINES
+from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
 from dspark.random_models.tiny_pair import write_packable_target
 from dspark.targets.outline import open_outline
 from dspark.targets.source import locate, open_target
-from tests.models.gguf_files import write_gguf
+from tests.models.gguf_files import vocabulary_with, write_gguf
 
 GIB = 1 << 30
 
@@ -121,29 +122,17 @@ def test_a_worker_and_a_further_engine_admit_another_family(hub, tmp_path, no_we
 def publish_large(hub, tmp_path):
     """A header for 17 GB of Q4_K, with the shapes of a Llama. The hub makes up the rest."""
     hidden, wide, layers, kind = 8192, 28672, 31, gguf.GGMLQuantizationType.Q4_K
-    write_gguf(tmp_path / "tiny.gguf")
-    tiny, writer = gguf.GGUFReader(tmp_path / "tiny.gguf"), gguf.GGUFWriter(tmp_path / "large.gguf", "llama")
-    sizes = {
-        "embedding_length": hidden,
-        "feed_forward_length": wide,
-        "block_count": layers,
-        "rope.dimension_count": 128,
-    }
-    sizes |= {"attention.head_count": 64, "attention.head_count_kv": 64}
-    for name, field in tiny.fields.items():
-        if name.startswith(("llama.", "tokenizer.")):
-            writer.add_key_value(name, sizes.get(name.removeprefix("llama."), field.contents()), field.types[0])
+    sizes = {"embedding_length": hidden, "feed_forward_length": wide, "block_count": layers, "context_length": 512}
+    sizes |= {"attention.head_count": 64, "attention.head_count_kv": 64, "attention.layer_norm_rms_epsilon": 1e-5}
     in_layer = dict.fromkeys(("attn_q", "attn_k", "attn_v", "attn_output"), (hidden, hidden))
     in_layer |= {"ffn_gate": (wide, hidden), "ffn_up": (wide, hidden), "ffn_down": (hidden, wide)}
     shapes = {f"blk.{n}.{name}": shape for n in range(layers) for name, shape in in_layer.items()}
-    total = 0
-    for name, (rows, columns) in (shapes | {"token_embd": (288, hidden)}).items():
-        total += (size := rows * columns // 256 * 144)
-        writer.add_tensor_info(f"{name}.weight", (rows, columns), np.dtype(np.float32), size, kind)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_ti_data_to_file()
-    writer.close()
+    shapes["token_embd"] = (288, hidden)
+    vocabulary = vocabulary_with([f"<|{n}|>" for n in range(31)], "gpt-2", 256, 257)
+    with new_gguf(tmp_path / "large.gguf", "llama", sizes, vocabulary) as writer:
+        for name, shape in shapes.items():
+            announce(writer, f"{name}.weight", kind, shape)
+    total = sum(stored_bytes(kind, shape) for shape in shapes.values())
     hub.files = {"m-Q4_K_M.gguf": (tmp_path / "large.gguf").read_bytes(), "m-Q2_K.gguf": b"", "m-Q8_0.gguf": b""}
     hub.sizes = {"m-Q4_K_M.gguf": total + (1 << 20), "m-Q2_K.gguf": 10**10, "m-Q8_0.gguf": 2 * total}
     assert round(total / 1e9) == 17

@@ -17,6 +17,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.loading import load_embedding, load_target, read_weights
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.segments import Segment
+from dspark.random_models.gguf_writer import new_gguf
 from dspark.random_models.tiny_pair import hf_config, write_target
 from dspark.targets.source import DirectorySource, GgufSource, open_target
 from tests.models.gguf_files import write_gguf
@@ -87,11 +88,8 @@ def test_rotary_rows_of_another_shape_are_refused_before_they_are_reordered(tmp_
 
 
 def test_a_gguf_of_another_architecture_is_refused(tmp_path: Path) -> None:
-    writer = gguf.GGUFWriter(str(tmp_path / "phi.gguf"), "phi2")
-    writer.add_block_count(1)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.close()
+    with new_gguf(tmp_path / "phi.gguf", "phi2") as writer:
+        writer.add_block_count(1)
     with pytest.raises(ModelConfigError, match=r"general\.architecture 'phi2'"):
         _ = open_target(str(tmp_path / "phi.gguf")).config
 

@@ -11,7 +11,6 @@ import urllib.request
 from contextlib import contextmanager
 from dataclasses import replace
 
-import gguf
 import numpy as np
 import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
@@ -29,6 +28,7 @@ from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.register import ENGINES
 from dspark.models.segments import ForwardResult
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.plan import Memory, Wishes, make_plan
 from dspark.targets.source import GgufSource, open_target
 from dspark_proto import Lane
@@ -126,15 +126,8 @@ def story_of(source):
 
 
 def write_reciter(path, story=STORY + "."):
-    writer = gguf.GGUFWriter(str(path), "reciter")
-    writer.add_embedding_length(64)
-    writer.add_block_count(4)
-    writer.add_string("reciter.story", story)
-    writer.add_tensor("token_embd.weight", np.ones((256, 64), np.float32))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    with new_gguf(path, "reciter", {"embedding_length": 64, "block_count": 4, "story": story}) as writer:
+        writer.add_tensor("token_embd.weight", np.ones((256, 64), np.float32))
     return str(path)
 
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import gguf
 import pytest
 
 from dspark.app import endpoints
 from dspark.errors import UserError
+from dspark.random_models.gguf_writer import new_gguf
 from dspark.targets.generation_config import generation_config
 from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.defaults import SamplingDefaults, read_defaults
@@ -56,16 +56,13 @@ def test_the_operator_wins_over_the_model(folder: str, capsys: pytest.CaptureFix
 
 
 def test_a_gguf_has_the_defaults_of_its_directory(folder: str, tmp_path: Path) -> None:
-    writer = gguf.GGUFWriter(tmp_path / "model.gguf", "llama")
-    writer.add_sampling_temp(MODEL["temperature"])
-    writer.add_sampling_top_p(MODEL["top_p"])
-    writer.add_sampling_top_k(MODEL["top_k"])
-    writer.add_sampling_penalty_repeat(MODEL["repetition_penalty"])
-    writer.add_sampling_min_p(0.05)
-    writer.add_sampling_mirostat(2)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.close()
+    with new_gguf(tmp_path / "model.gguf", "llama") as writer:
+        writer.add_sampling_temp(MODEL["temperature"])
+        writer.add_sampling_top_p(MODEL["top_p"])
+        writer.add_sampling_top_k(MODEL["top_k"])
+        writer.add_sampling_penalty_repeat(MODEL["repetition_penalty"])
+        writer.add_sampling_min_p(0.05)
+        writer.add_sampling_mirostat(2)
     expected = endpoints.sampling_defaults(folder, "auto", '{"min_p": 0.05, "max_new_tokens": null}')
     assert endpoints.sampling_defaults(str(tmp_path / "model.gguf"), "auto", "{}") == expected
     assert generation_config("vllm", str(tmp_path / "model.gguf")) == {}

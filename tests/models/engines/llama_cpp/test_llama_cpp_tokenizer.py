@@ -3,7 +3,6 @@
 import random
 from pathlib import Path
 
-import gguf
 import pytest
 from gguf import TokenType
 
@@ -12,6 +11,8 @@ from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
 from dspark.models.engines.register import read_tokenizer
 from dspark.models.files.gguf_source import embedded_gguf
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
+from dspark.random_models.gguf_writer import new_gguf
 from dspark.random_models.tiny_gguf import CONTROL, TEMPLATE, USER_DEFINED, write_gguf
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
@@ -26,19 +27,11 @@ def write_pieces(path, every_byte=True):
     spelled = [f"<0x{byte:02X}>" for byte in range(256 if every_byte else 128)]
     kinds = {TokenType.UNKNOWN: ["<unk>"], TokenType.CONTROL: CONTROL, TokenType.USER_DEFINED: USER_DEFINED}
     kinds |= {TokenType.BYTE: spelled, TokenType.NORMAL: words, TokenType.UNUSED: ["[PAD1]"]}
-    writer = gguf.GGUFWriter(path, "llama")
-    writer.add_tokenizer_model("llama")
-    writer.add_token_list([text for texts in kinds.values() for text in texts])
-    writer.add_token_types([kind for kind, texts in kinds.items() for _ in texts])
-    writer.add_token_scores([float(len(text)) for texts in kinds.values() for text in texts])
-    writer.add_bos_token_id(1)
-    writer.add_eos_token_id(2)
-    writer.add_chat_template(TEMPLATE)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-    return path
+    tokens, types = zip(*((text, kind) for kind, texts in kinds.items() for text in texts), strict=True)
+    scores = [float(len(text)) for text in tokens]
+    pieces = GgufTokenizer(tokens, [], types, "", TEMPLATE, 1, 2, model="llama", scores=scores)
+    with new_gguf(path, "llama", {}, pieces):
+        return path
 
 
 @pytest.fixture(scope="module")

@@ -17,6 +17,7 @@ from dspark.models.files import expert_tensors, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import StoredTensor, from_floats, stored_bytes
 from dspark.native import step_library
+from dspark.random_models.gguf_writer import new_gguf
 
 Kind = gguf.GGMLQuantizationType
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
@@ -218,11 +219,8 @@ def resident_bytes(file: Path) -> int:
 def test_a_file_leaves_the_process_while_it_is_packed(container, form, tmp_path, monkeypatch) -> None:
     file, values = tmp_path / f"w.{container}", np.ones((4096, 1024), np.float32)
     if container == "gguf":
-        writer = gguf.GGUFWriter(file, "llama")
-        writer.add_tensor("w", values)
-        for write in writer.write_header_to_file, writer.write_kv_data_to_file, writer.write_tensors_to_file:
-            write()
-        writer.close()
+        with new_gguf(file, "llama") as writer:
+            writer.add_tensor("w", values)
     else:
         safetensors_file.write(file, {"w": from_floats(values)})
     tensor = GgufContainer(file).stored("w") if container == "gguf" else dict(safetensors_file.stored(file))["w"]

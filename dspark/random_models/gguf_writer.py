@@ -1,0 +1,80 @@
+"""The one writer of GGUFs, for `dspark bench random-model`, the checks and the tests.
+
+It spells keys and bytes through the `gguf` library alone, so that dspark's own reader can be tested with its files.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import gguf
+import numpy as np
+from gguf import GGMLQuantizationType as Format
+from gguf import TokenType
+from tokenizers.pre_tokenizers import ByteLevel
+
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
+
+
+@contextmanager
+def new_gguf(
+    path: Path,
+    architecture: str,
+    sizes: Mapping[str, Any] | None = None,
+    vocabulary: GgufTokenizer | None = None,
+    **split: int,
+) -> Iterator[gguf.GGUFWriter]:
+    """The caller adds tensors and further keys, and the file is written when it is done.
+
+    sizes: the keys that begin with the architecture's name, without it. After `announce` the file is a header alone.
+    """
+    with closing(gguf.GGUFWriter(path, architecture, **split)) as writer:  # type: ignore[arg-type]
+        for key, value in (sizes or {}).items():
+            kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
+            writer.add_key_value(f"{architecture}.{key}", value, kind)
+        if vocabulary is not None:
+            _add_vocabulary(writer, vocabulary)
+        yield writer
+        writer.write_header_to_file()
+        writer.write_kv_data_to_file()
+        if any(info.tensor is None for info in writer.tensors[0].values()):
+            writer.write_ti_data_to_file()
+        else:
+            writer.write_tensors_to_file()
+
+
+def stored_bytes(kind: Format, shape: tuple[int, ...]) -> int:
+    weights, size = gguf.GGML_QUANT_SIZES[kind]
+    return int(math.prod(shape) // weights * size)
+
+
+def announce(writer: gguf.GGUFWriter, name: str, kind: Format, shape: tuple[int, ...]) -> None:
+    """A tensor that is too large to be held: its bytes are the caller's to append."""
+    writer.add_tensor_info(name, shape, np.dtype(np.float32), stored_bytes(kind, shape), kind)
+
+
+def byte_vocabulary(
+    more: Mapping[TokenType, Sequence[str]], merges: Sequence[str], pre: str, bos: int | None, eos: int, chat: str = ""
+) -> GgufTokenizer:
+    """Byte-level BPE: the 256 bytes, and then more tokens of each type."""
+    groups = [(TokenType.NORMAL, sorted(ByteLevel.alphabet())), *more.items()]
+    tokens, types = [text for _, texts in groups for text in texts], [kind for kind, texts in groups for _ in texts]
+    return GgufTokenizer(tokens, list(merges), list(types), pre, chat, bos, eos)
+
+
+def _add_vocabulary(writer: gguf.GGUFWriter, vocabulary: GgufTokenizer) -> None:
+    """The library leaves out an empty list or text."""
+    writer.add_tokenizer_model(vocabulary.model)
+    writer.add_tokenizer_pre(vocabulary.pre)
+    writer.add_token_list(vocabulary.tokens)
+    writer.add_token_types(list(map(int, vocabulary.token_types)))
+    writer.add_token_merges(vocabulary.merges)
+    writer.add_token_scores(vocabulary.scores)
+    if vocabulary.bos_id is not None:
+        writer.add_bos_token_id(vocabulary.bos_id)
+    writer.add_eos_token_id(vocabulary.eos_id)
+    writer.add_chat_template(vocabulary.chat_template)
