@@ -55,7 +55,7 @@ def _usual(
     only_sibling: bool = False,
 ) -> tuple[str, DrafterSpec | None]:
     """Its name, and its spec where the choice had to read it. is_needed: the hub is asked though it has refused."""
-    if (own := deepseek_v4.inside(target_name, revision)) is not None:
+    if (own := deepseek_v4.inside(target_name, revision, outline)) is not None:
         say(f"drafts come from the DSpark drafter in the target's checkpoint; choose otherwise with {option}")
         return own, None
     target = outline or open_outline(target_name)
@@ -133,7 +133,7 @@ def needs_worker(wanted: SpeculativeConfig, target_name: str, target: TargetOutl
     """Whether the choice would be a drafter in a worker, even where there is none."""
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted.enabled and not wanted.copies_only
-    if deepseek_v4.inside(target_name):
+    if deepseek_v4.inside(target_name, None, target):
         return True
     return sibling_of(target.config) is not None or model_mark(target) in SHIPPED or brings_head(target_name, target)
 

@@ -258,7 +258,8 @@ def read_drafter(
     if speculative.model is None and speculative.method not in (None, dspark_checkpoint.METHOD):
         raise ModelConfigError(f'--speculative-config: the method {speculative.method} needs a "model": "ORG/NAME"')
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
-    where = speculative.model or deepseek_v4.inside(target_name) or str(shipped_drafter(target_name, option, outline))
+    where = speculative.model or deepseek_v4.inside(target_name, None, outline)
+    where = where or str(shipped_drafter(target_name, option, outline))
     spec = spec or kind_of(where, speculative.method).read(where, target)
     depth = speculative.num_speculative_tokens or spec.usual_depth
     if depth > spec.max_depth:

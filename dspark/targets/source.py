@@ -107,6 +107,11 @@ class LocatedTarget:
             _remember_identity(self._source(files.download(), digest_whole_files))
         self.source = self._source(headers or files.path, digest_whole_files)
 
+    @property
+    def on_disk(self) -> str:
+        """After `download`, a name for it that leads nobody back to the hub."""
+        return self.name if self.name == EMBEDDED else str(self.files.path)
+
     def download(self) -> TargetSource:
         """Raises ModelConfigError."""
         if not self.files.is_whole:

@@ -27,8 +27,9 @@ from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, R
 from dspark.startup.capacity import WORKER_SLOTS
 
 if TYPE_CHECKING:
-    from dspark.startup.pair import Described
+    from dspark.startup.pair import Described, Pair
     from dspark_spark.build import Spark
+    from dspark_spark.requests.defaults import SamplingDefaults
 
 Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
 
@@ -95,7 +96,7 @@ def serve(
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
     machine, pair = roles.start(machine, roles.describe(machine, place), decoding.speculative, place, workers=workers)
     roles.mention_gpu(machine, pair.engine)
-    defaults = endpoints.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    defaults = _defaults(pair, http)
     whole = replace(machine, threads=all_threads)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
@@ -162,7 +163,7 @@ def spark(
     target = target or roles.describe(machine, place)
     machine, pair = roles.start(machine, target, decoding.speculative, place, has_workers=has_workers)
     roles.mention_gpu(machine, pair.engine)
-    defaults = endpoints.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    defaults = _defaults(pair, http)
     if has_workers and pair.speculative.copies_only:
         console.say("warning: copies need no drafter, so the workers are not asked")
     roles.announce_loading(machine, pair.engine)
@@ -170,6 +171,11 @@ def spark(
     load = partial(roles.load_spark, machine, decoding, link, pair, security=security, **sources)
     run = partial(endpoints.serve_endpoint, defaults=defaults, tls=security.tls)
     groups.serve(place, machine, pair.engine, link.secret_file, endpoint, load, run)
+
+
+def _defaults(pair: Pair, http: Http) -> SamplingDefaults:
+    on_disk = pair.target.located.on_disk
+    return endpoints.sampling_defaults(on_disk, http.generation_config, http.override_generation_config)
 
 
 def _needs_worker(target: Described, decoding: Decoding) -> bool:

@@ -23,7 +23,7 @@ from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_files import has_drafter
 from dspark.targets.identity import token_map_hash
-from dspark.targets.outline import TargetOutline, weights_identity
+from dspark.targets.outline import SourceOutline, TargetOutline, weights_identity
 from dspark.targets.source import EMBEDDED
 from dspark_proto import Compatibility, Dtype
 
@@ -78,10 +78,14 @@ class V4Spec:
         )
 
 
-def inside(target_name: str, revision: str | None = None) -> str | None:
-    """What to call the drafter that a target brings; None where it brings none. revision: of a model on the hub."""
+def inside(target_name: str, revision: str | None = None, outline: TargetOutline | None = None) -> str | None:
+    """What to call the drafter that a target brings; None where it brings none.
+
+    revision: of a model on the hub. outline: the target's, where the caller has opened it.
+    """
     where = f"{target_name}@{revision}" if revision and not Path(target_name).expanduser().exists() else target_name
-    return where if target_name != EMBEDDED and claims(where) else None
+    files = str(outline.path) if isinstance(outline, SourceOutline) else where
+    return where if target_name != EMBEDDED and claims(files) else None
 
 
 def claims(where: str) -> bool:
