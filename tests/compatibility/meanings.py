@@ -1,7 +1,4 @@
-"""What a version makes of files and requests, as plain data.
-
-`recording.py` runs this in a release and the tests in the present version, so it imports only what all of them have.
-"""
+"""What this version makes of files and requests, as plain data: `record.py` stores it, and later tests compare it."""
 
 import dataclasses
 import json
@@ -15,6 +12,8 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.app.launcher import cluster_file
+from dspark_spark.http.anthropic.request import MessageRequest
+from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.requests import schema
 
@@ -26,11 +25,13 @@ BODIES = {
         "ignore_eos": True,
         "logprobs": True,
         "top_logprobs": 1,
+        "temperature": 0,
     },
     "/v1/completions": {"prompt": "hello", "max_tokens": 16, "ignore_eos": True, "temperature": 0},
     "/v1/responses": {"input": "hello", "max_output_tokens": 16, "temperature": 0},
     "/v1/messages": {"messages": CHAT, "max_tokens": 16, "temperature": 0},
     "/v1/messages/count_tokens": {"messages": CHAT},
+    "/infill": {"input_prefix": "hel", "input_suffix": "o", "n_predict": 4, "temperature": 0},
     "/tokenize": {"prompt": "hello"},
     "/detokenize": {"tokens": [1, 2]},
 }
@@ -40,7 +41,7 @@ def plain(value):
     return json.loads(json.dumps(value, default=str))
 
 
-def request_fields(*more):
+def request_fields():
     def below(annotation, path):
         if isinstance(annotation, type) and issubclass(annotation, BaseModel):
             for name, field in annotation.model_fields.items():
@@ -50,7 +51,8 @@ def request_fields(*more):
             yield from below(part, path)
 
     models = (schema.ChatRequest, schema.CompletionRequest, schema.TokenizeRequest, schema.DetokenizeRequest)
-    return sorted({path for model in (*models, ResponseRequest, *more) for path in below(model, model.__name__)})
+    models += (ResponseRequest, MessageRequest, InfillRequest)
+    return sorted({path for model in models for path in below(model, model.__name__)})
 
 
 def field_paths(value, path=""):

@@ -1,9 +1,10 @@
 """Runs a worker and a verifier as processes, each of a release or of this checkout.
 
-`python -m tests.compatibility.record_wire` wrote `0.1.0/serving.dspcap`: both were of the first release, and so was
-the recorder between them.
+`python -m tests.compatibility.record_wire COMMIT` writes `COMMIT/serving.dspcap`, of the target with an MTP head in
+that folder. Worker, verifier and the recorder between them are all of that release.
 """
 
+import json
 import os
 import re
 import subprocess
@@ -16,14 +17,15 @@ import httpx
 
 from tests.conftest import TinyPair
 
-RELEASES = ("83edc55", "4975fc1", "debe3e8")
+RELEASES = ("83edc55", "4975fc1", "debe3e8", "df77da4")
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).parent / "0.1.0"
 PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")
 MACHINE = ("--target", PAIR.target, "--dtype", "fp32", "--threads", "1", "--slots", "4", "--max-context", "128")
+HEAD = Path(__file__).parent / "df77da4" / "head"
 
 
-def unpack_release(folder, commit=RELEASES[0]):
+def unpack_release(folder, commit):
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "x", "-C", folder], input=archive.stdout, check=True)
     return Path(folder)
@@ -43,13 +45,13 @@ def started(tree, *words):
             process.terminate()
 
 
-def serve(worker_tree, verifier_tree, capture=None, target=None):
-    """The answers to a greedy request and to a sampled one. target: with the drafter that each tree ships for it."""
-    machine = ("--target", target, *MACHINE[2:]) if target else MACHINE
-    drafter = () if target else ("--drafter", PAIR.drafter)
-    speculative = '{"method": "dspark"}' if target else PAIR.speculative()
+def serve(worker_tree, verifier_tree, target=PAIR.target, drafter=PAIR.drafter, capture=None):
+    """The answers to a greedy request and to a sampled one. drafter: None for the one that each tree ships."""
+    machine, named = ("--target", target, *MACHINE[2:]), ("--drafter", drafter) if drafter else ()
+    method = "mtp" if str(drafter).startswith("mtp:") else "dspark"
+    speculative = json.dumps({"method": method} | ({"model": str(drafter)} if drafter else {}))
     with ExitStack() as stack:
-        worker = ("worker", *machine, *drafter, "--listen", "tcp://127.0.0.1:0")
+        worker = ("worker", *machine, *named, "--listen", "tcp://127.0.0.1:0")
         address = stack.enter_context(started(worker_tree, *worker))
         if capture:
             recorder = ("conformance", "capture", "--to", address, "--output", capture)
@@ -59,11 +61,11 @@ def serve(worker_tree, verifier_tree, capture=None, target=None):
         depth = ("--fixed-depth",) if has_option else ()
         url = stack.enter_context(started(verifier_tree, "spark", *machine, "--port", "0", *drafting, *depth))
         client = stack.enter_context(httpx.Client(base_url=url, timeout=300, trust_env=False))
-        body = {"prompt": "hello hello", "max_tokens": 12, "ignore_eos": True}
+        body = {"prompt": "hello hello 0", "max_tokens": 12, "ignore_eos": True}
         return [client.post("/v1/completions", json=body | {"temperature": t}).json() for t in (0, 0.7)]
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        release = unpack_release(temporary)
-        print(serve(release, release, RELEASED / "serving.dspcap"))
+        release, folder = unpack_release(temporary, sys.argv[1]), Path(__file__).parent / sys.argv[1]
+        print(serve(release, release, folder / "head", f"mtp:{folder / 'head'}", folder / "serving.dspcap"))

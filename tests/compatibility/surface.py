@@ -1,15 +1,14 @@
-"""What a version offers, as plain data. `record.py` runs this in the released version, the tests in the present one."""
+"""What this version offers, as plain data in the form that the first release recorded."""
 
 import dataclasses
 import re
 
 import dspark_proto
 import dspark_proto.transports
-from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
+from dspark.drafters.register import kind_of
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
 from dspark_spark.requests import schema
-from tests.drafts import compatibility
 
 TRAINING = {
     "tokens": 700,
@@ -41,10 +40,15 @@ def metrics(text):
     return sorted({name for name in names if "_created" not in name})
 
 
-def hello_fields(target, drafter):
+def identities(target, drafter):
+    """What HELLO says of the two models."""
     source = open_target(str(target))
-    fields = compatibility(source, source.tokenizer(), drafter, DrafterCheckpoint(drafter).config)
-    return {name: repr(value) for name, value in dataclasses.asdict(fields).items()}
+    spec = kind_of(str(drafter), None).read(str(drafter), source.config)
+    return spec.compatibility(source, tokenizer_hash(source.tokenizer()))
+
+
+def hello_fields(target, drafter):
+    return {name: repr(value) for name, value in dataclasses.asdict(identities(target, drafter)).items()}
 
 
 def embedded_digests():

@@ -1,4 +1,4 @@
-"""The promise of docs/reference/compatibility.md, held against what releases since 4975fc1 wrote (`recording.py`)."""
+"""The promise of docs/reference/compatibility.md, held against what releases since 4975fc1 wrote (`record.py`)."""
 
 import fcntl
 import json
@@ -28,7 +28,6 @@ from dspark.targets.source import open_target
 from dspark.training.dataset import Corpus
 from dspark_proto import Lane
 from dspark_proto.conformance import facts_from_file, facts_to_json
-from dspark_spark.http.anthropic.request import MessageRequest
 from tests.app.offered import offered
 from tests.compatibility import meanings, surface
 from tests.compatibility.record_wire import RELEASES, ROOT, started
@@ -55,6 +54,12 @@ def known_part(today, released):
     if isinstance(today, list) and isinstance(released, list) and len(today) == len(released):
         return list(map(known_part, today, released))
     return today
+
+
+def check_answers(client, released):
+    for route, fields in released["routes"].items():
+        assert set(fields) - set(meanings.answer(client, route)) == set(), route
+    assert set(released["metrics"]) - set(meanings.metrics(client.get("/metrics").text)) == set()
 
 
 @pytest.fixture(scope="module", params=RECORDED)
@@ -104,14 +109,12 @@ def test_exported_names_stay(release):
 
 
 def test_request_fields_stay(release):
-    assert set(release.offered["request_fields"]) - set(meanings.request_fields(MessageRequest)) == set()
+    assert set(release.offered["request_fields"]) - set(meanings.request_fields()) == set()
 
 
 @pytest.mark.parametrize("role", ["spark", "worker"])
 def test_routes_keep_their_fields_and_metrics_their_names_types_and_labels(release, clients, role):
-    for route, fields in release.offered[role]["routes"].items():
-        assert set(fields) - set(meanings.answer(clients[role], route)) == set(), route
-    assert set(release.offered[role]["metrics"]) - set(meanings.metrics(clients[role].get("/metrics").text)) == set()
+    check_answers(clients[role], release.offered[role])
 
 
 def test_outline_compact_checkpoint_and_facts_file_draft_together(clients):
@@ -211,28 +214,23 @@ def test_the_released_guide_to_the_drafting_client_holds(release, worker, tmp_pa
         client.end(lease)
 
 
-class TestDebe3e8:
-    """What no earlier release offered or stored."""
+@pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[2:]], ids=RELEASES[2:])
+class TestSinceDebe3e8:
+    def test_keys_of_the_speculative_config_stay(self, recorded):
+        assert set(recorded.offered["speculative_keys"]) - set(meanings.keys_of(SpeculativeConfig)) == set()
 
-    release = RECORDED["debe3e8"]
-
-    def test_keys_of_the_speculative_config_stay(self):
-        assert set(self.release.offered["speculative_keys"]) - set(meanings.keys_of(SpeculativeConfig)) == set()
-
-    def test_hello_names_the_shipped_drafters_alike(self):
-        for name, whole_files, *released in self.release.offered["shipped_drafters"]:
-            source, drafter = open_target(str(self.release.pair.target), whole_files), DEFAULT_DRAFTER.with_name(name)
+    def test_hello_names_the_shipped_drafters_alike(self, recorded):
+        for name, whole_files, *released in recorded.offered["shipped_drafters"]:
+            source, drafter = open_target(str(recorded.pair.target), whole_files), DEFAULT_DRAFTER.with_name(name)
             said = compatibility(source, source.tokenizer(), drafter, drafter_config.read(drafter))
             assert [said.draft_identity, said.token_map_hash.hex()] == released, name
 
-    def test_phrases_are_read_whole(self):
-        read = asdict(
-            phrases.read(self.release.pair.drafter, drafter_config.read(self.release.pair.drafter).vocab_size)
-        )
-        assert {name: meanings.weighted_sum(one) for name, one in read.items()} == self.release.offered["phrases"]
+    def test_phrases_are_read_whole(self, recorded):
+        read = asdict(phrases.read(recorded.pair.drafter, drafter_config.read(recorded.pair.drafter).vocab_size))
+        assert {name: meanings.weighted_sum(one) for name, one in read.items()} == recorded.offered["phrases"]
 
-    def test_a_corpus_gives_the_teachers_entries_that_it_stores(self):
-        folder = self.release.folder / "small-run" / "corpus"
+    def test_a_corpus_gives_the_teachers_entries_that_it_stores(self, recorded):
+        folder = recorded.folder / "small-run" / "corpus"
         corpus = Corpus(folder, (0,), lambda: pytest.fail("the entries were computed anew"))
         stored = load_file(folder / "shard-00000.safetensors")
         answers = sorted((*corpus.training, *corpus.held_out), key=lambda answer: answer.tokens.storage_offset())
@@ -240,6 +238,25 @@ class TestDebe3e8:
         assert torch.equal(ids, stored["best_ids"])
         assert torch.equal(probabilities, stored["best_probabilities"])
 
-    def test_a_training_run_exports_the_same_weights_and_goes_on(self, tmp_path):
-        folder = self.release.folder
-        check_resumes(folder / "small-run", folder / "small-target", self.release.offered["small_run"], tmp_path)
+    def test_a_training_run_exports_the_same_weights_and_goes_on(self, recorded, tmp_path):
+        folder = recorded.folder
+        check_resumes(folder / "small-run", folder / "small-target", recorded.offered["small_run"], tmp_path)
+
+
+@pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[3:]], ids=RELEASES[3:])
+class TestSinceDf77da4:
+    def test_the_imports_that_the_manual_showed_stay(self, recorded):
+        assert "dspark.speculative:resolve" in recorded.offered["imports"]
+        assert all(callable(pkgutil.resolve_name(name)) for name in recorded.offered["imports"])
+
+    def test_the_facts_file_of_an_mtp_head_names_the_same_models(self, recorded):
+        head, facts = recorded.folder / "head", facts_from_file(recorded.folder / "head-facts.json")
+        assert facts.compatibility == surface.identities(head, f"mtp:{head}")
+
+    def test_a_target_with_a_head_thinks_and_fills_in_with_the_same_fields(self, recorded):
+        drafting = ("--fixed-depth", "--draft-deadline-ms", "60000")
+        with (
+            started(ROOT, "serve", recorded.folder / "head", "--threads", "1", "--port", "0", *drafting) as url,
+            httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
+        ):
+            check_answers(client, recorded.offered["head"])

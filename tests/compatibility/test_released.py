@@ -1,4 +1,4 @@
-"""The promise of docs/reference/compatibility.md, held against files that version 0.1.0 wrote (`record.py`)."""
+"""The promise of docs/reference/compatibility.md, held against files that version 0.1.0 wrote."""
 
 import json
 import shutil

@@ -1,9 +1,8 @@
-"""Wire 2.0 in both directions, held against what the released worker and verifier said to each other."""
+"""Wire 2.0 and 2.2 in both directions, held against what a released worker and verifier said to each other."""
 
 import subprocess
 from contextlib import closing
 from dataclasses import asdict, replace
-from itertools import product
 
 import httpx
 import pytest
@@ -21,17 +20,46 @@ from dspark_proto.capture import Direction, LiveDrafter, OwnDrafter, read_frames
 from dspark_proto.hello import CAPACITIES, Hello
 from dspark_proto.limits import NO_COMMIT
 from dspark_proto.messages import Close, Context, Open, Ping, Step
+from dspark_proto.negotiation import spoken_versions
 from dspark_proto.transports import Security, open_client, open_server
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
 from dspark_workers.server import turn
 from dspark_workers.worker import Worker
-from tests.compatibility.record_wire import MACHINE, PAIR, RELEASED, RELEASES, ROOT, serve, started, unpack_release
+from tests.compatibility import surface
+from tests.compatibility.record_wire import (
+    HEAD,
+    MACHINE,
+    PAIR,
+    RELEASED,
+    RELEASES,
+    ROOT,
+    serve,
+    started,
+    unpack_release,
+)
 from tests.drafts import compatibility
 from tests.processes import wait_until
 from tests.scribe import Scribe
 
-ENTRIES = read_frames(RELEASED / "serving.dspcap")
-FRAMES = [decode_frame(entry.content) for entry in ENTRIES]
+
+class Capture:
+    """version: of the wire. rows: how many drafts it holds."""
+
+    def __init__(self, folder, target, drafter, version, rows):
+        self.entries = read_frames(folder / "serving.dspcap")
+        self.frames = [decode_frame(entry.content) for entry in self.entries]
+        self.target, self.drafter, self.version, self.rows = str(target), str(drafter), version, rows
+
+
+CAPTURES = {
+    "0.1.0": Capture(RELEASED, PAIR.target, PAIR.drafter, WireVersion.V2_0, 31),
+    "df77da4": Capture(HEAD.parent, HEAD, f"mtp:{HEAD}", WireVersion.V2_2, 35),
+}
+
+
+@pytest.fixture(params=CAPTURES)
+def capture(request):
+    return CAPTURES[request.param]
 
 
 def signed(seed):
@@ -51,21 +79,23 @@ def said_again(verifier, frame):
         case Context():
             return b"".join(verifier.context(slot, message.first_position, message.rows, *frame.bodies).frames)
         case Step():
-            return verifier.step([replace(message.items[0], taps=b"".join(frame.bodies))], 0)
+            bodies = dict(zip(("taps", "token_ids"), frame.bodies, strict=False))
+            return verifier.step([replace(message.items[0], **bodies)], 0)
         case Close():
             return verifier.close(slot, message.cause)
 
 
-def test_the_released_worker_drafts_for_todays_verifier():
+def test_the_released_worker_drafts_for_todays_verifier(capture):
     """It is asked in the very bytes that it answered, and its rows pass today's checks and audit."""
-    source, hello = open_target(str(PAIR.target)), FRAMES[0].message
-    identities = compatibility(source, source.tokenizer(), PAIR.drafter, drafter_config.read(PAIR.drafter))
+    identities, hello = surface.identities(capture.target, capture.drafter), capture.frames[0].message
     capacities = {field.name: getattr(hello, field.name) for field in CAPACITIES}
-    verifier = VerifierConnection(HelloParameters(identities, hello.epoch, **capacities))
+    versions = spoken_versions(identities, drafter=False)
+    assert versions == (capture.version,)
+    verifier = VerifierConnection(HelloParameters(identities, hello.epoch, versions=versions, **capacities))
     for _ in range(1, hello.serial):  # those that found no connection yet
         verifier.hello(0)
     last, audited = {}, 0
-    for entry, frame in zip(ENTRIES, FRAMES, strict=True):
+    for entry, frame in zip(capture.entries, capture.frames, strict=True):
         last[type(frame.message)] = frame.message
         if entry.direction is Direction.UP:
             assert bytes(said_again(verifier, frame)) == entry.content
@@ -76,25 +106,28 @@ def test_the_released_worker_drafts_for_todays_verifier():
                 keys = Keys(seed=signed(last[Open].seed), generation=0, round=event.round)
                 audited += audit_proposal(proposal, last[Step].items[0].anchor_position, keys, AuditPlan(1)).passed
                 event.lease.release()
-    assert audited == 31
+    assert audited == capture.rows
     assert not any(verifier.counters.values())
 
 
-def test_todays_drafter_core_answers_the_released_verifier_alike():
-    report = replay(ENTRIES, OwnDrafter(ENTRIES), same_rows=True)
+def test_todays_drafter_core_answers_the_released_verifier_alike(capture):
+    report = replay(capture.entries, OwnDrafter(capture.entries), same_rows=True)
     assert report.faults == []
     assert report.identical > 11
 
 
-def test_todays_worker_drafts_for_the_released_verifier():
+def test_todays_worker_drafts_for_the_released_verifier(capture):
     """Each session up to its first accepted draft: later digests cover drafts, which a better worker may change."""
-    entries, diverged = [], set()
-    for entry, frame in zip(ENTRIES, FRAMES, strict=True):
+    entries, diverged, bodies = [], set(), 0
+    for entry, frame in zip(capture.entries, capture.frames, strict=True):
         if isinstance(frame.message, Step) and frame.message.items[0].accepted_count not in (0, NO_COMMIT):
             diverged.add(frame.prefix.generation)
         if frame.prefix.generation not in diverged and frame.message.NAME not in ("PING", "PONG"):
             entries.append(entry)
-    worker = ("worker", *MACHINE, "--drafter", PAIR.drafter, "--listen", "tcp://127.0.0.1:0")
+            bodies += len(frame.bodies) * isinstance(frame.message, Step)
+    assert bodies, "a STEP with taps is among them"
+    models = ("--target", capture.target, "--drafter", capture.drafter)
+    worker = ("worker", *models, *MACHINE[4:], "--listen", "tcp://127.0.0.1:0")
     with started(ROOT, *worker) as address, closing(open_client(address)) as client:
         report = replay(entries, LiveDrafter(client, 60_000), 60_000)
     assert report.faults == []
@@ -116,12 +149,10 @@ def test_the_default_drafter_is_called_as_in_4975fc1(whole, identity):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", RELEASES)
-def test_a_released_peer_and_one_with_the_final_norm_part_at_hello(tmp_path, commit):
+@pytest.mark.parametrize("commit", RELEASES[:3])
+def test_a_peer_before_wire_2_2_and_one_with_the_final_norm_part_at_hello(tmp_path, commit):
     release = unpacked(tmp_path, commit)
-    source = open_target(str(PAIR.target))
-    identities = compatibility(source, source.tokenizer(), PAIR.drafter, drafter_config.read(PAIR.drafter))
-    head = replace(identities, tap_layers=(FINAL_NORM,))
+    head = replace(surface.identities(PAIR.target, PAIR.drafter), tap_layers=(FINAL_NORM,))
     with started(release, "worker", *MACHINE, "--drafter", PAIR.drafter, "--listen", "tcp://127.0.0.1:0") as address:
         assert "needs wire 2.2" in check(address, Security(), 60, (head, ModelNames("big", "small"))).problem
     worker = Worker(
@@ -143,9 +174,16 @@ def unpacked(folder, commit):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("commit", "target"), [*product(RELEASES, [None]), *product(RELEASES[1:], [TARGET])])
-def test_released_processes_and_todays_serve_together(tmp_path, commit, target):
+@pytest.mark.parametrize(
+    ("commit", "models"),
+    [
+        *(pytest.param(commit, (), id=f"{commit}-tiny") for commit in RELEASES),
+        *(pytest.param(commit, (TARGET, None), id=f"{commit}-shipped") for commit in RELEASES[1:]),
+        *(pytest.param(commit, (HEAD, f"mtp:{HEAD}"), id=f"{commit}-mtp") for commit in RELEASES[3:]),
+    ],
+)
+def test_released_processes_and_todays_serve_together(tmp_path, commit, models):
     release = unpacked(tmp_path, commit)
-    old_worker, old_verifier = serve(release, ROOT, target=target), serve(ROOT, release, target=target)
+    old_worker, old_verifier = serve(release, ROOT, *models), serve(ROOT, release, *models)
     assert old_worker[0]["choices"][0]["text"] == old_verifier[0]["choices"][0]["text"]
     assert all(answer["speculation"]["verified"] > 0 for answer in old_worker + old_verifier)

@@ -1,0 +1,9 @@
+target: target
+threads: 1
+slots: 4
+max-context: 128
+log_format: json
+drafter: mtp:head
+listen: tcp://127.0.0.1:7777
+engine: packed
+draft-shortlist: 0

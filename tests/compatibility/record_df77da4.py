@@ -1,0 +1,243 @@
+"""Writes the folder `df77da4`. It runs in the code of that commit, with its helpers and its kernels:
+
+    cd OLD; PYTHONPATH=. .venv/bin/python /path/to/record_df77da4.py OUTPUT
+
+No program writes cluster files and `--config` files: for these it records what the release read from them.
+"""
+
+# ruff: noqa: I001
+import filecmp
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from contextlib import chdir
+from dataclasses import asdict
+from pathlib import Path
+from unittest.mock import patch
+
+import httpx
+import torch
+import yaml
+
+import dspark_proto.conformance
+from dspark.app.cli import app
+from dspark.models.drafters import drafter_config, phrases
+from dspark.models.on_torch.drafter import DrafterCheckpoint
+from dspark.lab.proof.tiny_pair import write_target_with_head
+from dspark import speculative
+from dspark.models.files.source import open_target
+from dspark.training import phrase_fitting
+from dspark.training.run import TrainOptions, train
+from dspark_spark.http.anthropic.request import MessageRequest
+from dspark_spark.http.infill.request import InfillRequest
+from tests.app.offered import offered
+from tests.compatibility import meanings, surface
+from tests.compatibility.record_wire import ROOT, started
+from tests.drafts import compatibility
+
+meanings.BODIES["/infill"] = {"input_prefix": "hel", "input_suffix": "o", "n_predict": 4, "temperature": 0}
+meanings.BODIES["/v1/chat/completions"]["temperature"] = 0
+HERE = ROOT / "tests" / "compatibility"
+TARGETS = {"target": "4975fc1/target", "small-target": "0.1.0/target"}
+APIS = [f"POST /v1/{path}" for path in ("chat/completions", "completions", "responses", "messages")]
+ROUTES = [
+    *APIS,
+    *(f"{route} streamed" for route in APIS),
+    *(f"POST /{path}" for path in ("v1/messages/count_tokens", "tokenize", "detokenize")),
+    *(f"GET /{path}" for path in ("v1/models", "v1/models/target", "health", "ready", "metrics", "version")),
+    *(f"GET /{path}" for path in ("", "docs", "openapi.json", "trace", "tokenizer_info")),
+]
+HEAD_ROUTES = [route + form for route in (*APIS, "POST /infill") for form in ("", " streamed")]
+WORKER_ROUTES = ["GET /health", "GET /ready", "GET /metrics", "GET /version"]
+MACHINE = "target: target\nthreads: 1\nslots: 4\nmax-context: 128\nlog_format: json\n"
+ENDPOINT = """\
+served-model-name: [mine, default]
+fixed-depth: true
+request-groups: 2
+enable-prefix-caching: no
+speculative-config: {method: mtp, num_speculative_tokens: 2}
+override-generation-config: {temperature: 0.5}
+prefix-cache-gib: 0.5
+reasoning-parser: none
+allowed-origins: [http://localhost:3000]
+"""
+LLAMA_CPP = """\
+engine: llama.cpp
+n-gpu-layers: 20
+tensor-split: 3,1
+n-cpu-moe: 2
+cache-type-k: q8_0
+cache-type-v: q8_0
+flash-attn: on
+"""
+DRAFT_MODEL = "n-gpu-layers-draft: auto\ncpu-moe-draft: yes\ncache-type-k-draft: q4_0\ncache-type-v-draft: f32\n"
+CONFIGS = {
+    "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + "copy: off\ndraft-shortlist: 64\n",
+    "spark": MACHINE + ENDPOINT + "worker: [tcp://127.0.0.1:7777, tcp://127.0.0.1:7778]\nsecret-file: link.secret\n",
+    "worker": MACHINE + "drafter: mtp:head\nlisten: tcp://127.0.0.1:7777\nengine: packed\ndraft-shortlist: 0\n",
+    "train": "target: target\noutput: run\ntokens: 2500\nblocks: 1000\nlayers: 1\ntaps: '0'\nblock: 3\nrank: 32\n"
+    "draft-vocab: 64\nlearning-rate: 2e-3\nrows: 8\nseed: 5\nthreads: 1\ncompact: true\nphrases: yes\n",
+}
+CLUSTER = {
+    "target": "target",
+    "drafter": "run/checkpoint",
+    "threads": 1,
+    "max_context": 128,
+    "deadlines": {"health_s": 120, "step_s": 120},
+    "restart": {"attempts": 2, "within_s": 60},
+    "groups": {"main": {"port": 0, "fixed_depth": True, "draft_deadline_ms": 60_000}},
+    "workers": {"pool": {"http_port": 18473}},
+}
+CLUSTER_WITH_HEAD = {
+    "target": "model.gguf",
+    "drafter": "mtp",
+    "groups": {
+        "main": {"engine": "llama.cpp", "n_gpu_layers": "all", "cpu_moe": True, "cache_type_k": "q8_0", "port": 8000},
+        "second": {"engine": "packed", "prefix_cache_gib": 2, "port": 8001},
+    },
+    "workers": {"pool": {"draft_shortlist": 1024}},
+}
+SMALL_RUN = surface.TRAINING | {"tokens": 100, "rows": 2}
+"""Fewer tokens than the command takes, since each stores the target's 128 likeliest."""
+
+
+def dspark(*words):
+    return subprocess.check_output([sys.executable, "-m", "dspark.cli", *words], text=True)
+
+
+def write_head():
+    """A target that thinks and fills in the middle, with a recurrent state and an MTP head."""
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "full_attention_interval": 2}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 1, "linear_num_key_heads": 1, "linear_num_value_heads": 2}
+    tokenizer = write_target_with_head(Path("head"), **sizes, **heads) / "tokenizer.json"
+    marks = iter(("prefix", "suffix", "middle"))
+    tokenizer.write_text(re.sub(r"extra\d", lambda _: f"fim_{next(marks)}", tokenizer.read_text(), count=3))
+    Path("head-facts.json").write_text(dspark("conformance", "facts", "--target", "head", "--drafter", "mtp:head"))
+
+
+def write_files():
+    Path("config").mkdir()
+    for command, text in CONFIGS.items():
+        Path(f"config/{command}.yaml").write_text(text)
+    shutil.copytree(ROOT / "deploy" / "examples", "clusters")
+    Path("clusters/with-head.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_HEAD))
+    Path("tiny.yaml").write_text(yaml.safe_dump(CLUSTER))
+    shutil.copy(ROOT / "docs" / "guides" / "drafting-client.md", "drafting-client.txt")
+    write_runs()
+    dspark("outline", "target", "outline", "--digest-whole-files")
+    Path("facts.json").write_text(dspark("conformance", "facts", "--target", "target", "--drafter", "run/checkpoint"))
+
+
+def write_runs():
+    """A corpus this small has too few held-out answers for phrases, so each counts 20 times. It is not kept."""
+    fit, options = phrase_fitting.fit, meanings.options("train", "config/train.yaml")
+    torch.set_num_threads(options.pop("threads"))
+    with (
+        patch.object(phrase_fitting, "fit", lambda text, held_out, *rest: fit(text, held_out * 20, *rest)),
+        patch.object(phrase_fitting.Fitted, "gains", True),
+    ):
+        train(TrainOptions(**options | {"output": Path("run")}))
+    for large in ("run/corpus", "run/training"):
+        shutil.rmtree(large)
+    train(TrainOptions(output=Path("small-run"), target="small-target", **SMALL_RUN))
+    for run in ("run", "small-run"):
+        Path(run, "report.html").unlink()  # large, and nothing reads it
+
+
+def shipped_drafters():
+    """How HELLO names each of them, with either kind of digest."""
+    for drafter in speculative.SHIPPED.values():
+        for whole_files in (False, True):
+            source = open_target("target", whole_files)
+            said = compatibility(source, source.tokenizer(), drafter, drafter_config.read(drafter))
+            yield [drafter.name, whole_files, said.draft_identity, said.token_map_hash.hex()]
+
+
+def shown_imports():
+    """What the examples of the manual import of ours."""
+    text = "\n".join(page.read_text("utf-8") for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")))
+    found = re.findall(r"^from (dspark\S*) import (.*)", text, re.M)
+    return sorted({f"{module}:{name}" for module, names in found for name in names.split(", ")})
+
+
+def answered(address, routes):
+    with httpx.Client(base_url=address, timeout=120, trust_env=False) as client:
+        answers = {route: meanings.answer(client, route) for route in routes}
+        return {"routes": answers, "metrics": meanings.metrics(client.get("/metrics").text)}
+
+
+def launched():
+    """What the roles of a cluster answer. It leaves the launcher's folder as it is while the cluster runs."""
+    found = {}
+    os.environ["XDG_STATE_HOME"] = str(Path("live").absolute())
+    dspark("launch", "tiny.yaml", "--detach")
+    try:
+        url = json.loads(dspark("status", "--json"))["replicas"]["main"]["address"]
+        worker = f"http://127.0.0.1:{CLUSTER['workers']['pool']['http_port']}"
+        for role, address, routes in (("spark", url, ROUTES), ("worker", worker, WORKER_ROUTES)):
+            found[role] = answered(address, routes)
+        shutil.copytree("live", "state")
+        found["launcher"] = meanings.launcher_view(Path("live").absolute())
+        Path("state/dspark/tiny/run.json").write_text(Path("live/dspark/tiny/run.json").read_text())
+    finally:
+        dspark("stop")
+    shutil.rmtree("live")
+    return found
+
+
+def write_offered():
+    conformance = [f"dspark_proto.conformance.{name}" for name in dspark_proto.conformance.__all__]
+    checkpoint = Path("run/checkpoint")
+    read_phrases = asdict(phrases.read(checkpoint, open_target("target").config.vocab_size))
+    with started(ROOT, "serve", Path("head").absolute(), "--port", "0", "--threads", "1", "--fixed-depth") as url:
+        with_head = answered(url, HEAD_ROUTES)
+    found = {
+        "options": list(offered(app)),
+        "exports": surface.exports() + conformance,
+        "imports": shown_imports(),
+        "request_fields": meanings.request_fields(MessageRequest, InfillRequest),
+        "speculative_keys": meanings.keys_of(speculative.SpeculativeConfig),
+        "hello": surface.hello_fields("target", checkpoint),
+        "shipped_drafters": list(shipped_drafters()),
+        "configs": {command: meanings.options(command, f"config/{command}.yaml") for command in CONFIGS},
+        "clusters": {str(path): meanings.cluster(path) for path in (Path("tiny.yaml"), *Path("clusters").iterdir())},
+        "weights": {name: meanings.weighted_sum(one) for name, one in DrafterCheckpoint(checkpoint).tensors.items()},
+        "phrases": {name: meanings.weighted_sum(one) for name, one in read_phrases.items()},
+        "small_run": SMALL_RUN,
+        "head": with_head,
+        **launched(),
+    }
+    Path("offered.json").write_text(json.dumps(found, indent=1) + "\n")
+
+
+def link_to_earlier_files():
+    """Weights that an earlier release wrote alike are not stored again."""
+    for name, earlier in TARGETS.items():
+        shutil.rmtree(name)
+        Path(name).symlink_to(f"../{earlier}")
+    for file in (*Path("outline").iterdir(), *Path("head").iterdir(), *Path().glob("*run/*/*.safetensors*")):
+        alike = [one for one in HERE.glob(f"*/{file}") if not one.is_symlink() and filecmp.cmp(one, file, False)]
+        if alike:
+            file.unlink()
+            file.symlink_to("../" * len(file.parts) + str(alike[0].relative_to(HERE)))
+
+
+def record(output):
+    """It works in a temporary folder, so that stored paths name nobody's checkout."""
+    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # or logs show that folder
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        for name, earlier in TARGETS.items():
+            shutil.copytree(HERE / earlier, name)
+        write_head()
+        write_files()
+        write_offered()
+        link_to_earlier_files()
+        shutil.copytree(".", output, symlinks=True)
+
+
+if __name__ == "__main__":
+    record(Path(sys.argv[1]).absolute())
