@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, source_laws, zoo
+from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, source_laws, vllm_admission, zoo
 from dspark.lab.proof.admission_laws import (
     A_CURVE,
     Memory,
@@ -171,6 +171,20 @@ def _admission() -> list[Mutant]:
             "the budget looks at what it admits",
             True,
             budget_of_this_round,
+        ),
+        _mutant(
+            "handed",
+            "vLLM gets the next confidence",
+            "vLLM ranks a draft by a confidence that was computed from it",
+            True,
+            vllm_admission.one_place_early,
+        ),
+        _mutant(
+            "handed",
+            "vLLM gets the confidences of seeded requests",
+            "one request's c_2 decides on the equal x_1 of another with its seed",
+            True,
+            vllm_admission.whatever_the_seed,
         ),
         _mutant(
             "memory",

@@ -12,9 +12,11 @@ from dspark.lab.proof.admission_laws import FRESH, Depth, Depths, Memory, early_
 from dspark.lab.proof.shard_steps import Rank
 from dspark.lab.proof.source_laws import Reply, TakesCopy
 from dspark.lab.proof.toys import Drawn, Step
+from dspark.lab.proof.vllm_admission import Handed
 from dspark.lab.proof.worker_steps import ReadDense, ReadSparse
 from dspark.sampling.dense import validate_dense_reply
 from dspark.sampling.dyadic import validate_reply
+from dspark_vllm.confidences import handed_over
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,7 @@ class Subject:
     sharded: one rank's step.
     drawn: law of the token that the worker drafts.
     admission, shared: depth of one request, depths of two.
+    handed: the confidences that the plugin gives to vLLM's adaptive verification.
     memory: keys of the rounds, and whether old drafts may admit new ones.
     read_sparse, read_dense: validation of a reply.
     chain, ahead: a draft model's reply, and its reply where it has guessed the outcome of the round before.
@@ -40,6 +43,7 @@ class Subject:
     drawn: Drawn = toys.drawn_from_the_row
     admission: Depth = early_stop
     shared: Depths = shared_budget
+    handed: Handed = handed_over
     memory: Memory = FRESH
     read_sparse: ReadSparse = validate_reply
     read_dense: ReadDense = validate_dense_reply

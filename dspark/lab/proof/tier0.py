@@ -40,6 +40,7 @@ from dspark.lab.proof.shard_steps import sharded_law
 from dspark.lab.proof.source_laws import ahead_law, chain_law, copies_law
 from dspark.lab.proof.subject import Subject
 from dspark.lab.proof.toys import MEDIUM, SMALL, Step, Toy, joint_law, proposals, round_law, verdict_law
+from dspark.lab.proof.vllm_admission import adaptive_law, second_alone
 from dspark.lab.proof.worker_steps import FAULTY_DENSE, FAULTY_SPARSE, SOUND_DENSE, SOUND_SPARSE
 from dspark.sampling.dyadic import RowError, RowFault
 from dspark.sampling.processors import SamplingPolicy
@@ -299,6 +300,29 @@ def _admission() -> Iterator[Claim]:
         lambda subject: remembering_law(APPENDIX_A, subject.memory, 3),
         _target(APPENDIX_A, 3),
     )
+    yield from _in_vllm()
+
+
+def _in_vllm() -> Iterator[LawClaim]:
+    for head_name, head in {**_HEADS, "saturated head": saturated}.items():
+        name = f"vLLM's adaptive verification, {head_name}"
+        yield LawClaim(
+            f"{name}: joint distribution of 2 tokens of each of two requests",
+            parts("handed"),
+            partial(_adaptive_law, head, False),
+            partial(independent_law, 2),
+            heads=(0, 2),
+        )
+        yield LawClaim(
+            f"{name}: joint distribution of 2 tokens beside a request of the same seed",
+            parts("handed"),
+            partial(_adaptive_law, head, True),
+            second_alone,
+        )
+
+
+def _adaptive_law(head: Confidence, seeded: bool, subject: Subject) -> SequenceLaw:
+    return adaptive_law(subject.handed, head, seeded=seeded)
 
 
 def _admitted_law(toy: Toy, head: Confidence, subject: Subject) -> SequenceLaw:
