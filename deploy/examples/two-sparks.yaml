@@ -31,3 +31,18 @@ workers:
     max_context: 2048            # enough for requests of any length: the drafter reads the last 128 positions
     # ranks_per_worker: 2        # for two cards of 8 to 12 GB in place of one of 16 GB
 deadlines: {health_s: 30}
+
+# For DeepSeek-V4.1, put these keys in place of those above, and keep the group's `env`. The values are PLI Labs', who serve it
+# on such machines. The Sparks need a requantised copy, and a vLLM 0.35 or 0.36 that loads it: see the guide.
+# target: deepseek-ai/DeepSeek-V4.1-Flash-1017   # the release that the copy was made from
+# groups:
+#   main:
+#     engine: vllm
+#     target: ~/models/v41-copy
+#     args: [--max-model-len, 327680, --max-num-seqs, 4, --max-num-batched-tokens, 2048, --kv-cache-memory-bytes, 6442450944,
+#            --compilation-config, '{"cudagraph_mode": "FULL_DECODE_ONLY"}']
+#     ranks: [spark-a, spark-b]
+#     speculative_config:
+#       num_speculative_tokens: 5
+#       draft_sample_method: probabilistic
+#       speculator_options: {target: deepseek-ai/DeepSeek-V4.1-Flash-1017, draft_temperature: 0.7, draft_deadline_ms: 50}

@@ -5,10 +5,11 @@ import os
 
 import pytest
 import typer
+import yaml
 
 from dspark.app.cli import app
 from dspark.app.launcher import vllm_role
-from dspark.app.launcher.preflight import choose_address
+from dspark.app.launcher.preflight import Preflight, choose_address
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
@@ -223,6 +224,20 @@ def test_a_vllm_group(tmp_path, monkeypatch):
     named = commands(read(tmp_path / "named.yaml"))
     assert speculative(named["main.rank0"])["speculator_options"] == options | {"drafter": "/home/u/d"}
     assert parsed(named["pool-0"])["draft_block_size"] == 7
+
+
+def test_the_examples_keys_for_a_requantised_copy_of_v41(tmp_path):
+    text, official = (EXAMPLES / "two-sparks.yaml").read_text(), "deepseek-ai/DeepSeek-V4.1-Flash-1017"
+    keys = yaml.safe_load(text[text.index("\n# target:") :].replace("\n# ", "\n"))
+    (tmp_path / "v41.yaml").write_text(json.dumps(yaml.safe_load(text) | keys))
+    found = read(tmp_path / "v41.yaml")
+    made = commands(found)
+    assert "/home/u/models/v41-copy" in made["main.rank0"].words
+    assert speculative(made["main.rank0"])["speculator_options"]["target"] == official
+    assert official in made["pool-0"].words
+    # Else preflight would find two targets, and a drafter that it cannot read.
+    asked = [Preflight(found, {})._questions(service, service.placements[0][0]) for service in found.services.values()]
+    assert [one["target"] for one in asked] == [official] * 2
 
 
 def test_an_address_is_never_loopback_and_never_a_guess(cluster):

@@ -68,6 +68,11 @@ class Service:
         return dict(json.loads(self.option("--speculative-config") or "{}"))
 
     @property
+    def original(self) -> str | None:
+        """The model that vLLM's plugin is told to name to the workers, in place of the one that vLLM serves."""
+        return (self.speculative.get("speculator_options") or {}).get("target") if self.kind == VLLM else None
+
+    @property
     def method(self) -> str | None:
         """That of its --speculative-config, with one name for an MTP head however the file asks for it."""
         method, model = (self.speculative.get(name) for name in ("method", "model"))
@@ -207,6 +212,10 @@ class Cluster:
 
     def target(self, service: Service, host: str) -> str:
         return self.hosts[host].target or service.options["--target"][0]
+
+    def drafted_target(self, service: Service, host: str) -> str:
+        """The model that its workers know. vLLM may serve a requantised copy, whose drafter dspark cannot read."""
+        return service.original or self.target(service, host)
 
     def drafters(self, service: Service) -> list[str]:
         """The named drafters that a service reads: a verifier needs the digests of those that its workers serve."""

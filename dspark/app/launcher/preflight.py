@@ -121,7 +121,7 @@ class Preflight:
             "generation": {"config": config or "auto", "override": override} if leads and service.kind == SPARK else {},
             "kind": service.kind,
             "ranks": len(service.placements[0]),
-            "target": self._cluster.target(service, host),
+            "target": self._cluster.drafted_target(service, host),
             "whole": "--digest-whole-files" in service.options,
             "drafters": self._cluster.drafters(service),
             "chooses": self._cluster.chooses_drafter(service),
@@ -135,7 +135,7 @@ class Preflight:
         files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
         for service, host in ((service, host) for service in services for host in self._cluster.hosts):
             if found := self._facts.get(host, {}).get("services", {}).get(service.name):
-                target = self._cluster.target(service, host)
+                target = self._cluster.drafted_target(service, host)
                 files.setdefault(("weights", "target"), []).append((host, target, found["target"]))
                 for path, facts in found["drafters"].items():
                     files.setdefault(("weights", path), []).append((host, path, facts))

@@ -52,8 +52,8 @@ def findings(cluster: Cluster, host: str, facts: Facts) -> Iterator[Finding]:
 def _weights(replica: Replica, found: Facts) -> float:
     """Of one rank."""
     service = replica.service
-    if any(word == "-q" or "quantization" in word or "offload" in word for word in service.args):
-        return 0  # vLLM keeps less on the GPU than the files hold
+    if service.original or any(word == "-q" or "quantization" in word or "offload" in word for word in service.args):
+        return 0  # vLLM keeps less on the GPU than the files that were looked at hold
     files = found["drafters"].values() if service.kind == WORKER else [found["target"]]
     if service.on_gpu:
         return float(sum(file.get("gpu_bytes", 0) for file in files) / len(replica.ranks))

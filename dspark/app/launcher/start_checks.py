@@ -155,7 +155,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     from dspark.targets.outline import open_outline
 
     host, demands = service.placements[0][0], Demands.of(service)
-    name = cluster.target(service, host)
+    name = cluster.drafted_target(service, host)
     target = _here(cluster, host, name)
     files = _check_files(cluster, service, target)
     if target is None:
