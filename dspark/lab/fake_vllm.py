@@ -29,8 +29,12 @@ def request_data(
     )
 
 
-def input_batch(scheduled: Sequence[tuple[int, int, Sequence[int]]], device: str = "cpu") -> SimpleNamespace:
-    """An `InputBatch`, from each request's slot, first position and input tokens."""
+def input_batch(
+    scheduled: Sequence[tuple[int, int, Sequence[int]]], device: str = "cpu", prompts: Sequence[int] | None = None
+) -> SimpleNamespace:
+    """An `InputBatch`, from each request's slot, first position and input tokens. prompts: their lengths."""
+    lengths = np.array(prompts or [0] * len(scheduled), np.int32)
+    computed = np.minimum(lengths, [first for _, first, _ in scheduled])
     slots = np.array([slot for slot, _, _ in scheduled], np.int32)
     starts = np.cumsum([0, *(len(tokens) for _, _, tokens in scheduled)], dtype=np.int32)
     positions = [first + i for _, first, tokens in scheduled for i in range(len(tokens))]
@@ -40,6 +44,10 @@ def input_batch(scheduled: Sequence[tuple[int, int, Sequence[int]]], device: str
         idx_mapping_np=slots,
         idx_mapping=torch.from_numpy(slots).to(device),
         query_start_loc_np=starts,
+        query_start_loc=torch.tensor(starts, device=device),
+        prefill_len_np=lengths,
+        num_computed_prefill_tokens_np=computed,
+        has_prefill=bool((computed < lengths).any()),
         positions=torch.tensor(positions + [0] * PADDING, device=device),
         input_ids=torch.tensor(ids + [0] * PADDING, dtype=torch.int32, device=device),
     )

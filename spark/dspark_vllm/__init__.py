@@ -1,6 +1,7 @@
 """The vLLM plugin: the speculative method `dspark_remote`, in which vLLM verifies what dspark's workers draft.
 
-Only `config` and `speculator` import vLLM, and vLLM imports them only when the method is chosen.
+`dspark_record` is vLLM's own drafter with a recording, against which a worker can be checked. Only `config`,
+`speculator` and `own_drafter` import vLLM, and vLLM imports them only when a method is chosen.
 """
 
 from __future__ import annotations
@@ -22,3 +23,4 @@ def register() -> None:
         )
         return
     register_speculative_method(METHOD, "dspark_vllm.config.RemoteConfig")
+    register_speculative_method("dspark_record", "dspark_vllm.config.RecordConfig")

@@ -20,6 +20,7 @@ from dspark_spark.drafting.leases import DraftLease, WorkerStatus
 from dspark_spark.drafting.reply_reader import Answers
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from dspark_spark.monitoring.tally import LinkReporter, Tally
+from dspark_vllm.confidences import handed_over
 from dspark_vllm.load import Rest
 from dspark_vllm.requests import Computed, PrefixOwners, Request, new_request
 
@@ -34,7 +35,7 @@ class BatchDrafter:
     """running: vLLM's own table of slots by request id. history: a slot's tokens between two positions.
 
     rows: proposals carry their q. largest: the largest batch that vLLM wants drafts for.
-    shared_from: as for `PrefixOwners`.
+    shared_from: as for `PrefixOwners`. tell_up: learns whether a worker is up, whenever that may have changed.
     """
 
     def __init__(
@@ -47,10 +48,11 @@ class BatchDrafter:
         rows: bool,
         largest: float = math.inf,
         shared_from: float = 1,
+        tell_up: Callable[[bool], None] = lambda up: None,
     ) -> None:
         self.failures = 0
         self._client, self._metrics, self._running, self._rows = client, metrics, running, rows
-        self._history, self._rest = history, Rest(largest)
+        self._history, self._rest, self._tell_up = history, Rest(largest), tell_up
         self._requests: dict[int, Request] = {}
         self._owners = PrefixOwners(shared_from)
         self._tally, self._reporter = Tally(), LinkReporter(metrics)
@@ -120,7 +122,12 @@ class BatchDrafter:
             if chunks or pending.reasons:
                 tally.target_only.update(pending.reasons.values())
                 self._send_behind(chunks, pending.reasons)
+            self._tell_up(link.up)
             return answers
+
+    def confidences(self, answers: Answers, slot: int) -> list[float]:
+        """For vLLM, of a proposal of the last step."""
+        return handed_over(answers.confidences[slot], self._requests[slot].seeded)
 
     def publish(self) -> None:
         """Bring the metrics up to date. Steps only take notes, since every microsecond of theirs idles the GPUs."""
@@ -152,6 +159,7 @@ class BatchDrafter:
             while not stop.wait(PUMP_S):
                 with self._lock, self._contained():
                     self._client.link.pump()
+                    self._tell_up(self.up)
                     watch(self._client.link.workers)
                 self.publish()
 
@@ -162,11 +170,12 @@ class BatchDrafter:
         finally:
             stop.set()
             thread.join()
+            self._tell_up(True)  # the next engine of this process begins without an outage
 
     def _asks(self, computed: Computed, depth: int) -> tuple[list[Ask], list[tuple[DraftLease, int]]]:
         """What to ask for, and the leases that are in the middle of a prompt, each with the length of its chunk."""
         asks, chunks = [], []
-        slots, starts, sampled, rejected, ids, positions, anchors, taps = computed
+        slots, starts, sampled, rejected, ids, positions, anchors, skipped, _ = computed
         firsts = [positions[start] for start in starts[:-1]]
         # By position: a request can hit a prefix that another one has computed in this same step.
         for first, slot, start, end, ended, failed in sorted(
@@ -179,12 +188,16 @@ class BatchDrafter:
             try:
                 accepted = self._verdict(request, first, kept, failed)
                 lease = self._advance(request, slot, first, kept, anchors[slot] if ended else None)
-                self._client.contexts.extend(lease, *[layer[start:end] for layer in taps])
+                if slot in skipped and self._client.taps is not None:
+                    self._client.taps.skip(lease, skipped[slot])
+                    start += skipped[slot]
+                if start < end:
+                    self._client.contexts.extend(lease, *computed.taps(start, end))
             except Exception:
                 self.failed()
                 self._remove(slot)
                 continue
-            room = request.longest - len(request.tokens)
+            room = request.longest - len(request.tokens.ids)
             if not ended:
                 chunks.append((lease, end - start))
             elif depth and room > 1:
@@ -210,7 +223,7 @@ class BatchDrafter:
         """Note the last proposal. Returns how many drafts it had accepted; None if fillers were accepted too."""
         if (drafts := request.drafts) is None:
             return None
-        if first != len(request.tokens) - 1:
+        if first != len(request.tokens.ids) - 1:
             self._cancel(request)
             return None
         request.drafts, accepted = None, len(kept) - 1
@@ -218,12 +231,13 @@ class BatchDrafter:
         return accepted if kept[1:] == drafts[:accepted] else None
 
     def _advance(self, request: Request, slot: int, first: int, kept: list[int], anchor: int | None) -> DraftLease:
-        tokens, lease = request.tokens, request.lease
+        tokens, lease = request.tokens.ids, request.lease
         if first > len(tokens):  # after a rest
-            tokens += self._history(slot, len(tokens), first)
-        tokens += kept[len(tokens) - first :]
+            tokens.fromlist(self._history(slot, len(tokens), first))
+        tokens.fromlist(kept[len(tokens) - first :])
         if anchor is not None:
-            tokens[first + len(kept) :] = [anchor]
+            del tokens[first + len(kept) :]
+            tokens.append(anchor)
         # vLLM goes back, for instance after a failed KV transfer. It may then take back tokens that a worker has.
         if lease is None or first != request.computed or lease.known >= len(tokens):
             self._end_lease(request)

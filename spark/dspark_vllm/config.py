@@ -1,4 +1,4 @@
-"""What vLLM must know of the method before there is a speculator. Every process of a server imports it."""
+"""What vLLM must know of the methods before there is a speculator. Every process of a server imports it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,15 @@ import logging
 from typing import Any
 
 import vllm
+from vllm.config import VllmConfig
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.worker.gpu.spec_decode.dspark.config import DSparkSpeculatorConfig
 from vllm.v1.worker.gpu.spec_decode.speculator_config import SpeculatorConfig
 
-from dspark_vllm import METHOD, load, metrics_relay, versions
+from dspark_vllm import METHOD, load, metrics_relay, outage, versions
 from dspark_vllm.pair import find_pair
+from dspark_vllm.recorder import file_of
+from dspark_vllm.tap_plan import declare_tail
 
 logger = logging.getLogger(__name__)
 
@@ -18,10 +23,13 @@ logger = logging.getLogger(__name__)
 for _root in ("dspark", "dspark_proto", "dspark_spark", "dspark_vllm"):
     logging.getLogger(_root).parent = logging.getLogger("vllm")
 
+outage.teach(Scheduler, VllmConfig)
+
 
 class RemoteConfig(SpeculatorConfig):
     speculator_class = "dspark_vllm.speculator.RemoteSpeculator"
     supported_options = frozenset({"speculator_options"})
+    adaptive_verification_uses_draft_logits = False
     # `uses_target_hidden_states` stays false for an MTP head too. With it, vLLM would put the embedding on the last
     # pipeline stage for a drafter that is not there, and some models would hand over their streams before the norm.
 
@@ -47,8 +55,20 @@ class RemoteConfig(SpeculatorConfig):
         draft = spec.draft_model_config = copy.copy(spec.target_model_config)
         draft.hf_config = copy.deepcopy(draft.hf_config)
         draft.hf_config.eagle_aux_hidden_state_layer_ids = pair.aux_layers
+        declare_tail(draft.hf_config, drafter.config)
         metrics_relay.collect_here()
 
     @property
     def uses_aux_hidden_states(self) -> bool:
         return bool(self.spec_config.draft_model_config.hf_config.eagle_aux_hidden_state_layer_ids)
+
+
+class RecordConfig(DSparkSpeculatorConfig):
+    speculator_class = "dspark_vllm.own_drafter.RecordedSpeculator"
+    supported_options = DSparkSpeculatorConfig.supported_options | {"speculator_options"}
+
+    @classmethod
+    def configure(cls, spec: Any) -> None:
+        versions.check(vllm.__version__)
+        file_of(spec.speculator_options)
+        super().configure(spec)

@@ -11,49 +11,80 @@ from torch import Tensor
 from dspark.models.engines.on_torch.staging import Staging, room
 from dspark_vllm.requests import Computed
 
-_NUMBERS = 5
+TAILS_BYTES = 16 << 20
+"""Pinned at the start where only the ends of prompts travel. A step in which many of them end takes more."""
 
 
 class Download:
     """One step at a time. On a CPU nothing is copied, so a step must be finished before vLLM's next one.
 
     Each layer's taps travel as they lie. Joining them first would take as much device memory again.
+    reach: only so many of a prompt's last positions bring taps; None for all. uneven: vLLM verifies adaptively, and
+    then only the device knows where the rows of each request with drafts begin.
     """
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, reach: int | None = None, *, uneven: bool = False) -> None:
         self.copies = device.type != "cpu"
         self.under_way = False
-        self._staging, self._rehearsed = Staging(device, grows=True), 0
+        self._reach, self._uneven = reach, uneven
+        self._staging, self._size, self._rehearsed = Staging(device), 0, 0
         self._done = torch.cuda.Event() if self.copies else None  # type: ignore[no-untyped-call]
-        self._parts: Sequence[Tensor] = ()
+        self._numbers: Sequence[Tensor] = ()
+        self._taps: Sequence[Tensor] = ()
         self._slots: list[int] = []
         self._starts: list[int] = []
+        self._skipped: dict[int, int] = {}
+        self._spans: list[tuple[int, int]] = []
 
     def rehearse(self, taps: Sequence[Tensor], slots: int) -> None:
         """Take the memory that a step with these taps will take: on the device, only that for a conversion to bf16."""
         if self.copies and taps and len(taps[0]) > self._rehearsed and not self.under_way:
             self._rehearsed = rows = len(taps[0])
-            sizes = [tap.nbytes for tap in [tap.bfloat16() for tap in taps]] + [8 * max(rows, slots)] * _NUMBERS
-            self._staging = Staging(self._staging.device, down=room(*sizes), grows=True)
+            size = room(*[tap.nbytes for tap in [tap.bfloat16() for tap in taps]], *[8 * max(rows, slots + 1)] * 6)
+            self._reserve(size if self._reach is None else min(size, TAILS_BYTES))
 
     def start(self, batch: Any, taps: Sequence[Tensor], sampled: Tensor, rejected: Tensor, anchors: Tensor) -> None:
         """batch: vLLM's `InputBatch`. anchors: the last sampled token of every slot."""
         self._slots = batch.idx_mapping_np.tolist()
         self._starts = batch.query_start_loc_np[: batch.num_reqs + 1].tolist()
-        numbers = (sampled, rejected, batch.input_ids, batch.positions, anchors.view(-1))
-        if self._done is None:
-            self._parts = (*numbers, *taps)
-        else:
-            rows = self._starts[-1]  # CUDA graphs pad the tensors
-            self._parts = self._staging.start_download(*numbers, *[tap[:rows].bfloat16() for tap in taps])
+        self._choose_rows(batch)
+        numbers = [sampled, rejected, batch.input_ids, batch.positions, anchors.view(-1)]
+        if self._uneven:
+            numbers.append(batch.query_start_loc[: batch.num_reqs + 1])
+        parts: Sequence[Tensor] = numbers + [tap[first:end].bfloat16() for first, end in self._spans for tap in taps]
+        if self._done is not None:
+            self._reserve(room(*[part.nbytes for part in parts]))
+            parts = self._staging.start_download(*parts)
             self._done.record()
-        self.under_way = True
+        self._numbers, self._taps, self.under_way = parts[: len(numbers)], parts[len(numbers) :], True
 
     def finish(self) -> Computed:
         """Wait for the device. The result holds until the next `start`."""
-        parts, self._parts, self.under_way = self._parts, (), False
+        numbers, parts, self._numbers, self._taps, self.under_way = self._numbers, self._taps, (), (), False
         if self._done is not None:
             self._done.synchronize()
-        sampled, rejected, tokens, positions, anchors = [part.tolist() for part in parts[:_NUMBERS]]
-        taps = [tap.bfloat16().view(torch.uint16).numpy() for tap in parts[_NUMBERS:]]
-        return Computed(self._slots, self._starts, sampled, rejected, tokens, positions, anchors, taps)
+        sampled, rejected, tokens, positions, anchors, *exact = [part.tolist() for part in numbers]
+        taps, layers = [tap.view(torch.uint16).numpy() for tap in parts], len(parts) // len(self._spans)
+        pieces = [(first, taps[i * layers : (i + 1) * layers]) for i, (first, _) in enumerate(self._spans)]
+        starts = exact[0] if exact else self._starts
+        return Computed(self._slots, starts, sampled, rejected, tokens, positions, anchors, self._skipped, pieces)
+
+    def _choose_rows(self, batch: Any) -> None:
+        """All rows but the first ones of chunks that lie beyond the reach, and but the padding of CUDA graphs."""
+        starts, first = self._starts, 0
+        self._skipped, self._spans = {}, []
+        if self._reach is not None and batch.has_prefill:
+            ahead = batch.prefill_len_np - batch.num_computed_prefill_tokens_np - self._reach
+            for slot, start, end, unread in zip(self._slots, starts, starts[1:], ahead.tolist(), strict=False):
+                if unread > 0:
+                    self._skipped[slot] = min(unread, end - start)
+                    if first < start:
+                        self._spans.append((first, start))
+                    first = start + self._skipped[slot]
+        self._spans.append((first, starts[-1]))
+
+    def _reserve(self, size: int) -> None:
+        """torch pins memory in powers of two."""
+        if size > self._size:
+            size = 1 << (size - 1).bit_length()
+            self._staging, self._size = Staging(self._staging.device, down=size), size

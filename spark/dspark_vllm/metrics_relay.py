@@ -81,7 +81,7 @@ class RelayedSeries(Collector):
 
     def collect(self) -> Iterable[Metric]:
         families: dict[str, Metric] = {}
-        for path in sorted(self._directory.glob("*")):
+        for path in sorted(self._directory.glob("[0-9]*")):
             for family in _scrape(path):
                 if families.setdefault(family.name, family) is not family:
                     families[family.name].samples += family.samples

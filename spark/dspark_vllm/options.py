@@ -36,7 +36,7 @@ class Options(BaseModel):
     draft_deadline_ms: int = Field(default=1000, ge=1, le=DEADLINE_MS_MAX)
     worker_slots: int | None = Field(default=None, ge=1)
     worker_context: int = Field(default=2048, ge=64)
-    tap_memory_gib: float = Field(default=4.0, gt=0)
+    tap_memory_gib: float | None = Field(default=None, gt=0)
     draft_temperature: float | None = Field(default=None, ge=0, le=4)
     draft_support: Literal[16, 32, 64, 256] = 32
     audit_rate: float = Field(default=1.0, ge=0, le=1)

@@ -24,7 +24,10 @@ _ONE = int(np.float32(1).view(np.int32))
 class Proposer:
     """logits: vLLM's q, [slots, depth, vocabulary] and all -inf; None for tokens only. support: entries of a q row.
 
-    `drafter` is set on rank 0. A message holds for each draft its token, then the ids of its row and the bits of its q.
+    reach: as for `Download`. adaptive: vLLM chooses the drafts to verify by `confidences`, in which a filler has 0.
+
+    `drafter` is set on rank 0. A message holds for each draft its token, then the ids of its row and the bits of its q,
+    then those of its confidence.
     """
 
     def __init__(
@@ -35,13 +38,17 @@ class Proposer:
         broadcast: Callable[[Tensor], object],
         logits: Tensor | None = None,
         support: int = 0,
+        *,
+        reach: int | None = None,
+        adaptive: bool = False,
     ) -> None:
         self.drafter: BatchDrafter | None = None
         self._depth, self._device, self._broadcast = depth, device, broadcast
         self._q = None if logits is None else SparseLogits(logits, support)
         self._support = support = 0 if logits is None else support
-        self._download = Download(device)
-        filler = torch.tensor([0] * (1 + support) + [_ONE] * support, dtype=torch.int32, device="cpu")
+        self._download = Download(device, reach, uneven=adaptive)
+        self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
+        filler = torch.tensor([0] * (1 + support) + [_ONE] * support + [0] * adaptive, dtype=torch.int32, device="cpu")
         self._filler, self._filler_on_device = filler.numpy(), filler.to(device)
         shape, pinned = (slots, depth, len(filler)), self._download.copies
         self._outgoing = torch.zeros(shape, dtype=torch.int32, device="cpu", pin_memory=pinned)
@@ -88,7 +95,7 @@ class Proposer:
                     download.start(batch, taps, sampled, rejected, last_sampled)
                     if not download.copies or (depth and drafter.up):
                         computed = download.finish()
-                        self._write(computed.slots, drafter.step(computed, depth))
+                        self._write(computed.slots, drafter, drafter.step(computed, depth))
                         drafted = True
             except Exception:
                 drafter.failed()
@@ -99,6 +106,9 @@ class Proposer:
         elif drafted and download.copies:
             message.copy_(self._outgoing[:count], non_blocking=True)
         self._broadcast(message)
+        if self.confidences is not None:
+            self.confidences[:count].copy_(message[..., -1].view(torch.float32))
+            message = message[..., :-1]
         if self._q is None:
             return message.squeeze(2).long()
         tokens, ids, q = torch.split(message, [1, self._support, self._support], dim=2)
@@ -112,15 +122,20 @@ class Proposer:
             except Exception:
                 drafter.failed()
 
-    def _write(self, slots: Sequence[int], answers: Answers) -> None:
+    def _write(self, slots: Sequence[int], drafter: BatchDrafter, answers: Answers) -> None:
         depth, support, proposals = self._depth, self._support, answers.proposals
         rows, tokens = self._outgoing_rows[: len(slots) * depth], [0] * (len(slots) * depth)
         firsts = dict(zip(slots, range(0, len(rows), depth), strict=True))
         for slot, proposal in proposals.items():
             tokens[firsts[slot] : firsts[slot] + len(proposal.tokens)] = proposal.tokens
-        if support:
+        if len(self._filler) > 1:
             rows[:] = self._filler
         rows[:, 0] = tokens
+        if self.confidences is not None:
+            column = rows[:, -1].view(np.float32)
+            for slot in proposals:
+                shown = drafter.confidences(answers, slot)
+                column[firsts[slot] : firsts[slot] + len(shown)] = shown
         for table in answers.tables:
             source: list[int] = []
             places: list[int] = []
@@ -129,7 +144,7 @@ class Proposer:
                 source += range(start, start + drafts)
                 places += range(firsts[slot], firsts[slot] + drafts)
             ids, q = table.widened(support)
-            rows[places, 1:] = np.concatenate([ids, q.view(np.int32)], axis=1).take(source, axis=0)
+            rows[places, 1 : 1 + 2 * support] = np.concatenate([ids, q.view(np.int32)], axis=1).take(source, axis=0)
 
 
 class SparseLogits:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import math
 import secrets
-from collections.abc import Hashable
+from array import array
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -21,7 +22,8 @@ class Computed(NamedTuple):
     """A step. Request i is in `slots[i]`, and has the rows from `starts[i]` to `starts[i + 1]`, of which the last
     `rejected[i]` are drafts that failed. sampled: 0 for a chunk inside a prompt.
 
-    tokens, positions, and each layer's taps: by row. anchors: the last sampled token, by slot.
+    tokens, positions: by row. anchors: the last sampled token, by slot. skipped: by slot, how many of its first rows
+    have brought no taps. pieces: runs of rows that have, each with its first row and each layer's taps.
     """
 
     slots: list[int]
@@ -31,7 +33,28 @@ class Computed(NamedTuple):
     tokens: list[int]
     positions: list[int]
     anchors: list[int]
-    taps: list[Taps]
+    skipped: dict[int, int]
+    pieces: list[tuple[int, list[Taps]]]
+
+    def taps(self, start: int, end: int) -> list[Taps]:
+        """Each layer's, of rows of one request."""
+        for first, layers in reversed(self.pieces):
+            if first <= start:
+                return [layer[start - first : end - first] for layer in layers]
+        raise IndexError(f"row {start} has brought no taps")
+
+
+class Tokens(Sequence[int]):
+    """A text in 4 bytes a token, where a list of ints takes 40. A slice is a list, which is digested fastest."""
+
+    def __init__(self, tokens: Sequence[int]) -> None:
+        self.ids = array("i", tokens)
+
+    def __len__(self) -> int:
+        return len(self.ids)
+
+    def __getitem__(self, where: Any) -> Any:
+        return self.ids[where].tolist() if type(where) is slice else self.ids[where]
 
 
 @dataclass(slots=True)
@@ -39,17 +62,19 @@ class Request:
     """longest: how many tokens it may come to. computed: the position at which its next step should begin.
 
     lease: from its first step on, or from the start without taps. drafts: those not yet verified.
-    owner: from `PrefixOwners`, for a drafter that reads tokens.
+    owner: from `PrefixOwners`, for a drafter that reads tokens. seeded: it samples with the user's seed, so another
+    request may have the same random numbers.
     """
 
     id: str
-    tokens: list[int]
+    tokens: Tokens
     longest: int
     lane: Lane
     temperature: float
     seed: int
     salt: Hashable
     computed: int
+    seeded: bool
     owner: str | None = None
     lease: DraftLease | None = None
     drafts: list[int] | None = None
@@ -66,13 +91,14 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Reque
         draft_temperature = min(params.temperature, hottest)
     return Request(
         id=data.req_id,
-        tokens=list(data.prefill_token_ids),
+        tokens=Tokens(data.prefill_token_ids),
         longest=data.prompt_len + params.max_tokens,
         lane=lane if params.temperature else Lane.GREEDY,
         temperature=draft_temperature,
         seed=_draft_seed(params.seed),
         salt=_salt(data),
         computed=data.num_computed_tokens,
+        seeded=params.seed is not None and params.temperature > 0,
     )
 
 

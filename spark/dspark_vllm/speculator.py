@@ -17,9 +17,11 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm import load, metrics_relay, versions
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import field_names, parse
+from dspark_vllm.outage import Outage
 from dspark_vllm.pair import find_pair
 from dspark_vllm.proposer import Proposer
 from dspark_vllm.requests import shortest_shared_hit
+from dspark_vllm.tap_plan import USUAL_GIB, TapPlan, plan_taps, replayed_window
 
 logger = logging.getLogger(__name__)
 
@@ -40,12 +42,16 @@ class RemoteSpeculator(BaseSpeculator):
         self._states, self._config = req_states, vllm_config
         self._opened = ExitStack()
         self._pair = find_pair(spec) if group.rank_in_group == 0 else None
+        self._taps = TapPlan(None, USUAL_GIB, caches=False)
         if self._pair is not None:
-            self._pair.options.check_files()
-            if self._pair.drafter.config.tap_width:
+            options, drafter = self._pair.options, self._pair.drafter
+            options.check_files()
+            if drafter.config.tap_width:
                 versions.check_taps(vllm_config.cache_config.kv_sharing_fast_prefill)
+                replayed = replayed_window(vllm_config)
+                self._taps = plan_taps(drafter.config, self._slots, replayed, options.tap_memory_gib)
                 with field_names():
-                    tap_positions(self._pair.options.tap_memory_gib, self._pair.drafter, self._slots)
+                    tap_positions(self._taps.gib, drafter, self._slots)
         logits = None
         if spec.draft_sample_method == "probabilistic":
             vocab = vllm_config.model_config.get_vocab_size()
@@ -54,7 +60,11 @@ class RemoteSpeculator(BaseSpeculator):
             )
             logits = self.draft_logits.values
         support = parse(spec.speculator_options).draft_support
-        self._proposer = Proposer(self._slots, depth, device, group.broadcast, logits, support)
+        adaptive = self.enable_adaptive_verification = spec.enable_adaptive_verification
+        self._proposer = Proposer(
+            self._slots, depth, device, group.broadcast, logits, support, reach=self._taps.reach, adaptive=adaptive
+        )
+        self.draft_token_confidence_probs = self._proposer.confidences
 
     def init_cudagraph_manager(self, cudagraph_mode: Any) -> None:
         """Connect. This is vLLM's first call after loading, when the weights that HELLO names are on the disk."""
@@ -71,7 +81,8 @@ class RemoteSpeculator(BaseSpeculator):
                     security=options.security,
                     deadline_ms=options.draft_deadline_ms,
                     worker_context=options.worker_context,
-                    tap_memory_gib=options.tap_memory_gib,
+                    tap_memory_gib=self._taps.gib,
+                    cache_taps=self._taps.caches,
                     audit_rate=options.audit_rate,
                 )
             )
@@ -85,6 +96,7 @@ class RemoteSpeculator(BaseSpeculator):
             rows=self.draft_logits is not None,
             largest=self._largest,
             shared_from=shortest_shared_hit(self._config),  # the size of a block is settled only after loading
+            tell_up=Outage(self._engine).tell,
         )
         enter(drafter.heartbeats(load.RoomCheck(self._largest, self._slots, self._batches).look))
         if not client.link.wait_up(FIRST_WORKER_S):

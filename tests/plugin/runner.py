@@ -4,6 +4,7 @@ import math
 from contextlib import nullcontext
 from types import SimpleNamespace
 
+import numpy as np
 import torch
 
 from dspark.lab.fake_vllm import input_batch, request_data
@@ -31,23 +32,45 @@ def taps_of(ids, positions):
 class Runner:
     """Two ranks of vLLM's model runner. Tests say what is scheduled and accepted; the link's clock stands still."""
 
-    def __init__(self, parts, rows=False, device="cpu", largest=math.inf, dtype=torch.float32, shared_from=1, **hello):
-        self.dtype = dtype
+    def __init__(
+        self,
+        parts,
+        rows=False,
+        device="cpu",
+        largest=math.inf,
+        dtype=torch.float32,
+        shared_from=1,
+        reach=None,
+        cached=1024,
+        adaptive=False,
+        **hello,
+    ):
+        self.dtype, self.adaptive, self.prompts, self.told = dtype, adaptive, {}, []
         self.now, self.tick, self.device, self.cost = 0, 0, device, nullcontext
         self.wire = Wire(parts.worker(step_deadline_ms=600_000, **hello))
         self.link = DraftLink("memory", parts.parameters(step_deadline_ms=50), 50, self.wire, self.clock)
         while not self.link.up:
             self.link.pump()
         config, self.pair = parts.drafter.config, Pair(None, None, parts.drafter)
-        self.client = DraftClient(parts.drafter, self.link, TapStore(1024, 128, 1024) if config.tap_width else None)
+        self.client = DraftClient(parts.drafter, self.link, TapStore(1024, 128, cached) if config.tap_width else None)
         self.running, self.texts, self.computed, self.drafts, self.messages = {}, {}, {}, {}, []
         self.temperature, self.last = torch.zeros(SLOTS), torch.zeros(SLOTS, 1, dtype=torch.int64)
         self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf, device=device) if rows else None for _ in range(2)]
         casts = (self.messages.append, lambda message: message.copy_(self.messages.pop()))
-        self.ranks = [Proposer(SLOTS, DEPTH, torch.device(device), casts[i], self.q[i], SUPPORT) for i in range(2)]
+        self.ranks = [
+            Proposer(SLOTS, DEPTH, torch.device(device), cast, q, SUPPORT, reach=reach, adaptive=adaptive)
+            for cast, q in zip(casts, self.q, strict=True)
+        ]
         metrics = Metrics(DEPTH)
         self.drafter = BatchDrafter(
-            self.client, metrics, self.running, self.history, rows=rows, largest=largest, shared_from=shared_from
+            self.client,
+            metrics,
+            self.running,
+            self.history,
+            rows=rows,
+            largest=largest,
+            shared_from=shared_from,
+            tell_up=self.told.append,
         )
         self.ranks[0].drafter = self.drafter
         self.series = metrics_relay.DraftingSeries(metrics, self.client.taps, 0)
@@ -62,6 +85,7 @@ class Runner:
 
     def add(self, name, slot, tokens=PROMPT, computed=0, adapter=None, block=1, **params):
         self.running[name], self.texts[name], self.computed[name] = slot, list(tokens), computed
+        self.prompts[name] = len(tokens)
         self.drafts.pop(name, None)
         self.temperature[slot] = params.get("temperature", 0)
         data = request_data(name, tokens, **params)
@@ -94,7 +118,11 @@ class Runner:
         taps = self.pair.taps(whole.chunk(2, dim=1) if self.pair.aux_layers else None, whole)
         numbers = [*torch.tensor(counts, dtype=torch.int32).T, self.last, self.temperature]
         taps, numbers = ([one.contiguous().to(self.device) for one in some] for some in (taps, numbers))
-        arguments = (input_batch(scheduled, self.device), taps, *numbers, depth)
+        batch = input_batch(scheduled, self.device, [self.prompts[name] for name in plan])
+        if self.adaptive:  # on the host, vLLM spreads the drafts evenly over the first requests, which have them
+            last, starts = sum(name in self.drafts for name in plan), batch.query_start_loc_np
+            starts[: last + 1] = np.linspace(0, starts[last], last + 1)
+        arguments = (batch, taps, *numbers, depth)
         with self.cost():
             first = self.ranks[0].propose(*arguments)
         for tensor in taps:  # a CUDA graph writes the next step's to the same place
@@ -115,7 +143,7 @@ class Runner:
         self.finish()
         for name, slot in self.running.items():
             lease, text = self.link._slots.leases[slot], self.texts[name]
-            assert (lease.tokens, lease.known) == (text, self.computed[name])
+            assert (lease.tokens[:], lease.known) == (text, self.computed[name])
             if self.client.taps is None:
                 assert lease.digest == prefix_digest(text[:-1], lease.start_digest)
                 continue

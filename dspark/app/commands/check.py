@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -12,8 +15,10 @@ from dspark.app.settings import Link
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
+    from dspark.app.worker_check import Report
     from dspark.process.refusals import ModelNames
     from dspark_proto import Compatibility
+    from dspark_proto.transports import Security
 
 
 def register(app: typer.Typer) -> None:
@@ -32,6 +37,12 @@ def check(
         bool, typer.Option("--digest-whole-files", help="With --target: give this if the worker runs with it.")
     ] = False,
     timeout: Annotated[float, typer.Option(min=0.05, max=600, help="How many seconds to wait for each answer.")] = 1.0,
+    replay: Annotated[
+        Path | None,
+        typer.Option(
+            help="Fail unless the worker drafts as vLLM's own drafter did in this recording of `dspark_record`."
+        ),
+    ] = None,
     as_json: options.Json = False,
 ) -> None:
     """Connect to a worker, and show its wire version, its models and the round trip, or what is wrong.
@@ -45,9 +56,20 @@ def check(
         raise UserError("--drafter and --digest-whole-files belong to a target: give --target too")
     security = link_keys.link_security(link)
     expected = None if target is None else _expected(target, drafter, digest_whole_files)
+    compare = None if replay is None else _replayer(replay)
     report = worker_check.check(address, security, timeout, expected, link.allow_v1)
+    if compare is not None and report.problem is None:
+        compare(report, security)
     typer.echo(json.dumps(report.as_object(), indent=1) if as_json else report.as_text())
     raise typer.Exit(0 if report.problem is None else 1)
+
+
+def _replayer(path: Path) -> Callable[[Report, Security], None]:
+    """Reads the file at once, so that a damaged one is refused whatever the worker does."""
+    from dspark.app.replay import replay
+    from dspark_vllm import recording
+
+    return partial(replay, *recording.read(path.expanduser()))
 
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:

@@ -1,4 +1,4 @@
-"""`dspark bench vllm`: options and output; the work is done in `dspark.lab.bench`."""
+"""`dspark bench vllm` and `vllm-memory`: options and output; the work is done in `dspark.lab.bench`."""
 
 from __future__ import annotations
 
@@ -22,3 +22,15 @@ def bench_vllm(
 
     result = plugin_step.measure(requests, hidden_size, taps, steps)
     typer.echo(json.dumps(result, indent=2) if as_json else plugin_step.as_text(result))
+
+
+def bench_vllm_memory(
+    requests: Annotated[int, typer.Option(min=1, max=16, help="How many requests run at once.")] = 4,
+    tokens: Annotated[int, typer.Option(min=1, max=1_000_000, help="How long each prompt is.")] = 300_000,
+    as_json: Json = False,
+) -> None:
+    """Measure the host memory that the vLLM plugin takes for DeepSeek-V4.1. It needs no vLLM and no GPU."""
+    from dspark.lab.bench import plugin_memory
+
+    result = plugin_memory.measure(requests, tokens)
+    typer.echo(json.dumps(result, indent=2) if as_json else plugin_memory.as_text(result))

@@ -40,4 +40,5 @@ for part in (prove, fuzz, sim, chaos):
 app.command()(soak.soak)
 bench_app.command("plan")(plan.bench_plan)
 bench_app.command("vllm")(plugin.bench_vllm)
+bench_app.command("vllm-memory")(plugin.bench_vllm_memory)
 help_pages.use_for_commands(app, bench_app, conformance_app)

@@ -38,13 +38,15 @@ def connect(
     deadline_ms: int = 1000,
     worker_context: int = 2048,
     tap_memory_gib: float = 4.0,
+    cache_taps: bool = True,
     audit_rate: float = 1.0,
 ) -> Iterator[DraftClient]:
     """A client for up to `slots` running requests. It does not wait for a worker. Raises UserError.
 
     workers: addresses, or a workers file, which is followed. worker_context: the workers' `--max-context`.
+    cache_taps: keep taps for hits in the engine's prefix cache, as far as `tap_memory_gib` has room.
     """
-    store = _tap_store(tap_memory_gib, drafter, slots) if drafter.config.tap_width else None
+    store = _tap_store(tap_memory_gib, drafter, slots, cache_taps) if drafter.config.tap_width else None
     maker = MemberMaker(target, target.tokenizer(), drafter, security, min(slots, SLOTS_MAX), deadline_ms, False)
     link, watch = open_links(maker, workers)
     try:
@@ -58,10 +60,10 @@ def connect(
         link.close()
 
 
-def _tap_store(gib: float, drafter: ResolvedDrafter, slots: int) -> TapStore:
+def _tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool) -> TapStore:
     positions = tap_positions(gib, drafter, slots)
     try:
-        return TapStore(positions, drafter.config.tap_width, positions)
+        return TapStore(positions, drafter.config.tap_width, positions if caches else 0)
     except (OSError, OverflowError):
         raise UserError(f"tap_memory_gib {gib:g} is more than this machine grants: give less") from None
 

@@ -106,6 +106,16 @@ class KeptContexts:
             if lease.start < kept.floor:
                 self._drop_before(kept, min(kept.floor, lease.known) // BLOCK)
 
+    def skip(self, lease: DraftLease, count: int) -> None:
+        """The next positions bring no taps. A context has no gap, so it begins anew behind them."""
+        kept, end = self._kept[lease.slot], lease.known + count
+        kept.taps.drop(len(kept.taps.blocks))
+        kept.taps.first_block = end // BLOCK
+        if self._scope:
+            kept.name = prefix_digest(lease.tokens[lease.known // BLOCK * BLOCK : end // BLOCK * BLOCK], kept.name)
+        lease.start_digest = lease.digest = prefix_digest(lease.tokens[lease.known : end], lease.digest)
+        lease.start = lease.known = end
+
     def is_needed(self, lease: DraftLease) -> bool:
         """False while all its taps lie before the window, where no worker needs them."""
         return lease.known > self._kept[lease.slot].floor

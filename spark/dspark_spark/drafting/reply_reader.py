@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from dspark.sampling.audit import AuditPlan, all_sound
@@ -15,13 +16,17 @@ from dspark_spark.drafting.proposals import Proposal, RowTable, audit_proposal, 
 
 @dataclass(slots=True)
 class Answers:
-    """The sound proposals of a round, by slot; drafts that passed and failed the audit; the slowest worker's time."""
+    """The sound proposals of a round, by slot; drafts that passed and failed the audit; the slowest worker's time.
+
+    confidences: of each proposal as they came, in units of 2^-24 and with those of its fillers.
+    """
 
     proposals: dict[int, Proposal] = field(default_factory=dict)
     audits_passed: int = 0
     audits_failed: int = 0
     drafter_s: float = 0.0
     tables: list[RowTable] = field(default_factory=list)
+    confidences: dict[int, Sequence[int]] = field(default_factory=dict)
 
 
 class ReplyReader:
@@ -52,7 +57,7 @@ class ReplyReader:
                 if self._fillers and 0 in reply.confidences:
                     proposal = proposal.cut(reply.confidences.index(0))
                 if not (rows and proposal.tokens) or self._passes_audit(request, proposal, answers):
-                    answers.proposals[slot] = proposal
+                    answers.proposals[slot], answers.confidences[slot] = proposal, reply.confidences
             finally:
                 reply.lease.release()
         answers.drafter_s = slowest_us / 1e6

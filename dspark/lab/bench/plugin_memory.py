@@ -1,0 +1,169 @@
+"""`dspark bench vllm-memory`: the host memory that the plugin takes for DeepSeek-V4.1, on the stand-in for CUDA.
+
+The figure is how far the private resident memory of this process grows, with a real link to a worker in another
+process. That worker's drafter has the taps and the window of V4.1's, and is small otherwise.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import json
+import math
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import psutil
+import torch
+
+from dspark.app.local_worker import LocalWorker
+from dspark.errors import UserError
+from dspark.lab.fake_cuda import FakeCuda
+from dspark.lab.fake_vllm import input_batch, request_data
+from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.families import from_hf
+from dspark.models.shapes import EMBED
+from dspark.random_models import tiny_pair
+from dspark.random_models.random_v4 import FLASH_V41
+from dspark.startup.speculative import SpeculativeConfig, resolve
+from dspark.targets.outline import open_outline
+from dspark.training.export import write_checkpoint
+from dspark_spark.drafting.connect import connect
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_vllm.batch_drafter import BatchDrafter
+from dspark_vllm.proposer import Proposer
+from dspark_vllm.tap_plan import plan_taps
+
+SLOTS, CHUNK, ROUNDS, PATIENCE_S = 16, 8192, 8, 120
+"""vLLM's --max-num-seqs and --max-num-batched-tokens, and the rounds with drafts for all that end a run."""
+WIDTH, WINDOW, VOCAB = (FLASH_V41["text_config"][name] for name in ("hidden_size", "sliding_window", "vocab_size"))
+
+
+def measure(requests: int, tokens: int) -> dict[str, float]:
+    """Raises UserError where the worker gives no drafts."""
+    torch.set_num_threads(1)
+    with ExitStack() as stack:
+        name, checkpoint = _write_pair(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        address, target = stack.enter_context(_worker(name, checkpoint)), open_outline(name)
+        drafter = resolve(SpeculativeConfig(model=checkpoint), name, target.config)
+        assert drafter is not None
+        gpu, pinned = stack.enter_context(FakeCuda()), stack.enter_context(_resident_pins())
+        row = torch.ones(1, WIDTH, dtype=torch.bfloat16, device="cuda")
+        taps = [row.expand(CHUNK, -1)] * len(drafter.config.target_layer_ids)
+        _trim()
+        before = most = _private_bytes()
+        plan = plan_taps(drafter.config, SLOTS, WINDOW, None)
+        sizes = {"slots": SLOTS, "deadline_ms": 60_000, "tap_memory_gib": plan.gib, "cache_taps": plan.caches}
+        client = stack.enter_context(connect(target, drafter, [address], **sizes))  # type: ignore[arg-type]
+        proposer = Proposer(SLOTS, drafter.depth, torch.device("cuda"), lambda message: None, reach=plan.reach)
+        proposer.rehearse(taps)
+        metrics, running = Metrics(drafter.depth), {str(slot): slot for slot in range(requests)}
+        proposer.drafter = BatchDrafter(client, metrics, running, lambda *_: [], rows=False)
+        stack.enter_context(proposer.drafter.heartbeats(lambda workers: None))
+        client.link.wait_up(PATIENCE_S)
+        for _ in _steps(proposer, taps, requests, tokens):
+            most = max(most, _private_bytes())
+        assert client.taps is not None
+        held, downloaded = client.taps.store.held_bytes, gpu.counts.bytes_down
+    parts = {"host": most - before, "pinned": sum(map(len, pinned)), "taps": held, "downloaded": downloaded}
+    return {"requests": requests, "tokens": tokens} | {f"{name}_mib": size / 2**20 for name, size in parts.items()}
+
+
+def _steps(proposer: Proposer, taps: list[torch.Tensor], requests: int, tokens: int) -> Iterator[None]:
+    """One prompt after the other, in chunks, beside the rounds of the earlier ones. Every draft is accepted."""
+    random, drafts, ends = np.random.default_rng(0), dict[int, list[int]](), dict[int, int]()
+    anchors, temperature = torch.ones(SLOTS, dtype=torch.int64, device="cuda"), torch.zeros(SLOTS, device="cuda")
+
+    def step(*chunk: tuple[int, int, list[int]]) -> None:
+        scheduled = [*((slot, ends[slot], [1, *own]) for slot, own in drafts.items()), *chunk]
+        ends.update({slot: first + len(ids) for slot, first, ids in scheduled})
+        ended = [ends[slot] >= tokens for slot, _, _ in scheduled]
+        sampled = torch.tensor(ended, dtype=torch.int32, device="cuda")
+        batch = input_batch(scheduled, "cuda", [tokens] * len(scheduled))
+        found = proposer.propose(batch, taps, sampled, torch.zeros_like(sampled), anchors, temperature).tolist()
+        drafts.update({slot: found[slot] for slot, _, _ in scheduled if ended[slot]})
+
+    for slot in range(requests):
+        # Only the last tokens reach the worker, whose vocabulary is small.
+        prompt = random.integers(VOCAB, size=tokens, dtype=np.int32)
+        prompt[-WINDOW:] %= 256
+        proposer.add(slot, request_data(str(slot), prompt.tolist()))
+        size = CHUNK - sum(1 + len(own) for own in drafts.values())
+        for first in range(0, tokens, size):
+            step((slot, first, prompt[first : first + size].tolist()))
+            yield
+    rounds, until = 0, time.monotonic() + PATIENCE_S
+    while rounds < ROUNDS:
+        step()
+        yield
+        if proposer.drafter is None or proposer.drafter.failures or time.monotonic() > until:
+            raise UserError("a request has got no drafts, so the memory means nothing")
+        if all(map(any, drafts.values())):
+            rounds += 1
+        else:  # on a busy machine, a worker may miss its heartbeats over a prompt
+            time.sleep(0.2)
+
+
+def _write_pair(folder: Path) -> tuple[str, str]:
+    """The drafter is narrow, so that a worker answers its heartbeats on a busy machine too."""
+    target = tiny_pair.write_target(folder / "target", hidden_size=WIDTH, max_position_embeddings=2**21)
+    sizes = {"hidden_size": 64, "target_hidden_size": WIDTH, "target_layer_ids": (0, 1, 2), "block_size": 5}
+    config = tiny_pair.drafter_config(from_hf(tiny_pair.hf_config()), max_context=4096, **sizes)
+    weights = tiny_pair.drafter_weights(config) | {EMBED: torch.ones(config.vocab_size, config.hidden_size)}
+    write_checkpoint(folder / "drafter", config, weights, tiny_pair.draft_ids(config), "", own_embedding=True)
+    file = folder / "drafter" / "config.json"
+    windows = {"layer_types": ["sliding_attention"] * config.layers, "sliding_window": WINDOW}
+    file.write_text(json.dumps(json.loads(file.read_text()) | windows))
+    return str(target), str(file.parent)
+
+
+@contextmanager
+def _worker(target: str, drafter: str) -> Iterator[str]:
+    worker = LocalWorker([target, "--drafter", drafter, "--threads", "1"], restart=False, log=lambda line: None)
+    worker.start()
+    try:
+        worker.wait_ready(PATIENCE_S)
+        yield worker.endpoint
+    finally:
+        worker.stop()
+
+
+@contextmanager
+def _resident_pins() -> Iterator[list[torch.Tensor]]:
+    """Like torch, it pins powers of two, all of their pages, and never gives them back."""
+    pinned: list[torch.Tensor] = []
+
+    def pin(_: Staging, size: int) -> torch.Tensor:
+        pinned.append(torch.ones(size and 1 << math.ceil(math.log2(size)), dtype=torch.uint8, pin_memory=True))
+        return pinned[-1][:size]
+
+    with mock.patch.object(Staging, "_host", pin):
+        yield pinned
+
+
+def _trim() -> None:
+    """Else the plugin would fill, uncounted, what the writing of the models has freed."""
+    gc.collect()
+    if sys.platform == "linux":
+        getattr(ctypes.CDLL(None), "malloc_trim", int)(0)
+
+
+def _private_bytes() -> int:
+    """Without the pages of files, which the code of libraries fills."""
+    memory = psutil.Process().memory_info()
+    return int(memory.rss - getattr(memory, "shared", 0))
+
+
+def as_text(result: dict[str, float]) -> str:
+    return (
+        f"{result['requests']} requests of {result['tokens']:,} tokens\n"
+        f"host memory  {result['host_mib']:.1f} MiB, with {result['pinned_mib']:.1f} pinned "
+        f"and {result['taps_mib']:.1f} of stored taps\n"
+        f"downloaded   {result['downloaded_mib']:.1f} MiB"
+    )

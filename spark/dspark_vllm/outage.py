@@ -1,0 +1,89 @@
+"""While no worker is up, vLLM's scheduler asks for no drafts, and so no filler is verified.
+
+The scheduler runs in another process than the speculator, and vLLM has no way back to it. So the speculator keeps a
+file in the server's private directory for as long as the outage lasts. Nor can a method name a scheduler, so two of
+vLLM's methods are wrapped; for any other speculative method they do what they did.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+from dspark_vllm import METHOD
+from dspark_vllm.metrics_relay import DIRECTORY
+from dspark_vllm.versions import TESTED_NAME
+
+logger = logging.getLogger(__name__)
+
+
+def _sign(engine: int) -> str:
+    return f"{os.environ.get(DIRECTORY, os.devnull)}/outage-{engine}"
+
+
+class Outage:
+    """The speculator's end."""
+
+    def __init__(self, engine: int) -> None:
+        self._sign, self._warned = Path(_sign(engine)), False
+        self._up: bool | None = None
+
+    def tell(self, up: bool) -> None:
+        if up == self._up:
+            return
+        self._up = up
+        try:
+            self._sign.unlink(missing_ok=True) if up else self._sign.touch()
+        except OSError as error:
+            if not self._warned:
+                logger.warning("vLLM's scheduler cannot be told that no worker is up, and verifies fillers: %s", error)
+            self._warned = True
+
+
+def _is_ours(vllm_config: Any) -> bool:
+    """Without a number of drafts by batch size, engines that run in step would disagree on it."""
+    spec = vllm_config.speculative_config
+    return spec is not None and spec.custom_method == METHOD and bool(spec.num_speculative_tokens_per_batch_size)
+
+
+def teach(scheduler: Any, config: Any) -> None:
+    """vLLM's classes `Scheduler` and `VllmConfig`."""
+    if hasattr(config, "get_decode_cudagraph_query_lens"):
+        _teach_graphs(config)
+        _teach_scheduler(scheduler)
+    else:
+        logger.warning("this vLLM will verify fillers while no worker is up: install vLLM %s", TESTED_NAME)
+
+
+def _teach_scheduler(scheduler: Any) -> None:
+    """It looks the number of drafts up by the size of the batch."""
+    schedule = scheduler.schedule
+
+    @wraps(schedule)
+    def sparing(self: Any, *arguments: Any, **named: Any) -> Any:
+        config = self.vllm_config
+        if not (_is_ours(config) and os.access(_sign(config.parallel_config.data_parallel_index), os.F_OK)):
+            return schedule(self, *arguments, **named)
+        usual, self.dynamic_sd_lookup = self.dynamic_sd_lookup, [0] * len(self.dynamic_sd_lookup)
+        try:
+            return schedule(self, *arguments, **named)
+        finally:
+            self.dynamic_sd_lookup = usual
+
+    scheduler.schedule = sparing
+
+
+def _teach_graphs(config: Any) -> None:
+    """vLLM captures CUDA graphs only for the numbers of drafts that some batch size gets, and a step without a graph
+    would cost more than its fillers."""
+    lengths = config.get_decode_cudagraph_query_lens
+
+    @wraps(lengths)
+    def with_single_rows(self: Any, *arguments: Any, **named: Any) -> Any:
+        found = lengths(self, *arguments, **named)
+        return found | {1: self.scheduler_config.max_num_seqs} if _is_ours(self) else found
+
+    config.get_decode_cudagraph_query_lens = with_single_rows

@@ -1,0 +1,112 @@
+"""Follows vLLM's steps into a recording. It waits for the device in each, and does nothing once the file is full."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.errors import UserError
+from dspark_vllm import recording
+from dspark_vllm.download import Download
+from dspark_vllm.recording import LONGEST_TEXT, NO_ANCHOR, Header
+from dspark_vllm.requests import Computed, new_request
+
+logger = logging.getLogger(__name__)
+
+MOST_ROUNDS = 1000
+
+
+@dataclass(slots=True)
+class _Followed:
+    number: int
+    computed: int = 0
+
+
+def file_of(options: Mapping[str, Any] | None) -> Path:
+    """options: `speculator_options`. Raises UserError."""
+    if not options or list(options) != ["file"] or not isinstance(options["file"], str) or not options["file"]:
+        raise UserError('dspark_record takes one option: give "speculator_options": {"file": "PATH"}')
+    return Path(options["file"]).expanduser()
+
+
+class Recorder:
+    """uneven: as for `Download`. Raises UserError where the file cannot be made."""
+
+    def __init__(self, path: Path, device: torch.device, *, uneven: bool = False) -> None:
+        try:
+            self._writer: recording.Writer | None = recording.Writer(path)
+        except OSError as error:
+            raise UserError(f"speculator_options.file {path}: {error.strerror}: name a new file") from None
+        self._path, self._download = path, Download(device, uneven=uneven)
+        self._followed: dict[int, _Followed] = {}
+        self._requests = self._rounds = 0
+        self._begun = False
+        logger.warning("recording to %s: it will hold users' prompts and answers, so guard and delete it", path)
+
+    def add(self, slot: int, data: Any) -> None:
+        """Sampled drafts cannot be compared, and a hit in the prefix cache brings no taps."""
+        self._followed.pop(slot, None)
+        if self._writer is None or data.num_computed_tokens or data.prompt_len >= LONGEST_TEXT:
+            return
+        if (request := new_request(data, False, None)) is not None and not request.temperature:
+            self._followed[slot], self._requests = _Followed(self._requests), self._requests + 1
+
+    def step(
+        self,
+        batch: Any,
+        layers: Sequence[int],
+        taps: Sequence[Tensor],
+        *numbers: Tensor,
+        depth: int | None,
+        draft: Callable[[], Tensor],
+    ) -> Tensor:
+        """numbers: as for `Download.start`. depth: how many drafts count. draft: runs vLLM's drafter."""
+        if self._writer is None or self._followed.keys().isdisjoint(batch.idx_mapping_np.tolist()):
+            return draft()
+        self._download.start(batch, taps, *numbers)
+        computed = self._download.finish()
+        rows = np.concatenate(computed.taps(0, computed.starts[-1]), axis=1)  # a copy: the drafter may overwrite them
+        drafts = draft()
+        try:
+            if not self._begun:
+                self._begun = True
+                self._writer.begin(Header(list(layers), taps[0].shape[1]))
+            if not self._write(self._writer, computed, rows, drafts[:, :depth].tolist()):
+                self.close("it is full")
+        except OSError as error:
+            self.close(str(error.strerror))
+        return drafts
+
+    def close(self, why: str = "vLLM ends") -> None:
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            logger.info("the recording %s ends with %d rounds: %s", self._path, self._rounds, why)
+            with suppress(OSError):
+                writer.close()
+
+    def _write(self, writer: recording.Writer, computed: Computed, taps: Any, drafts: list[list[int]]) -> bool:
+        """Whether there is room for more."""
+        for i, slot in enumerate(computed.slots):
+            if (followed := self._followed.get(slot)) is None:
+                continue
+            start, end = computed.starts[i], computed.starts[i + 1] - computed.rejected[i]
+            first, ended = computed.positions[start], computed.sampled[i] > 0
+            if first != followed.computed or first + end - start > LONGEST_TEXT:
+                del self._followed[slot]
+                continue
+            anchor, own = (computed.anchors[slot], drafts[i]) if ended else (NO_ANCHOR, [])
+            if not writer.add(followed.number, first, computed.tokens[start:end], taps[start:end], anchor, own):
+                return False
+            followed.computed += end - start
+            self._rounds += bool(own)
+            if self._rounds == MOST_ROUNDS:
+                return False
+        return True

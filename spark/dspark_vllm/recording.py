@@ -1,0 +1,133 @@
+"""The file in which vLLM's own drafter leaves its inputs and drafts, for `dspark check --replay`. It holds users' text.
+
+Behind `MAGIC` come records, each with its length and CRC-32. The first is `Header` as JSON. Each other is one request's
+step: five numbers, then tokens and drafts as int32, then the taps in bf16. All is little-endian.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import struct
+import zlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from dspark.errors import UserError
+from dspark.models.segments import Taps
+
+MAGIC = b"dspark recording 1\n"
+MOST_BYTES, LONGEST_TEXT = 256 << 20, 1024
+"""Of a file; and the tokens of a request, which any worker's context takes."""
+NO_ANCHOR = -1
+_FRAME, _STEP = struct.Struct("<II"), struct.Struct("<5i")
+
+
+class Header(NamedTuple):
+    """layers: the tapped ones, as dspark counts them. width: the values of one layer's tap."""
+
+    layers: list[int]
+    width: int
+
+
+class Round(NamedTuple):
+    """What vLLM has drafted behind the anchor, which stands at this position."""
+
+    position: int
+    anchor: int
+    drafts: list[int]
+
+
+@dataclass(slots=True)
+class Text:
+    """A request, from its first position on. taps: in pieces, a row for each of the tokens."""
+
+    tokens: list[int] = field(default_factory=list)
+    taps: list[Taps] = field(default_factory=list)
+    rounds: list[Round] = field(default_factory=list)
+
+
+class Writer:
+    """Makes a file that only its owner can read, and never replaces one. Raises OSError."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+        self._file.write(MAGIC)
+        self._file.flush()
+        self.close = self._file.close
+
+    def begin(self, header: Header) -> None:
+        self._record(json.dumps(header._asdict()).encode())
+
+    def add(
+        self, request: int, first: int, tokens: Sequence[int], taps: Taps, anchor: int, drafts: Sequence[int]
+    ) -> bool:
+        """anchor: `NO_ANCHOR` inside a prompt. Returns False, and writes nothing, if the file has no room."""
+        numbers = _STEP.pack(request, first, len(tokens), anchor, len(drafts))
+        return self._record(numbers + np.array([*tokens, *drafts], "<i4").tobytes() + taps.astype("<u2").tobytes())
+
+    def _record(self, body: bytes) -> bool:
+        if self._file.tell() + _FRAME.size + len(body) > MOST_BYTES:
+            return False
+        self._file.write(_FRAME.pack(len(body), zlib.crc32(body)) + body)
+        self._file.flush()  # it can be replayed while vLLM runs, and after vLLM was killed
+        return True
+
+
+def read(path: Path) -> tuple[Header, list[Text]]:
+    """Raises UserError for a file that is no whole recording of at least one round."""
+    try:
+        with path.open("rb") as file:
+            if file.read(len(MAGIC)) != MAGIC:
+                raise UserError(f'{path} is no recording: vLLM writes one with "method": "dspark_record"')
+            records = _records(memoryview(file.read(MOST_BYTES)))
+        header = _header(next(records, None))
+        texts = _texts(records, header)
+    except OSError as error:
+        raise UserError(f"{path}: {error.strerror}") from None
+    except (ValueError, TypeError, RecursionError, struct.error) as error:
+        raise UserError(f"{path} is damaged ({error}): copy it again while vLLM is idle, or record anew") from None
+    if not texts:
+        raise UserError(
+            f"{path} has no round: send vLLM requests with temperature 0 and new prompts of under {LONGEST_TEXT} tokens"
+        )
+    return header, texts
+
+
+def _records(data: memoryview) -> Iterator[memoryview]:
+    while data:
+        if len(data) < _FRAME.size or len(data) < _FRAME.size + (frame := _FRAME.unpack_from(data))[0]:
+            raise ValueError("it ends within a record")
+        body, data = data[_FRAME.size :][: frame[0]], data[_FRAME.size + frame[0] :]
+        if zlib.crc32(body) != frame[1]:
+            raise ValueError("a record's checksum is wrong")
+        yield body
+
+
+def _header(record: memoryview | None) -> Header:
+    """A file has none before vLLM's first step."""
+    header = Header([0], 1) if record is None else Header(**json.loads(bytes(record)))
+    if not header.layers or any(type(one) is not int for one in (*header.layers, header.width)) or header.width < 1:
+        raise ValueError("its header names no taps")
+    return header
+
+
+def _texts(records: Iterator[memoryview], header: Header) -> list[Text]:
+    texts: dict[int, Text] = {}
+    for record in records:
+        request, first, rows, anchor, depth = _STEP.unpack_from(record)
+        text, width = texts.setdefault(request, Text()), len(header.layers) * header.width
+        if rows < 1 or depth < 0 or len(record) != _STEP.size + 4 * (rows + depth) + 2 * rows * width:
+            raise ValueError("a record's sizes do not add up")
+        ids = np.frombuffer(record, "<i4", rows + depth, _STEP.size).tolist()
+        if first != len(text.tokens) or first + rows > LONGEST_TEXT or min(ids) < 0 or (anchor < 0 and depth):
+            raise ValueError("a record does not continue its request")
+        text.tokens += ids[:rows]
+        text.taps.append(np.frombuffer(record[len(record) - 2 * rows * width :], "<u2").reshape(rows, width))
+        if depth:
+            text.rounds.append(Round(first + rows, anchor, ids[rows:]))
+    return [text for text in texts.values() if text.rounds]

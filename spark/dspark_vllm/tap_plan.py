@@ -1,0 +1,49 @@
+"""Which taps the plugin brings to the host, and how much memory it keeps for them.
+
+Where host and GPU share their memory, as on a DGX Spark, every byte here is taken from vLLM's cache.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from dspark.drafters.kind import DrafterSpec
+from dspark_spark.drafting.connect import GIB
+from dspark_spark.drafting.tap_store import BLOCK
+
+USUAL_GIB, TAIL_CACHE_GIB = 4.0, 0.5
+HIT_REACH = 1024
+"""A later request may share a prompt up to here before its end, and still finds the tail of taps that it needs."""
+_REPLAYS = "deepseek_v41"
+
+
+class TapPlan(NamedTuple):
+    """reach: how many of a prompt's last positions are downloaded; None for all. caches: for hits in vLLM's cache."""
+
+    reach: int | None
+    gib: float
+    caches: bool
+
+
+def plan_taps(drafter: DrafterSpec, slots: int, replayed: int, gib: float | None) -> TapPlan:
+    """replayed: from `replayed_window`. gib: the user's limit."""
+    if drafter.tail is None:
+        return TapPlan(None, gib or USUAL_GIB, True)
+    # Beside its tail, a request holds a round's new rows, and a partly used block at each end.
+    running = slots * (drafter.tail + drafter.max_depth + 3 * BLOCK) * 2 * drafter.tap_width / GIB
+    if drafter.tail <= replayed:
+        return TapPlan(drafter.tail, gib or running, False)
+    return TapPlan(drafter.tail + HIT_REACH, gib or min(USUAL_GIB, running + TAIL_CACHE_GIB), True)
+
+
+def replayed_window(vllm_config: Any) -> int:
+    """How many of a hit's last positions vLLM computes again. Before a chunk's last so many, taps may be zeros."""
+    model = vllm_config.model_config.hf_config
+    replays = model.model_type == _REPLAYS and getattr(vllm_config.cache_config, "swa_bounded_replay", False)
+    return int(model.sliding_window) if replays else 0
+
+
+def declare_tail(hf_config: Any, drafter: DrafterSpec) -> None:
+    """vLLM gives no zeros to a drafter whose configuration has a longer window than the target's, or none."""
+    if hf_config.model_type == _REPLAYS and drafter.tap_width:
+        hf_config.sliding_window = drafter.tail

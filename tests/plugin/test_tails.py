@@ -1,0 +1,124 @@
+"""A drafter that reads only the last positions: what the plugin downloads and keeps of a prompt."""
+
+import json
+import random
+import subprocess
+import sys
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from dspark.lab.fake_cuda import FakeCuda
+from dspark_spark.drafting.connect import GIB
+from dspark_vllm import download
+from dspark_vllm.tap_plan import declare_tail, plan_taps, replayed_window
+from tests.plugin.runner import FILLERS, Runner
+
+TAIL, ROW_BYTES = 24, 256
+TEXT = random.Random(0).choices(range(100), k=150)
+V41 = SimpleNamespace(tail=128, max_depth=7, tap_width=15_360)
+
+
+@pytest.fixture
+def tailed(parts):
+    spec = parts.drafter.config
+    windowed = replace(spec, network=replace(spec.network, windows=(TAIL, TAIL)))
+    return replace(parts, drafter=replace(parts.drafter, config=windowed))
+
+
+def test_a_worker_gets_the_tail_of_each_prompt_and_no_row_before_it(tailed, device):
+    """vLLM's V4.1 has zeros before it. The tail of b lies in two chunks, and d begins behind a hit."""
+    runner = Runner(tailed, device=device, reach=TAIL, cached=0)
+    for slot, (name, length) in enumerate({"a": 10, "b": 150, "c": 70}.items()):
+        runner.add(name, slot, TEXT[:length])
+    runner.add("d", 3, TEXT[:141], computed=96)
+    runner.step(b=60)
+    runner.step(a=10, b=75, c=20)
+    assert FILLERS not in runner.step(a=2, c=50, b=15, d=45)
+    assert [lease.start for _, lease in sorted(runner.link._slots.leases.items())] == [0, 126, 46, 117]
+    assert runner.wire.worker.counters.context_rows == 10 + 3 + 3 * TAIL
+    assert FILLERS not in runner.step(a=0, c=4, b=1, d=2)
+    assert runner.count("tap_positions_total", "missed") == 0
+    runner.check()
+    assert runner.count("tap_memory_bytes") == 0
+
+
+def test_the_rows_before_the_tail_stay_on_the_device(tailed):
+    with FakeCuda() as gpu:
+        brought = []
+        for reach in (None, TAIL):
+            runner = Runner(tailed, device="cuda", dtype=torch.bfloat16, reach=reach)
+            runner.add("a", 0, TEXT)
+            gpu.reset()
+            runner.step(a=100)
+            runner.step(a=50)
+            brought.append(gpu.counts.bytes_down)
+    assert brought[0] - brought[1] == (len(TEXT) - TAIL) * ROW_BYTES
+
+
+def test_a_hit_finds_its_tail_within_the_reach(tailed):
+    runner = Runner(tailed, reach=TAIL + 64)
+    runner.add("a", 0, TEXT)
+    runner.step(a=150)
+    runner.add("b", 1, TEXT[:100], computed=96)
+    assert runner.step(b=4) != [FILLERS]
+    assert [runner.count("tap_positions_total", result) for result in ("restored", "missed")] == [32, 0]
+    runner.check()
+
+
+def test_pinned_memory_grows_only_when_many_prompts_end_together(tailed, monkeypatch):
+    monkeypatch.setattr(download, "TAILS_BYTES", 16_384)
+    with FakeCuda() as gpu:
+        runner = Runner(tailed, device="cuda", reach=TAIL)
+        runner.ranks[0].rehearse([torch.zeros(200, 64, device="cuda")] * 2)
+        pinned = []
+        for names in ("a", "bcd"):
+            for name in names:
+                runner.add(name, "abcd".index(name), TEXT[:50])
+            gpu.reset()
+            assert FILLERS not in runner.step(**dict.fromkeys(names, 50))
+            pinned.append(gpu.counts.pinned_allocations)
+        runner.check()
+    assert pinned == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("tail", "replayed", "given", "reach", "mib", "caches"),
+    [
+        (128, 128, None, 128, 86, False),
+        (128, 128, 1, 128, 1024, False),
+        (128, 0, None, 1152, 598, True),
+        (256, 128, None, 1280, 658, True),
+        (None, 128, None, None, 4096, True),
+    ],
+)
+def test_only_a_hit_that_brings_too_few_taps_needs_a_cache(tail, replayed, given, reach, mib, caches):
+    plan = plan_taps(SimpleNamespace(**vars(V41) | {"tail": tail}), 16, replayed, given)
+    assert (plan.reach, round(plan.gib * GIB / 2**20), plan.caches) == (reach, mib, caches)
+
+
+@pytest.mark.parametrize(
+    ("family", "on", "window"), [("deepseek_v41", True, 128), ("deepseek_v41", False, 0), ("deepseek_v4", True, 0)]
+)
+def test_only_v41_computes_the_end_of_a_hit_again(family, on, window):
+    model = SimpleNamespace(hf_config=SimpleNamespace(model_type=family, sliding_window=128))
+    assert (
+        replayed_window(SimpleNamespace(model_config=model, cache_config=SimpleNamespace(swa_bounded_replay=on)))
+        == window
+    )
+
+
+@pytest.mark.parametrize(("tail", "width", "declared"), [(None, 64, None), (512, 64, 512), (None, 0, 128)])
+def test_vllm_learns_of_a_drafter_that_would_read_zeros(tail, width, declared):
+    config = SimpleNamespace(model_type="deepseek_v41", sliding_window=128)
+    declare_tail(config, SimpleNamespace(tail=tail, tap_width=width))
+    assert config.sliding_window == declared
+
+
+@pytest.mark.slow
+def test_four_requests_of_300_000_tokens_take_under_64_mib():
+    command = [sys.executable, "-P", "-m", "dspark.cli", "bench", "vllm-memory", "--json"]
+    found = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    assert 30 < found["pinned_mib"] + found["taps_mib"] < found["host_mib"] < 64
