@@ -34,7 +34,7 @@ from dspark_proto import (
 )
 from dspark_proto.limits import DEPTH_MAX, IN_FLIGHT_MIN, SLOTS_MAX
 from dspark_proto.transports import ClientTransport, Security, TransportError, open_client
-from dspark_proto.transports.base import NO_GREETING
+from dspark_proto.transports.base import NO_GREETING, NO_PATH
 from dspark_proto.transports.dialer import has_name
 
 PINGS = 5
@@ -120,9 +120,11 @@ class Probe:
                         return event
                 self._client.send(self._connection.frames_to_send())
             # A silent worker may only be slow, and a name may have another address to try.
-            if self._trouble() not in (None, NO_GREETING) and not has_name(self._address):
+            trouble = self._trouble()
+            if trouble and not trouble.startswith((NO_GREETING, NO_PATH)) and not has_name(self._address):
                 break
-        raise CheckError(self._trouble() or (NO_ANSWER if sent else NO_CONNECTION))
+        suspicion = getattr(self._client, "suspicion", None)
+        raise CheckError(suspicion or self._trouble() or (NO_ANSWER if sent else NO_CONNECTION))
 
     def _trouble(self) -> str | None:
         return getattr(self._client, "trouble", None)
@@ -179,6 +181,8 @@ def check(
             report.facts = _facts(Probe(address, client, offer, timeout_s), names)
         except CheckError as error:
             report.problem = str(error)
+        if path := getattr(client, "path", ""):
+            report.facts["path"] = path
         _look_at_certificates(report, security, getattr(client, "peer_certificate", None))
     return report
 

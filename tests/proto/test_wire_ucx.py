@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import socket
 import sys
 from collections.abc import Iterator
+from contextlib import closing
+from ipaddress import IPv6Address
+from pathlib import Path
 from struct import pack
 from typing import Any
 
@@ -30,6 +34,7 @@ from dspark_proto.transports.ucx_message import (
     messages_of,
     write_message,
 )
+from dspark_proto.transports.ucx_path import describe
 from tests.ucx import need_ucxx
 
 
@@ -249,11 +254,8 @@ def test_late_frames_of_an_ended_link_reach_nobody_and_leave_nothing(server: Any
     client.close()
 
 
-def test_transfers_under_way_are_cancelled_before_their_memory_is_used_again(
-    server: Any, module: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_transfers_under_way_are_cancelled_before_their_memory_is_used_again(server: Any, module: Any) -> None:
     """A large frame that the other end never takes: ending the link ends the transfer, and the block is free."""
-    monkeypatch.setattr("dspark_proto.transports.ucx_link._SETTLE_S", 60)  # a busy machine quarantines nothing
     client = module.UcxClient(server.endpoint)
     ((name, _),) = send_up(server, client, ping(1))
     assert server.send(name, [bytes(2**20)])
@@ -261,7 +263,7 @@ def test_transfers_under_way_are_cancelled_before_their_memory_is_used_again(
     assert peer.sending
     block = peer.sending[0].block
     server._forget(server._guests[name])
-    assert server._link.quarantined == 0
+    wait_until(lambda: not server.poll(0) and server._link.quarantined == 0)
     assert id(block) not in server._link._sent._taken
     assert server._link._sent.take(server._link._sent.ready_bytes, may_grow=False) is not None
     client.close()
@@ -338,5 +340,62 @@ def test_settings_of_ucx_over_tcp_give_way_to_the_environment(
     for key, value in environment.items():
         monkeypatch.setenv(key, value)
     assert set(links._settings("self,tcp")) == {"TLS", *told}
-    assert links._settings("rc,ud,self") == {"TLS": "rc,ud,self"}
-    assert links._settings("rc,tcp,self") == {"TLS": "rc,tcp,self"}
+
+
+@pytest.mark.parametrize("given", ["UCX_RC_TIMEOUT", "UCX_RC_MLX5_TIMEOUT"])
+def test_a_lost_packet_is_sent_again_long_before_the_deadline_unless_the_environment_says_otherwise(
+    module: Any, monkeypatch: pytest.MonkeyPatch, given: str
+) -> None:
+    links = importlib.import_module("dspark_proto.transports.ucx_link")
+    settings = links._settings
+    monkeypatch.setattr(links, "has_verbs", lambda: False)  # such a UCX refuses the setting
+    assert settings("rc,tcp,self") == {"TLS": "rc,tcp,self"}
+    monkeypatch.setattr(links, "has_verbs", lambda: True)
+    assert settings("rc,tcp,self") == {"TLS": "rc,tcp,self", "RC_TIMEOUT": "20ms"}
+    assert settings("tcp,sm") == {"TLS": "tcp,sm"}
+    monkeypatch.setenv(given, "1s")
+    assert settings("rc,ud,self") == {"TLS": "rc,ud,self"}
+
+
+def test_a_device_that_does_not_fit_is_named(module: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("UCX_NET_DEVICES", "mlx5_9:1")
+    monkeypatch.setenv("UCX_TLS", "tcp")
+    with pytest.raises(TransportError, match=r"UCX_NET_DEVICES=mlx5_9:1: .* `ucx_info -d`"):
+        open_server("ucx://127.0.0.1:0")
+
+
+@pytest.mark.parametrize(("cards", "words"), [(0, "UCX_TLS"), (1, "UDP port 4791 .* UCX_IB_GID_INDEX")])
+def test_a_worker_that_is_met_and_then_silent_brings_advice_on_the_path(
+    module: Any, monkeypatch: pytest.MonkeyPatch, cards: int, words: str
+) -> None:
+    with closing(module.UcxServer()) as server, closing(module.UcxClient(server.endpoint)) as client:
+        client._link.cards = cards
+        monkeypatch.setattr(module, "_SILENCE_S", 600)
+        ((name, _),) = send_up(server, client, ping(1))
+        assert client.trouble is None
+        assert re.search(f"nothing comes through UCX: .*{words}.*; this end uses \\w+.* on \\w", client.suspicion)
+        monkeypatch.setattr(module, "_SILENCE_S", 0)
+        assert client.trouble == client.suspicion
+        assert server.send(name, [ping(2)])
+        receive_down(server, client, 1)
+        assert (client.trouble, client.suspicion) == (None, None)
+
+
+def test_the_path_names_the_gid_of_the_address_in_its_version(tmp_path: Path) -> None:
+    """As a card lists them: each address once for each version of RoCE, and then entries that are not in use."""
+    port = tmp_path / "mlx5_0/ports/1"
+    gids = [IPv6Address(text) for text in ("fe80::1", "::ffff:10.0.0.7", "::")]
+    for folder in ("gids", "gid_attrs/types"):
+        (port / folder).mkdir(parents=True)
+    for index in range(6):
+        (port / f"gids/{index}").write_text(gids[index // 2].exploded + "\n")
+    for index in range(4):
+        (port / f"gid_attrs/types/{index}").write_text(("IB/RoCE v1\n", "RoCE v2\n")[index % 2])
+    lanes = [("rc_mlx5", "mlx5_0:1"), ("rc_mlx5", "mlx5_0:1"), ("ud_mlx5", "mlx5_0:1"), ("tcp", "eth0")]
+    for address, gid in (
+        (b"\x4e" + gids[1].packed, ", GID 3 (10.0.0.7, RoCE v2)"),
+        (b"\x0e" + gids[1].packed, ", GID 2 (10.0.0.7, RoCE v1)"),
+        (b"\x58" + gids[0].packed, ", GID 1 (fe80::1, RoCE v2)"),
+        (b"\x48", ""),
+    ):
+        assert describe(lanes, address + bytes(20), tmp_path) == f"rc_mlx5 and ud_mlx5 on mlx5_0:1{gid}; tcp on eth0"

@@ -7,9 +7,11 @@ import re
 import resource
 import subprocess
 import sys
+import weakref
 from contextlib import ExitStack, closing
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from transport_ends import context_frame, ping, receive_down, send_up, wait_until
@@ -26,7 +28,7 @@ def address(block):
     return ctypes.addressof(ctypes.c_char.from_buffer(block))
 
 
-def test_blocks_are_used_again_unless_something_may_still_write_into_them():
+def test_blocks_are_used_again_when_they_have_been_given_back():
     pool = BlockPool(3 * 4096, lambda memory: None)
     first = pool.take(1)
     assert len(first) == 4096
@@ -34,8 +36,6 @@ def test_blocks_are_used_again_unless_something_may_still_write_into_them():
     again, other, third = pool.take(4096), pool.take(100), pool.take(4000)
     assert [address(block) - address(first) for block in (again, other, third)] == [0, 4096, 8192]
     assert pool.take(1) is None
-    pool.quarantine(other)
-    assert (pool.take(1), pool.quarantined) == (None, 1)
     pool.give(again)
     pool.give(third)
     assert pool.take(4097) is None
@@ -93,7 +93,8 @@ def mapped(library, monkeypatch):
     return ranges
 
 
-def test_no_round_registers_memory_or_uses_any_that_is_not(mapped, monkeypatch):
+def test_rounds_use_only_memory_that_was_mapped_before(mapped, monkeypatch):
+    """What UCX registers by itself shows only on verbs: tests/rdma/ counts that."""
     from dspark_proto.transports import ucx_link
 
     used = []
@@ -121,6 +122,84 @@ def test_no_round_registers_memory_or_uses_any_that_is_not(mapped, monkeypatch):
         assert len(mapped) == 9
 
 
+def test_the_staging_has_the_rights_of_a_transfer_and_is_mapped_again_after_a_link(library, mapped, monkeypatch):
+    """UCX replaces a range without those rights, and revokes one to abort a transfer once nobody holds its handle."""
+    unmapped, real = [], library._ucp.ucp_mem_unmap
+    monkeypatch.setattr(library._ucp, "ucp_mem_unmap", lambda *both: unmapped.append(both) or real(*both))
+    with closing(open_server("ucx://127.0.0.1:0")) as server:
+        staging = list(mapped)
+        assert server._link._registered[0]._context.feature_flags & library.ucx.Feature.RMA.value
+        with closing(open_client(server.endpoint)) as client:
+            send_up(server, client, ping(1))
+        before = len(mapped)
+        wait_until(lambda: server.poll(10) or not server._guests)
+        assert mapped[before:] == staging
+        assert len(unmapped) == len(mapped)
+
+
+def test_a_block_stays_out_of_use_until_its_abandoned_transfer_has_ended(mapped):
+    from dspark_proto.transports.ucx_link import Transfer
+
+    with closing(open_server("ucx://127.0.0.1:0")) as server:
+        link, request = server._link, SimpleNamespace(completed=False)
+        peer = link.attach(1)
+        peer.sending.append(Transfer(request, link._sent.take(16 * MIB), 1))
+        peer.receiving.append(Transfer(request, link._received.take(16 * MIB), 1))
+        link.detach(peer)
+        server.poll(0)
+        assert [pool.take(1, may_grow=False) for pool in (link._sent, link._received)] == [None, None]
+        request.completed, before = True, len(mapped)
+        server.poll(0)
+        assert all(pool.take(16 * MIB, may_grow=False) for pool in (link._sent, link._received))
+        assert mapped[before:] == mapped[:2]
+
+
+def test_a_link_on_a_card_begins_with_messages_that_hold_nothing_and_reach_nobody(library, monkeypatch):
+    with closing(open_server("ucx://127.0.0.1:0")) as server, closing(open_client(server.endpoint)) as client:
+        client._link.cards, sent, real = 1, [], client._link._start_sending
+        client._link._sent._memory[:MIB] = b"x" * MIB
+        monkeypatch.setattr(
+            client._link, "_start_sending", lambda *all_: sent.append(bytes(all_[1][: all_[2]])) or real(*all_)
+        )
+        assert [frame for _, frame in send_up(server, client, ping(1))] == [ping(1)]
+        assert sent[:-1] == [bytes(size) for size in (256, 2048, 8192, 32768)]
+
+
+def test_closing_ends_ucx_and_the_staging_though_the_ends_are_still_referred_to(library):
+    def open_and_close():
+        with closing(open_server("ucx://127.0.0.1:0")) as server, closing(open_client(server.endpoint)) as client:
+            send_up(server, client, ping(1))
+            staging = [weakref.ref(end._link._received._memory.obj) for end in (server, client)]
+        assert [memory() for memory in staging] == [None, None]
+        assert server.poll(0) == client.poll(0) == []
+        return server, client
+
+    ends = [open_and_close()]
+    files = len(os.listdir("/proc/self/fd"))
+    ends.append(open_and_close())
+    assert len(os.listdir("/proc/self/fd")) <= files
+
+
+@pytest.mark.parametrize(("cards", "pinned", "need"), [(1, 0, 128), (2, 0, 256), (1, 90, 218)])
+def test_ucx_is_not_started_where_it_would_meet_the_limit(library, monkeypatch, cards, pinned, need):
+    monkeypatch.setattr("dspark_proto.transports.ucx_link.cards_of", lambda context: cards)
+    monkeypatch.setattr(memlock, "pinned_bytes", lambda: pinned * MIB)
+    monkeypatch.setattr(memlock, "limit_bytes", lambda: need * MIB)
+    open_server("ucx://127.0.0.1:0").close()
+    monkeypatch.setattr(memlock, "limit_bytes", lambda: need * MIB - 1)
+    monkeypatch.setattr(library.ucx, "UCXWorker", None)
+    with pytest.raises(TransportError, match=f"needs {need} MiB .* `ulimit -l unlimited`"):
+        open_server("ucx://127.0.0.1:0")
+
+
+def test_a_ucx_that_reports_progress_for_ever_does_not_keep_the_caller(library, monkeypatch):
+    with closing(open_server("ucx://127.0.0.1:0")) as server, monkeypatch.context() as patch:
+        calls = iter(range(1, 100_000))
+        worker = SimpleNamespace(progress_once=lambda: next(calls), tag_probe=server._link._worker.tag_probe)
+        patch.setattr(server._link, "_worker", worker)
+        assert server.poll(0) == []
+
+
 def locked_mib():
     return int(re.search(r"VmLck:\s*(\d+)", Path("/proc/self/status").read_text())[1]) // 1024
 
@@ -140,13 +219,16 @@ def test_a_verifier_whose_staging_cannot_be_registered_is_refused_by_name_and_al
         first, second = (stack.enter_context(closing(open_client(server.endpoint))) for _ in range(2))
         server.on_refusal = lambda *told: refusals.append(told)
         send_up(server, first, ping(1))
+        address = second._link.address
         with monkeypatch.context() as patch:
             patch.setattr(library._ucp, "ucp_mem_map", lambda *_: -3)  # as a card answers
-            wait_until(lambda: second.poll(5) or server.poll(5) or refusals)
+            wait_until(lambda: second.poll(5) or server.poll(5) or (refusals and second.trouble))
             assert send_up(server, first, ping(2))[0][1] == ping(2)
         assert refusals[0][:2] == ("127.0.0.1", "memlock")
         assert "memlock" in refusals[0][2]
+        assert "its log says why" in second.trouble
         assert send_up(server, second, ping(3))[0][1] == ping(3)
+        assert second._link.address != address, "on verbs, the worker would pair it with a refused link's endpoint"
 
 
 def with_little_memlock(*words, **environment):
@@ -163,7 +245,10 @@ def test_too_low_a_memlock_ends_a_worker_on_rdma_before_it_loads(library):
     words = ["worker", "--listen", "ucx://127.0.0.1:0", "--target", "none", "--drafter", "none"]
     ended = with_little_memlock("-m", "dspark.cli", *words, UCX_TLS="rc,tcp,self")
     assert ended.returncode == 2
-    assert re.search(r"16 MiB of staging .* memlock is 64 KiB .* `ulimit -l unlimited`", ended.stderr.splitlines()[-1])
+    assert re.search(
+        r"(16 MiB of staging|128 MiB of locked) .* memlock is 64 KiB .* `ulimit -l unlimited`",
+        ended.stderr.splitlines()[-1],
+    )
 
 
 @pytest.mark.system
@@ -176,18 +261,34 @@ from dspark_proto.transports.ucx_library import ucx
 settings = ucx.UCXContext({"TLS": "self"}, (ucx.Feature.TAG,)).config
 print(settings["MAX_RNDV_RAILS"], "auto" in settings["RNDV_THRESH"])
 """
-    ended = with_little_memlock("-c", program, UCX_TLS="tcp,self", UCX_RNDV_SCHEME="auto")
-    assert ended.stdout.splitlines()[-2:] == ["works UCX_RNDV_SCHEME", "2 True"], ended.stderr
+    ended = with_little_memlock("-c", program, UCX_TLS="tcp,self", UCX_NET_DEVICES="lo", UCX_RNDV_SCHEME="auto")
+    assert ended.stdout.splitlines()[-2:] == ["works over tcp on lo UCX_RNDV_SCHEME", "2 True"], ended.stderr
     assert "memlock is 64 KiB" in ended.stderr
 
 
 def test_doctor_describes_the_ucx_that_is_loaded(library, monkeypatch):
     assert library.loaded_file() in Path("/proc/self/maps").read_text()
     assert f"({library.loaded_file()}) has " in transport_check._ucx()
+    monkeypatch.setattr(library, "has_verbs", library.has_verbs.__wrapped__)
     for components, words in ((["tcp", "ib"], "has InfiniBand and RoCE"), (["tcp", "cma"], "has no InfiniBand")):
         info = "".join(f"#     component {number}  :  {name}\n" for number, name in enumerate(components))
-        monkeypatch.setattr(library.ucx, "UCXContext", lambda *_, info=info: type("Context", (), {"info": info}))
+        monkeypatch.setattr(library.ucx, "UCXContext", lambda *_, info=info: SimpleNamespace(info=info))
         assert words in library.description()
+
+
+def test_doctor_says_that_ucxx_needs_a_temporary_file(library, monkeypatch):
+    def context(*_):
+        raise OSError("tmpfile() failed")
+
+    monkeypatch.setattr(library, "has_verbs", library.has_verbs.__wrapped__)
+    monkeypatch.setattr(library.ucx, "UCXContext", context)
+    assert re.search("in /tmp.* does not start", transport_check._ucx())
+
+
+def test_cards_are_counted_once_each(library):
+    names = ("self/memory", "tcp/eth0:1", "rc_verbs/mlx5_0:1", "ud_mlx5/mlx5_0:1", "rc_mlx5/roceP2p1s0f0:1")
+    info = "".join(f"#      resource 1  :  md 1  dev 1  flags -- {name}\n" for name in names)
+    assert library.cards_of(SimpleNamespace(info=info)) == 2
 
 
 def test_a_ucx_that_is_too_old_is_named_and_the_package_is_not_blamed(library, monkeypatch):

@@ -66,8 +66,10 @@ def _exchange(server: ServerTransport, client: ClientTransport) -> str:
         for arrived in server.poll(5):
             server.send(arrived.peer, [arrived.frame])
         if any(bytes(frame) == bytes(ping) for frame in client.poll(5)):
-            return WORKS
-    return f"a frame did not come back within {_WAIT_S:.0f} s"
+            path = getattr(client, "path", "")
+            return f"{WORKS} over {path}" if path else WORKS
+    trouble = getattr(client, "trouble", None)
+    return f"a frame did not come back within {_WAIT_S:.0f} s" + (f": {trouble}" if trouble else "")
 
 
 def _curve_round_trip() -> str:
@@ -96,4 +98,4 @@ def _ucx() -> str:
     except TransportError as error:
         return str(error)
     answer, named = round_trip("ucx://127.0.0.1:0"), os.environ.get("UCX_TLS")
-    return f"{answer}{f' with UCX_TLS={named}' if named else ''}; {description()}"
+    return f"{answer}{f', with UCX_TLS={named}' if named else ''}; {description()}"

@@ -28,6 +28,8 @@ NO_GREETING: Final = (
     "the same scheme"
 )
 
+NO_PATH: Final = "it answers over TCP, but nothing comes through UCX"
+
 OnRefusal = Callable[[str, str, str], None]
 """Told of a client that was turned away before its HELLO: its host, a cause of one word, and the remedy."""
 

@@ -2,7 +2,7 @@
 
 Invariants: all blocks are cut from the registered beginning of one range of addresses, whose length is the limit, and
 whose rest costs no memory; the lowest gap that fits is taken, so that a steady state stays in the same few pages; a
-block whose transfer was never confirmed to have ended is not used again.
+block is used again only when it has been given back.
 """
 
 from __future__ import annotations
@@ -22,15 +22,13 @@ _GROWTH_BYTES: Final = 4 * 2**20
 
 
 class BlockPool:
-    """Blocks of up to ``limit_bytes`` in all, quarantined ones included.
+    """Blocks of up to ``limit_bytes`` in all.
 
     ``register`` gets all of the memory that is to be usable, each time that becomes more, and may raise TransportError.
     """
 
     def __init__(self, limit_bytes: int, register: Callable[[memoryview], None]) -> None:
         self.ready_bytes = 0
-        self.quarantined = 0
-        """Blocks that are lost, because something may still write into them."""
         self._memory = memoryview(mmap.mmap(-1, _whole(limit_bytes), mmap.MAP_PRIVATE))
         self._register = register
         self._gaps: list[tuple[int, int]] = []
@@ -59,11 +57,6 @@ class BlockPool:
         """The block's transfer has ended."""
         start, _ = self._taken.pop(id(block))
         self._free(start, start + len(block))
-
-    def quarantine(self, block: memoryview) -> None:
-        """The block's transfer may never end: keep the memory, and never use it again."""
-        del self._taken[id(block)]
-        self.quarantined += 1
 
     def _grow(self, wanted: int) -> bool:
         start, end = self._gaps[-1] if self._gaps else (0, 0)

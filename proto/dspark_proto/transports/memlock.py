@@ -25,3 +25,9 @@ def limit_bytes() -> int | None:
             return None
     limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     return None if limit == resource.RLIM_INFINITY else limit
+
+
+def pinned_bytes() -> int:
+    """What cards hold of this process's memory. It counts against the limit, once for each card that holds it."""
+    found = re.search(r"^VmPin:\s*(\d+)", Path("/proc/self/status").read_text(), re.MULTILINE)
+    return int(found[1]) << 10 if found else 0

@@ -18,7 +18,7 @@ from typing import Final
 
 from ..buffers import Buffer
 from ..placement import Place
-from .base import OnRefusal, PeerFrame, TransportError, ignore_refusal
+from .base import NO_PATH, OnRefusal, PeerFrame, TransportError, ignore_refusal
 from .bounds import ROOMY, LinkCounters, LinkLimits
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import Address, parse_address
@@ -29,6 +29,17 @@ from .ucx_meeting import Meeting
 
 _TURN_MS: Final = 500.0
 """Longest sleep, and how often the meeting sockets and deadlines are looked at while frames come without a pause."""
+
+_SILENCE_S: Final = 2.0
+"""A worker that has just introduced itself, and answers no frame for so long, has probably not got it."""
+
+_OVER_RDMA: Final = (
+    "check that UDP port 4791 is open for RoCE, and that the two ends' UCX_NET_DEVICES and UCX_IB_GID_INDEX name "
+    "RDMA ports and GIDs that reach each other"
+)
+_OVER_TCP: Final = "check that both ends have the same UCX_TLS, and that the firewall admits UCX's own ports"
+_UNREACHABLE: Final = "UCX has no way to it: give both ends the same UCX_TLS, and UCX_NET_DEVICES on one network"
+_TURNED_AWAY: Final = "it ends each new link at once: its log says why, such as a memlock that is too low"
 
 
 class UcxClient:
@@ -44,31 +55,43 @@ class UcxClient:
         check_fits(endpoint, security)
         self.endpoint = endpoint
         self._dialer = Dialer(parse_address(endpoint))
-        limits = limits or ROOMY
-        self._link = UcxLink(limits)
+        self._limits = limits = limits or ROOMY
+        self._link: UcxLink | None = UcxLink(limits)
         self._for_frames = Patience(limits.spin_us)
         self._for_the_rest = Patience(limits.spin_us)
         self._meeting: Meeting | None = None
         self._peer: UcxPeer | None = None
         self._descriptor = 0
         self._next_look_s = 0.0
-        self._is_shut = False
+        self._is_shut = self._is_answered = False
+        self._asked_s: float | None = None
 
     @property
     def trouble(self) -> str | None:
         """Why there is no connection, see ``ClientTransport``."""
-        return self._dialer.trouble
+        return self._silence() or self._dialer.trouble
+
+    @property
+    def suspicion(self) -> str | None:
+        """What ``trouble`` will be if a new link's first frame stays unanswered, for a caller that waits less long."""
+        return self._no_path() if self._asked_s and not self._is_answered else None
+
+    @property
+    def path(self) -> str:
+        """The transport, device and GID that UCX uses at this end of the link; empty without a link."""
+        return self._link.path(self._peer) if self._link and self._peer else ""
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send copies of ``frames`` in order, see ``ClientTransport``."""
         if not frames:
             return True
         until = time.monotonic() + timeout_ms / 1000
-        self._link.listen()
+        self._listen()
         while not self._is_shut:
             peer = self._advance()
             remaining_ms = max(0.0, (until - time.monotonic()) * 1000)
-            if peer is not None and peer.endpoint is not None:
+            if self._link and peer and peer.endpoint is not None:
+                self._asked_s = self._asked_s or time.monotonic()
                 return self._link.send(peer, frames, int(remaining_ms))
             if remaining_ms <= 0:
                 return False
@@ -77,21 +100,22 @@ class UcxClient:
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
         """See ``HasBacklog``."""
-        return self._peer is None or self._link.drains_to(self._peer, backlog_bytes, timeout_ms)
+        return not (self._link and self._peer) or self._link.drains_to(self._peer, backlog_bytes, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         """Frames that have arrived, see ``ClientTransport``."""
         until = time.monotonic() + timeout_ms / 1000
         patience = self._for_frames
         while not self._is_shut:
-            frames = [frame for _, frame in self._link.arrived()]
+            frames = [frame for _, frame in self._link.arrived()] if self._link else []
+            self._is_answered |= bool(frames)
             self._advance()
             if frames:
                 self._dialer.settle()
                 return frames
             remaining_ms = (until - time.monotonic()) * 1000
             if remaining_ms <= 0:
-                self._link.listen()
+                self._listen()
                 break
             self._wait(remaining_ms, patience)
             patience = self._for_the_rest
@@ -102,47 +126,80 @@ class UcxClient:
         self._is_shut = True
         self._dialer.close()
         self._drop()
-        self._link.close()
+        self._close_link()
 
     def _advance(self) -> UcxPeer | None:
         """The link, after doing what can be done about one that is missing."""
-        if self._meeting is not None and self._peer is not None:
-            self._attend(self._meeting, self._peer)
-        if self._meeting is None:
-            connected = self._dialer.advance()
-            if connected is not None:
-                self._descriptor = connected.fileno()
-                self._link.watch(self._descriptor)
-                self._meeting = Meeting(connected, self._link.address)
-                self._peer = self._link.attach(self._meeting.tag)
+        if self._link and self._meeting and self._peer:
+            self._attend(self._link, self._meeting, self._peer)
+        if self._meeting is None and (connected := self._dialer.advance()) is not None:
+            self._meet(connected)
         return self._peer
 
-    def _attend(self, meeting: Meeting, peer: UcxPeer) -> None:
+    def _meet(self, connected: socket.socket) -> None:
+        try:
+            link = self._link = self._link or UcxLink(self._limits)
+        except TransportError as error:
+            connected.close()
+            self._dialer.retry_later(str(error))
+            return
+        self._descriptor = connected.fileno()
+        link.watch(self._descriptor)
+        self._meeting = Meeting(connected, link.address)
+        self._peer = link.attach(self._meeting.tag)
+
+    def _attend(self, link: UcxLink, meeting: Meeting, peer: UcxPeer) -> None:
         """Finish the meeting, or end a link that is lost; a socket that says nothing is read twice a second."""
         now = time.monotonic()
-        if peer.endpoint is None or self._link.is_called or now >= self._next_look_s:
-            self._link.is_called, self._next_look_s = False, now + _TURN_MS / 1000
+        if peer.endpoint is None or link.is_called or now >= self._next_look_s:
+            link.is_called, self._next_look_s = False, now + _TURN_MS / 1000
             meeting.advance()
             if peer.endpoint is None and meeting.peer is not None and not meeting.is_closed:
-                self._link.connect(peer, meeting.peer)
+                link.connect(peer, meeting.peer)
         overdue = peer.endpoint is None and self._dialer.is_overdue()
-        if meeting.is_closed or overdue or self._link.is_lost(peer):
-            self._drop()
-            self._dialer.retry_later("the link's connection ended")
+        if not (meeting.is_closed or overdue or link.is_lost(peer)):
+            return
+        trouble, is_fruitless = "the link's connection ended", meeting.peer is not None and not self._is_answered
+        if is_fruitless:
+            trouble = (self._silence() or _TURNED_AWAY) if meeting.is_closed else self._no_path()
+        self._drop()
+        if is_fruitless:
+            # Two UCX workers pair their endpoints by counting them. Perhaps only one of the two has made one now, and
+            # the next would be paired with it, which is closed. With a new worker, both ends count from the start.
+            self._close_link()
+        self._dialer.retry_later(trouble)
+
+    def _silence(self) -> str | None:
+        return self.suspicion if self._asked_s and time.monotonic() - self._asked_s > _SILENCE_S else None
+
+    def _no_path(self) -> str:
+        path = self.path
+        return f"{NO_PATH}: {_OVER_RDMA if self._link and self._link.cards else _OVER_TCP}" + (
+            path and f"; this end uses {path}"
+        )
 
     def _drop(self) -> None:
-        if self._meeting is not None:
+        if self._link and self._meeting and self._peer:
             self._link.unwatch(self._descriptor)
             self._meeting.close()
-        if self._peer is not None:
             self._link.detach(self._peer)
-        self._meeting = self._peer = None
+        self._meeting = self._peer = self._asked_s = None
+        self._is_answered = False
+
+    def _close_link(self) -> None:
+        if self._link:
+            self._link.close()
+        self._link = None
+
+    def _listen(self) -> None:
+        if self._link:
+            self._link.listen()
 
     def _wait(self, timeout_ms: float, patience: Patience) -> None:
-        if self._meeting is None:
-            self._dialer.wait(min(timeout_ms, _TURN_MS))
-        else:
+        if self._link and self._meeting:
             patience.wait(self._link.look, min(timeout_ms, _TURN_MS))
+        else:
+            self._dialer.wait(min(timeout_ms, _TURN_MS))
 
 
 class UcxServer:
@@ -202,7 +259,7 @@ class UcxServer:
         """Frames that have arrived, see ``ServerTransport``."""
         until = time.monotonic() + timeout_ms / 1000
         patience = self._for_frames
-        while True:
+        while self._listener.fileno() >= 0:
             frames = [self._heard(self._of_tag[peer.tag], frame) for peer, frame in self._link.arrived()]
             now = time.monotonic()
             if self._link.is_called or now >= self._next_look_s:
@@ -215,11 +272,14 @@ class UcxServer:
                 return frames
             patience.wait(self._link.look, min(remaining_ms, _TURN_MS))
             patience = self._for_the_rest
+        return []
 
     def close(self) -> None:
         """Stop listening and end every link."""
         for guest in list(self._guests.values()):
             self._forget(guest)
+        if self._listener.fileno() >= 0:
+            self._link.unwatch(self._listener.fileno())
         self._listener.close()
         self._link.close()
 
@@ -267,10 +327,13 @@ class UcxServer:
         if guest.peer.endpoint is None and guest.meeting.peer is not None and not guest.meeting.is_closed:
             try:
                 self._link.reserve(1 + sum(one.peer.endpoint is not None for one in self._guests.values()))
-                self._link.connect(guest.peer, guest.meeting.peer)
             except TransportError as error:
                 self.on_refusal(host_of(guest.meeting.socket), "memlock", str(error))
                 guest.peer.is_broken = True
+            else:
+                self._link.connect(guest.peer, guest.meeting.peer)
+                if guest.peer.is_broken:
+                    self.on_refusal(host_of(guest.meeting.socket), "ucx", _UNREACHABLE)
         allowed_ms = self._limits.idle_ms if guest.is_known else self._limits.first_frame_ms
         overdue = (time.monotonic() - guest.heard_s) * 1000 > allowed_ms
         self.counters.overdue += overdue

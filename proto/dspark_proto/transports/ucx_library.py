@@ -1,4 +1,4 @@
-"""The package ``ucxx``, and what it lacks: UCX's own defaults, registered memory, and which UCX has been loaded.
+"""The package ``ucxx``, and what it lacks: UCX's own defaults, registered memory, a link's lanes, and which UCX it is.
 
 Importing this module raises :class:`TransportError` where ``ucxx`` cannot be used.
 """
@@ -9,9 +9,9 @@ import ctypes
 import logging
 import os
 import re
-import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -67,14 +67,75 @@ try:
 except (ImportError, OSError) as missing:
     raise TransportError(_why_not(missing)) from None
 
-__all__ = ("Array", "Registration", "description", "ucx")
+__all__ = ("Array", "Registration", "cards_of", "check_room", "description", "has_verbs", "lanes_of", "ucx")
+
+
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+_ucp: Final = ctypes.CDLL(loaded_file())
+_ucp.ucp_mem_map.restype = _ucp.ucp_ep_query.restype = ctypes.c_int8
+
+
+@cache
+def has_verbs() -> bool:
+    """Whether UCX has the module for InfiniBand and RoCE. Asking loads it, and only then does UCX know its settings."""
+    return bool(re.search(r"component \d+ +: +ib\b", ucx.UCXContext({"TLS": "self"}, (ucx.Feature.TAG,)).info))
 
 
 def description() -> str:
-    """The release and the file of the UCX in use, and whether it has the module for InfiniBand and RoCE."""
-    has_verbs = re.search(r"component \d+ +: +ib\b", ucx.UCXContext({"TLS": "self"}, (ucx.Feature.TAG,)).info)
-    verbs = "has InfiniBand and RoCE" if has_verbs else "has no InfiniBand and no RoCE"
+    """The release and the file of the UCX in use, and whether it has verbs."""
+    try:
+        verbs = "has InfiniBand and RoCE" if has_verbs() else "has no InfiniBand and no RoCE"
+    except (ucx.UCXError, OSError):
+        verbs = "does not start"
     return f"UCX {'.'.join(map(str, ucx.get_ucx_version()))} ({loaded_file()}) {verbs}"
+
+
+def cards_of(context: Any) -> int:
+    """How many RDMA devices the context has opened. Only their names end with a port, as in ``rc_mlx5/mlx5_0:1``."""
+    return len(set(re.findall(r"resource .* (?!tcp/)\w+/(\S+):\d+$", context.info, re.MULTILINE)))
+
+
+class _Lane(ctypes.Structure):
+    _fields_ = (("transport", ctypes.c_char_p), ("device", ctypes.c_char_p))
+
+
+class _EndpointAttributes(ctypes.Structure):
+    """The beginning of ``ucp_ep_attr_t``; UCX writes only the fields that the mask names."""
+
+    _fields_ = (
+        ("field_mask", ctypes.c_uint64),
+        ("name_and_sockets", ctypes.c_char * (32 + 2 * 128)),
+        ("lanes", ctypes.POINTER(_Lane)),
+        ("count", ctypes.c_uint),
+        ("lane_bytes", ctypes.c_size_t),
+    )
+
+
+_LANES: Final = 0b1000
+_LANES_MAX: Final = 64
+
+
+def lanes_of(endpoint: Any) -> list[tuple[str, str]]:
+    """The transports that UCX has chosen for an endpoint that is alive, each with its device."""
+    lanes = (_Lane * _LANES_MAX)()
+    found = _EndpointAttributes(_LANES, b"", lanes, _LANES_MAX, ctypes.sizeof(_Lane))
+    if _ucp.ucp_ep_query(ctypes.c_void_p(endpoint.handle), ctypes.byref(found)):
+        return []
+    return [(lane.transport.decode(), lane.device.decode()) for lane in lanes[: found.count]]
+
+
+def check_room(cards: int, more_bytes: int) -> None:
+    """Raises :class:`TransportError` unless ``memlock`` lets each card pin so much more.
+
+    UCX must not be the one to meet the limit: where it cannot pin buffers of its own, it tries again for ever.
+    """
+    limit = memlock.limit_bytes()
+    if cards and limit is not None and (need := memlock.pinned_bytes() + cards * more_bytes) > limit:
+        devices = f" on {cards} devices (UCX_NET_DEVICES can name fewer)" * (cards > 1)
+        raise TransportError(
+            f"ucx: this process needs {-(-need >> 20)} MiB of locked memory for RDMA{devices}, "
+            f"and memlock is {limit >> 10} KiB: {memlock.REMEDY}"
+        )
 
 
 class _MapParameters(ctypes.Structure):
@@ -84,50 +145,59 @@ class _MapParameters(ctypes.Structure):
 
 
 _ADDRESS_AND_LENGTH: Final = 0b11
-_libc: Final = ctypes.CDLL(None, use_errno=True)
-_ucp: Final = ctypes.CDLL(loaded_file())
-_ucp.ucp_mem_map.restype = ctypes.c_int8
+_SPARE_BYTES: Final = 16 * 2**20
+"""Of ``memlock``, what staging leaves on each card for the buffers that UCX pins when it first needs them."""
 
 
 class Registration:
     """Keeps a range of memory in RAM and known to the cards of a ``UCXContext``, until ``close``.
 
     ``ucxx`` has no call for that. ``ucp_mem_map`` puts the range into UCX's cache of registrations, where transfers of
-    any part of it find it. ``mlock`` comes first, for it meets the same limit as a card does, and says so.
-    Without ``needs_lock``, as over TCP, too low a limit is a warning.
+    any part of it find it, if the context has the feature RMA: without, the range lacks the rights that they ask for.
+    Only the cache holds it. UCX ends an aborted transfer by revoking the registration, so that the other end can no
+    longer reach the memory, and would wait for ever for a handle of ours. ``mlock`` comes first, for it meets the same
+    limit as a card does, and says so. Without ``needs_lock``, as over TCP, too low a limit is a warning.
     """
 
-    def __init__(self, context: Any, needs_lock: bool) -> None:
-        self._context, self._needs_lock = context, needs_lock
-        self._held: list[tuple[_MapParameters, ctypes.c_void_p, memoryview]] = []
-        self.close = weakref.finalize(self, _release, context, self._held)
+    def __init__(self, context: Any, needs_lock: bool, cards: int) -> None:
+        self._context, self._needs_lock, self._cards = context, needs_lock, cards
+        self._range = _MapParameters(_ADDRESS_AND_LENGTH, None, 0)
 
     def extend(self, memory: memoryview) -> None:
         """``memory`` begins where it did at the call before. Raises :class:`TransportError`."""
-        start = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-        wanted, handle = _MapParameters(_ADDRESS_AND_LENGTH, start, len(memory)), ctypes.c_void_p()
-        old_bytes = self._held[0][0].length if self._held else 0
+        start, old_bytes = ctypes.addressof(ctypes.c_char.from_buffer(memory)), self._range.length
         more = ctypes.c_void_p(start + old_bytes), ctypes.c_size_t(len(memory) - old_bytes)
+        check_room(self._cards, more[1].value + _SPARE_BYTES)
         if _libc.mlock(*more):
             refusal = _refusal(len(memory), os.strerror(ctypes.get_errno()))
             if self._needs_lock:
                 raise TransportError(refusal)
             logger.warning("%s; TCP goes on without, and RDMA would not", refusal)
             ctypes.memset(more[0], 0, more[1].value)  # or a round would pay for each page's first use
-        context = ctypes.c_void_p(self._context.handle)
-        if status := _ucp.ucp_mem_map(context, ctypes.byref(wanted), ctypes.byref(handle)):
+        wanted = _MapParameters(_ADDRESS_AND_LENGTH, start, len(memory))
+        if status := self._register(wanted):
             _libc.munlock(*more)
+            self.renew()  # the cache has given the shorter range up for this one
             raise TransportError(_refusal(len(memory), f"UCX's status {status}"))
-        for _, old, _ in self._held:  # a transfer under way keeps its part registered
-            _ucp.ucp_mem_unmap(context, old)
-        self._held[:] = [(wanted, handle, memory)]
+        self._range = wanted
 
+    def renew(self) -> None:
+        """Register the range again if UCX has revoked it. Otherwise this is only a look into the cache."""
+        if self._range.length and (status := self._register(self._range)):
+            refusal = _refusal(self._range.length, f"UCX's status {status}")
+            logger.warning("%s; until then, rounds register what they use", refusal)
 
-def _release(context: Any, held: list[tuple[_MapParameters, ctypes.c_void_p, memoryview]]) -> None:
-    for mapped, handle, _ in held:
-        _ucp.ucp_mem_unmap(ctypes.c_void_p(context.handle), handle)
-        _libc.munlock(ctypes.c_void_p(mapped.address), ctypes.c_size_t(mapped.length))
-    held.clear()
+    def close(self) -> None:
+        """Call it while the memory is still there. The cards let go of it when the context ends."""
+        _libc.munlock(ctypes.c_void_p(self._range.address), ctypes.c_size_t(self._range.length))
+        self._context, self._range.length = None, 0
+
+    def _register(self, wanted: _MapParameters) -> int:
+        context, handle = ctypes.c_void_p(self._context.handle), ctypes.c_void_p()
+        status: int = _ucp.ucp_mem_map(context, ctypes.byref(wanted), ctypes.byref(handle))
+        if not status:
+            _ucp.ucp_mem_unmap(context, handle)
+        return status
 
 
 def _refusal(size: int, why: str) -> str:

@@ -17,6 +17,7 @@ mapping". For one thread.
 from __future__ import annotations
 
 import os
+import re
 import select
 import time
 from collections import deque
@@ -28,14 +29,29 @@ from ..buffers import Buffer, byte_view
 from .base import TransportError
 from .block_pool import SMALLEST_BYTES, BlockPool
 from .bounds import LinkLimits
-from .ucx_library import Array, Registration, ucx
+from .ucx_library import Array, Registration, cards_of, check_room, has_verbs, lanes_of, ucx
 from .ucx_meeting import Introduction
 from .ucx_message import HEAD_BYTES_MAX, frames_of, message_bytes, messages_of, write_message
+from .ucx_path import describe
 
 _CLOSE_PERIOD_NS: Final = 10_000_000
 _CLOSE_ATTEMPTS: Final = 3
 _SETTLE_S: Final = 0.1
-"""How long a closed link's transfers may take to end before their blocks are quarantined."""
+"""How long ``close`` waits for the transfers of ended links, each of which keeps the UCX worker alive."""
+
+_PROGRESS_MAX: Final = 4096
+"""Calls in a row. A UCX that cannot get memory reports progress for ever, and the caller has deadlines to keep."""
+
+_OWN_BYTES: Final = 96 * 2**20
+"""What UCX may pin on each card beside the staging. On Soft-RoCE it is 58 MiB; real cards have more transports."""
+
+_WARM_UP_BYTES: Final = (256, 2048, 8192, 32768)
+"""UCX registers buffers of its own when it first sends in a certain way, and chooses the way by the size. So a link on
+a card begins with such messages, under a tag of no link: the other end throws them away."""
+
+_RC_SETTINGS: Final = {"RC_TIMEOUT": "20ms"}
+"""A lost packet that no other follows is sent again after this time. UCX's second would be a round's whole deadline.
+The link ends after seven such attempts in a row."""
 
 _TCP_SETTINGS: Final = {"TCP_TX_SEG_SIZE": "256k", "TCP_RX_SEG_SIZE": "512k", "RNDV_THRESH": "1m"}
 """For UCX's TCP alone: its pieces of 8 KiB make a large frame up to three times as slow, and a rendezvous, two more
@@ -88,8 +104,14 @@ class UcxLink:
                 "ucx: set UCX_TLS to the transports that may be used, for example rc,ud,self for RoCE or InfiniBand, "
                 "or tcp,self; unset, UCX would fall back to TCP in silence"
             )
+        self._limits = limits
+        self._peers: dict[int, UcxPeer] = {}
+        self._handed_out: list[memoryview] = []
+        self._stray: list[tuple[BlockPool, Transfer]] = []
         try:
-            context = ucx.UCXContext(_settings(named), (ucx.Feature.TAG, ucx.Feature.WAKEUP))
+            context = ucx.UCXContext(_settings(named), (ucx.Feature.TAG, ucx.Feature.WAKEUP, ucx.Feature.RMA))
+            self.cards: Final = cards_of(context)
+            check_room(self.cards, _OWN_BYTES + 2 * limits.staging_bytes)
             self._worker = ucx.UCXWorker(context)
             self._worker.init_blocking_progress_mode()
             self.address: Final = bytes(self._worker.address)
@@ -99,21 +121,17 @@ class UcxLink:
                 _CLOSE_PERIOD_NS, _CLOSE_ATTEMPTS
             )
         except ucx.UCXError as error:
-            raise TransportError(
-                f"ucx: UCX_TLS={named}: {error}: name transports that this machine has and that notice a dead peer "
-                "(rc, ud, dc, tcp; not shm alone)"
-            ) from None
-        self._limits = limits
-        self._registered = [Registration(context, not set(named.split(",")) <= _WITHOUT_CARDS) for _ in range(2)]
+            raise TransportError(_unfit(named, error)) from None
+        except OSError as error:
+            raise TransportError(f"ucx: {error}: ucxx needs to write a file in /tmp") from None
+        needs_lock = not set(named.split(",")) <= _WITHOUT_CARDS
+        self._registered = [Registration(context, needs_lock, self.cards) for _ in range(2)]
         self._received, self._sent = (BlockPool(limits.receive_bytes_max, one.extend) for one in self._registered)
         try:
             self.reserve(1)
         except TransportError:
             self.close()
             raise
-        self._peers: dict[int, UcxPeer] = {}
-        self._handed_out: list[memoryview] = []
-        self._stray: list[Transfer] = []
         self._descriptor: Final = self._worker.epoll_file_descriptor
         self._waiting, self._callers = select.poll(), select.poll()
         self._waiting.register(self._descriptor, select.POLLIN)
@@ -126,9 +144,21 @@ class UcxLink:
             pool.reserve(links * self._limits.staging_bytes)
 
     def close(self) -> None:
-        """Unlock the staging, after the last link has ended: ``memlock`` counts all of a process."""
+        """End the UCX worker and the staging, after the last link. They must not wait for the garbage collector, which
+        knows nothing of the 78 MiB and more that they pin: one stored traceback can refer to a closed transport.
+        """
+        if self._worker is None:
+            return
+        until = time.monotonic() + _SETTLE_S
+        self._probe()  # ucxx would receive what is left as the worker ends, and wait for its sender without a limit
+        while self._stray and time.monotonic() < until:
+            self._progress()
+            self._probe()
         for registration in self._registered:
             registration.close()
+        self._worker = None
+        self._handed_out.clear()
+        del self._received, self._sent
 
     def attach(self, tag: int) -> UcxPeer:
         """A link whose frames will arrive with ``tag``."""
@@ -141,9 +171,19 @@ class UcxLink:
         try:
             address = ucx.UCXAddress.create_from_buffer(introduction.address)
             peer.endpoint = self._worker.create_endpoint_from_worker_address(address, True)
-            peer.send_tag = ucx.UCXXTag(introduction.tag)
         except ucx.UCXError:
             peer.is_broken = True
+            return
+        peer.send_tag = ucx.UCXXTag(introduction.tag ^ 1)
+        for size in _WARM_UP_BYTES if self.cards else ():
+            if (block := self._sent.take(size, may_grow=False)) is not None:
+                block[:size] = bytes(size)  # it has held another link's frames
+                self._start_sending(peer, block, size)
+        peer.send_tag = ucx.UCXXTag(introduction.tag)
+
+    def path(self, peer: UcxPeer) -> str:
+        """Transport, device and GID of this end of a link; empty without an endpoint that is alive."""
+        return "" if peer.endpoint is None or self.is_lost(peer) else describe(lanes_of(peer.endpoint), self.address)
 
     def watch(self, descriptor: int) -> None:
         """Set ``is_called`` when this socket is found readable, until :meth:`unwatch`."""
@@ -229,8 +269,9 @@ class UcxLink:
         return frames
 
     def _progress(self) -> None:
-        while self._worker.progress_once():
-            pass
+        for _ in range(_PROGRESS_MAX):
+            if not self._worker.progress_once():
+                return
 
     def _probe(self) -> None:
         """Sort the messages that have come by their links; those of no link are received and thrown away."""
@@ -244,9 +285,19 @@ class UcxLink:
                 peer.waiting.append(found)
                 peer.waiting_bytes += max(found.length, SMALLEST_BYTES)
                 peer.is_broken = peer.waiting_bytes > _WAITING_SHARE * self._limits.receive_bytes_max
-        for transfer in [one for one in self._stray if one.request.completed]:
-            self._stray.remove(transfer)
-            self._received.give(transfer.block)
+        if any(transfer.request.completed for _, transfer in self._stray):
+            self._take_back()
+
+    def _take_back(self) -> None:
+        """Free the blocks of abandoned transfers that have ended. UCX may have revoked the registration to end them."""
+        stray, self._stray = self._stray, []
+        for pool, transfer in stray:
+            if transfer.request.completed:
+                pool.give(transfer.block)
+            else:
+                self._stray.append((pool, transfer))
+        for registration in self._registered:
+            registration.renew()
 
     def _throw_away(self, found: Any) -> None:
         transfer = self._start_receiving(found)
@@ -255,7 +306,7 @@ class UcxLink:
         if transfer.request.completed:
             self._received.give(transfer.block)
         else:
-            self._stray.append(transfer)
+            self._stray.append((self._received, transfer))
 
     def _start_receiving(self, found: Any, may_grow: bool = True) -> Transfer | None:
         """Receive a probed message into a block; None when there is no memory for it."""
@@ -288,18 +339,14 @@ class UcxLink:
             yield from frames or ()
 
     def detach(self, peer: UcxPeer) -> None:
-        """End a link: cancel what is under way, await the cancellation, and only then use its blocks again."""
+        """End a link, and cancel what is under way. Its blocks are used again when UCX confirms that, or never."""
         del self._peers[peer.tag]
         peer.is_broken = True
         if peer.endpoint is not None:
             peer.endpoint.close_blocking(_CLOSE_PERIOD_NS, _CLOSE_ATTEMPTS)
-        pending = [(self._sent, transfer) for transfer in peer.sending]
-        pending += [(self._received, transfer) for transfer in peer.receiving]
-        until = time.monotonic() + _SETTLE_S
-        while time.monotonic() < until and not all(transfer.request.completed for _, transfer in pending):
-            self._progress()
-        for pool, transfer in pending:
-            (pool.give if transfer.request.completed else pool.quarantine)(transfer.block)
+        self._stray += [(self._sent, transfer) for transfer in peer.sending]
+        self._stray += [(self._received, transfer) for transfer in peer.receiving]
+        self._take_back()
         for found in peer.waiting:
             self._throw_away(found)
 
@@ -325,8 +372,8 @@ class UcxLink:
 
     @property
     def quarantined(self) -> int:
-        """Blocks whose transfers were never confirmed to have ended."""
-        return self._received.quarantined + self._sent.quarantined
+        """Blocks of ended links whose transfers are not confirmed to have ended."""
+        return len(self._stray)
 
 
 def _succeeded(request: Any) -> bool:
@@ -339,5 +386,20 @@ def _succeeded(request: Any) -> bool:
 
 def _settings(named: str) -> dict[str, str]:
     """What a UCX context is told; what somebody has set in the environment has the last word."""
-    wanted = _TCP_SETTINGS if set(named.split(",")) <= {"tcp", "self"} else {}
-    return {"TLS": named, **{key: value for key, value in wanted.items() if f"UCX_{key}" not in os.environ}}
+    names = set(named.split(","))
+    wanted = _TCP_SETTINGS if names <= {"tcp", "self"} else {}
+    if not all(name in _WITHOUT_CARDS or name.startswith("ud") for name in names) and has_verbs():
+        wanted = _RC_SETTINGS
+    # A transport's own variable, such as UCX_RC_MLX5_TIMEOUT, would lose against what a context is told too.
+    given = {re.sub("^UCX_(RC_VERBS|RC_MLX5|DC_MLX5)_", "UCX_RC_", name) for name in os.environ}
+    return {"TLS": named, **{key: value for key, value in wanted.items() if f"UCX_{key}" not in given}}
+
+
+def _unfit(named: str, error: Exception) -> str:
+    remedy = "name transports that this machine has and that notice a dead peer (rc, ud, dc, tcp; not shm alone)"
+    if devices := os.environ.get("UCX_NET_DEVICES"):
+        return (
+            f"ucx: UCX_TLS={named} on UCX_NET_DEVICES={devices}: {error}: name devices that are up and have these "
+            f"transports, as `ucx_info -d` lists them (such as mlx5_0:1 for rc, and eth0 for tcp), and {remedy}"
+        )
+    return f"ucx: UCX_TLS={named}: {error}: {remedy}"
