@@ -91,16 +91,18 @@ def check_greedy_text(client):
 
 
 def check_second_turns(client, rows_run):
-    """Two short texts at once go on behind their answers, and the library runs little more than their new tokens."""
+    """Two texts at once, one without drafts, go on behind their answers: the library runs little but their new rows."""
 
     def both(prompts, **body):
+        def answer(prompt, speculate):
+            return post(client, prompt=prompt, ignore_eos=True, dspark_speculate=speculate, **body)
+
         with ThreadPoolExecutor(2) as clients:
-            return list(clients.map(lambda prompt: post(client, prompt=prompt, ignore_eos=True, **body), prompts))
+            return list(clients.map(answer, prompts, (True, False)))
 
     prompts = [[*range(first, first + 40)] for first in (50, 120)]
-    prompts = [
-        [*one, *ids(answer)[0], 5, 6, 7] for one, answer in zip(prompts, both(prompts, max_tokens=45), strict=True)
-    ]
+    answers = both(prompts, max_tokens=45)
+    prompts = [[*prompt, *ids(answer)[0], 5, 6, 7] for prompt, answer in zip(prompts, answers, strict=True)]
     rows_run()
     hits = [one["usage"]["prompt_tokens_details"]["cached_tokens"] for one in both(prompts, max_tokens=1)]
     assert min(hits) >= 80
