@@ -1,3 +1,3 @@
 """dspark: speculative decoding with the drafter on another machine, and the output distribution kept exact."""
 
-__version__ = "0.4.0"
+__version__ = "0.5.0.dev0"

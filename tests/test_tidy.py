@@ -16,9 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = ("dspark", "proto", "workers", "spark")
 SOURCES = sorted(p for room in FOLDERS for p in (ROOT / room).rglob("*.py"))
 ALL = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py"))]
-FIRST_RECORDER = ROOT / "tests" / "compatibility" / "record.py"
-"""It runs in the first release, whose helpers lie in test files."""
-TEST_FILES = sorted(set(ALL) - {*SOURCES, FIRST_RECORDER})
+TEST_FILES = sorted(set(ALL) - set(SOURCES))
 LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"

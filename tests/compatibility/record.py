@@ -1,63 +1,237 @@
-"""Writes the folder `0.1.0` with the code of that version. Never edit those files; a new release gets a new folder.
+"""Records what this checkout offers and stores: `python -m tests.compatibility.record tests/compatibility/COMMIT`.
 
-    mkdir OLD; git archive 83edc55 | tar x -C OLD; cd OLD
-    DSPARK_NATIVE=0 PYTHONPATH=.:proto:spark:workers:tests/proto python /path/to/record.py OUTPUT
-
-Beside it must lie the `surface.py` of commit 4975fc1, whose imports that version has.
-
-No program writes workers files, secrets and API keys: for these it records what that version read from them.
-The keys protect nothing.
+Run it at the commit of a release, and never edit what it wrote. Before that, add what the release has brought.
+No program writes cluster files and `--config` files: for these it records what the release read from them.
 """
 
+import filecmp
 import json
+import os
+import re
 import shutil
+import subprocess
 import sys
+import tempfile
+from contextlib import chdir
+from dataclasses import asdict
 from pathlib import Path
-from unittest.mock import MagicMock
+from unittest.mock import patch
 
-import surface
-from dspark.proof.tiny_pair import write_target
-from dspark_spark.metrics import Metrics
-from dspark_spark.workers_file import parse
-from test_capture_replay import record
+import httpx
+import torch
+import yaml
 
+import dspark_proto.conformance
+from dspark.app.cli import app
+from dspark.drafters.blocks import drafter_config, phrases
+from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
+from dspark.random_models.tiny_pair import write_target_with_head
+from dspark.startup import speculative
+from dspark.targets.source import open_target
+from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
-from dspark_proto.transports.curve import write_curve_keys
-from dspark_proto.transports.security import read_secret
-from dspark_spark.http.app import _routes
-from dspark_spark.http.middleware import read_key_digests
+from tests.app.offered import offered
+from tests.compatibility import meanings, surface
+from tests.compatibility.record_wire import ROOT, started
+from tests.drafts import compatibility
 
-output = Path(sys.argv[1])
-target = write_target(
-    output / "target",
-    hidden_size=16,
-    num_hidden_layers=2,
-    num_attention_heads=2,
-    num_key_value_heads=1,
-    head_dim=8,
-    intermediate_size=16,
-    eos_token_id=[257, *range(100, 112)],
-)
-train(TrainOptions(output=output / "run", target=str(target), **surface.TRAINING))
-(output / "run" / "report.html").unlink()  # large, and nothing reads it
-shutil.make_archive(str(output / "vectors"), "zip", "proto/vectors")
-write_curve_keys(output / "curve.key")
-workers, secret, api_keys = output / "workers.txt", output / "link.secret", output / "api_keys.txt"
-workers.write_text("# pool\ntcp://127.0.0.1:7777  # first\n\nplain+tcp://127.0.0.1:7778 run/checkpoint\n")
-api_keys.write_text("# for tests\nfirst-key\n\n  second-key\n")
-secret.write_text("  a secret # for tests, and for nothing else\n")
-secret.chmod(0o600)
-routes = _routes(MagicMock(), MagicMock())
-offered = {
-    "exports": surface.exports(),
-    "request_fields": surface.request_fields(),
-    "routes": [f"{min(route.methods)} {route.path}" for route in routes],
-    "metrics": surface.metrics(Metrics(3).render().decode()),
-    "hello": surface.hello_fields(target, output / "run" / "checkpoint"),
-    "embedded": surface.embedded_digests(),
-    "captured_frames": len(record(output / "session.dspcap")),
-    "workers": [[line.address, str(line.drafter)] for line in parse(workers.read_bytes(), Path(workers.name))],
-    "secret": read_secret(secret).hex(),
-    "api_keys": sorted(digest.hex() for digest in read_key_digests(api_keys)),
+HERE = ROOT / "tests" / "compatibility"
+TARGETS = {"target": "4975fc1/target", "small-target": "0.1.0/target"}
+APIS = [f"POST /v1/{path}" for path in ("chat/completions", "completions", "responses", "messages")]
+ROUTES = [
+    *APIS,
+    *(f"{route} streamed" for route in APIS),
+    *(f"POST /{path}" for path in ("v1/messages/count_tokens", "tokenize", "detokenize")),
+    *(f"GET /{path}" for path in ("v1/models", "v1/models/target", "health", "ready", "metrics", "version")),
+    *(f"GET /{path}" for path in ("", "docs", "openapi.json", "trace", "tokenizer_info")),
+]
+HEAD_ROUTES = [route + form for route in (*APIS, "POST /infill") for form in ("", " streamed")]
+WORKER_ROUTES = ["GET /health", "GET /ready", "GET /metrics", "GET /version"]
+MACHINE = "target: target\nthreads: 1\nslots: 4\nmax-context: 128\nlog_format: json\n"
+ENDPOINT = """\
+served-model-name: [mine, default]
+fixed-depth: true
+request-groups: 2
+enable-prefix-caching: no
+speculative-config: {method: mtp, num_speculative_tokens: 2}
+override-generation-config: {temperature: 0.5}
+prefix-cache-gib: 0.5
+reasoning-parser: none
+allowed-origins: [http://localhost:3000]
+"""
+LLAMA_CPP = """\
+engine: llama.cpp
+n-gpu-layers: 20
+tensor-split: 3,1
+n-cpu-moe: 2
+cache-type-k: q8_0
+cache-type-v: q8_0
+flash-attn: on
+"""
+DRAFT_MODEL = "n-gpu-layers-draft: auto\ncpu-moe-draft: yes\ncache-type-k-draft: q4_0\ncache-type-v-draft: f32\n"
+CONFIGS = {
+    "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + "copy: off\ndraft-shortlist: 64\n",
+    "spark": MACHINE + ENDPOINT + "worker: [tcp://127.0.0.1:7777, tcp://127.0.0.1:7778]\nsecret-file: link.secret\n",
+    "worker": MACHINE + "drafter: mtp:head\nlisten: tcp://127.0.0.1:7777\nengine: packed\ndraft-shortlist: 0\n",
+    "train": "target: target\noutput: run\ntokens: 2500\nblocks: 1000\nlayers: 1\ntaps: '0'\nblock: 3\nrank: 32\n"
+    "draft-vocab: 64\nlearning-rate: 2e-3\nrows: 8\nseed: 5\nthreads: 1\ncompact: true\nphrases: yes\n",
 }
-(output / "offered.json").write_text(json.dumps(offered, indent=1) + "\n")
+CLUSTER = {
+    "target": "target",
+    "drafter": "run/checkpoint",
+    "threads": 1,
+    "max_context": 128,
+    "deadlines": {"health_s": 120, "step_s": 120},
+    "restart": {"attempts": 2, "within_s": 60},
+    "groups": {"main": {"port": 0, "fixed_depth": True, "draft_deadline_ms": 60_000}},
+    "workers": {"pool": {"http_port": 18473}},
+}
+CLUSTER_WITH_HEAD = {
+    "target": "model.gguf",
+    "drafter": "mtp",
+    "groups": {
+        "main": {"engine": "llama.cpp", "n_gpu_layers": "all", "cpu_moe": True, "cache_type_k": "q8_0", "port": 8000},
+        "second": {"engine": "packed", "prefix_cache_gib": 2, "port": 8001},
+    },
+    "workers": {"pool": {"draft_shortlist": 1024}},
+}
+SMALL_RUN = surface.TRAINING | {"tokens": 100, "rows": 2}
+"""Fewer tokens than the command takes, since each stores the target's 128 likeliest."""
+
+
+def dspark(*words):
+    return subprocess.check_output([sys.executable, "-m", "dspark.cli", *words], text=True)
+
+
+def write_head():
+    """A target that thinks and fills in the middle, with a recurrent state and an MTP head."""
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "full_attention_interval": 2}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 1, "linear_num_key_heads": 1, "linear_num_value_heads": 2}
+    tokenizer = write_target_with_head(Path("head"), **sizes, **heads) / "tokenizer.json"
+    marks = iter(("prefix", "suffix", "middle"))
+    tokenizer.write_text(re.sub(r"extra\d", lambda _: f"fim_{next(marks)}", tokenizer.read_text(), count=3))
+    Path("head-facts.json").write_text(dspark("conformance", "facts", "--target", "head", "--drafter", "mtp:head"))
+
+
+def write_files():
+    Path("config").mkdir()
+    for command, text in CONFIGS.items():
+        Path(f"config/{command}.yaml").write_text(text)
+    shutil.copytree(ROOT / "deploy" / "examples", "clusters")
+    Path("clusters/with-head.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_HEAD))
+    Path("tiny.yaml").write_text(yaml.safe_dump(CLUSTER))
+    shutil.copy(ROOT / "docs" / "guides" / "drafting-client.md", "drafting-client.txt")
+    write_runs()
+    dspark("outline", "target", "outline", "--digest-whole-files")
+    Path("facts.json").write_text(dspark("conformance", "facts", "--target", "target", "--drafter", "run/checkpoint"))
+
+
+def write_runs():
+    """A corpus this small has too few held-out answers for phrases, so each counts 20 times. It is not kept."""
+    fit, options = phrase_fitting.fit, meanings.options("train", "config/train.yaml")
+    torch.set_num_threads(options.pop("threads"))
+    with (
+        patch.object(phrase_fitting, "fit", lambda text, held_out, *rest: fit(text, held_out * 20, *rest)),
+        patch.object(phrase_fitting.Fitted, "gains", True),
+    ):
+        train(TrainOptions(**options | {"output": Path("run")}))
+    for large in ("run/corpus", "run/training"):
+        shutil.rmtree(large)
+    train(TrainOptions(output=Path("small-run"), target="small-target", **SMALL_RUN))
+    for run in ("run", "small-run"):
+        Path(run, "report.html").unlink()  # large, and nothing reads it
+
+
+def shipped_drafters():
+    """How HELLO names each of them, with either kind of digest."""
+    for drafter in speculative.SHIPPED.values():
+        for whole_files in (False, True):
+            source = open_target("target", whole_files)
+            said = compatibility(source, source.tokenizer(), drafter, drafter_config.read(drafter))
+            yield [drafter.name, whole_files, said.draft_identity, said.token_map_hash.hex()]
+
+
+def shown_imports():
+    """What the examples of the manual import of ours."""
+    text = "\n".join(page.read_text("utf-8") for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")))
+    found = re.findall(r"^from (dspark\S*) import (.*)", text, re.M)
+    return sorted({f"{module}:{name}" for module, names in found for name in names.split(", ")})
+
+
+def answered(address, routes):
+    with httpx.Client(base_url=address, timeout=120, trust_env=False) as client:
+        answers = {route: meanings.answer(client, route) for route in routes}
+        return {"routes": answers, "metrics": meanings.metrics(client.get("/metrics").text)}
+
+
+def launched():
+    """What the roles of a cluster answer. It leaves the launcher's folder as it is while the cluster runs."""
+    found = {}
+    os.environ["XDG_STATE_HOME"] = str(Path("live").absolute())
+    dspark("launch", "tiny.yaml", "--detach")
+    try:
+        url = json.loads(dspark("status", "--json"))["replicas"]["main"]["address"]
+        worker = f"http://127.0.0.1:{CLUSTER['workers']['pool']['http_port']}"
+        for role, address, routes in (("spark", url, ROUTES), ("worker", worker, WORKER_ROUTES)):
+            found[role] = answered(address, routes)
+        shutil.copytree("live", "state")
+        found["launcher"] = meanings.launcher_view(Path("live").absolute())
+        Path("state/dspark/tiny/run.json").write_text(Path("live/dspark/tiny/run.json").read_text())
+    finally:
+        dspark("stop")
+    shutil.rmtree("live")
+    return found
+
+
+def write_offered():
+    conformance = [f"dspark_proto.conformance.{name}" for name in dspark_proto.conformance.__all__]
+    checkpoint = Path("run/checkpoint")
+    read_phrases = asdict(phrases.read(checkpoint, open_target("target").config.vocab_size))
+    with started(ROOT, "serve", Path("head").absolute(), "--port", "0", "--threads", "1", "--fixed-depth") as url:
+        with_head = answered(url, HEAD_ROUTES)
+    found = {
+        "options": list(offered(app)),
+        "exports": surface.exports() + conformance,
+        "imports": shown_imports(),
+        "request_fields": meanings.request_fields(),
+        "speculative_keys": meanings.keys_of(speculative.SpeculativeConfig),
+        "hello": surface.hello_fields("target", checkpoint),
+        "shipped_drafters": list(shipped_drafters()),
+        "configs": {command: meanings.options(command, f"config/{command}.yaml") for command in CONFIGS},
+        "clusters": {str(path): meanings.cluster(path) for path in (Path("tiny.yaml"), *Path("clusters").iterdir())},
+        "weights": {name: meanings.weighted_sum(one) for name, one in DrafterCheckpoint(checkpoint).tensors.items()},
+        "phrases": {name: meanings.weighted_sum(one) for name, one in read_phrases.items()},
+        "small_run": SMALL_RUN,
+        "head": with_head,
+        **launched(),
+    }
+    Path("offered.json").write_text(json.dumps(found, indent=1) + "\n")
+
+
+def link_to_earlier_files():
+    """Weights that an earlier release wrote alike are not stored again."""
+    for name, earlier in TARGETS.items():
+        shutil.rmtree(name)
+        Path(name).symlink_to(f"../{earlier}")
+    for file in (*Path("outline").iterdir(), *Path("head").iterdir(), *Path().glob("*run/*/*.safetensors*")):
+        alike = [one for one in HERE.glob(f"*/{file}") if not one.is_symlink() and filecmp.cmp(one, file, False)]
+        if alike:
+            file.unlink()
+            file.symlink_to("../" * len(file.parts) + str(alike[0].relative_to(HERE)))
+
+
+def record(output):
+    """It works in a temporary folder, so that stored paths name nobody's checkout."""
+    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # or logs show that folder
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        for name, earlier in TARGETS.items():
+            shutil.copytree(HERE / earlier, name)
+        write_head()
+        write_files()
+        write_offered()
+        link_to_earlier_files()
+        shutil.copytree(".", output, symlinks=True)
+
+
+if __name__ == "__main__":
+    record(Path(sys.argv[1]).absolute())

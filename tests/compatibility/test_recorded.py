@@ -2,6 +2,7 @@
 
 import fcntl
 import json
+import os
 import pkgutil
 import re
 import runpy
@@ -212,6 +213,14 @@ def test_the_released_guide_to_the_drafting_client_holds(release, worker, tmp_pa
         assert client.taps is not None
         assert client.collect(client.ask([example["Ask"](lease, 2, None)]), tables=True).proposals[2].tokens
         client.end(lease)
+
+
+@pytest.mark.slow
+def test_the_recorder_is_ready_for_the_next_release(tmp_path):
+    subprocess.run([sys.executable, "-m", "tests.compatibility.record", tmp_path / "next"], cwd=ROOT, check=True)
+    last = RECORDED[RELEASES[-1]]
+    assert json.loads((tmp_path / "next" / "offered.json").read_text()).keys() >= last.offered.keys()
+    assert set(os.listdir(last.folder)) - set(os.listdir(tmp_path / "next")) == {"serving.dspcap"}  # `record_wire.py`
 
 
 @pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[2:]], ids=RELEASES[2:])
