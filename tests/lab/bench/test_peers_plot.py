@@ -56,23 +56,17 @@ def test_the_committed_picture_the_table_and_the_readme_show_the_committed_figur
     readme, page = (
         " ".join((ROOT / f).read_text("utf-8").split()) for f in ("README.md", "docs/reference/benchmarks.md")
     )
-    *panels, with_both = peers_plot.read(FIGURES)
-    for case, pair in with_both.pairs.items():
-        rates = {pair.peer.partition(",")[0]: pair.theirs, **pair.slower}
-        cells = (f"{one[1]:.1f}" for one in (pair.ours, rates["llama.cpp"], rates["ik_llama.cpp"]))
-        assert f"| `{case}` | {' | '.join(cells)} | {pair.ratio:.2f} |" in page
-
-    def span(*cases):
-        ratios = sorted(panel.pairs[case].ratio for panel in panels for case in cases)
-        return " to ".join(dict.fromkeys(f"{ratio:.1f}" for ratio in (ratios[0], ratios[-1])))
-
-    for case in panels[0].pairs:
-        cells = [f"{p.ours[1]:g} | {p.theirs[1]:g} | {p.ratio:.2f}" for p in (panel.pairs[case] for panel in panels)]
-        assert f"| `{case}` | {' | '.join(cells)} |" in page
+    panels = peers_plot.read(FIGURES)
+    for panel in panels:
+        for case, pair in panel.pairs.items():
+            rates = {pair.peer.partition(",")[0]: pair.theirs, **pair.slower}
+            cells = (f"{one[1]:.1f}" for one in (pair.ours, rates["llama.cpp"], rates["ik_llama.cpp"]))
+            assert f"| `{case}` | {' | '.join(cells)} | {pair.ratio:.2f} |" in page
+    leads = [f"{panel.pairs['1_t0'].ratio:.1f}" for panel in panels]
+    assert re.findall(r"([\d.]+) times as fast as the faster peer", readme) == leads
     for text in (readme, page):
-        claims = re.findall(r"([\d.]+(?: to [\d.]+)?) times as fast as llama\.cpp on the same file", text)
-        assert set(claims) == {span(*panels[0].pairs)}
-    assert f"one request it is {span('1_t0')} times when greedy, and {span('1_t1')} times at temperature 1" in readme
+        (caption,) = re.findall(r"!\[([^]]*)\]\([\w./]*peers\.svg\)", text)
+        assert re.findall(r"([\d.]+) times", caption) == leads
 
 
 @pytest.mark.parametrize("wrong", [{"ours": [1, 2]}, {"theirs": [3, 2, 1]}, {"ratio": "2"}, {"peer": 1}, {"more": 1}])
