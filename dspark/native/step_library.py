@@ -14,7 +14,7 @@ from functools import cache
 from dspark.native import kernels
 from dspark.native.loader import Library, Signatures
 
-INTERFACE = 12
+INTERFACE = 13
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
@@ -74,7 +74,7 @@ class Network(ctypes.Structure):
         *((name, Matrix) for name in ("embedding", "head", "own_inputs_embedding", "own_inputs_projection")),
         *((name, _LONG) for name in ("layer_count", "hidden", "heads", "vocabulary", "positions")),
         *((name, _LONG) for name in ("kept_heads", "kept_numbers", "whole_block", "gelu")),
-        *((name, _LONG) for name in ("expert_count", "active_experts", "softmax_of_all")),
+        *((name, _LONG) for name in ("expert_count", "active_experts", "softmax_of_all", "limited_silu")),
         *((name, ctypes.c_double) for name in ("epsilon", "embedding_scale", "residual_scale", "logit_scale")),
         *((name, ctypes.c_double) for name in ("logit_cap", "expert_limit")),
         ("delta", DeltaSizes),
@@ -137,7 +137,11 @@ class Product(ctypes.Structure):
 
 
 class StoredMatrix(ctypes.Structure):
-    _fields_ = [("codes", _POINTER), ("scales", _POINTER), ("stride", _LONG), ("scale_stride", _LONG)]
+    _fields_ = [
+        ("codes", _POINTER),
+        ("scales", _POINTER),
+        *((name, _LONG) for name in ("stride", "scale_stride", "tile")),
+    ]
 
 
 class StoredProduct(ctypes.Structure):
@@ -151,8 +155,8 @@ class StoredProduct(ctypes.Structure):
 
 class Experts(ctypes.Structure):
     _fields_ = [
-        ("matrices", ctypes.POINTER(StoredMatrix)),
-        *((name, _LONG) for name in ("first", "count", "width", "inner")),
+        *((name, Matrix) for name in ("gate", "up", "down")),
+        *((name, _LONG) for name in ("first", "count")),
         ("limit", ctypes.c_double),
     ]
 

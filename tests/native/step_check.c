@@ -1,7 +1,7 @@
 /* The packed pass without Python, for processors that are only emulated: a small random network in every format, by
  * every usable set of instructions. Prints a line for each: instructions, format, narrow, the logits' relative distance
  * from the plain code's, whether rows kept their bits in passes of every size, and a digest of those bits. Products
- * from stored bf16, FP8 and FP4 have the formats 100 to 102. */
+ * from stored bf16, from FP8 in large and small tiles, and experts alone have the formats 100 to 103. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -121,32 +121,34 @@ static int same_in_pieces(int code, const format *f, int narrow, float *logits)
     return !memcmp(pieces, logits, sizeof pieces);
 }
 
-enum { STORED_BF16 = 100, STORED_FP8, STORED_FP4 };
+enum { STORED_BF16 = 100, STORED_FP8, STORED_SMALL_TILES, STORED_FP4 };
 
 static void multiply_stored(int code, int stored, int start, int rows, float *y)
 {
-    static uint8_t codes[3][WIDTH * WIDTH * 2], scales[WIDTH * WIDTH / BLOCK];
+    static uint8_t codes[WIDTH * WIDTH * 2], scales[WIDTH * WIDTH / BLOCK];
     static float x[ROWS * WIDTH], weights[ROWS];
     static int64_t chosen[ROWS];
     if (!weights[0]) {
         for (size_t i = 0; i < sizeof codes; i++)
-            ((uint8_t *)codes)[i] = (uint8_t)(rand() & 0xbf); /* finite in every format */
+            codes[i] = (uint8_t)(rand() & 0xbf); /* finite in every format */
         for (size_t i = 0; i < sizeof scales; i++)
             scales[i] = (uint8_t)(122 + rand() % 3);
         for (int i = 0; i < ROWS * WIDTH; i++)
-            x[i] = sinf(i), weights[i % ROWS] = 1 + i % ROWS;
+            x[i] = sinf(i), weights[i % ROWS] = 1 + i % ROWS, chosen[i % ROWS] = i % ROWS % EXPERTS;
     }
     const crew c = {NULL, 1 + (rows + 1) % 3};
-    stored_matrix m[3];
-    for (int i = 0; i < 3; i++)
-        m[i] = (stored_matrix){codes[i], stored == STORED_BF16 ? NULL : scales, 2 * WIDTH, WIDTH / BLOCK};
-    routed asked = {x + start * WIDTH, weights + start, chosen, y + start * WIDTH, .rows = rows, .k = 1};
-    if (stored != STORED_FP4)
-        dspark_step_stored_product(code, &(stored_product){m[0], WIDTH, WIDTH, asked.x, asked.y, rows}, &c);
-    else
-        while ((asked.scratch_bytes = dspark_step_experts(code, &(experts){m, 0, 1, WIDTH, WIDTH, 1.5}, &asked, &c)))
-            asked.scratch = aligned_alloc(64, asked.scratch_bytes);
-    free(asked.scratch);
+    const int tile = stored == STORED_BF16 ? 0 : stored == STORED_FP8 ? STORED_TILE : BLOCK;
+    const stored_matrix m = {codes, tile ? scales : NULL, 2 * WIDTH, WIDTH / BLOCK, tile};
+    routed asked = {x + start * WIDTH, weights + start, chosen + start, y + start * WIDTH, .rows = rows, .k = 1};
+    if (stored != STORED_FP4) {
+        dspark_step_stored_product(code, &(stored_product){m, WIDTH, WIDTH, asked.x, asked.y, rows}, &c);
+        return;
+    }
+    srand(1);
+    const matrix all = random_matrix(code, &(format){39, 17, 32, 0, 0, 0x78}, 0, 2 * WIDTH);
+    while ((asked.scratch_bytes = dspark_step_experts(code, &(experts){all, all, all, 1, 2, 1.5}, &asked, &c)))
+        asked.scratch = aligned_alloc(64, asked.scratch_bytes);
+    free(asked.scratch), free(all.panels);
 }
 
 static int stored_same_in_pieces(int code, int stored, float *y)

@@ -19,7 +19,7 @@ from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.drafters.kind import Drafter, Loading
 from dspark.hub.model_files import described, find_files
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.engines.engine import Options
+from dspark.models.engines.engine import PACKED, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.weight_files import has_drafter
 from dspark.targets.identity import token_map_hash
@@ -142,4 +142,5 @@ def _network(location: Path, target: TargetOutline, loading: Loading) -> tuple[V
     from dspark.drafters.deepseek_v4.network import V4Network
     from dspark.models.engines.on_torch.loading import DTYPES
 
-    return V4Network(whole, stored, loading.device, DTYPES[loading.dtype], loading.group), whole
+    narrow = loading.dtype == PACKED
+    return V4Network(whole, stored, loading.device, DTYPES[loading.dtype], loading.group, narrow), whole

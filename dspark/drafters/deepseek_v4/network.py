@@ -33,7 +33,7 @@ from dspark.models.files.safetensors_file import RawTensor
 class V4Network(TorchBlockNetwork[Tensor]):
     """Its memory is a ring of keys [stages, slots, tail, head_dim]: they carry their position, so any order will do.
 
-    stored: the tensors of `tensors.table`. ranks: where given, this is one rank's part.
+    stored: the tensors of `tensors.table`. ranks: where given, this is one rank's part. narrow: see `Experts`.
     """
 
     config: V4Config
@@ -45,6 +45,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,
         ranks: Ranks | None = None,
+        narrow: bool = False,
     ) -> None:
         c, (rank, size) = config, (ranks.rank, ranks.size) if ranks else (0, 1)
         if size > c.experts:
@@ -53,7 +54,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self.config = replace(c, draft_vocab_size=len(self._tokens))
         self.device, self.dtype = torch.device(device), dtype
         self._summed = ranks.sum_tensor if ranks else lambda whole: whole
-        weights, last = Weights(stored, self.device, dtype, c.design.tile), f"mtp.{c.stages - 1}."
+        weights, last = Weights(stored, self.device, dtype, c.design.tile, narrow), f"mtp.{c.stages - 1}."
         self._embedding = weights.table(EMBEDDING, self._tokens)
         self._noise = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
         self._main, self._main_norm = weights.matrix("mtp.0.main_proj.weight"), weights.floats("mtp.0.main_norm.weight")

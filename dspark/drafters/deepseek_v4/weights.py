@@ -1,4 +1,4 @@
-"""From the tensors in the files to what a device computes with. On a CPU nothing large is copied or widened."""
+"""From the tensors in the files to what a device computes with. On a CPU nothing large is widened."""
 
 from __future__ import annotations
 
@@ -21,10 +21,15 @@ _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
 class Weights:
-    """stored: as `V4Checkpoint` has checked them. dtype: of the activations that meet large matrices. tile: of FP8."""
+    """stored: as `V4Checkpoint` has checked them. dtype: of the activations that meet large matrices. tile: of FP8.
 
-    def __init__(self, stored: Mapping[str, RawTensor], device: torch.device, dtype: torch.dtype, tile: int) -> None:
-        self._stored, self.device, self.dtype, self._tile = stored, device, dtype, tile
+    narrow: see `Experts`.
+    """
+
+    def __init__(
+        self, stored: Mapping[str, RawTensor], device: torch.device, dtype: torch.dtype, tile: int, narrow: bool
+    ) -> None:
+        self._stored, self.device, self.dtype, self._tile, self._narrow = stored, device, dtype, tile, narrow
 
     def floats(self, name: str, rows: range | None = None) -> Tensor:
         """A small tensor, in fp32."""
@@ -50,7 +55,7 @@ class Weights:
         if in_floats:
             raise ModelConfigError(f"{in_floats[0]} is stored in floats, and other experts in FP4: they must be alike")
         coded = [[(self._stored[name].data, self._stored[scale_of(name)].data) for name in expert] for expert in names]
-        return Experts(coded, held.start, limit, self.device, self.dtype)
+        return Experts(coded, held.start, limit, self.device, self.dtype, self._narrow)
 
     def _product(self, name: str, rows: range) -> Product:
         part, tile = self._stored[name].rows(rows), self._tile

@@ -1,17 +1,17 @@
 """`dspark bench deepseek-v4`: a worker's memory beside its files, and its round beside a reading of as many bytes.
 
 The worker is a process of its own, and is asked through the drafting client as vLLM asks it. It does not say which
-experts a round chose, so this process computes the same block once more and counts them.
+experts a round chose, so this process computes the same blocks beforehand and counts them.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import cycle
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -56,15 +56,15 @@ class Touched:
 
     def __init__(self, checkpoint: V4Checkpoint) -> None:
         c = self._config = checkpoint.config
-        self._network = V4Network(c, checkpoint.tensors())
+        self._network = V4Network(c, checkpoint.tensors(), narrow=True)
         self._memory, self._end = self._network.new_memory(1, c.tail), 0
         sizes = {name: size_in_file(name, entry) for name, entry in tensors.table(c).items()}
         self._expert = sum(size for name, size in sizes.items() if name.startswith("mtp.0.ffn.experts.0."))
-        looked_up = (tensors.EMBEDDING, "markov_w1.weight")
+        looked_up, multiplied = tensors.markov(c)
         self._others = sum(
-            size * (c.block_size if name.endswith("markov_w2.weight") else 1)
+            size * (c.block_size if name == multiplied else 1)
             for name, size in sizes.items()
-            if ".ffn.experts." not in name and not name.endswith(looked_up)
+            if ".ffn.experts." not in name and name not in (tensors.EMBEDDING, looked_up)
         )
 
     @torch.inference_mode()
@@ -87,15 +87,17 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
         raise UserError("this measures the compiled kernels: install with a C compiler, and without DSPARK_NATIVE=0")
     checkpoint = V4Checkpoint(ModelFiles(directory))
     files = sorted((np.memmap(path, np.uint8, "r") for path in checkpoint.paths()), key=len)
-    steps, turns, stages = _steps(checkpoint, WARM_UP + rounds), [], cycle(files[-checkpoint.config.stages :])
+    steps, turns = _steps(checkpoint, WARM_UP + rounds), []
+    log("counting the experts of each round")
+    touched = list(map(Touched(checkpoint).by, steps))
+    gc.collect()  # that network has as much memory as the worker's, and mocks hold it in a circle
     log("one rank")
-    touched = Touched(checkpoint)
-    for file in files[-checkpoint.config.stages :]:
-        _reading_ms(file, len(file), threads)  # so that no turn waits for the disk
+    began = time.perf_counter()
     with _worker(directory, ["--threads", str(threads)]) as (ask, memory):
-        for step in steps:
-            experts, size = touched.by(step)
-            reading = _reading_ms(next(stages), size, threads)
+        start_s = time.perf_counter() - began
+        _reading_ms(files[-1], len(files[-1]), threads)  # so that no turn waits for the disk
+        for step, (experts, size) in zip(steps, touched, strict=True):
+            reading = _reading_ms(files[-1], size, threads)
             turns.append({"experts": experts, "bytes": size, "reading": reading, **ask(step)})
         (alone,) = memory()
     log("two ranks")
@@ -109,6 +111,7 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
         "instructions": best_instructions(),
         "threads": threads,
         "files_gb": round(stored / 1e9, 3),
+        "start_s": round(start_s, 1),
         "resident_gb": round(alone / 1e9, 3),
         "ratio_memory_to_files": round(alone / stored, 3),
         "experts_a_round": median(turn["experts"] for turn in counted),

@@ -209,6 +209,7 @@ def bench_deepseek_v4(
     checkpoint: Annotated[
         Path, typer.Option(help="A directory with the model; a new or empty one gets 13 GB of random weights.")
     ],
+    v41: Annotated[bool, typer.Option("--v41", help="Write DeepSeek-V4.1's drafter instead, with 11 GB.")] = False,
     small: Annotated[bool, typer.Option("--small", help="Write 8 MB instead, to try the command.")] = False,
     threads: Threads = None,
     rounds: Annotated[
@@ -223,7 +224,8 @@ def bench_deepseek_v4(
     from dspark.random_models import random_v4
 
     if not (directory / "config.json").is_file():
-        random_v4.write(directory, random_v4.SMALL if small else random_v4.FLASH, progress)
+        whole, tiny = (random_v4.FLASH_V41, random_v4.SMALL_V41) if v41 else (random_v4.FLASH, random_v4.SMALL)
+        random_v4.write(directory, tiny if small else whole, progress)
     typer.echo(step.shown(deepseek_v4.run(directory, rounds, machine.threads or 1, progress), as_json=as_json))
 
 

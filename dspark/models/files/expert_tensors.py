@@ -80,8 +80,7 @@ def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
 
 
 def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
-    """parts: `NAME_blocks` [experts, outputs, blocks, 16] and `NAME_scales`, as gpt-oss is published. A byte of a block
-    has two neighbours there, and numbers that are 16 apart in a GGUF."""
+    """parts: `NAME_blocks` [experts, outputs, blocks, 16] and `NAME_scales`, as gpt-oss is published."""
     blocks, scales = parts
     in_bytes = blocks.dtype == "U8" and scales.dtype in ("U8", "F8_E8M0") and blocks.data.size
     if not in_bytes or len(scales.shape) != 3 or blocks.shape != (*scales.shape, 16):
@@ -89,13 +88,17 @@ def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
     count, outputs, length = scales.shape
 
     def matrix(index: int) -> np.ndarray:
-        first, second = blocks.data[index].view("<u8").reshape(-1, 2).T
-        low = np.uint64(0x0F0F0F0F0F0F0F0F)
-        out = np.empty((len(first), 17), np.uint8)
-        with read_once(blocks.data[index], scales.data[index]):
-            even, odd = (first & low) | (second & low) << 4, (first >> 4 & low) | (second & ~low)
-            out[:, 0] = scales.data[index]
-        out[:, 1::2], out[:, 2::2] = even.view(np.uint8).reshape(-1, 8), odd.view(np.uint8).reshape(-1, 8)
-        return out.reshape(outputs, -1)
+        return mxfp4_rows(blocks.data[index], scales.data[index]).reshape(outputs, -1)
 
     return StoredTensor(int(Kind.MXFP4), Stack(count, outputs, matrix), (count, outputs, length * 32))
+
+
+def mxfp4_rows(codes: np.ndarray, scales: np.ndarray) -> np.ndarray:
+    """GGUF's blocks [blocks, 17]. A byte of `codes` has two neighbours, and one of a GGUF numbers that are 16 apart."""
+    low, out = np.uint64(0x0F0F0F0F0F0F0F0F), np.empty((scales.size, 17), np.uint8)
+    with read_once(codes, scales):
+        first, second = codes.view("<u8").reshape(-1, 2).T
+        even, odd = (first & low) | (second & low) << 4, (first >> 4 & low) | (second & ~low)
+        out[:, 0] = scales.reshape(-1)
+    out[:, 1::2], out[:, 2::2] = even.view(np.uint8).reshape(-1, 8), odd.view(np.uint8).reshape(-1, 8)
+    return out

@@ -33,7 +33,7 @@ typedef struct {
 /* Which experts the rows of a pass have chosen in the layer at hand. Choice c is one of row c / active_experts. */
 typedef struct {
     float *scores;    /* [rows, experts rounded up to BLOCK] */
-    int32_t *experts; /* of each choice */
+    int32_t *experts; /* of each choice; -1 for one that another rank holds */
     float *weights;   /* of each choice */
     int32_t *choices; /* ordered by expert */
     int32_t *ends;    /* of each expert's among them */
@@ -68,6 +68,7 @@ struct member {
     const key_values *cache;
     const pass *pass;
     const tapped *tapped; /* NULL unless the pass makes a drafter's context rows */
+    const crew *crew;     /* NULL where the process's own team works */
     int number, members;
     /* shared */
     float *x;          /* [rows, hidden] */
@@ -236,7 +237,7 @@ typedef struct {
 static int64_t first_piece(const member *me, int number, int64_t pieces)
 {
     const routing *r = &me->routes;
-    const int64_t total = me->pass->rows * me->net->active_experts + READING_ROWS * r->batch_count;
+    const int64_t total = r->ends[me->net->expert_count - 1] + READING_ROWS * r->batch_count;
     int64_t before = total * pieces * number / me->members, at = 0;
     for (int64_t work; at < r->batch_count; before -= work * pieces, at++)
         if (before < (work = r->batches[at].count + READING_ROWS) * pieces)

@@ -55,7 +55,8 @@ static void group_choices(member *team)
     const int64_t chunk = chunk_rows(team->net->hidden);
     memset(r->ends, 0, (size_t)count * sizeof *r->ends);
     for (int64_t c = 0; c < choices; c++)
-        r->ends[r->experts[c]]++;
+        if (r->experts[c] >= 0)
+            r->ends[r->experts[c]]++;
     r->batch_count = 0;
     for (int64_t expert = 0, first = 0, between = 0; expert < count; expert++) {
         const int64_t end = first + r->ends[expert];
@@ -64,7 +65,8 @@ static void group_choices(member *team)
             r->batches[r->batch_count++] = (batch){expert, first, rows, between};
     }
     for (int32_t c = 0; c < choices; c++)
-        r->choices[r->ends[r->experts[c]]++] = c;
+        if (r->experts[c] >= 0)
+            r->choices[r->ends[r->experts[c]]++] = c;
 }
 
 /* A row's codes and sums as they are, so that it is encoded once however many experts it has. */
@@ -101,6 +103,8 @@ INLINE floats activated(const network *net, floats gate, floats value)
         return (net->gelu ? gelu(gate) : silu(gate)) * value;
     gate = -larger(all(-limit), -gate);
     value = -larger(all(-limit), -larger(all(-limit), value));
+    if (net->limited_silu)
+        return silu(gate) * value;
     return gate / (exponential(gate * -1.702f) + 1.0f) * (value + 1.0f);
 }
 

@@ -7,7 +7,27 @@
  * rows nor the number of threads or ranks change the order of any sum.
  */
 #include "delta_net.h"
-#include "experts.h"
+#include "stored_products.h"
+
+typedef struct {
+    void (*work)(void *, int, int);
+    void *context;
+    int count;
+    _Atomic int next;
+} shares;
+
+/* A crew's threads have no numbers, and there may be fewer than were asked for. */
+static void take_shares(void *context)
+{
+    shares *s = context;
+    for (int number; (number = atomic_fetch_add(&s->next, 1)) < s->count;)
+        s->work(s->context, number, s->count);
+}
+
+static void share_among(const crew *c, void (*work)(void *, int, int), void *context)
+{
+    dspark_crew_run(c, take_shares, &(shares){work, context, (int)c->threads, 0});
+}
 
 static void do_share(void *team, int number, int members)
 {
@@ -23,7 +43,7 @@ static void run(member *team, stage *work)
     team->work = work;
     for (int i = 0; team->claims && i < team->members; i++)
         atomic_store_explicit(&team->claims[i].taken, 0, memory_order_relaxed);
-    dspark_team_share(do_share, team);
+    team->crew ? share_among(team->crew, do_share, team) : dspark_team_share(do_share, team);
 }
 
 /* A stage with little to do for each row: for a few, the caller alone is quicker than the team. */
@@ -238,10 +258,43 @@ static size_t run_pass(const network *net, const key_values *cache, const pass *
     return 0;
 }
 
+/* The stages of a mixture alone, for a network that routes by itself. */
+static size_t run_experts(const experts *e, const routed *asked, const crew *c)
+{
+    const int64_t width = e->gate.inputs, choices = asked->rows * asked->k;
+    const layer only = {.experts = {.gate = e->gate, .up = e->up, .down = e->down}};
+    const network net = {&only,
+                         .layer_count = 1,
+                         .hidden = width,
+                         .expert_count = e->count,
+                         .active_experts = asked->k,
+                         .limited_silu = 1,
+                         .expert_limit = e->limit};
+    member team = {.net = &net, .pass = &(pass){.scratch = asked->scratch, .rows = asked->rows}, .crew = c};
+    const size_t needed = lay_out(&team, (int)c->threads);
+    if (needed > (size_t)asked->scratch_bytes)
+        return needed;
+    const routing *r = &team.routes;
+    team.x = (float *)asked->x; /* these stages only read it */
+    for (int64_t i = 0; i < choices; i++) {
+        const uint64_t held = (uint64_t)asked->chosen[i] - (uint64_t)e->first;
+        r->experts[i] = held < (uint64_t)e->count ? (int32_t)held : -1;
+    }
+    group_choices(&team);
+    if (r->batch_count) {
+        run_normed(&team, expand_batches, (norming){NULL, asked->rows, .readers = {&e->gate, &e->up}});
+        run(&team, contract_batches);
+    }
+    memset(asked->y, 0, (size_t)(asked->rows * width) * 4);
+    for (int64_t i = 0; i < choices; i++)
+        if (r->experts[i] >= 0)
+            add_to(asked->y + i / asked->k * width, r->outputs + i * width, asked->weights[i], width);
+    return 0;
+}
+
 typedef struct {
     const product *asked;
     activations rows;
-    _Atomic int next_share;
 } product_task;
 
 /* A Markov head's product: one row, and panels so short that the way from one to the next would take most of the time.
@@ -276,26 +329,17 @@ static void product_work(void *context, int number, int members)
         multiply(&(member){.number = number, .members = members}, &p->weight, &task->rows, p->rows, p->base, 1, p->y);
 }
 
-/* A crew's threads have no numbers, and there may be fewer than were asked for. */
-static void take_product_shares(void *context)
-{
-    product_task *task = context;
-    const int shares = (int)task->asked->crew->threads;
-    for (int number; (number = atomic_fetch_add(&task->next_share, 1)) < shares;)
-        product_work(task, number, shares);
-}
-
 static size_t run_product(const product *p, int threads)
 {
     arena a = {.base = p->scratch};
     const activations room = take_rows(&a, p->rows, p->weight.inputs);
     if (a.used > (size_t)p->scratch_bytes)
         return a.used;
-    product_task task = {p, WANTED(&room, &p->weight), 0};
+    product_task task = {p, WANTED(&room, &p->weight)};
     for (int64_t r = 0; r < p->rows; r++)
         activate(&task.rows, r, 0, p->x + r * room.inputs, room.inputs);
     if (p->crew)
-        dspark_crew_run(p->crew, take_product_shares, &task);
+        share_among(p->crew, product_work, &task);
     else
         dspark_team_run(product_work, &task, threads);
     return 0;

@@ -118,6 +118,7 @@ typedef struct {
     int64_t whole_block; /* 1: a request's new rows see each other in both directions, as a drafter's block does */
     int64_t gelu;        /* 1: the gate's activation is GELU in its tanh form, not SiLU */
     int64_t expert_count, active_experts, softmax_of_all;
+    int64_t limited_silu; /* 1: experts with a limit are SiLU's, as DeepSeek's are, and not those of gpt-oss */
     double epsilon, embedding_scale, residual_scale, logit_scale;
     double logit_cap, expert_limit; /* 0 for none */
     delta_sizes delta;
@@ -195,12 +196,11 @@ typedef struct {
 } product;
 
 /* A matrix as its file has it: an output's codes are `stride` bytes after those of the one before. FP8 has a scale for
- * each square of STORED_TILE, FP4 for each BLOCK of an output, and bf16 none. Inputs are multiples of STORED_TILE,
- * those of FP4 of twice that. */
+ * each square of `tile`, which is STORED_TILE or BLOCK; for bf16 it is 0. Inputs are multiples of STORED_TILE. */
 #define STORED_TILE 128
 typedef struct {
     const uint8_t *codes, *scales;
-    int64_t stride, scale_stride;
+    int64_t stride, scale_stride, tile;
 } stored_matrix;
 
 /* y [rows, outputs] = x [rows, inputs] @ weight^T, for FP8 and bf16. */
@@ -212,14 +212,15 @@ typedef struct {
     int64_t rows;
 } stored_product;
 
-/* Experts `first` to `first + count - 1`, in FP4: gate and up [inner, width], down [width, inner]. */
+/* Experts `first` to `first + count - 1`, one below the other as in a `mixture`. They compute `limited_silu`. */
 typedef struct {
-    const stored_matrix *matrices; /* [count, 3] */
-    int64_t first, count, width, inner;
+    matrix gate, up, down;
+    int64_t first, count;
     double limit;
 } experts;
 
-/* y [rows, width] = the sum of weights [rows, k] times the experts `chosen` [rows, k] at x [rows, width]. */
+/* y [rows, width] = the sum of weights [rows, k] times the experts `chosen` [rows, k] at x [rows, width]. A row chooses
+ * an expert once at most, and one that is not held counts as zero. */
 typedef struct {
     const float *x, *weights;
     const int64_t *chosen;

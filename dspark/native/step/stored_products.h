@@ -30,14 +30,22 @@ INLINE void stage_halves(const int outputs, const uint8_t *const w[4], int64_t f
     __asm__("" : "+m"(*(char (*)[4 * 128]) to));
 }
 
-/* totals[o][r] += the products of the band's outputs from `first` on with R rows, over inputs `from` to `to`. */
+/* What those halves are multiplied with. */
+INLINE floats tile_scale(const uint64_t side, const stored_matrix *m, uint64_t output, uint64_t input)
+{
+    const int32_t exponent = m->scales[output / side * m->scale_stride + input / side];
+    return (floats)((ints){0} + (exponent << 23)) * 256.0f;
+}
+
+/* totals[o][r] += the products of the band's outputs from `first` on with R rows, over inputs `from` to `to`.
+ * FP8: the side of its tiles, or 0 for bf16. A large tile scales its sums, and a small one its weights. */
 INLINE void stored_rows(const int R, const int FP8, const stored_product *p, const float *x, int64_t first,
                         int64_t from, int64_t to, floats totals[BAND][TILE])
 {
     /* Enough sums to keep the multipliers busy, and no more than there are registers. */
     const int together = R <= 2 ? 4 : 2, bytes = FP8 ? 1 : 2;
     const stored_matrix *m = &p->weight;
-    const int64_t inputs = p->inputs, run = FP8 ? STORED_TILE : to - from;
+    const int64_t inputs = p->inputs, run = FP8 == STORED_TILE ? STORED_TILE : to - from;
     /* The next band is fetched meanwhile, in the order in which it lies. */
     const uint8_t *ahead = m->codes + (first + BAND) * m->stride + from * bytes * BAND;
     for (int o = 0; o < BAND; o += together) {
@@ -53,6 +61,9 @@ INLINE void stored_rows(const int R, const int FP8, const stored_product *p, con
                 UNROLLED for (int j = 0; j < together; j++, ahead += 64)
                     __builtin_prefetch(ahead);
                 shorts staged[4][32 / LANES];
+                floats small[2];
+                BOTH
+                    small[h] = FP8 == BLOCK ? tile_scale(BLOCK, m, first, line + h * BLOCK) : all(1.0f);
                 if (FP8)
                     stage_halves(together, w, line, staged);
                 UNROLLED for (int step = 0; step < 64 / bytes; step += LANES) {
@@ -60,6 +71,9 @@ INLINE void stored_rows(const int R, const int FP8, const stored_product *p, con
                     floats weights[4];
                     UNROLLED for (int j = 0; j < together; j++)
                         weights[j] = FP8 ? from_half((const char *)staged[j] + 2 * step) : from_bf16(w[j] + 2 * i);
+                    UNROLLED for (int j = 0; j < together; j++)
+                        if (FP8 == BLOCK)
+                            weights[j] *= small[step / BLOCK];
                     EACH_ROW {
                         floats value = load(x + r * inputs + i);
                         KEEP(value);
@@ -68,11 +82,7 @@ INLINE void stored_rows(const int R, const int FP8, const stored_product *p, con
                     }
                 }
             }
-            floats scale = all(1.0f);
-            if (FP8) {
-                const int32_t exponent = m->scales[first / STORED_TILE * m->scale_stride + start / STORED_TILE];
-                scale = (floats)((ints){0} + (exponent << 23)) * 256.0f;
-            }
+            const floats scale = FP8 == STORED_TILE ? tile_scale(STORED_TILE, m, first, start) : all(1.0f);
             UNROLLED for (int j = 0; j < together; j++)
                 EACH_ROW
                     totals[o + j][r] = fused(sums[j][r], scale, totals[o + j][r]);
@@ -89,8 +99,10 @@ static void stored_band(const stored_product *p, int64_t first, int64_t row, int
             totals[o][r] = (floats){0};
     for (int64_t from = 0; from < p->inputs; from += PIECE) {
         const int64_t to = least(from + PIECE, p->inputs);
-        if (p->weight.scales) {
-            BY_ROWS(stored_rows, 1, p, x, first, from, to, totals)
+        if (p->weight.tile == STORED_TILE) {
+            BY_ROWS(stored_rows, STORED_TILE, p, x, first, from, to, totals)
+        } else if (p->weight.tile) {
+            BY_ROWS(stored_rows, BLOCK, p, x, first, from, to, totals)
         } else {
             BY_ROWS(stored_rows, 0, p, x, first, from, to, totals)
         }

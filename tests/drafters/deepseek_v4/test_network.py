@@ -13,6 +13,7 @@ from torch.nn import functional as F
 from dspark.drafters.deepseek_v4 import config, network, stage, weights
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.lab.fake_cuda import FakeCuda
+from dspark.models.engines.on_torch.coded import on_cpu
 from tests.drafters.deepseek_v4.checkpoints import CODED, KNOWN, KNOWN_V41, as_published, decoded, in_floats, raw
 
 SMALL, LARGER = config.from_json(KNOWN, 3), config.from_json(CODED, 3)
@@ -161,7 +162,7 @@ def published():
 @pytest.mark.parametrize("rows", [5, 7])
 @pytest.mark.parametrize("length", [3, 8, 9, 20])
 @torch.inference_mode()
-def test_coded_weights_give_the_logits_of_transformers(published, length, rows):
+def test_coded_weights_give_the_logits_of_transformers(published, length, rows, monkeypatch):
     """Dummy tokens stand for the context: in every layer, their normed rows are overwritten."""
     stored, w = published
     model, kept = stages_in_transformers(CODED, w), min(length, 8)
@@ -175,8 +176,10 @@ def test_coded_weights_give_the_logits_of_transformers(published, length, rows):
         attention_mask={"sliding_attention": torch.zeros(1, 1, kept + rows, kept + rows)},
         use_cache=False,
     ).last_hidden_state[0, kept:]
-    base, _ = block_after(V4Network(replace(LARGER, block_size=rows), stored), length)
-    torch.testing.assert_close(base, hidden @ w["head.weight"].T, rtol=0, atol=5e-5)
+    for tolerance in 5e-4, 5e-5:  # compiled experts have activations of 16 bits
+        base, _ = block_after(V4Network(replace(LARGER, block_size=rows), stored), length)
+        torch.testing.assert_close(base, hidden @ w["head.weight"].T, rtol=0, atol=tolerance)
+        monkeypatch.setattr(on_cpu, "takes_experts", lambda: False)
 
 
 def test_keys_are_rounded_as_torch_rounds_to_fp8():

@@ -72,7 +72,7 @@ class Buffer:
             self.array, self.address = np.frombuffer(memory, self.array.dtype), address_of(memory)
         return self.array[:size]
 
-    def lend(self, work: step_library.Pass | step_library.Product, size: int) -> None:
+    def lend(self, work: step_library.Pass | step_library.Product | step_library.Routed, size: int) -> None:
         """Become the scratch memory of `work`, with `size` bytes."""
         self.take(size)
         work.scratch, work.scratch_bytes = self.address, size

@@ -8,11 +8,11 @@ from dspark.models.engines.on_torch.coded import decode_fp4
 LIMIT = 1.5
 
 
-def fp8(outputs, inputs):
+def fp8(outputs, inputs, tile=128):
     random = np.random.default_rng([outputs, inputs])
     codes = random.integers(0, 256, (outputs, inputs), np.uint8)
     codes[codes & 127 == 127] = 1
-    return codes, random.integers(115, 119, (-(-outputs // 128), -(-inputs // 128)), np.uint8)
+    return codes, random.integers(115, 119, (-(-outputs // tile), -(-inputs // tile)), np.uint8)
 
 
 def experts(count, width, inner):

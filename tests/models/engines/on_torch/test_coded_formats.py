@@ -41,13 +41,15 @@ def test_fp4_equals_ggufs_mxfp4():
     assert np.array_equal(decode_fp4(codes, scales).numpy(), theirs)  # as numbers: gguf has no negative zero
 
 
-def test_fp8_follows_its_definition_where_the_last_tiles_are_cut():
-    codes, scales = random_bytes(300, 136), random_bytes(3, 2, low=100, high=150)
+@pytest.mark.parametrize(("tile", "tiles"), [(128, (3, 2)), (32, (10, 5))])
+def test_fp8_follows_its_definition_where_the_last_tiles_are_cut(tile, tiles):
+    codes, scales = random_bytes(300, 136), random_bytes(*tiles, low=100, high=150)
     exponent, mantissa = codes.astype(int) >> 3 & 15, codes & 7
     values = np.where(exponent, (1 + mantissa / 8) * 2.0 ** (exponent - 7), mantissa * 2.0**-9)
     values = np.where(codes & 127 == 127, np.nan, np.where(codes & 128, -values, values))
-    rows, columns = np.indices(codes.shape) // 128
-    assert same_bits(decode_fp8(codes, scales), torch.tensor(values * 2.0 ** (scales[rows, columns] - 127.0)).float())
+    rows, columns = np.indices(codes.shape) // tile
+    wanted = torch.tensor(values * 2.0 ** (scales[rows, columns] - 127.0)).float()
+    assert same_bits(decode_fp8(codes, scales, tile), wanted)
 
 
 def test_scales_of_another_shape_are_refused():

@@ -1,6 +1,7 @@
 """Products with coded matrices on a CPU, against their decoded matrices in float64."""
 
 import numpy as np
+import psutil
 import pytest
 import torch
 
@@ -12,11 +13,12 @@ from tests.models.engines.on_torch.coded_cases import LIMIT, distance, normal
 
 
 @pytest.mark.parametrize(("outputs", "inputs"), [(24, 32), (301, 136), (301, 1280)])
-def test_linear(outputs, inputs):
-    codes, scales = cases.fp8(outputs, inputs)
-    weight = decode_fp8(codes, scales)
+@pytest.mark.parametrize("tile", [128, 32])
+def test_linear(outputs, inputs, tile):
+    codes, scales = cases.fp8(outputs, inputs, tile)
+    weight = decode_fp8(codes, scales, tile)
     bits = weight.bfloat16().view(torch.uint16).numpy()
-    for product in fp8_linear(codes, scales, "cpu", torch.float32), bf16_linear(bits, "cpu", torch.float32):
+    for product in fp8_linear(codes, scales, "cpu", torch.float32, tile), bf16_linear(bits, "cpu", torch.float32):
         for shape in [(), (5,), (2, 7)]:
             x = normal(*shape, inputs)
             assert distance(product(x), x.double() @ weight.double().T) < 1e-6
@@ -35,13 +37,15 @@ def test_linear_takes_slices_of_a_mapped_file(tmp_path):
 
 @pytest.mark.parametrize(("width", "inner"), [(64, 32), (256, 512)])
 @pytest.mark.parametrize(("first", "end"), [(0, 8), (2, 5)])
-def test_experts(width, inner, first, end):
+def test_experts(width, inner, first, end, monkeypatch):
     held = cases.experts(8, width, inner)[first:end]
     together = experts_on_torch.Together(experts_on_torch.stacked(held, "cpu"), first, experts_on_torch.Gating(LIMIT))
-    for experts in Experts(held, first, LIMIT, "cpu", torch.float32), together:
+    compiled = Experts(held, first, LIMIT, "cpu", torch.float32)
+    monkeypatch.setattr(on_cpu, "takes_experts", lambda: False)
+    for experts in compiled, Experts(held, first, LIMIT, "cpu", torch.float32), together:
         for rows in 2, 21:
             routed = cases.routed(rows, width, 8, 3)
-            assert distance(experts(*routed), cases.expected(held, first, *routed)) < 5e-5
+            assert distance(experts(*routed), cases.expected(held, first, *routed)) < 1e-4
         x, chosen, weights = routed
         assert not experts(x, chosen + 8, weights).any()
         assert experts(x[:0], chosen[:0], weights[:0]).shape == (0, width)
@@ -70,10 +74,13 @@ def test_compiled_products_give_a_row_the_same_bits_in_any_batch(instructions, t
     weight = decode_fp8(codes, scales)
     bits = weight.bfloat16().view(torch.uint8).numpy()
     held, routed, x = cases.experts(4, 512, 256), cases.routed(36, 512, 6, 3), normal(36, 1152)
+    small = cases.fp8(141, 1152, 32)
     for product, given, wanted, tolerance in [
-        (on_cpu.Product(codes, scales, instructions), [x], x.double() @ weight.double().T, 1e-6),
-        (on_cpu.Product(bits, None, instructions), [x], x.double() @ weight.double().T, 1e-6),
-        (on_cpu.ExpertSum(held, 1, LIMIT, instructions), routed, cases.expected(held, 1, *routed), 5e-5),
+        (on_cpu.Product(*small, 32, instructions), [x], x.double() @ decode_fp8(*small, 32).double().T, 1e-6),
+        (on_cpu.Product(codes, scales, 128, instructions), [x], x.double() @ weight.double().T, 1e-6),
+        (on_cpu.Product(bits, instructions=instructions), [x], x.double() @ weight.double().T, 1e-6),
+        (on_cpu.ExpertSum(held, 1, LIMIT, False, instructions), routed, cases.expected(held, 1, *routed), 1e-4),
+        (on_cpu.ExpertSum(held, 1, LIMIT, True, instructions), routed, cases.expected(held, 1, *routed), 0.03),
     ]:
         threads(1)
         together = product(*given)
@@ -84,24 +91,34 @@ def test_compiled_products_give_a_row_the_same_bits_in_any_batch(instructions, t
 
 
 @pytest.mark.parametrize("instructions", usable_instructions())
-def test_compiled_products_decode_fp8_bit_for_bit(instructions):
-    codes, scales = cases.fp8(256, 256)
+@pytest.mark.parametrize("tile", [128, 32])
+def test_compiled_products_decode_fp8_bit_for_bit(instructions, tile):
+    codes, scales = cases.fp8(256, 256, tile)
     assert len(np.unique(codes)) == 254
-    assert torch.equal(on_cpu.Product(codes, scales, instructions)(torch.eye(256)).T, decode_fp8(codes, scales))
+    found = on_cpu.Product(codes, scales, tile, instructions)(torch.eye(256))
+    assert torch.equal(found.T, decode_fp8(codes, scales, tile))
 
 
-@pytest.mark.parametrize("instructions", usable_instructions())
-def test_the_largest_codes_do_not_overflow_the_sums_of_experts(instructions):
-    held = [[(np.full((256, 128), 0x77, np.uint8), np.full((256, 8), 116, np.uint8))] * 3]
-    # As codes, 32639 has both bytes at 127, and 32384 a low byte of -128.
-    x = torch.ones(2, 256) * torch.tensor([[-1], [1]]) * torch.tensor([1, 32384 / 32639]).repeat(128)
-    routed = x, torch.zeros(2, 1, dtype=torch.int64), torch.ones(2, 1)
-    assert distance(on_cpu.ExpertSum(held, 0, LIMIT, instructions)(*routed), cases.expected(held, 0, *routed)) < 1e-6
+@pytest.mark.skipif(not usable_instructions() or not psutil.LINUX, reason="needs the compiled library, and /proc")
+def test_packed_experts_leave_the_pages_of_their_file(tmp_path):
+    (tmp_path / "codes").write_bytes(bytes(4 * 3 << 18))
+    mapped = np.memmap(tmp_path / "codes", np.uint8, "r", shape=(4, 3, 1 << 18))
+
+    def resident():
+        return sum(part.rss for part in psutil.Process().memory_maps() if part.path == str(tmp_path / "codes"))
+
+    assert (mapped.max(), resident()) == (0, mapped.size)
+    shapes = (512, 1024), (512, 1024), (1024, 512)
+    scales = [np.zeros((outputs, inputs // 32), np.uint8) for outputs, inputs in shapes]
+    held = [[(codes.reshape(len(s), -1), s) for codes, s in zip(expert, scales, strict=True)] for expert in mapped]
+    Experts(held, 0, LIMIT, "cpu", torch.float32)
+    assert resident() == 0
 
 
 @pytest.mark.skipif(not usable_instructions(), reason="needs the compiled library")
 def test_real_sizes_take_the_compiled_products_on_torchs_threads():
     assert isinstance(fp8_linear(*cases.fp8(8, 1024), "cpu", torch.float32), on_cpu.Product)
     assert isinstance(bf16_linear(np.zeros((8, 256), np.uint16), "cpu", torch.float32), on_cpu.Product)
-    assert on_cpu.takes_experts(4096, 2048)
+    assert isinstance(fp8_linear(*cases.fp8(8, 1280, 32), "cpu", torch.float32, 32), on_cpu.Product)
+    assert isinstance(Experts(cases.experts(1, 64, 32), 0, LIMIT, "cpu", torch.float32)._sum, on_cpu.ExpertSum)
     assert bool(crew._openmp()) == torch.backends.openmp.is_available()

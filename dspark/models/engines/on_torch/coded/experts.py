@@ -19,11 +19,18 @@ RoutedSum = Callable[[Tensor, Tensor, Tensor], Tensor]
 class Experts:
     """An expert is `w2 @ (silu(min(w1 @ x, limit)) * clip(w3 @ x, -limit, limit))`.
 
-    matrices: those of the experts `first`, `first + 1` and so on, which this process holds.
+    matrices: those of the experts `first`, `first + 1` and so on, which this process holds. narrow: compiled
+    code on a CPU rounds activations to 8 bits, and not to 16.
     """
 
     def __init__(
-        self, matrices: Sequence[Expert], first: int, limit: float, device: torch.device | str, dtype: torch.dtype
+        self,
+        matrices: Sequence[Expert],
+        first: int,
+        limit: float,
+        device: torch.device | str,
+        dtype: torch.dtype,
+        narrow: bool = False,
     ) -> None:
         held = [[(as_bytes(codes), as_bytes(scales)) for codes, scales in expert] for expert in matrices]
         self._width = _width(held)
@@ -31,8 +38,8 @@ class Experts:
         self._sum: RoutedSum
         if torch.device(device).type != "cpu":
             self._sum = on_gpu(experts_on_torch.stacked(held, device), first, Gating(limit), dtype)
-        elif on_cpu.takes_experts(self._width, len(held[0][0][0])):
-            self._sum = on_cpu.ExpertSum(held, first, limit)
+        elif on_cpu.takes_experts():
+            self._sum = on_cpu.ExpertSum(held, first, limit, narrow)
         else:
             self._sum = experts_on_torch.OneByOne(
                 lambda matrix, expert, x: x.float() @ decode_fp4(*held[expert][matrix]).T,
@@ -43,7 +50,8 @@ class Experts:
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         """The weighted sum [rows, d] of the experts `chosen` [rows, k] at x [rows, d]; those of others count as zero.
 
-        On a GPU nothing is read on the host and no shape depends on data, so a CUDA graph can hold the call.
+        A row chooses an expert once at most. On a GPU nothing is read on the host and no shape depends on data, so a
+        CUDA graph can hold the call.
         """
         if x.shape != (len(chosen), self._width) or chosen.ndim != 2 or chosen.shape != weights.shape:
             shapes = [list(tensor.shape) for tensor in (x, chosen, weights)]

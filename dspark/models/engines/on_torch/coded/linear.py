@@ -35,8 +35,8 @@ def fp8_linear(
     """weight: codes [out, in]; scale: [out / tile, in / tile], rounded up. tile: 128 or 32."""
     weight, scale = as_bytes(weight), as_bytes(scale)
     check_fp8(weight, scale, tile)
-    if torch.device(device).type == "cpu" and tile == FP8_TILE and on_cpu.takes(weight.shape[1]):
-        return on_cpu.Product(weight, scale)
+    if torch.device(device).type == "cpu" and on_cpu.takes(weight.shape[1]):
+        return on_cpu.Product(weight, scale, tile)
 
     def decoded(rows: slice) -> Tensor:
         tiles = slice(rows.start // tile, rows.stop // tile)
@@ -49,7 +49,7 @@ def bf16_linear(bits: np.ndarray, device: torch.device | str, dtype: torch.dtype
     """bits: [out, in] of 16 bits, or the same as bytes, [out, 2 * in]."""
     bits = as_bytes(bits)
     if torch.device(device).type == "cpu" and on_cpu.takes(bits.shape[1] // 2):
-        return on_cpu.Product(bits, None)
+        return on_cpu.Product(bits)
     return _on_torch(lambda rows: decode_bf16(bits[rows]), bits.shape[0], bits.shape[1] // 2, device, dtype)
 
 

@@ -1,21 +1,28 @@
-"""The compiled products of a CPU, straight from the stored bytes (`stored_products.h` and `experts.h`).
+"""The compiled products of a CPU: FP8 and bf16 straight from the stored bytes (`stored_products.h`), and experts
+from panels, by the stages of the packed pass (`mixture.h`).
 
-They compute in fp32, on torch's threads, and a row has the same bits in any batch.
+They run on torch's threads, and a row has the same bits in any batch.
 """
 
 from __future__ import annotations
 
 import mmap
 from collections.abc import Sequence
+from functools import lru_cache
 
 import numpy as np
 import torch
+from gguf import GGMLQuantizationType as Kind
 from torch import Tensor
 
-from dspark.models.engines.on_torch.coded.formats import Expert
+from dspark.models.engines.on_torch.coded.formats import FP4_BLOCK, Coded, Expert
 from dspark.models.engines.on_torch.crew import torchs_crew
-from dspark.models.engines.packed.weights import best_instructions
+from dspark.models.engines.packed.weights import Buffer, Panels, best_instructions
+from dspark.models.files.expert_tensors import mxfp4_rows
+from dspark.models.files.stored_tensor import Stack, StoredTensor
 from dspark.native import step_library
+
+_MATRICES = "gate", "up", "down"
 
 
 def takes(inputs: int) -> bool:
@@ -23,28 +30,28 @@ def takes(inputs: int) -> bool:
     return step_library.library() is not None and inputs % 128 == 0
 
 
-def takes_experts(width: int, inner: int) -> bool:
-    return step_library.library() is not None and width % 256 == inner % 256 == 0
+def takes_experts() -> bool:
+    return step_library.library() is not None
 
 
-class _Kernel:
-    def __init__(self, arrays: Sequence[np.ndarray], instructions: str | None) -> None:
+class Product:
+    """`y = x @ weight.T` for FP8 codes with the scales of their tiles, or for the bytes of bf16 without."""
+
+    def __init__(
+        self, codes: np.ndarray, scales: np.ndarray | None = None, tile: int = 0, instructions: str | None = None
+    ) -> None:
         native = step_library.library()
         assert native is not None
-        self._native, self._arrays = native, arrays  # compiled code holds their addresses
+        if tile not in ((0,) if scales is None else (32, 128)):
+            raise ValueError(f"compiled code has no tiles of {tile}")
+        self._native, self._arrays = native, (codes, scales)  # compiled code holds their addresses
         self._code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
-        for array in arrays:
-            # A mapped file is read now, not by the first rounds that choose each expert.
-            (array.reshape(1, -1) if array.flags.c_contiguous else array)[:, :: mmap.PAGESIZE].max(initial=0)
-
-
-class Product(_Kernel):
-    """`y = x @ weight.T` for FP8 codes with their scales, or for the bytes of bf16 without."""
-
-    def __init__(self, codes: np.ndarray, scales: np.ndarray | None, instructions: str | None = None) -> None:
-        super().__init__([codes] if scales is None else [codes, scales], instructions)
-        self._matrix = _described(codes, scales)
+        self._matrix = step_library.StoredMatrix(codes.ctypes.data, stride=codes.strides[0], tile=tile)
+        if scales is not None:
+            self._matrix.scales, self._matrix.scale_stride = scales.ctypes.data, scales.strides[0]
         self._outputs, self._inputs = len(codes), codes.shape[1] // (2 if scales is None else 1)
+        # A mapped file is read now, not by the first round.
+        (codes.reshape(1, -1) if codes.flags.c_contiguous else codes)[:, :: mmap.PAGESIZE].max(initial=0)
 
     def __call__(self, x: Tensor) -> Tensor:
         if x.shape[-1] != self._inputs or not x.is_cpu:
@@ -58,29 +65,35 @@ class Product(_Kernel):
         return y.to(x.dtype)
 
 
-class ExpertSum(_Kernel):
-    """What `Experts` computes, for matrices and arguments whose shapes it has checked."""
+class ExpertSum:
+    """What `Experts` computes, for matrices and arguments whose shapes it has checked. narrow: see `step.h`."""
 
-    def __init__(self, held: Sequence[Expert], first: int, limit: float, instructions: str | None = None) -> None:
-        matrices = [matrix for expert in held for matrix in expert]
-        super().__init__([array for matrix in matrices for array in matrix], instructions)
-        described = (step_library.StoredMatrix * len(matrices))(*(_described(*matrix) for matrix in matrices))
-        inner, width = len(matrices[0][0]), len(matrices[2][0])
-        self._experts = step_library.Experts(described, first, len(held), width, inner, limit)
-        self._scratch = torch.empty(0, dtype=torch.uint8)
+    def __init__(
+        self, held: Sequence[Expert], first: int, limit: float, narrow: bool, instructions: str | None = None
+    ) -> None:
+        stacks = {name: _stack(column) for name, column in zip(_MATRICES, zip(*held, strict=True), strict=True)}
+        self._panels, self._scratch, self._asked = Panels(stacks, instructions), Buffer(np.uint8), step_library.Routed()
+        packed = (self._panels.matrix(name, narrow=narrow) for name in _MATRICES)
+        self._experts = step_library.Experts(*packed, first, len(held), limit)
+        self._panels.forget_file()
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         given = [x.float().contiguous(), weights.float().contiguous(), chosen.long().contiguous()]
-        y = torch.empty_like(given[0])
-        addresses = [tensor.data_ptr() for tensor in (*given, y)]
-        while True:
-            asked = step_library.Routed(*addresses, self._scratch.data_ptr(), len(self._scratch), *chosen.shape)
-            if not (needed := self._native.dspark_step_experts(self._code, self._experts, asked, torchs_crew())):
-                return y
-            self._scratch = torch.empty(needed, dtype=torch.uint8)
+        y, asked, panels = torch.empty_like(given[0]), self._asked, self._panels
+        asked.x, asked.weights, asked.chosen, asked.y = (tensor.data_ptr() for tensor in (*given, y))
+        asked.rows, asked.k = chosen.shape
+        while needed := panels.native.dspark_step_experts(panels.code, self._experts, asked, torchs_crew()):
+            self._scratch.lend(asked, needed)
+        return y
 
 
-def _described(codes: np.ndarray, scales: np.ndarray | None) -> step_library.StoredMatrix:
-    if scales is None:
-        return step_library.StoredMatrix(codes.ctypes.data, None, codes.strides[0], 0)
-    return step_library.StoredMatrix(codes.ctypes.data, scales.ctypes.data, codes.strides[0], scales.strides[0])
+def _stack(matrices: Sequence[Coded]) -> StoredTensor:
+    """One matrix of every expert. Each leaves the file's pages when it has been read, so none is in memory twice."""
+    outputs, blocks = matrices[0][1].shape
+
+    @lru_cache(1)  # a piece that is packed may end within a matrix
+    def matrix(index: int) -> np.ndarray:
+        return mxfp4_rows(*matrices[index]).reshape(outputs, -1)
+
+    shape = len(matrices) * outputs, blocks * FP4_BLOCK
+    return StoredTensor(int(Kind.MXFP4), Stack(len(matrices), outputs, matrix), shape)
