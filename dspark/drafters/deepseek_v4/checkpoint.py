@@ -16,6 +16,10 @@ from dspark.models.files.weight_files import DRAFTER_PREFIX
 from dspark.targets.outline import TargetOutline
 
 _REMEDY = "fetch the checkpoint as DeepSeek publishes it"
+_FOR_A_COPY = (
+    "this is a copy in {}, whose drafter dspark cannot read. Give the worker the release that it was made "
+    'from, and the plugin the same as "target" in speculator_options'
+)
 _FOR_IMAGES = ".ffn.gate.bias_vl"
 """The routing bias of image tokens. A block holds none: its anchor and its drafts are text."""
 
@@ -27,14 +31,18 @@ class V4Checkpoint:
         self.files, self._name = files, files.repository or files.directory
         places = files.tensors()
         with naming(file := files.directory / "config.json"):
-            self.config = config.from_json(read_json(file), tensors.stage_count(places))
+            self.config = config.from_json(stated := read_json(file), tensors.stage_count(places))
+        self._remedy = _REMEDY
+        coding = stated.get("quantization_config")
+        if isinstance(coding, dict) and coding.get("quant_method") not in (None, "fp8"):
+            self._remedy = _FOR_A_COPY.format(coding["quant_method"])
         self._table = tensors.table(self.config)
         self._of_target: dict[str, Entry] = {}
         if not {EMBEDDING, HEAD} & places.keys():  # then the target has them under other names
             self._of_target = {name: self._table.pop(name) for name in (EMBEDDING, HEAD)}
         known = {stored for name, entry in self._table.items() for stored in tensors.in_file(name, entry)}
         if missing := next((name for name in self._table if name not in places), None):
-            raise ModelConfigError(f"{self._name} lacks the tensor {missing}: {_REMEDY}")
+            raise ModelConfigError(f"{self._name} lacks the tensor {missing}: {self._remedy}")
         for name in places:
             if name.startswith(DRAFTER_PREFIX) and name not in known and not name.endswith(_FOR_IMAGES):
                 raise ModelConfigError(
@@ -67,15 +75,15 @@ class V4Checkpoint:
         wanted = tensors.in_file(name, entry)
         if name in found and found[name].dtype in FLOATS:
             if tensors.scale_of(name) in found:
-                raise ModelConfigError(f"{self._name}: {name} is stored in floats and has scales too: {_REMEDY}")
+                raise ModelConfigError(f"{self._name}: {name} is stored in floats and has scales too: {self._remedy}")
             wanted = {name: (found[name].dtype, entry.shape)}
         elif entry.format == "FP4" and entry.shape[1] % tensors.FP4_RUN:
-            raise ModelConfigError(f"{self._name}: {name} in FP4 cannot have {entry.shape[1]} inputs: {_REMEDY}")
+            raise ModelConfigError(f"{self._name}: {name} in FP4 cannot have {entry.shape[1]} inputs: {self._remedy}")
         for part, (dtype, shape) in wanted.items():
             if part not in found:
-                raise ModelConfigError(f"{self._name} lacks the tensor {part}: {_REMEDY}")
+                raise ModelConfigError(f"{self._name} lacks the tensor {part}: {self._remedy}")
             if (found[part].dtype, found[part].shape) != (dtype, shape):
                 raise ModelConfigError(
                     f"{self._name}: {part} is {found[part].dtype} {list(found[part].shape)}, and config.json calls for "
-                    f"{dtype} {list(shape)}: {_REMEDY}"
+                    f"{dtype} {list(shape)}: {self._remedy}"
                 )

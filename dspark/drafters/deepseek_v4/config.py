@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, check_sizes, fields_of, integer, positive
 from dspark.models.files.weight_files import V4_DRAFTER_MARK
 
+LEAST_PEAK = 1e-4
+"""When keys are rounded, a run of smaller values gets the scale of this one."""
 _LONGEST_BLOCK = 32
 _ONLY = {
     "scoring_func": "sqrtsoftplus",
@@ -152,8 +154,8 @@ class V4Config:
             (self.heads % self.groups == 0, f"num_attention_heads {self.heads} is no multiple of o_groups"),
             (self.chosen_experts <= self.experts, "num_experts_per_tok is more than the drafter has experts"),
             (
-                self.rotated % 2 == 0 and self.rotated < self.head_dim,
-                "qk_rope_head_dim must be even and below head_dim",
+                self.rotated % 2 == self.head_dim % 2 == 0 and self.rotated < self.head_dim,
+                "qk_rope_head_dim must be below head_dim, and both even",
             ),
             (
                 not self.rounds_keys or self.rounded % run == 0,

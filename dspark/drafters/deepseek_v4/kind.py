@@ -5,6 +5,7 @@ A verifier downloads none of its weights, and a worker only the shards that hold
 
 from __future__ import annotations
 
+import logging
 import math
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,9 +14,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dspark.drafters.blocks import loading as blocks
-from dspark.drafters.deepseek_v4 import tensors
+from dspark.drafters.deepseek_v4 import releases, tensors
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
-from dspark.drafters.deepseek_v4.config import V4Config
+from dspark.drafters.deepseek_v4.config import V41, V4Config
 from dspark.drafters.kind import Drafter, Loading
 from dspark.hub.model_files import described, find_files
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
@@ -29,6 +30,8 @@ from dspark_proto import Compatibility, Dtype
 
 if TYPE_CHECKING:
     from dspark.drafters.deepseek_v4.network import V4Network
+
+logger = logging.getLogger(__name__)
 
 METHOD = "dspark"
 LONGER_BLOCK = 7
@@ -138,6 +141,8 @@ def _network(location: Path, target: TargetOutline, loading: Loading) -> tuple[V
     """This rank's part, and the sizes of the whole."""
     checkpoint = _checkpoint(str(location))
     stored = checkpoint.with_embedding(target)
+    if checkpoint.config.design is V41:
+        logger.info("%s", releases.described(checkpoint.paths()))
     whole = replace(checkpoint.config, block_size=loading.block_size or checkpoint.config.block_size)
     from dspark.drafters.deepseek_v4.network import V4Network
     from dspark.models.engines.on_torch.loading import DTYPES

@@ -22,6 +22,7 @@ from torch.nn import functional as F
 
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 from dspark.drafters.deepseek_v4.config import V4Config
+from dspark.drafters.deepseek_v4.small_steps import small_steps
 from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, normed, weighed
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, markov
 from dspark.drafters.deepseek_v4.weights import Weights
@@ -58,14 +59,17 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self._embedding = weights.table(EMBEDDING, self._tokens)
         self._noise = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
         self._main, self._main_norm = weights.matrix("mtp.0.main_proj.weight"), weights.floats("mtp.0.main_norm.weight")
-        self._stages = [Stage(c, weights, f"mtp.{number}.", held, self._summed) for number in range(c.stages)]
-        self._last_mixer = None if c.design.reads_late else StreamMixer(c, weights, f"{last}hc_head")
+        steps = small_steps(c, self.device)
+        self._stages = [Stage(c, weights, f"mtp.{number}.", held, self._summed, steps) for number in range(c.stages)]
+        self._last_mixer = None if c.design.reads_late else StreamMixer(c, weights, f"{last}hc_head", steps)
         self._norm = weights.floats(f"{last}norm.weight")
         self._head = weights.matrix(HEAD, self._tokens)
         looked_up, multiplied = markov(c)
         self._markov_w1, self._markov_w2 = weights.table(looked_up), weights.matrix(multiplied, self._tokens)
         self._confidence = weights.floats(f"{last}confidence_head.proj.weight")
-        self._frequencies = (c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)).to(self.device)
+        turning = c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)
+        signed = torch.stack((-turning, turning), -1).flatten()
+        self._frequencies = F.pad(signed, (c.head_dim - c.rotated, 0)).to(self.device)
         self._rows = torch.arange(c.block_size, device=self.device)
         self._places = torch.arange(c.tail, device=self.device)
 
@@ -77,7 +81,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         memory[:, slot].zero_()
 
     def write_context(self, memory: Tensor, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
-        context = normed(self._main(taps), self.config, self._main_norm)
+        context = normed(self._main(taps), self.config, self._main_norm).to(self.dtype)
         rotation, places = self._rotation(positions), positions % self.config.tail
         for stage, ring in zip(self._stages, memory.unbind(), strict=True):
             ring[slots, places] = stage.attention.keys(context, rotation).to(self.dtype)
@@ -91,7 +95,9 @@ class V4Network(TorchBlockNetwork[Tensor]):
         handed = None
         for stage, ring in zip(self._stages, memory.unbind(), strict=True):
             streams, handed = stage(streams, handed, rotation, ring[slots], unseen)
-        return weighed(streams, self._last_mixer.read(streams)[0] if self._last_mixer else handed)
+        if self._last_mixer is not None:
+            handed = self._last_mixer.logits(streams).sigmoid() + c.stream_eps
+        return weighed(streams, handed)
 
     def base_logits(self, hidden: Tensor) -> Tensor:
         return self._head(normed(hidden, self.config, self._norm))

@@ -13,11 +13,10 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.drafters.deepseek_v4.config import V4Config
+from dspark.drafters.deepseek_v4.small_steps import SmallSteps
 from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES
 from dspark.drafters.deepseek_v4.weights import Weights
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
-
-_FP8_LARGEST, _FP8_MANTISSA_BITS, _FP8_LOWEST_POWER, _LEAST_PEAK = 448.0, 3, -9, 1e-4
 
 
 def normed(x: Tensor, c: V4Config, weight: Tensor | None = None) -> Tensor:
@@ -25,29 +24,19 @@ def normed(x: Tensor, c: V4Config, weight: Tensor | None = None) -> Tensor:
 
 
 class Rotation(NamedTuple):
-    """Of the rows at some positions: [..., 1, rotated / 2] each, to meet [..., heads, head_dim]."""
+    """Of the rows at some positions: [..., 1, head_dim] each, to meet [..., heads, head_dim]. Values turn in pairs of
+    neighbours. The first of a pair has the negative angle, and values that do not turn have none.
+    """
 
     cos: Tensor
     sin: Tensor
 
-    def __call__(self, heads: Tensor) -> Tensor:
-        """Only the last values of a head turn, in pairs of neighbours."""
-        rotated = 2 * self.cos.shape[-1]
-        a, b = torch.unflatten(heads[..., -rotated:], -1, (-1, 2)).unbind(-1)
-        turned = torch.stack((a * self.cos - b * self.sin, a * self.sin + b * self.cos), -1).flatten(-2)
-        return torch.cat((heads[..., :-rotated], turned), -1)
+    def __call__(self, heads: Tensor, direction: int = 1) -> Tensor:
+        partners = torch.unflatten(heads, -1, (-1, 2)).flip(-1).flatten(-2)
+        return torch.addcmul(heads * self.cos, partners, self.sin, value=direction)
 
     def undo(self, heads: Tensor) -> Tensor:
-        return Rotation(self.cos, -self.sin)(heads)
-
-
-def through_fp8(x: Tensor, run: int) -> Tensor:
-    """What is left of x in E4M3, with a power of two as the scale of each run. Not every device has that type."""
-    runs = torch.unflatten(x, -1, (-1, run))
-    sizes = runs.abs()
-    scale = (sizes.amax(-1, keepdim=True).clamp(min=_LEAST_PEAK) / _FP8_LARGEST).log2().ceil()
-    step = torch.maximum(sizes.log2().floor() - _FP8_MANTISSA_BITS, scale + _FP8_LOWEST_POWER).exp2()
-    return ((runs / step).round() * step).flatten(-2)
+        return self(heads, -1)
 
 
 def weighed(streams: Tensor, weights: Tensor | None) -> Tensor:
@@ -56,59 +45,44 @@ def weighed(streams: Tensor, weights: Tensor | None) -> Tensor:
 
 
 class StreamMixer:
-    """Weighs the streams of a row by what they hold (`hc_*`). The heads use `read` alone, a sublayer `around`."""
+    """Weighs the streams of a row by what they hold (`hc_*`). V4's heads use `logits` alone, a sublayer `around`."""
 
-    def __init__(self, c: V4Config, weights: Weights, name: str) -> None:
-        self._c = c
+    def __init__(self, c: V4Config, weights: Weights, name: str, steps: SmallSteps) -> None:
+        self._c, self._coefficients = c, steps.coefficients
         self._fn, self._base = weights.floats(f"{name}_fn"), weights.floats(f"{name}_base")
         scales = weights.floats(f"{name}_scale")
-        self._sizes = (c.streams, c.streams, c.streams**2)[: len(scales)]
+        self._sizes = [c.streams, c.streams, c.streams**2][: len(scales)]
         self._scale = torch.cat([scale.expand(size) for scale, size in zip(scales, self._sizes, strict=True)])
 
-    def read(self, streams: Tensor) -> tuple[Tensor, list[Tensor]]:
-        """The weights of each row's streams, and the logits of what `around` does with the result."""
-        z = F.linear(normed(streams.flatten(-2), self._c), self._fn)
-        before, *others = torch.split(torch.addcmul(self._base, z, self._scale), list(self._sizes), -1)
-        return before.sigmoid() + self._c.stream_eps, others
+    def logits(self, streams: Tensor) -> Tensor:
+        return torch.addcmul(self._base, F.linear(normed(streams.flatten(-2), self._c), self._fn), self._scale)
 
     def around(
         self, streams: Tensor, handed: Tensor | None, sublayer: Callable[[Tensor], Tensor]
     ) -> tuple[Tensor, Tensor]:
         """The new streams, and the weights that are `handed` to the next sublayer."""
-        before, (after, mixing) = self.read(streams)
-        x = weighed(streams, handed if self._c.design.reads_late else before)
-        carried = self._balanced(mixing).mT @ streams
-        return torch.addcmul(carried, after.sigmoid()[..., None], sublayer(x)[..., None, :], value=2), before
-
-    def _balanced(self, logits: Tensor) -> Tensor:
-        """Sinkhorn's steps towards rows and columns that sum to one: [..., from stream, to stream]."""
         c = self._c
-        mixing = torch.unflatten(logits, -1, (c.streams, c.streams)).softmax(-1) + c.stream_eps
-        for axis in (-2, *(-1, -2) * (c.sinkhorn_steps - 1)):
-            mixing = mixing / (mixing.sum(axis, keepdim=True) + c.stream_eps)
-        return mixing
+        before, after, mixing = torch.split(self._coefficients(self.logits(streams)), self._sizes, -1)
+        x = weighed(streams, handed if c.design.reads_late else before)
+        carried = torch.unflatten(mixing, -1, (c.streams, c.streams)).mT @ streams
+        return torch.addcmul(carried, after[..., None], sublayer(x)[..., None, :]), before
 
 
 class LatentAttention:
     """One vector for each position is key and value of all heads."""
 
-    def __init__(self, c: V4Config, weights: Weights, prefix: str) -> None:
-        self._c = c
+    def __init__(self, c: V4Config, weights: Weights, prefix: str, steps: SmallSteps) -> None:
+        self._c, self._rounded = c, steps.rounded
         self._q_down, self._q_up, self._kv, self._out = (
             weights.matrix(f"{prefix}{name}.weight") for name in ("wq_a", "wq_b", "wkv", "wo_b")
         )
         self._q_norm, self._kv_norm = (weights.floats(f"{prefix}{name}_norm.weight") for name in ("q", "kv"))
         self._sink = weights.floats(f"{prefix}attn_sink")[:, None]
-        starts = range(0, c.groups * c.group_rank, c.group_rank)
-        self._groups = [weights.matrix(f"{prefix}wo_a.weight", range(at, at + c.group_rank)) for at in starts]
+        self._groups = weights.in_groups(f"{prefix}wo_a.weight", c.groups)
 
     def keys(self, x: Tensor, rotation: Rotation) -> Tensor:
         """[..., head_dim] of rows [..., d]."""
-        c = self._c
-        keys = rotation(normed(self._kv(x), c, self._kv_norm)[..., None, :])[..., 0, :]
-        if not c.rounds_keys:
-            return keys
-        return torch.cat((through_fp8(keys[..., : c.rounded], c.design.rounded_run), keys[..., c.rounded :]), -1)
+        return self._rounded(rotation(normed(self._kv(x), self._c, self._kv_norm)[..., None, :])[..., 0, :])
 
     def __call__(self, x: Tensor, rotation: Rotation, context: Tensor, unseen: Tensor) -> Tensor:
         """x [requests, block, d]. context: its keys [requests, window, head_dim]. unseen: a mask of all keys."""
@@ -121,8 +95,7 @@ class LatentAttention:
         # The sink takes a share of the attention, and has no value.
         shares = torch.cat((scores, self._sink.expand(*scores.shape[:-1], 1)), -1).softmax(-1)[..., :-1]
         heads = rotation.undo((shares.flatten(1, 2) @ keys).view(q.shape))
-        groups = heads.reshape(*x.shape[:-1], c.groups, -1).movedim(-2, 0).contiguous().unbind()
-        return self._out(torch.cat([down(group) for down, group in zip(self._groups, groups, strict=True)], -1))
+        return self._out(self._groups(heads.flatten(-2)))
 
 
 class ExpertMixture:
@@ -144,19 +117,26 @@ class ExpertMixture:
         chosen = (affinity + self._bias).topk(c.chosen_experts).indices  # the bias chooses, and does not weigh
         shares = affinity.gather(-1, chosen)
         shares = shares * (c.routed_scale / shares.sum(-1, keepdim=True))
-        routed = self._summed(self._routed(rows.to(self._dtype), chosen, shares).float())
+        rows = rows.to(self._dtype)  # once for three readers
+        routed = self._summed(self._routed(rows, chosen, shares).float())
         return (routed + self._down(Gating(c.swiglu_limit)(self._gate(rows), self._up(rows)))).view(x.shape)
 
 
 class Stage:
     def __init__(
-        self, c: V4Config, weights: Weights, prefix: str, held: range, summed: Callable[[Tensor], Tensor]
+        self,
+        c: V4Config,
+        weights: Weights,
+        prefix: str,
+        held: range,
+        summed: Callable[[Tensor], Tensor],
+        steps: SmallSteps,
     ) -> None:
         self._c = c
-        self.attention = LatentAttention(c, weights, f"{prefix}attn.")
+        self.attention = LatentAttention(c, weights, f"{prefix}attn.", steps)
         self._experts = ExpertMixture(c, weights, f"{prefix}ffn.", held, summed)
-        self._attention_mixer = StreamMixer(c, weights, f"{prefix}hc_attn")
-        self._experts_mixer = StreamMixer(c, weights, f"{prefix}hc_ffn")
+        self._attention_mixer = StreamMixer(c, weights, f"{prefix}hc_attn", steps)
+        self._experts_mixer = StreamMixer(c, weights, f"{prefix}hc_ffn", steps)
         self._attention_norm = weights.floats(f"{prefix}attn_norm.weight")
         self._experts_norm = weights.floats(f"{prefix}ffn_norm.weight")
 

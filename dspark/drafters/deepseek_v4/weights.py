@@ -40,9 +40,20 @@ class Weights:
         return self._mapped(name, rows).to(self.device)
 
     def matrix(self, name: str, rows: range | None = None) -> Product:
-        """The product with a matrix, or with some of its rows. It takes and gives fp32."""
+        """The product with a matrix, or with some of its rows. It takes fp32 or `dtype`, and gives fp32."""
         product, dtype = self._product(name, rows or range(self._stored[name].shape[0])), self.dtype
         return product if dtype is torch.float32 else lambda x: product(x.to(dtype)).float()
+
+    def in_groups(self, name: str, groups: int) -> Product:
+        """As `matrix`, where each of so many equal parts of the inputs meets its own part of the rows."""
+        size = self._stored[name].shape[0] // groups
+        parts = [self._product(name, range(at, at + size)) for at in range(0, groups * size, size)]
+
+        def product(x: Tensor) -> Tensor:
+            apart = torch.unflatten(x, -1, (groups, -1)).movedim(-2, 0).to(self.dtype).contiguous().unbind()
+            return torch.cat([part(own) for part, own in zip(parts, apart, strict=True)], -1).float()
+
+        return product
 
     def experts(self, prefix: str, held: range, limit: float) -> RoutedSum:
         """The experts `prefix`N of this rank."""

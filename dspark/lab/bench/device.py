@@ -9,13 +9,16 @@ from importlib import import_module
 from pathlib import Path
 
 REQUESTS, DEPTH = 16, 5
-SIDES = ("device_worker", "device_verifier")
+SIDES = ("device_worker", "device_deepseek", "device_verifier")
 """Modules of this package, each with a function `figures(folder)`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """before: what the same counting gave for the release 4975fc1. most: the limit that a test holds it to."""
+    """before: what the same counting gave for the release 4975fc1, or for DeepSeek-V4's drafter in 0.4.0.
+
+    most: the limit that a test holds it to.
+    """
 
     name: str
     value: float

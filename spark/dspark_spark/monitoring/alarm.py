@@ -20,6 +20,11 @@ logger = logging.getLogger(__name__)
 
 PROPOSALS = 64
 """Verified proposals without one accepted draft that raise the alarm."""
+OTHER_RELEASE = (
+    "a requantised target may come from another release than the drafter, as DeepSeek-V4.1 has two: "
+    "the worker's log says which it has"
+)
+"""HELLO cannot notice that: both sides then digest the release that the operator has named."""
 
 
 class ZeroAcceptance:
@@ -32,7 +37,8 @@ class ZeroAcceptance:
         self._fruitless = 0
         self._reason = (
             f"no draft was accepted in the last {PROPOSALS} proposals: the drafter does not fit the target, it is "
-            "broken, or a request's grammar or logit_bias bans its drafts; answers are right but no faster"
+            "broken, or a request's grammar or logit_bias bans its drafts; answers are right but no faster; "
+            f"{OTHER_RELEASE}"
         )
 
     def judged(self, proposals: int, accepted: int) -> None:

@@ -1,4 +1,4 @@
-"""Small checkpoints in DeepSeek-V4's layout."""
+"""Small checkpoints in the layouts of DeepSeek-V4 and V4.1, and inputs for their networks."""
 
 import json
 import zlib
@@ -148,3 +148,22 @@ def write_model(directory, fields=CODED, edit=lambda stored: None, layer_bytes=6
     (directory / "config.json").write_text(json.dumps(fields))
     (directory / "tiktoken.model").write_text("IQ== 0\n")
     return directory
+
+
+def taps_for(c, rows=20, seed=0):
+    return torch.from_numpy(np.round(8 * np.random.RandomState(seed).standard_normal((rows, c.tap_width))) / 8).float()
+
+
+def block_after(net, length, piece=None):
+    contexts, taps, piece = net.new_contexts(2, 64), taps_for(net.config)[:length], piece or length
+    for first in range(0, length, piece):
+        contexts.extend(1, first, taps[first : first + piece])
+    return contexts.blocks([(1, length, 7)], [net.config.block_size])[0]
+
+
+def awkward_keys(width):
+    x = torch.randn(64, width, generator=torch.Generator().manual_seed(0)) * 10.0 ** torch.linspace(-8, 4, 64)[:, None]
+    x *= 10.0 ** -(torch.arange(width) % 48 / 7)  # subnormal codes too
+    x[0], x[1, :4] = 0, torch.tensor([448, 17, 19, 2.0**-10])  # the largest code, and ties
+    x[2, :3] = torch.tensor([449, 3 * 2.0**-9, -(2.0**-9)])  # the next scale
+    return x

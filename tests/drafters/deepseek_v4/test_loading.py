@@ -62,9 +62,9 @@ def hello(target, **others):
     return build(settings(target, **others)).parameters
 
 
-def plugins_pair(target, depth=None, revision=None):
-    served = SimpleNamespace(model=str(target), revision=revision, get_vocab_size=lambda: 96)
-    options = {"workers": "tcp://127.0.0.1:1"}
+def plugins_pair(served, depth=None, revision=None, **options):
+    served = SimpleNamespace(model=str(served), revision=revision, get_vocab_size=lambda: 96)
+    options |= {"workers": "tcp://127.0.0.1:1"}
     return find_pair(
         SimpleNamespace(
             speculator_options=options, target_model_config=served, model=None, num_speculative_tokens=depth
@@ -72,13 +72,13 @@ def plugins_pair(target, depth=None, revision=None):
     )
 
 
-def plugins_hello(target, **options):
-    pair = plugins_pair(target, **options)
+def plugins_hello(served, **options):
+    pair = plugins_pair(served, **options)
     return pair.drafter.config.compatibility(pair.target, tokenizer_hash(pair.target.tokenizer()))
 
 
-def first_logits(target):
-    outline, kind, spec, loading = find_drafter(settings(target))
+def first_logits(target, drafter=None):
+    outline, kind, spec, loading = find_drafter(settings(target, drafter))
     drafter, chain = kind.load(spec.location, outline, loading), Chain(0, 5, DraftPolicy(1, 0, Lane.RATIO), [7])
     drafter.open(0, None)
     drafter.add_taps(0, 0, np.full((2, spec.tap_width), 0x3F80, np.uint16))
@@ -113,6 +113,21 @@ def test_v41_taps_what_enters_the_layers_that_it_names(tmp_path):
     assert offer == plugins_hello(tmp_path)
     assert (offer.tap_layers, plugins_pair(tmp_path).aux_layers) == ((0, 1, 2), [1, 2, 3])
     assert np.isfinite(first_logits(tmp_path)).all()
+
+
+def test_a_requantised_target_drafts_with_the_official_release(tmp_path):
+    def requantise(stored):
+        for name in [name for name in stored if ".experts." in name or name == tensors.HEAD]:
+            stored[name.replace(".weight", ".trellis")] = stored.pop(name)
+
+    official = str(write_model(tmp_path / "official", CODED_V41))
+    copy = write_model(tmp_path / "copy", CODED_V41 | {"quantization_config": {"quant_method": "exl3"}}, requantise)
+    for role in hello, plugins_hello:
+        with pytest.raises(UserError, match=r'a copy in exl3, .* "target" in speculator_options'):
+            role(copy)
+    assert plugins_hello(copy, target=official) == hello(official).compatibility
+    assert plugins_hello(copy, drafter=official) == hello(copy, drafter=official).compatibility
+    assert np.array_equal(first_logits(copy, official), first_logits(official))
 
 
 def test_a_foreign_drafter_may_tap_the_last_layer_of_such_a_target(model, tmp_path):

@@ -1,4 +1,4 @@
-"""DeepSeek-V4's drafter against DeepSeek's own code and against transformers, whole and on ranks."""
+"""DeepSeek's drafters against known answers and against transformers, on a CPU and on the stand-in."""
 
 import importlib.util
 import inspect
@@ -10,11 +10,23 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from dspark.drafters.deepseek_v4 import config, network, stage, weights
+from dspark.drafters.deepseek_v4 import config, network, small_steps, stage, weights
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.engines.on_torch.coded import on_cpu
-from tests.drafters.deepseek_v4.checkpoints import CODED, KNOWN, KNOWN_V41, as_published, decoded, in_floats, raw
+from tests.drafters.deepseek_v4.checkpoints import (
+    CODED,
+    CODED_V41,
+    KNOWN,
+    KNOWN_V41,
+    as_published,
+    awkward_keys,
+    block_after,
+    decoded,
+    in_floats,
+    raw,
+    taps_for,
+)
 
 SMALL, LARGER = config.from_json(KNOWN, 3), config.from_json(CODED, 3)
 SMALL_V41 = config.from_json(KNOWN_V41, 3)
@@ -44,17 +56,6 @@ ANSWERS_V41 = {
 """The same from NVIDIA's implementation of V4.1, in nemo-automodel 0.7.0."""
 
 
-def taps_for(c, rows=20, seed=0):
-    return torch.from_numpy(np.round(8 * np.random.RandomState(seed).standard_normal((rows, c.tap_width))) / 8).float()
-
-
-def block_after(net, length, piece=None):
-    contexts, taps, piece = net.new_contexts(2, 64), taps_for(net.config)[:length], piece or length
-    for first in range(0, length, piece):
-        contexts.extend(1, first, taps[first : first + piece])
-    return contexts.blocks([(1, length, 7)], [net.config.block_size])[0]
-
-
 def distance_from_the_answer(net, length, piece=None):
     """Along the known drafts; infinite where a greedy draft is another."""
     answers = ANSWERS_V41 if net.config.design.name == config.V41.name else ANSWERS
@@ -79,22 +80,35 @@ MISTAKES = {
         "masked_fill(unseen | torch.ones(5, 13).triu(9).bool()[:, None],",
     ),
     "no limit": (weights, "Gating(limit)", "Gating()"),
-    "rotating halves": (stage, "(-1, 2)).unbind(-1)", "(2, -1)).unbind(-2)", "cos), -1)", "cos), -2)"),
+    "rotating halves": (stage, "(-1, 2)).flip(-1)", "(-1, 2, 8)).flip(-2).flatten(-2)"),
     "a window of 7": (network, "self._places >= ends[:, None]", "self._places == ends[:, None] % c.tail"),
-    "no inverse rotation": (stage, "Rotation(self.cos, -self.sin)(heads)", "heads"),
+    "no inverse rotation": (stage, "self(heads, -1)", "heads"),
     "the block one position late": (network, "ends[:, None] + self._rows", "ends[:, None] + self._rows + 1"),
     "no second norm on q": (stage, "if c.design.norms_heads", "if False"),
     "no sink": (stage, "self._sink.expand(", "(self._sink - torch.inf).expand("),
     "the bias in the routing weights": (stage, "affinity.gather(", "(affinity + self._bias).gather("),
-    "the mixing transposed": (stage, "self._balanced(mixing).mT", "self._balanced(mixing)"),
+    "the mixing transposed": (stage, "c.streams)).mT", "c.streams))"),
 }
 """The module, then pairs of its text and what replaces it."""
+MISTAKES_V41 = {
+    "a sublayer's own weights of the streams": (stage, "handed if c.design.reads_late else before", "before"),
+    "no weights from the stage before": (network, "stage(streams, handed,", "stage(streams, None,"),
+    "the mean of the last streams": (network, "weighed(streams, handed)", "streams.mean(-2)"),
+    "a second norm on q": (stage, "if c.design.norms_heads", "if True"),
+    "rotated values that are not rounded": (
+        small_steps,
+        "flatten(-2), keys[..., c.rounded :]",
+        "flatten(-2)[..., : -c.rotated], keys[..., -c.rotated :]",
+    ),
+    "the Markov tables swapped": (network, "= markov(c)", "= markov(c)[::-1]"),
+}
+"""One or two for each of the five differences from V4."""
 
 
-@pytest.mark.parametrize("mistake", [*MISTAKES, "none"])
+@pytest.mark.parametrize("mistake", [*MISTAKES, "none", *MISTAKES_V41, "none in V4.1"])
 def test_the_answers_catch_a_planted_mistake(mistake, tmp_path, monkeypatch):
-    wrong, *edits = MISTAKES.get(mistake, [None])
-    for module in (weights, stage, network):  # each imports the copies before it
+    wrong, *edits = (MISTAKES | MISTAKES_V41).get(mistake, [None])
+    for module in (weights, small_steps, stage, network):  # each imports the copies before it
         text, file = inspect.getsource(module), tmp_path / f"{module.__name__}.py"
         for old, new in zip(edits[::2], edits[1::2], strict=True) if module is wrong else ():
             assert text.count(old) == 1, f"plant the mistake anew: {old!r} has changed"
@@ -104,7 +118,8 @@ def test_the_answers_catch_a_planted_mistake(mistake, tmp_path, monkeypatch):
         copy = importlib.util.module_from_spec(spec)
         monkeypatch.setitem(sys.modules, module.__name__, copy)
         spec.loader.exec_module(copy)
-    distance = distance_from_the_answer(copy.V4Network(SMALL, FLOATS), 20)
+    given = (SMALL, FLOATS) if mistake in (*MISTAKES, "none") else (replace(SMALL_V41, rounds_keys=True), FLOATS_V41)
+    distance = distance_from_the_answer(copy.V4Network(*given), 20)
     assert distance > 1e-3 if wrong else distance < 1e-4
 
 
@@ -182,13 +197,13 @@ def test_coded_weights_give_the_logits_of_transformers(published, length, rows, 
         monkeypatch.setattr(on_cpu, "takes_experts", lambda: False)
 
 
-def test_keys_are_rounded_as_torch_rounds_to_fp8():
-    x = torch.randn(64, 128, generator=torch.Generator().manual_seed(0)) * 10.0 ** torch.linspace(-8, 4, 64)[:, None]
-    x *= 10.0 ** torch.linspace(-6, 0, 128)  # subnormal codes too
-    x[0], x[1, :4] = 0, torch.tensor([448, 17, 19, 2.0**-10])  # the largest code, and ties
-    runs = x.view(64, 2, 64)
+@pytest.mark.parametrize(("c", "run", "kept"), [(SMALL, 64, 16), (SMALL_V41, 32, 0)], ids=["V4", "V4.1"])
+def test_keys_are_rounded_as_torch_rounds_to_fp8(c, run, kept):
+    x = awkward_keys(128 + kept)
+    runs = x[:, :128].view(64, -1, run)
     scale = 2 ** (runs.abs().amax(-1, keepdim=True).clamp(min=1e-4) / 448).log2().ceil()
-    assert torch.equal(stage.through_fp8(x, 64), ((runs / scale).to(torch.float8_e4m3fn).float() * scale).view(x.shape))
+    wanted = torch.cat((((runs / scale).to(torch.float8_e4m3fn).float() * scale).flatten(1), x[:, 128:]), 1)
+    assert torch.equal(small_steps.rounded(replace(c, head_dim=128 + kept), x), wanted)
 
 
 def test_requests_of_a_batch_and_of_a_used_slot_do_not_touch_each_other():
@@ -202,10 +217,13 @@ def test_requests_of_a_batch_and_of_a_used_slot_do_not_touch_each_other():
         torch.testing.assert_close(base, block_after(net, length)[0][: len(base)], rtol=0, atol=1e-5)
 
 
-def test_bf16_stays_near_fp32(published):
-    exact, near = (
-        block_after(V4Network(LARGER, published[0], dtype=d), 20)[0] for d in (torch.float32, torch.bfloat16)
-    )
+@pytest.mark.parametrize("fields", [CODED, CODED_V41], ids=["V4", "V4.1"])
+@pytest.mark.parametrize("fewer", [{"dtype": torch.bfloat16}, {"narrow": True}], ids=["bf16", "packed"])
+def test_fewer_bits_stay_near_fp32(fields, fewer):
+    if "narrow" in fewer and not on_cpu.takes_experts():
+        pytest.skip("needs the compiled library")
+    stored = as_published(c := config.from_json(fields, 3))
+    exact, near = (block_after(V4Network(c, stored, **options), 20)[0] for options in ({}, fewer))
     errors = (near - exact).norm(dim=1) / exact.norm(dim=1)
     assert 0 < errors.median() < 0.03  # a single row may choose another expert
 
@@ -218,16 +236,19 @@ def a_round(net, memory, taps, slots, positions, ends):
     return torch.cat([logits, net.confidence_logits(hidden[:, 0], slots)[:, None]], 1)
 
 
-def test_on_a_gpu_a_round_never_waits_and_its_launches_do_not_grow_with_the_batch(published):
+@pytest.mark.parametrize("fields", [CODED, CODED_V41], ids=["V4", "V4.1"])
+def test_on_a_gpu_a_round_never_waits_and_its_launches_do_not_grow_with_the_batch(fields, monkeypatch):
     def inputs(net, requests):
         slots = torch.arange(requests)
         parts = taps_for(LARGER, requests), slots, slots, slots + 1
         return net, net.new_memory(requests, 64), *(part.to(net.device) for part in parts)
 
-    c, launches = replace(LARGER, rounds_keys=True), set()
-    wanted = a_round(*inputs(V4Network(c, published[0]), 9))
+    c, launches = replace(config.from_json(fields, 3), rounds_keys=True), set()
+    stored = as_published(c)
+    monkeypatch.setattr(on_cpu, "takes_experts", lambda: False)  # activations in fp32, as on the GPU
+    wanted = a_round(*inputs(V4Network(c, stored), 9))
     with FakeCuda() as gpu:
-        net = V4Network(c, published[0], "cuda")
+        net = V4Network(c, stored, "cuda")
         for requests in (1, 2, 9):
             given = inputs(net, requests)
             gpu.reset()

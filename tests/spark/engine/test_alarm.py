@@ -24,6 +24,7 @@ def test_an_alarm_is_logged_when_it_is_raised_and_when_it_is_over(caplog: pytest
         rules.turned(PROPOSALS // 2, accepted, {}, 0)
     raised, over = caplog.messages
     assert raised.startswith("alarm zero_acceptance: no draft")
+    assert "another release than the drafter" in raised
     assert over == "alarm zero_acceptance is over"
 
 

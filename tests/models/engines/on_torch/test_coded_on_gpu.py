@@ -36,8 +36,9 @@ def test_the_kernels_in_the_interpreter():
 @needs_triton
 def test_the_kernels_compile(tmp_path):
     compiled = triton_run("compile", TRITON_INTERPRET="0", TRITON_CACHE_DIR=str(tmp_path))
-    experts = [f"{kernel} sm_{card}" for kernel in ("expand", "contract") for card in (89, 90, 121)]
-    assert compiled == [*experts, "attend_to_parts sm_89", "merge_parts sm_89"]
+    kernels = ("expand", "contract", "sinkhorn", "through_fp8") * 2
+    drafters = [f"{kernel} sm_{card}" for kernel in kernels for card in (86, 89, 90, 121)]
+    assert compiled == [*drafters, "attend_to_parts sm_86", "merge_parts sm_86"]
 
 
 @pytest.mark.slow

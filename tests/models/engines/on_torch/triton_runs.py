@@ -4,35 +4,29 @@ import itertools
 import logging
 import sys
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
 import torch
 
 from dspark.app.doctor import device_check
 from dspark.drafters.blocks.on_torch.drafter_contexts import ContextMemory, SlotAttention
+from dspark.drafters.deepseek_v4 import config as v4_config
+from dspark.drafters.deepseek_v4 import on_triton as v4_kernels
+from dspark.drafters.deepseek_v4 import small_steps
+from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.lab.fake_cuda import FakeCuda
+from dspark.lab.fake_triton import teach_bf16
 from dspark.models.engines.on_torch import split_kernels
 from dspark.models.engines.on_torch.coded import Experts, on_triton
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stack, Together
 from dspark.models.families import from_hf
-from dspark.random_models import tiny_pair
+from dspark.random_models import random_v4, tiny_pair
+from tests.drafters.deepseek_v4 import checkpoints
 from tests.models.engines.on_torch import coded_cases as cases
 
-CARDS = 89, 90, 121
-
-
-def teach_bf16():
-    """The interpreter's `dot` takes the bits of bf16 for integers."""
-    import triton.language as tl
-    from triton.runtime.interpreter import InterpreterBuilder
-
-    dot = InterpreterBuilder.create_dot
-
-    def widening_dot(builder, a, b, *others):
-        a, b = (builder.cast_impl(x, tl.float32) if x.dtype.scalar == tl.bfloat16 else x for x in (a, b))
-        return dot(builder, a, b, *others)
-
-    InterpreterBuilder.create_dot = widening_dot
+CARDS = 86, 89, 90, 121
+FLASHES = [v4_config.from_json(fields, 3) for fields in (random_v4.FLASH, random_v4.FLASH_V41)]
 
 
 def interpret():
@@ -64,6 +58,35 @@ def interpret():
     assert masked_because is None
     assert apart < 1e-5
     assert split_kernels.division(8, 8192, 32, 64) == (32, 256)  # Qwen3-8B verifies one request in 8 * 32 programs
+    interpret_small_steps()
+
+
+def interpret_small_steps():
+    """With more rows than one program takes. A few of Sinkhorn's steps show their order, and twenty hide it."""
+    for c, steps in zip(FLASHES, (2, 20), strict=True):
+        c = replace(c, head_dim=192, sinkhorn_steps=steps, stream_eps=1e-3)
+        given = {"coefficients": 4 * cases.normal(3, 7, 24), "rounded": checkpoints.awkward_keys(192)[:50]}
+        with FakeCuda() as gpu:
+            chosen = small_steps.small_steps(c, torch.device("cuda"))
+            for name, close in ("coefficients", 2e-6), ("rounded", 0):
+                x = given[name].cuda()
+                gpu.reset()
+                found = getattr(chosen, name)(x)
+                assert (gpu.counts.launches, gpu.counts.blocking) == (1, 0)
+                torch.testing.assert_close(found.cpu(), getattr(small_steps, name)(c, given[name]), rtol=0, atol=close)
+
+
+def interpret_v41():
+    """A whole block from coded weights, by all kernels, against plain torch in fp32."""
+    sizes = v4_config.from_json(checkpoints.CODED_V41, 3)
+    stored = checkpoints.as_published(sizes)
+    floats = {name: checkpoints.raw(values) for name, values in checkpoints.decoded(stored, 32).items()}
+    for c in sizes, replace(sizes, rounds_keys=True):
+        wanted = checkpoints.block_after(V4Network(c, floats), 20)[0]
+        with FakeCuda():
+            found = checkpoints.block_after(V4Network(c, stored, "cuda"), 20)[0].cpu()
+        print(f"V4.1's logits differ by {(found - wanted).abs().max():.1e}")
+        torch.testing.assert_close(found, wanted, rtol=0, atol=0.02 if c.rounds_keys else 3e-5)
 
 
 def interpret_blocks():
@@ -98,6 +121,7 @@ def check():
         print(device_check.rounds(one_layer, one_layer, "cuda"))
         print(device_check.experts("cuda"))
     interpret_blocks()
+    interpret_v41()
 
 
 def compile_kernel(kernel, types, other, constants, options, cards):
@@ -112,7 +136,7 @@ def compile_kernel(kernel, types, other, constants, options, cards):
         compiled = triton.compile(source, GPUTarget("cuda", card, 32), options)
         assert compiled.asm["cubin"]
         assert "mma" in compiled.asm["ptx"] or "*bf16" not in (types.get("x"), types.get("q"))
-        # What a block may have on sm_89 and sm_121.
+        # What a block may have on sm_86, sm_89 and sm_121.
         assert compiled.metadata.shared <= (227 if card == 90 else 99) << 10, (constants, compiled.metadata.shared)
         print(f"{kernel.__name__} sm_{card}")
 
@@ -137,8 +161,12 @@ def compile_experts(width, inner, number, cards, **stack):
 
 
 def compile_for_cards():
-    """At the sizes of DeepSeek-V4-Flash's experts and of Qwen3-8B's attention, in bf16."""
-    compile_experts(4096, 2048, "*bf16", CARDS, codes="*u8", scales="*u8", bias=None)
+    """At the sizes of DeepSeek's two drafters and of Qwen3-8B's attention, in bf16."""
+    types = {"rows": "i32", "eps": "fp32", "least_peak": "fp32"}
+    for c in FLASHES:
+        compile_experts(c.hidden_size, c.expert_size, "*bf16", CARDS, codes="*u8", scales="*u8", bias=None)
+        compile_kernel(v4_kernels.sinkhorn, types, "*fp32", v4_kernels.sinkhorn_sizes(c), on_triton.OPTIONS, CARDS)
+        compile_kernel(v4_kernels.through_fp8, types, "*fp32", v4_kernels.rounding_sizes(c), on_triton.OPTIONS, CARDS)
     compile_attention(128, "*bf16", 1, CARDS[:1])
 
 

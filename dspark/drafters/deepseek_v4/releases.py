@@ -1,0 +1,40 @@
+"""Which release of DeepSeek-V4.1 a worker has. The two differ in their weights alone.
+
+Verifier and worker compare digests, so they agree on the one that both name. But where vLLM serves a requantised copy,
+only the operator knows what it was made from, and the other release's drafter just gets fewer drafts accepted.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from pathlib import Path
+
+SHARD = "model-00044-of-00048.safetensors"
+RELEASES = {
+    "9a6b39fb88a2510487a8efaef77aa7864e8061f6b62c95a0f010e9dd538f3b05": "deepseek-ai/DeepSeek-V4.1-Flash",
+    "3e8ac315c2bcca3e83c5e6e25c5758a75c03732063a6ff0c1b0e24b9ff49f6e6": "deepseek-ai/DeepSeek-V4.1-Flash-1017",
+}
+"""By the SHA-256 of that shard, which has the first stage, at the commits dba1be0a and 1bae0e10. They are taken from
+the lists that users of each release have published, such as github.com/ProprietaryLegal/dsv41-native-1017-drafter-sm86.
+"""
+
+
+def described(paths: Sequence[Path]) -> str:
+    """A line for the log. paths: the files of a V4.1 drafter."""
+    shard = next((path for path in paths if path.name == SHARD), None)
+    if shard is None:
+        found = "of an unknown release, since it does not lie in DeepSeek's own shards"
+    elif release := RELEASES.get(_sha256(shard)):
+        found = f"that of {release}"
+    else:
+        found = f"of neither release that dspark knows, by the SHA-256 of {SHARD}"
+    return f"the drafter is {found}: a requantised target must have been made from the same release"
+
+
+def _sha256(file: Path) -> str:
+    """The hub's cache names a file by it. Any other is read, which loading is about to do anyway."""
+    if (name := file.resolve().name) in RELEASES:
+        return name
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest()

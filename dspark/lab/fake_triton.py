@@ -1,0 +1,21 @@
+"""Our Triton kernels on the stand-in for CUDA. Triton reads `ENVIRONMENT` at its import, so they need a process."""
+
+from __future__ import annotations
+
+from typing import Any
+
+ENVIRONMENT = {"TRITON_INTERPRET": "1"}
+
+
+def teach_bf16() -> None:
+    """The interpreter's `dot` takes the bits of bf16 for integers."""
+    import triton.language as tl
+    from triton.runtime.interpreter import InterpreterBuilder
+
+    dot = InterpreterBuilder.create_dot
+
+    def widening_dot(builder: Any, a: Any, b: Any, *others: Any) -> Any:
+        a, b = (builder.cast_impl(x, tl.float32) if x.dtype.scalar == tl.bfloat16 else x for x in (a, b))
+        return dot(builder, a, b, *others)
+
+    InterpreterBuilder.create_dot = widening_dot
