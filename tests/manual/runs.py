@@ -250,7 +250,7 @@ def measures_perplexity(terminal, command):
 
 
 def measures_deepseek_v4(terminal, command):
-    output = terminal.run(command, "--rounds 2 --threads 1 --small --v41 --json")
+    output = terminal.run(command, "--rounds 2 --threads 1 --small --json")
     result = json.loads(output[output.index("{") :])
     assert result["rounds_with_equal_drafts"] == len(result["rank_resident_gb"]) == 2
     assert 3 * 2 <= result["experts_a_round"] <= 3 * 5 * 2

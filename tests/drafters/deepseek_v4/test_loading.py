@@ -22,6 +22,7 @@ from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.errors import UserError
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.files.weight_digests import END_BYTES
+from dspark.native import step_library
 from dspark.startup.drafter_choice import choose, needs_worker
 from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.identity import tokenizer_hash
@@ -77,8 +78,8 @@ def plugins_hello(served, **options):
     return pair.drafter.config.compatibility(pair.target, tokenizer_hash(pair.target.tokenizer()))
 
 
-def first_logits(target, drafter=None):
-    outline, kind, spec, loading = find_drafter(settings(target, drafter))
+def first_logits(target, drafter=None, **others):
+    outline, kind, spec, loading = find_drafter(settings(target, drafter, **others))
     drafter, chain = kind.load(spec.location, outline, loading), Chain(0, 5, DraftPolicy(1, 0, Lane.RATIO), [7])
     drafter.open(0, None)
     drafter.add_taps(0, 0, np.full((2, spec.tap_width), 0x3F80, np.uint16))
@@ -128,6 +129,13 @@ def test_a_requantised_target_drafts_with_the_official_release(tmp_path):
     assert plugins_hello(copy, target=official) == hello(official).compatibility
     assert plugins_hello(copy, drafter=official) == hello(copy, drafter=official).compatibility
     assert np.array_equal(first_logits(copy, official), first_logits(official))
+
+
+@pytest.mark.skipif(step_library.library() is None, reason="needs the compiled library")
+def test_only_dtype_packed_gives_the_experts_activations_of_8_bits(model):
+    exact, wide, narrow = (first_logits(model, dtype=dtype) for dtype in ("fp32", "packed16", "packed"))
+    assert np.array_equal(exact, wide)
+    assert not np.array_equal(exact, narrow)
 
 
 def test_a_foreign_drafter_may_tap_the_last_layer_of_such_a_target(model, tmp_path):
