@@ -36,7 +36,6 @@ logger = logging.getLogger(__name__)
 METHOD = "dspark"
 LONGER_BLOCK = 7
 """Servers also run the published weights on blocks of this length. Its rows see each other, so all drafts change."""
-_BYTES = {"F32": 4, "BF16": 2, "FP8": 1, "FP4": 17 / 32}
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,15 +54,11 @@ class V4Spec:
     usual_support: None = None
 
     def footprint(self, options: Options) -> Footprint:
-        """Its weights count as they are published. Its cache is a window, but its rotations grow with the context."""
-        own = self.checkpoint.config
-        weight_bytes = sum(math.prod(one.shape) * _BYTES[one.format] for one in tensors.table(own).values())
-        return Footprint(
-            max_context=self.max_context,
-            weight_bytes=weight_bytes,
-            table_bytes=8 * own.head_dim,
-            on_gpu=options.device != "cpu",
-        )
+        """Its cache is a small window. Its weights keep their published formats, but a GPU holds FP8 in bf16."""
+        on_gpu, entries = options.device != "cpu", tensors.table(self.checkpoint.config).values()
+        sizes = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}
+        weight_bytes = sum(math.prod(one.shape) * sizes[one.format] for one in entries)
+        return Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu)
 
     def download(self) -> None:
         """Only a worker needs its shards, and `sizes` fetches them."""
