@@ -11,6 +11,7 @@ SPARK_TP ?= 1
 JOBS ?= 2
 SLOWEST ?= 5
 UCX_EXTRA ?= ucx
+GUEST ?= $(HOME)/.cache/dspark/rdma
 SPEC ?= {}
 # A bare number is the depth.
 SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"num_speculative_tokens":$(SPEC)})
@@ -23,7 +24,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup optional serve chat test test-all test-slow check lint types format reference coverage ci bench installed prove clean
+.PHONY: setup optional serve chat test test-all test-slow test-rdma check lint types format reference coverage ci bench installed prove clean
 
 setup: $(READY)
 
@@ -109,6 +110,12 @@ installed: setup
 # The long tests: greedy identity over 50 prompts, the chi-squares, kernels under emulation, Slurm and Ray.
 test-slow: setup
 	$(BIN)/python -m pytest -m slow
+
+# The UCX transport on real verbs, in an emulated machine with Soft-RoCE. Needs Debian 12 on x86-64, and `make optional`.
+#   make test-rdma [PARTS="rounds serving faults conformance transport"]
+test-rdma: setup
+	tests/rdma/install.sh "$(GUEST)"
+	$(BIN)/python -m tests.rdma "$(GUEST)" $(PARTS)
 
 prove: setup
 	$(BIN)/dspark prove

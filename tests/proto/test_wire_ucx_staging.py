@@ -246,7 +246,7 @@ def test_too_low_a_memlock_ends_a_worker_on_rdma_before_it_loads(library):
     ended = with_little_memlock("-m", "dspark.cli", *words, UCX_TLS="rc,tcp,self")
     assert ended.returncode == 2
     assert re.search(
-        r"(16 MiB of staging|128 MiB of locked) .* memlock is 64 KiB .* `ulimit -l unlimited`",
+        r"(16 MiB of staging|128 MiB of locked) .* memlock is 64 KiB.* `ulimit -l unlimited`",
         ended.stderr.splitlines()[-1],
     )
 
