@@ -68,7 +68,7 @@ def get(url, body=None):
 
 def ask(url, temperature):
     """The text, and how many drafts were accepted."""
-    body = {"model": "target", "prompt": [3, 14, 15, 92], "max_tokens": 40, "ignore_eos": True, "seed": 5}
+    body = {"model": "target", "prompt": [3, 14, 15, 92], "max_tokens": 40, "ignore_eos": True}
     answer = get(f"{url}/v1/completions", body | {"temperature": temperature})
     assert answer["usage"]["completion_tokens"] == 40
     return answer["choices"][0]["text"], answer["speculation"]
@@ -115,6 +115,7 @@ def drafts_without_registrations(url, row_bytes):
     _, drafts = ask(url, 0.8)
     seen = cable.counters() - before
     print(f"{drafts['accepted']} of {drafts['drafted']} drafts accepted; on the cable: {dict(seen)}")
+    assert drafts["lane"] == "ratio", "only this lane has rows"
     assert drafts["accepted"] > 0
     assert seen["RC"] > drafts["drafted"] * row_bytes
     assert cable.registrations() == registered
@@ -126,7 +127,7 @@ def test_dense_rows(workers):
 
 
 def test_sparse_rows(url):
-    drafts_without_registrations(url, 32)
+    drafts_without_registrations(url, 8 * 32)
 
 
 def test_the_text_is_the_same_through_every_fault_and_drafts_come_back(workers, url):
