@@ -94,28 +94,27 @@ def test_data_that_come_after_their_link_has_ended_touch_no_block(ends):
     assert bytes(staging).count(b"b") == 16 * MIB
 
 
-def test_the_link_after_refusals_is_answered(monkeypatch):
-    with cable.far_server() as server, closing(open_client(server.endpoint)) as first:
-        echo(server, first)
-        refusals = []
-        server.on_refusal = lambda *told: refusals.append(told)
-        with closing(open_client(server.endpoint)) as second:
-            # The verifier is quick, so its endpoint has called before the worker reads its introduction.
-            with monkeypatch.context() as patch:
-                patch.setattr(server._link, "reserve", refuse)
-                while len(refusals) < 6:
-                    second.send([b"hello"], 5)
-                    second.poll(20)
-                    server.poll(0)
-                while second._meeting is not None:
-                    second.poll(5)
-            links = server._serial
-            echo(server, second)
-            assert server._serial == links + 1
+def test_the_link_after_refusals_is_answered(ends, monkeypatch):
+    server, client, _ = ends
+    refusals = []
 
+    def refuse(links):
+        """Pinning takes time, in which the verifier makes its endpoint and calls."""
+        for _ in range(5):
+            client.send([b"hello"], 5)
+            client.poll(5)
+            server._link._progress()
+        refusals.append(client._peer.endpoint is not None)
+        raise TransportError("memlock")
 
-def refuse(links):
-    raise TransportError("memlock")
+    with monkeypatch.context() as patch:
+        patch.setattr(server._link, "reserve", refuse)
+        wait_until(lambda: client.poll(5) or server.poll(5) or len(refusals) == 6)
+        wait_until(lambda: client.poll(5) or client._meeting is None)
+    assert all(refusals)
+    links = server._serial
+    echo(server, client)
+    assert server._serial == links + 1
 
 
 ECHO = """
