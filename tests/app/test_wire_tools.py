@@ -191,3 +191,17 @@ def test_capture_refuses_bad_rules_addresses_and_existing_files(capture_file: Pa
     assert (code, "--listen" in text) == (wire.USAGE, True)
     code, text = run("capture", *to, "--listen", "plain+tcp://127.0.0.1:0")
     assert (code, text.splitlines()[-1]) == (0, "0 frames passed, 0 faults injected")
+
+
+def test_a_capture_that_is_stopped_as_soon_as_it_is_ready_ends_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    handlers, said = {}, []
+
+    def echo(line: str) -> None:
+        said.append(line)
+        if "ready" in line:
+            handlers[wire.signal.SIGTERM](wire.signal.SIGTERM, None)
+
+    monkeypatch.setattr(wire.signal, "signal", handlers.__setitem__)
+    monkeypatch.setattr(typer, "echo", echo)
+    wire.capture("tcp://127.0.0.1:9")
+    assert said[-1] == "0 frames passed, 0 faults injected"

@@ -117,9 +117,8 @@ def capture(
         server.close()
         _stop(f"--output {error}", USAGE)
     middle = Middle(server, lambda: _connect(to), rules, seed, writer, _kind(listen), _log_fault)
-    typer.echo(f"middle ready {middle.endpoint}")
     try:
-        _turn_until_told(middle.turn, seconds)
+        _turn_until_told(middle.turn, seconds, f"middle ready {middle.endpoint}")
     finally:
         middle.close()
         if writer:
@@ -227,12 +226,13 @@ def _replay(entries: list[Entry], to: str, timeout_ms: int, same_rows: bool) -> 
         client.close()
 
 
-def _turn_until_told(turn: Callable[[], None], seconds: float) -> None:
+def _turn_until_told(turn: Callable[[], None], seconds: float, ready: str) -> None:
     import time
 
     told: list[int] = []
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda received, _frame: told.append(received))
+    typer.echo(ready)  # only now, since whoever reads it may stop us at once
     until = time.monotonic() + seconds if seconds else float("inf")
     while not told and time.monotonic() < until:
         turn()
