@@ -22,8 +22,9 @@ LONG_CONTEXT, PAUSE_ROWS, MOST_PAUSES = 512, 128, 16
 """From this length on, a lost slot gets a pause for every so many rows that its worker has to take in again."""
 NS = 1_000_000_000
 
-WorkerState = Literal["connecting", "up", "late", "draining", "quarantined"]
-"""late: it is up, but its rounds keep timing out, so that it rests and gets no new leases."""
+WorkerState = Literal["connecting", "up", "late", "draining", "quarantined", "away", "ended"]
+"""late: it is up, but its rounds keep timing out, so that it rests and gets no new leases. away: a paired machine
+without a link. ended: the server has ended its own worker, because another machine drafts."""
 
 
 class TapRows(Protocol):
@@ -148,6 +149,11 @@ class WorkerStatus:
     """One worker as operators see it: how many requests it drafts for, and what went wrong last.
 
     While it is up: the wire version and the slots that were agreed, and the epoch that names its process.
+
+    address: of a joined machine, its name. place: "own" if the server runs it. is_used: whether it is chosen to draft
+    now; one that is not raises no alarm. note: why it is not, or how far a joined machine is with its drafter.
+    drafted, accepted: its tokens since start. gain: the speed with it over that with the own drafter, once both are
+    measured. freed_bytes: the memory of the own drafter that was ended for it.
     """
 
     address: str
@@ -157,6 +163,14 @@ class WorkerStatus:
     wire_version: str | None = None
     slots: int | None = None
     epoch: str | None = None
+    place: Literal["own", "remote"] = "remote"
+    is_used: bool = True
+    note: str | None = None
+    round_trip_ms: float | None = None
+    drafted: int = 0
+    accepted: int = 0
+    gain: float | None = None
+    freed_bytes: int | None = None
 
 
 class DraftSource(Protocol):

@@ -157,6 +157,7 @@ class DegradedPool:
 
     def seen(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
         """The pool as it is now; call it also while nothing changes."""
+        workers = [worker for worker in workers if worker.is_used]
         up = sum(worker.state in ("up", "late") for worker in workers)
         if self._any_up and not up:
             logger.error("all workers are gone: requests go on without their drafts", extra=logs.event("all_gone"))

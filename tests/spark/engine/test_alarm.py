@@ -76,6 +76,14 @@ def test_one_worker_of_eight_is_an_alarm_and_a_restart_is_none() -> None:
         assert value(metrics, "pool_degraded") == expected
 
 
+def test_workers_that_are_not_chosen_raise_no_alarm() -> None:
+    metrics = Metrics(4)
+    ended = WorkerStatus("a", "ended", 0, None, place="own", is_used=False)
+    for second in 0, 100:
+        metrics.rules.tick([ended, WorkerStatus("b", "up", 0, None)], second)
+    assert value(metrics, "pool_degraded") == 0
+
+
 def test_the_metric_follows_verified_proposals_only() -> None:
     metrics = Metrics(4)
     assert value(metrics) == 0

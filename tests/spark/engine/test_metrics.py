@@ -129,7 +129,7 @@ def test_the_pool_is_shown_as_it_is_now() -> None:
     metrics.set_pool([a, b, WorkerStatus("tcp://a:1", "draining", 2, None)])
     seen = samples(metrics)
     states = {state: seen[f"dspark:pool_workers{{state={state}}}"] for state in get_args(WorkerState)}
-    assert states == {"connecting": 0, "up": 1, "late": 1, "draining": 1, "quarantined": 0}
+    assert states == {"connecting": 0, "up": 1, "late": 1, "draining": 1, "quarantined": 0, "away": 0, "ended": 0}
     assert seen["dspark:pool_leases{worker=tcp://a:1}"] == 5  # one leaves, its successor listens at the same address
     assert seen["dspark:pool_leases{worker=tcp://b:2}"] == 1
     metrics.set_pool([b])
@@ -156,7 +156,8 @@ def test_version_names_every_worker() -> None:
     engine.link.workers = (WorkerStatus("tcp://a:1", "up", 3, None), WorkerStatus("tcp://b:2", "late", 1, "slow"))
     engine.metrics = Metrics(1)
     engine.metrics.alarms.set("pool_degraded", "why")
-    unknown = {"wire_version": None, "slots": None, "epoch": None}
+    unknown = {"wire_version": None, "slots": None, "epoch": None, "place": "remote", "is_used": True, "note": None}
+    unknown |= {"round_trip_ms": None, "drafted": 0, "accepted": 0, "gain": None, "freed_bytes": None}
     engine.link.trouble = "--workers-file x: line 2"
     facts = EngineBridge(engine, "target", {"dtype": "fp32"}).describe()  # type: ignore[arg-type]
     assert facts == {
