@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 pytest_plugins = ["tests.required", "tests.shared_costs", "tests.ucx", "tests.llama_cpp_models"]
 # Where llama.cpp is installed it would serve what tests expect to be refused. `with_llama_cpp` switches it on.
 os.environ["DSPARK_LLAMA_CPP"] = "0"
+# A server under test must not let the machines in that its user has paired, nor announce itself to them.
+os.environ["DSPARK_PAIRINGS"] = os.path.join(os.devnull, "pairings")
 # A test's own `make` must not inherit the options of the one that runs the tests, such as `make -j 3` in `make ci`.
 for name in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES"):
     os.environ.pop(name, None)

@@ -18,7 +18,7 @@ import typer
 
 from dspark import __version__
 from dspark.app import help_pages, interrupts
-from dspark.app.commands import check, cluster, outline, plan, serving, training
+from dspark.app.commands import check, cluster, outline, pairing, plan, serving, training
 from dspark.app.options import DEFAULT_URL, Engine, Json, known_device
 from dspark.process import garbage, logs, packages
 from dspark_proto import system
@@ -73,7 +73,7 @@ def _root(
     pass
 
 
-for part in (serving, check, training, cluster, plan, outline):
+for part in (serving, pairing, check, training, cluster, plan, outline):
     part.register(app)
 
 

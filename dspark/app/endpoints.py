@@ -38,12 +38,13 @@ LINK_WAIT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where the HTTP endpoint will listen, and who may use it."""
+    """Where the HTTP endpoint will listen, and who may use it. last_lines: said after the ready lines."""
 
     http: Http
     sockets: list[socket.socket]
     on_signal: Callable[[], None] = lambda: None
     chat_template: str = ""
+    last_lines: Callable[[], list[str]] = list
 
 
 def open_endpoint(http: Http) -> Endpoint:
@@ -220,7 +221,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
                 endpoint.http.host,
                 port,
                 sockets=endpoint.sockets,
-                on_listening=lambda port: announce(replace(endpoint.http, port=port), model),
+                on_listening=lambda port: announce(replace(endpoint.http, port=port), model, *endpoint.last_lines()),
                 is_alive=is_alive,
                 on_signal=on_signal,
                 limits=ConnectionLimits(endpoint.http.client_timeout),
@@ -231,7 +232,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
         raise ports.port_in_use(endpoint.http.host, port) from None
 
 
-def announce(http: Http, model: str) -> None:
+def announce(http: Http, model: str, *last_lines: str) -> None:
     """Say where the endpoint listens, and before that whether no other machine reaches it although a name was given."""
     from dspark_proto.transports.dialer import hides
     from dspark_proto.transports.endpoint import PLAIN_TCP, Address
@@ -242,7 +243,7 @@ def announce(http: Http, model: str) -> None:
             f"--host {host}: on this machine the name is a loopback address, and no other machine can connect: "
             "give the address of a network interface, or 0.0.0.0 for all of them"
         )
-    say(*ready_lines(http, model))
+    say(*ready_lines(http, model), *last_lines)
 
 
 def ready_lines(http: Http, model: str) -> list[str]:

@@ -13,7 +13,7 @@ from dspark.app import command_line, familiar_words, systems
 
 TOPICS = {
     "Serve": ("serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor"),
-    "Several machines": ("launch", "status", "logs", "stop", "restart", "plan"),
+    "Several machines": ("join", "pairings", "launch", "status", "logs", "stop", "restart", "plan"),
     "Train": ("train", "export"),
     "Measure": ("bench", "prove", "soak"),
     "Develop": ("conformance", "fuzz", "sim", "chaos"),

@@ -31,6 +31,8 @@ VARIABLES = {
     "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",
     "DSPARK_LLAMA_CPP": "`0` makes dspark behave as if llama.cpp were not installed.",
     "DSPARK_LLAMA_INDEX": "It names a mirror of the index of llama-cpp-python's wheels.",
+    "DSPARK_PAIRINGS": "It names the folder of this machine's key and pairings, instead of `dspark/pairings` under "
+    "`XDG_CONFIG_HOME`.",
     "OMP_NUM_THREADS": "It sets the number of threads if `--threads` is not given.",
     "CUDA_VISIBLE_DEVICES": "It limits the GPUs that dspark sees and that the launcher shares out.",
     "HF_HOME, HF_HUB_CACHE": "They say where models from the Hugging Face hub are kept.",
@@ -38,6 +40,7 @@ VARIABLES = {
     "HF_HUB_OFFLINE": "`1` uses the cached models and downloads nothing.",
     "HF_HUB_DISABLE_PROGRESS_BARS": "`1` hides the progress bar of a download.",
     "XDG_CACHE_HOME": "What llama.cpp makes of a file is kept in `dspark` under this folder, by default `~/.cache`.",
+    "XDG_CONFIG_HOME": "Pairings are kept under this folder, by default `~/.config`.",
     "XDG_STATE_HOME": "The launcher keeps state and logs in `dspark` under this folder, by default `~/.local/state`.",
     "RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, LOCAL_RANK, LOCAL_WORLD_SIZE": (
         "torchrun sets them. They take the place of the options for tensor parallelism."

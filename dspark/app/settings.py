@@ -443,6 +443,26 @@ class Http:
 
 
 @dataclass(frozen=True, slots=True)
+class Joining:
+    """For `inviting.hosting`."""
+
+    TITLE: ClassVar[str] = "A second machine"
+    OFF: ClassVar[str] = "off"
+
+    invite: Annotated[
+        bool, Option("--invite", help="Print a code with which another machine can pair with this one: `dspark join`.")
+    ] = False
+    join_listen: Annotated[
+        str,
+        Option(
+            metavar="HOST:PORT",
+            help="Where paired machines reach this one; an invitation takes the next port too. Without either, nothing "
+            "listens there. 'off' serves without them.",
+        ),
+    ] = "0.0.0.0:7778"
+
+
+@dataclass(frozen=True, slots=True)
 class Link:
     """For `SparkSettings` and `WorkerSettings`; `link_keys.link_security` reads the files."""
 

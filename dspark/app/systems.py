@@ -9,7 +9,7 @@ from dspark_proto import system
 
 EVERYWHERE = frozenset(
     {"serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor", "status", "plan", "train", "export"}
-    | {"bench report"}
+    | {"join", "pairings", "bench report"}
 )
 """All other commands are the launcher's or the laboratory's."""
 

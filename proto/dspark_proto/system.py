@@ -23,7 +23,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from ctypes import byref, c_size_t, c_uint32, c_void_p
 from functools import cache
@@ -370,6 +370,12 @@ def socket_error(number: int) -> OSError:
         return ctypes.WinError(number)
     else:
         return OSError(number, os.strerror(number))
+
+
+def when_readable(loop: asyncio.AbstractEventLoop, descriptor: int, call: Callable[[], None]) -> Callable[[], bool]:
+    """Returns what ends the watching. On Windows only a SelectorEventLoop can do it."""
+    loop.add_reader(descriptor, call)
+    return lambda: loop.remove_reader(descriptor)
 
 
 def hear_ctrl_c(reader: Any, connected: socket.socket) -> None:

@@ -22,11 +22,13 @@ from dspark.app import (
     placement,
     roles,
 )
+from dspark.app.joining import inviting
 from dspark.app.local_worker import QUICKEST_SCHEME
 from dspark.app.settings import (
     Decoding,
     Drafting,
     Http,
+    Joining,
     Link,
     Logs,
     Machine,
@@ -43,6 +45,10 @@ if TYPE_CHECKING:
     from dspark_spark.requests.defaults import SamplingDefaults
 
 Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
+Workers = Annotated[
+    int, typer.Option(min=1, max=16, help="How many worker processes to start. Requests are shared out among them.")
+]
+SecretFile = Annotated[Path | None, typer.Option(help="With --nnodes: a file with the secret that the ranks share.")]
 _CACHE_TYPES = "kv_cache_dtype", "cache_type_k", "cache_type_v"
 
 
@@ -84,16 +90,13 @@ def serve(
     shorthands: Shorthands,
     drafting: Drafting,
     remembering: Remembering,
+    joining: Joining,
     ranks: Ranks,
     logs: Logs,
     model: Model = None,
-    workers: Annotated[
-        int, typer.Option(min=1, max=16, help="How many worker processes to start. Requests are shared out among them.")
-    ] = 1,
+    workers: Workers = 1,
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
-    secret_file: Annotated[
-        Path | None, typer.Option(help="With --nnodes: a file with the secret that the ranks share.")
-    ] = None,
+    secret_file: SecretFile = None,
 ) -> None:
     """Serve a model over an OpenAI-compatible API, with its drafter on this machine.
 
@@ -108,6 +111,8 @@ def serve(
         groups.follow_spark(place, with_defaults(machine, http)[0], secret_file)
         return
     endpoint = endpoints.open_endpoint(http)
+    host = context.with_resource(inviting.hosting(joining, {}))
+    endpoint = replace(endpoint, last_lines=partial(inviting.invitation_lines, host))
     machine, http = with_defaults(machine, http)  # may download, so after the port is known to be free
     endpoint = replace(endpoint, http=http)
     all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts

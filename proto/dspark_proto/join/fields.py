@@ -1,0 +1,34 @@
+"""What all messages of the join protocol are made of, and its one error."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+
+NAME_CHARACTERS: Final = 63
+TEXT_CHARACTERS: Final = 1000
+
+
+class JoinError(Exception):
+    """The peer has broken the protocol, or has left. It costs that pairing attempt or that link, and nothing else."""
+
+
+class Part(BaseModel):
+    """Unknown fields are ignored, so that a later release can add some."""
+
+    model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
+
+
+def shown(text: str) -> str:
+    """Any text as a `Text`: one line that cannot steer a terminal."""
+    return "".join(one if one.isprintable() else " " for one in text[:TEXT_CHARACTERS])
+
+
+Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=NAME_CHARACTERS)]
+Text = Annotated[str, Field(max_length=TEXT_CHARACTERS), AfterValidator(shown)]
+Count = Annotated[int, Field(ge=0, lt=2**63)]
+Digest = Annotated[bytes, Field(min_length=32, max_length=32)]
+"""SHA-256."""
+Key = Annotated[bytes, Field(min_length=32, max_length=32)]
+"""A public CURVE key."""

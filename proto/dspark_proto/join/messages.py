@@ -1,0 +1,161 @@
+"""The messages of the join protocol, and their frames: one byte for the type, then a msgpack map.
+
+DATA alone has a fixed head instead of the map, because rounds travel in it.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from typing import Annotated, Final, Literal
+
+import msgpack  # type: ignore[import-untyped]
+from pydantic import Field, ValidationError
+
+from ..buffers import Buffer
+from .fields import Count, Digest, JoinError, Key, Name, Part, Text, shown
+from .task import Task
+
+VERSION: Final = 1
+FRAME_BYTES_MAX: Final = 1 << 20
+DATA_BYTES_MAX: Final = 1 << 17
+WINDOW_BYTES: Final = 1 << 22
+"""What a stream's sender may have under way. At a round trip of 100 ms that allows 40 MB/s."""
+
+DRAFTS, PIECE = "drafts", "piece"
+"""Services: the guest's worker, and bytes of the host's task."""
+
+StreamId = Annotated[int, Field(ge=1, lt=2**32)]
+Share = Annotated[bytes, Field(min_length=33, max_length=33)]
+Phase = Literal["idle", "fetching", "loading", "ready", "failed"]
+
+
+class Knock(Part):
+    """number: the part of the code that is no secret."""
+
+    version: Count
+    number: Count
+    key: Key
+    name: Name
+
+
+class Offer(Part):
+    key: Key
+    name: Name
+    share: Share
+
+
+class Proof(Part):
+    share: Share
+    proof: Digest
+
+
+class Confirm(Part):
+    proof: Digest
+
+
+class Refuse(Part):
+    """Nothing vouches for it, so it only words an error."""
+
+    reason: Literal["version", "number", "code", "closed"]
+    tries: Count = 0
+
+
+class Hello(Part):
+    """The first message of each end of a link. services: the streams that its sender takes."""
+
+    version: Count
+    services: Annotated[tuple[Name, ...], Field(max_length=16)]
+
+
+class Status(Part):
+    """How far a guest is with the task of this number. done, total: bytes."""
+
+    task: Count = 0
+    phase: Phase = "idle"
+    done: Count = 0
+    total: Count = 0
+    reason: Text = ""
+
+
+class Ping(Part):
+    number: Count
+
+
+class Pong(Part):
+    number: Count
+
+
+class Bye(Part):
+    reason: Literal["leaving", "revoked", "replaced", "version", "fault"]
+
+
+class Open(Part):
+    """digest, offset: which piece, and from which byte on."""
+
+    stream: StreamId
+    service: Name
+    digest: Digest | None = None
+    offset: Count = 0
+
+
+class Credit(Part):
+    stream: StreamId
+    size: Count
+
+
+class Close(Part):
+    stream: StreamId
+
+
+@dataclass(frozen=True, slots=True)
+class Data:
+    stream: int
+    payload: Buffer
+
+
+DATA: Final = 0
+TYPES: Final[dict[int, type[Part]]] = {
+    **{1: Knock, 2: Offer, 3: Proof, 4: Confirm, 5: Refuse},
+    **{16: Hello, 17: Task, 18: Status, 19: Ping, 20: Pong, 21: Bye, 22: Open, 23: Credit, 24: Close},
+}
+DATA_HEAD: Final = struct.Struct("<BI")
+_NUMBERS: Final = {kind: bytes([number]) for number, kind in TYPES.items()}
+_ITEMS_MAX: Final = 8192
+
+
+def encode(message: Part | Data) -> bytes:
+    if isinstance(message, Data):
+        return DATA_HEAD.pack(DATA, message.stream) + message.payload
+    return _NUMBERS[type(message)] + bytes(msgpack.packb(message.model_dump(exclude_none=True)))
+
+
+def decode(frame: Buffer) -> Part | Data | None:
+    """None for a type that a later release has added. A DATA's payload is a view of `frame`. Raises JoinError."""
+    view = memoryview(frame)
+    if not 0 < len(view) <= FRAME_BYTES_MAX:
+        raise JoinError(f"a frame of {len(view)} bytes")
+    if view[0] == DATA:
+        if not 0 < len(view) - DATA_HEAD.size <= DATA_BYTES_MAX:
+            raise JoinError(f"a DATA of {len(view)} bytes")
+        return Data(DATA_HEAD.unpack_from(view)[1], view[DATA_HEAD.size :])
+    if (kind := TYPES.get(view[0])) is None:
+        return None
+    try:
+        fields = msgpack.unpackb(view[1:], use_list=False, max_array_len=_ITEMS_MAX, max_map_len=64, max_ext_len=0)
+        return kind.model_validate(fields)
+    except ValidationError as error:
+        first = error.errors(include_input=False)[0]
+        fault = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+    except (ValueError, TypeError, msgpack.UnpackException):
+        fault = "no msgpack map"
+    raise JoinError(shown(f"a bad {name_of(kind)} ({fault})"))
+
+
+def name_of(kind: type[object]) -> str:
+    return kind.__name__.upper()
+
+
+def is_hello(frame: Buffer) -> bool:
+    """Whether a frame would begin a link."""
+    return frame[:1] == _NUMBERS[Hello]

@@ -1,0 +1,143 @@
+"""The exchange that turns a short code into trust in each other's CURVE key: KNOCK, OFFER, PROOF, CONFIRM.
+
+SPAKE2 makes a key that both ends share only if they have the same code and have seen the same keys and names. Who
+listens learns nothing of the code, and who takes part can test one guess. The host gives nothing to test a guess with
+before it has checked the guest's, so it counts every guess.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, TypeVar
+
+from spake2 import SPAKE2_A, SPAKE2_B
+
+from .fields import JoinError, Part
+from .messages import VERSION, Confirm, Knock, Offer, Proof, Refuse, decode, encode, name_of
+
+FRAME_BYTES_MAX: Final = 1024
+TRIES: Final = 3
+LIFE_S: Final = 600
+
+Entropy = Callable[[int], bytes]
+Message = TypeVar("Message", bound=Part)
+
+
+@dataclass(frozen=True, slots=True)
+class Party:
+    key: bytes
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Code:
+    """number: tells invitations apart, and is announced. words: the secret."""
+
+    number: int
+    words: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return "-".join((str(self.number), *self.words))
+
+
+class RefusedError(JoinError):
+    def __init__(self, refusal: Refuse) -> None:
+        super().__init__(f"REFUSE ({refusal.reason})")
+        self.refusal = refusal
+
+
+def _expect(frame: bytes, kind: type[Message]) -> Message:
+    if isinstance(message := decode(frame), Refuse):
+        raise RefusedError(message)
+    if not isinstance(message, kind):
+        raise JoinError(f"no {name_of(kind)}")
+    return message
+
+
+def _shared_key(spake: SPAKE2_A | SPAKE2_B, share: bytes) -> bytes | None:
+    try:
+        return bytes(spake.finish(share))
+    except Exception:  # the library refuses a bad point with errors of several kinds, assertions among them
+        return None
+
+
+def _proof(key: bytes, role: bytes, offer: bytes) -> bytes:
+    return hmac.digest(key, b"dspark join " + role + offer, "sha256")
+
+
+class Guest:
+    """One attempt. Send `knock`, then what `prove` makes of the answer, and give the second answer to `confirmed`."""
+
+    def __init__(self, code: Code, own: Party, entropy: Entropy = os.urandom) -> None:
+        self.knock = encode(Knock(version=VERSION, number=code.number, key=own.key, name=own.name))
+        self._code, self._entropy = code, entropy
+        self.claimed = Party(b"", "")
+        """Who the OFFER says that it is from."""
+        self._awaited = b""
+
+    def prove(self, frame: bytes) -> bytes:
+        """Whoever gets the result can test one guess at the code. Raises JoinError."""
+        offer = _expect(frame, Offer)
+        names = {"idA": self.knock, "idB": offer.key + offer.name.encode()}
+        spake = SPAKE2_A(str(self._code).encode(), **names, entropy_f=self._entropy)
+        share = spake.start()
+        if (key := _shared_key(spake, offer.share)) is None:
+            raise JoinError("a bad OFFER (share)")
+        self._awaited, self.claimed = _proof(key, b"host", frame), Party(offer.key, offer.name)
+        return encode(Proof(share=share, proof=_proof(key, b"guest", frame)))
+
+    def confirmed(self, frame: bytes) -> Party:
+        """The host. Raises JoinError."""
+        if not hmac.compare_digest(_expect(frame, Confirm).proof, self._awaited):
+            raise JoinError("a CONFIRM without the code")
+        return self.claimed
+
+
+@dataclass(slots=True)
+class Invitation:
+    """A code that is good once, for `LIFE_S` and `TRIES` guesses over all attempts. guest: who has used it."""
+
+    code: Code
+    own: Party
+    since_s: float
+    tries: int = TRIES
+    guest: Party | None = None
+
+    def is_open(self, now_s: float) -> bool:
+        return self.guest is None and self.tries > 0 and now_s - self.since_s < LIFE_S
+
+
+class Host:
+    """One attempt at an invitation. Send what `answer` makes of each frame, until the attempt `is_over`."""
+
+    def __init__(self, invitation: Invitation, entropy: Entropy = os.urandom) -> None:
+        self.is_over = False
+        self._invitation, self._entropy = invitation, entropy
+        self._offered: tuple[SPAKE2_B, bytes, Party] | None = None
+
+    def answer(self, frame: bytes, now_s: float) -> bytes:
+        """Raises JoinError."""
+        was_over, self.is_over = self.is_over, True
+        if was_over or not self._invitation.is_open(now_s):
+            return encode(Refuse(reason="closed"))
+        return self._offer(frame) if self._offered is None else self._judge(_expect(frame, Proof), *self._offered)
+
+    def _offer(self, frame: bytes) -> bytes:
+        knock, code, own = _expect(frame, Knock), self._invitation.code, self._invitation.own
+        if knock.version != VERSION or knock.number != code.number:
+            return encode(Refuse(reason="number" if knock.version == VERSION else "version"))
+        spake = SPAKE2_B(str(code).encode(), idA=frame, idB=own.key + own.name.encode(), entropy_f=self._entropy)
+        offer = encode(Offer(key=own.key, name=own.name, share=spake.start()))
+        self._offered, self.is_over = (spake, offer, Party(knock.key, knock.name)), False
+        return offer
+
+    def _judge(self, proof: Proof, spake: SPAKE2_B, offer: bytes, guest: Party) -> bytes:
+        self._invitation.tries -= 1
+        key = _shared_key(spake, proof.share)
+        if key is None or not hmac.compare_digest(proof.proof, _proof(key, b"guest", offer)):
+            return encode(Refuse(reason="code", tries=self._invitation.tries))
+        self._invitation.guest = guest
+        return encode(Confirm(proof=_proof(key, b"host", offer)))

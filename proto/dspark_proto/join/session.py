@@ -1,0 +1,172 @@
+"""One end of a link between a host and a guest: its greeting, its heartbeat, and byte streams with credit.
+
+The transport must deliver every frame in order, or end. A session never outlives its connection, so a stream has no
+gaps. Invariants: no more than `WINDOW_BYTES` of a stream are taken and not yet passed on; no more than `STREAMS_MAX`
+streams of each end are open; whatever a peer sends either has its effect or raises JoinError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from ..buffers import Buffer
+from .fields import JoinError, Part
+from .messages import (
+    VERSION,
+    WINDOW_BYTES,
+    Bye,
+    Close,
+    Credit,
+    Data,
+    Hello,
+    Open,
+    Ping,
+    Pong,
+    Status,
+    decode,
+    encode,
+    name_of,
+)
+from .task import Task
+
+STREAMS_MAX: Final = 64
+PING_S: Final = 1.0
+SILENCE_S: Final = 10.0
+_CREDIT_BYTES: Final = WINDOW_BYTES // 4
+
+
+class ByeError(JoinError):
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"BYE ({reason})")
+        self.reason = reason
+
+
+@dataclass(slots=True)
+class _Stream:
+    """room: bytes that this end may send. allowed: that the peer may. owed: passed on, and not yet given back."""
+
+    room: int = WINDOW_BYTES
+    allowed: int = WINDOW_BYTES
+    owed: int = 0
+
+
+class Session:
+    """send: takes each frame. services: of this end. `peer` is the other end's HELLO, once that has come."""
+
+    def __init__(self, send: Callable[[bytes], None], services: Sequence[str], now_s: float, *, is_host: bool) -> None:
+        self.peer: Hello | None = None
+        self.round_trip_s: float | None = None
+        self._send, self._services, self._is_host = send, tuple(services), is_host
+        self._streams: dict[int, _Stream] = {}
+        self._next = {is_host: 1, not is_host: 2}
+        """The least id that has not been used, of this end (True) and of the peer. The host's are odd."""
+        self._heard_s, self._pinged_s = now_s, now_s - PING_S
+        self._ping, self._is_answered = 0, True
+        self.tell(Hello(version=VERSION, services=self._services))
+
+    def tell(self, message: Part | Data) -> None:
+        self._send(encode(message))
+
+    def receive(self, frame: Buffer, now_s: float) -> Part | Data | None:
+        """What the owner must act on: HELLO, TASK, STATUS, OPEN, DATA, CREDIT or CLOSE. Raises JoinError."""
+        message, self._heard_s = decode(frame), now_s
+        if isinstance(message, Bye):
+            raise ByeError(message.reason)
+        if self.peer is None:
+            return self._greeted(message)
+        match message:
+            case Data() | Credit() | Close():
+                return self._of_stream(message)
+            case Open():
+                return self._opened(message)
+            case Ping():
+                self.tell(Pong(number=message.number))
+            case Pong():
+                if message.number == self._ping and not self._is_answered:
+                    self.round_trip_s, self._is_answered = now_s - self._pinged_s, True
+            case Part():
+                if not isinstance(message, Status if self._is_host else Task):
+                    raise JoinError(f"an unexpected {name_of(type(message))}")
+                return message
+        return None
+
+    def tick(self, now_s: float) -> None:
+        """Call it at least every `PING_S`. Raises JoinError after `SILENCE_S` without a frame."""
+        if now_s - self._heard_s > SILENCE_S:
+            raise JoinError(f"no answer for {SILENCE_S:g} s")
+        if self.peer is not None and now_s - self._pinged_s >= PING_S:
+            # Also behind an unanswered one: while its own bulk holds up a peer's PONG, only this tells it that we live.
+            self._ping, self._pinged_s, self._is_answered = self._ping + 1, now_s, False
+            self.tell(Ping(number=self._ping))
+
+    def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> int | None:
+        """The new stream's id. None if the peer has no such service, or too many are open."""
+        if self.peer is None or service not in self.peer.services or self._count(own=True) >= STREAMS_MAX:
+            return None
+        stream = self._next[True]
+        self._next[True] += 2
+        self._streams[stream] = _Stream()
+        self.tell(Open(stream=stream, service=service, digest=digest, offset=offset))
+        return stream
+
+    def room(self, stream: int) -> int:
+        """How many bytes may be sent now."""
+        return self._streams[stream].room
+
+    def send(self, stream: int, payload: Buffer) -> None:
+        self._streams[stream].room -= len(payload)
+        self.tell(Data(stream, payload))
+
+    def passed_on(self, stream: int, size: int) -> None:
+        """So many bytes of DATA take no more room here."""
+        state = self._streams[stream]
+        state.owed += size
+        if state.owed >= _CREDIT_BYTES:
+            self.tell(Credit(stream=stream, size=state.owed))
+            state.allowed, state.owed = state.allowed + state.owed, 0
+
+    def close(self, stream: int) -> None:
+        """Ends both directions. The peer still passes on what was sent before."""
+        if self._streams.pop(stream, None) is not None:
+            self.tell(Close(stream=stream))
+
+    def _greeted(self, message: Part | Data | None) -> Hello:
+        if not isinstance(message, Hello):
+            raise JoinError("no HELLO")
+        if message.version != VERSION:
+            self.tell(Bye(reason="version"))
+            raise ByeError("version")
+        self.peer = message
+        return message
+
+    def _is_own(self, stream: int) -> bool:
+        return stream % 2 == self._is_host
+
+    def _count(self, *, own: bool) -> int:
+        return sum(self._is_own(stream) == own for stream in self._streams)
+
+    def _opened(self, message: Open) -> Open:
+        if message.stream != self._next[False]:
+            raise JoinError(f"an OPEN of stream {message.stream}, out of turn")
+        if message.service not in self._services or self._count(own=False) >= STREAMS_MAX:
+            raise JoinError(f"an OPEN for {message.service}, which is not on offer")
+        self._next[False] += 2
+        self._streams[message.stream] = _Stream()
+        return message
+
+    def _of_stream(self, message: Data | Credit | Close) -> Data | Credit | Close | None:
+        if (state := self._streams.get(message.stream)) is None:
+            if not 0 < message.stream < self._next[self._is_own(message.stream)]:
+                raise JoinError(f"a {name_of(type(message))} of stream {message.stream}, which was never opened")
+            return None  # it has crossed this end's CLOSE
+        if isinstance(message, Data):
+            state.allowed -= len(message.payload)
+        elif isinstance(message, Credit):
+            state.room += message.size
+        else:
+            del self._streams[message.stream]
+        if state.allowed < 0 or state.room > WINDOW_BYTES:
+            raise JoinError(f"a {name_of(type(message))} beyond the window of stream {message.stream}")
+        return message

@@ -1,0 +1,88 @@
+"""A host and a guest in this process, on loopback, where neither announces or searches anything."""
+
+import queue
+import random
+import socket
+import threading
+import time
+from contextlib import ExitStack, closing, suppress
+
+import pytest
+
+from dspark.pairing.guest import Guest, Linked
+from dspark.pairing.host import Host
+from dspark.pairing.places import Place
+from dspark.pairing.store import Store
+
+PATIENCE_S = 60
+
+
+def until(condition):
+    end = time.monotonic() + PATIENCE_S
+    while not (result := condition()):
+        assert time.monotonic() < end
+        time.sleep(0.01)
+    return result
+
+
+def free_place():
+    """Two ports in a row, below those that the system hands out by itself."""
+    while True:
+        place = Place("127.0.0.1", random.SystemRandom().randrange(20000, 30000))
+        with suppress(OSError), socket.create_server(place), socket.create_server((place.host, place.port + 1)):
+            return place
+
+
+def echo(request):
+    own, far = socket.socketpair()
+
+    def run():
+        with own, suppress(OSError):
+            while data := own.recv(1 << 16):
+                own.sendall(data)
+
+    threading.Thread(target=run, daemon=True).start()
+    return far
+
+
+class Joiner:
+    def __init__(self, store, host, typed, services):
+        self.events = queue.SimpleQueue()
+        self.guest = Guest(store, services, self.events.put)
+        self.guest.start(host, typed)
+
+    def next(self, kind):
+        while not isinstance(event := self.events.get(timeout=PATIENCE_S), kind):
+            assert not isinstance(event, Exception), event
+        return event
+
+
+class Machines:
+    def __init__(self, folder, stack):
+        self.first, self.second = Store(folder / "first"), Store(folder / "second")
+        self.folder, self.place, self._stack = folder, free_place(), stack
+
+    def host(self, services=None, **options):
+        return self._stack.enter_context(closing(Host(self.first, self.place, services or {}, **options)))
+
+    def join(self, code=None, place=None, store=None, services=None):
+        store = store or self.second
+        joiner = Joiner(store, code or store.pairings("host")[0], place or (code and self.place), services or {})
+        self._stack.callback(joiner.guest.close)
+        return joiner
+
+    def paired(self, host_services=None, guest_services=None):
+        host = self.host(host_services, invite=True)
+        joiner = self.join(host.code, services=guest_services)
+        assert joiner.next(Linked).is_new
+        until(lambda: host.guests and host.guests[0].address)
+        return host, joiner
+
+    def are_unpaired(self):
+        return self.first.pairings() == self.second.pairings() == []
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with ExitStack() as stack:
+        yield Machines(tmp_path, stack)

@@ -1,0 +1,229 @@
+"""From a code to a pairing, and every way that must end without one."""
+
+import socket
+import stat
+import threading
+from contextlib import suppress
+
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app import cli
+from dspark.app.joining import inviting
+from dspark.app.settings import Joining
+from dspark.errors import UserError
+from dspark.pairing import codes, host
+from dspark.pairing.guest import Away, Linked
+from dspark.pairing.places import Place, read_place
+from dspark.pairing.store import FOLDER, Store
+from dspark_proto.join import pairing
+from dspark_proto.join.pairing import Code
+from tests.pairing.conftest import free_place, until
+
+
+def listens(host, port):
+    with suppress(ConnectionRefusedError), socket.create_connection((host, port)):
+        return True
+    return False
+
+
+def wrong(code):
+    return Code(code.number, ("zebra" if code.words[0] != "zebra" else "wolf", code.words[1]))
+
+
+def test_a_code_leaves_each_other_s_keys_and_later_starts_need_none(machines):
+    first, joiner = machines.paired()
+    (guest,), (known,) = machines.first.pairings(), machines.second.pairings()
+    assert (guest.role, guest.public_key) == ("guest", machines.second.keys[0])
+    assert (known.role, known.public_key) == ("host", machines.first.keys[0])
+    assert {stat.S_IMODE(file.stat().st_mode) for file in machines.second.folder.iterdir()} == {0o600}
+
+    first.close()
+    assert "stopped" in joiner.next(Away).reason
+    first = machines.host()
+    assert not joiner.next(Linked).is_new
+    assert first.code is None
+    assert not listens(machines.place.host, machines.place.invitation_port)
+
+    joiner.guest.close()
+    until(lambda: first.guests[0].trouble == "dspark was stopped")
+    assert machines.join().next(Linked).place == machines.place
+
+
+def test_a_used_code_pairs_nobody_else(machines):
+    first = machines.host(invite=True)
+    code = first.code
+    machines.join(code).next(Linked)
+    third = Store(machines.folder / "third")
+    assert "--invite` again" in str(machines.join(code, store=third).next(UserError))
+    assert (len(machines.first.pairings()), third.pairings()) == (1, [])
+
+
+def test_a_wrong_code_costs_a_try_and_the_third_ends_the_invitation(machines):
+    code = machines.host(invite=True).code
+    said = [str(machines.join(wrong(code)).next(UserError)) for _ in range(3)]
+    assert ["tries left: 2" in said[0], "tries left: 1" in said[1], "--invite` again" in said[2]] == [True] * 3
+    machines.join(code).next(UserError)
+    assert machines.are_unpaired()
+    until(lambda: not listens(*machines.place))
+
+
+def test_noise_and_silent_clients_cost_no_try(machines):
+    first, address = machines.host(invite=True), (machines.place.host, machines.place.invitation_port)
+    for noise in (b"GET / HTTP/1.1\r\n\r\n", b"\0\0", b"\2\0\1\xc1", b"\xff" * 5000, b""):
+        with socket.create_connection(address) as client:
+            client.sendall(noise)
+            client.shutdown(socket.SHUT_WR)
+            with suppress(ConnectionResetError):
+                assert client.recv(99) == b""
+    other = Code(first.code.number + 1, first.code.words)
+    assert "another number" in str(machines.join(other).next(UserError))
+    with socket.create_connection(address):
+        assert "tries left: 2" in str(machines.join(wrong(first.code)).next(UserError))
+        machines.join(first.code).next(Linked)
+
+
+def test_an_old_code_is_refused_and_the_ports_close(machines, monkeypatch):
+    code = machines.host(invite=True).code
+    monkeypatch.setattr(pairing, "LIFE_S", 0)
+    machines.join(code).next(UserError)
+    until(lambda: not listens(*machines.place) and not listens(machines.place.host, machines.place.invitation_port))
+    assert machines.are_unpaired()
+
+
+def relay(listener, to, changed):
+    """Passes the four frames of one pairing on, with a bit changed in one of them."""
+    with listener, listener.accept()[0] as guest, socket.create_connection(to) as first, suppress(OSError):
+        for number, (source, sink) in enumerate([(guest, first), (first, guest)] * 2):
+            head = source.recv(2, socket.MSG_WAITALL)
+            frame = bytearray(source.recv(int.from_bytes(head, "little"), socket.MSG_WAITALL))
+            if not frame:
+                return
+            frame[len(frame) // 2] ^= number == changed
+            sink.sendall(head + frame)
+
+
+@pytest.mark.parametrize("changed", range(4))
+def test_a_relay_that_changes_a_bit_ends_without_a_pairing(machines, monkeypatch, changed):
+    monkeypatch.setattr(host, "ARRIVAL_S", 0.0)
+    first, middle = machines.host(invite=True), free_place()
+    listener = socket.create_server((middle.host, middle.invitation_port))
+    passing = threading.Thread(target=relay, args=(listener, (middle.host, machines.place.invitation_port), changed))
+    passing.start()
+    assert (
+        "dspark serve --invite" in (said := str(machines.join(first.code, middle).next(UserError))) or "tries" in said
+    )
+    passing.join()
+    assert machines.are_unpaired()
+
+
+def test_a_guest_that_the_host_revokes_is_told_and_forgets(machines, monkeypatch):
+    _, joiner = machines.paired()
+    monkeypatch.setenv(FOLDER, str(machines.first.folder))
+    name = machines.first.pairings()[0].name
+    assert f"{name}  joins this machine" in CliRunner().invoke(cli.app, ["pairings"]).output
+    assert "is revoked" in CliRunner().invoke(cli.app, ["pairings", "--revoke", name]).output
+    assert "has revoked the pairing" in str(joiner.next(UserError))
+    assert machines.are_unpaired()
+    until(lambda: not listens(*machines.place))
+    assert "(paired: none)" in str(CliRunner().invoke(cli.app, ["pairings", "--revoke", name]).exception)
+
+
+def test_a_key_that_was_revoked_while_its_machine_was_away_is_refused(machines):
+    first, joiner = machines.paired()
+    joiner.guest.close()
+    first.close()
+    machines.first.revoke(machines.first.pairings()[0])
+    first = machines.host(invite=True)
+    assert "does not know this machine" in machines.join().next(Away).reason
+    assert first.guests == ()
+
+
+def test_the_guest_can_revoke_too(machines):
+    first, joiner = machines.paired()
+    machines.second.revoke(machines.second.pairings()[0])
+    assert "revoked on this machine" in str(joiner.next(UserError))
+    until(lambda: first.guests[0].address is None)
+
+
+def test_another_machine_at_the_host_s_address_gets_no_link(machines):
+    first, joiner = machines.paired()
+    joiner.guest.close()
+    first.close()
+    machines.first = Store(machines.folder / "impostor")
+    machines.first.add("guest", machines.second.keys[0], "second")
+    impostor = machines.host()
+    assert "does not answer" in machines.join().next(Away).reason
+    assert impostor.guests[0].address is None
+
+
+def test_a_second_join_on_one_machine_ends_the_first(machines):
+    _, earlier = machines.paired()
+    machines.join().next(Linked)
+    assert "run only one" in str(earlier.next(UserError))
+
+
+def test_without_invitation_and_pairing_nothing_listens_or_is_written(machines, monkeypatch):
+    monkeypatch.setenv(FOLDER, str(machines.first.folder))
+    with inviting.hosting(Joining(join_listen=str(machines.place)), {}) as opened:
+        assert opened is None
+        assert not listens(*machines.place)
+    assert not machines.first.folder.exists()
+
+
+@pytest.mark.parametrize("offset", [0, 1])
+def test_a_port_in_use_is_named(machines, monkeypatch, offset):
+    monkeypatch.setenv(FOLDER, str(machines.first.folder))
+    hosting = inviting.hosting(Joining(True, str(machines.place)), {})
+    taken = socket.create_server((machines.place.host, machines.place.port + offset))
+    with taken, pytest.raises(UserError, match=r"--join-listen .* end the program"), hosting:
+        pass
+    assert not listens(*machines.place)
+
+
+def test_a_damaged_or_copied_pairing_costs_only_itself(machines, caplog):
+    store = machines.first
+    one, two = store.add("guest", b"1" * 32, "laptop"), store.add("guest", b"2" * 32, "laptop")
+    assert (one.name, two.name, store.add("guest", b"1" * 32, "laptop")) == ("laptop", "laptop-2", one)
+    (store.folder / "guest-broken.json").write_text("{")
+    (store.folder / "guest-copy.json").write_text(two.model_dump_json())
+    store.revoke(two)
+    assert store.pairings() == store.pairings() == [one]
+    assert len(caplog.records) == 2
+
+
+def test_a_folder_that_others_can_write_to_is_refused(machines):
+    machines.first.add("guest", b"1" * 32, "laptop")
+    machines.first.folder.chmod(0o777)
+    with pytest.raises(UserError, match="others can write to it"):
+        machines.first.pairings()
+
+
+@pytest.mark.parametrize(
+    "typed",
+    ["7-copper-violin", " 7 Copper VIOLIN\n", "07_copper_violin", "7\u2013copper\u2013violin", "7 - copper - violin"],
+)
+def test_a_code_is_read_as_people_type_it(typed):
+    code = Code(7, ("copper", "violin"))
+    assert (codes.read(typed), codes.read(f"my-pc:9 {typed}")) == ((None, code), ("my-pc:9", code))
+
+
+@pytest.mark.parametrize(
+    ("typed", "said"), [("7-coper-violin", "Did you mean 'copper'"), ("7-copper", "no code"), ("a b c d", "no code")]
+)
+def test_a_mistyped_code_is_refused_before_it_is_sent(typed, said):
+    with pytest.raises(UserError, match=said):
+        codes.read(typed)
+
+
+def test_the_words_are_as_many_as_the_odds_assume():
+    assert len(set(codes.WORDS)) == len(codes.WORDS) == 256
+
+
+def test_addresses():
+    typed = ["pc", "10.0.0.7:9", "tcp://pc.local:9", "fd00::7", "[fd00::7]:9"]
+    places = [Place("pc"), Place("10.0.0.7", 9), Place("pc.local", 9), Place("fd00::7"), Place("fd00::7", 9)]
+    assert [read_place(one) for one in typed] == [read_place(str(one)) for one in places] == places
+    for bad in ("", "pc:0", "pc:65535", "a;b:1", "ipc:///x", "pc:http"):
+        with pytest.raises(UserError, match="is no address"):
+            read_place(bad)
