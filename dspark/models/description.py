@@ -39,6 +39,8 @@ class Description(TargetSizes):
     """Their logits are always minus infinity. `ModelEngine.load` sees to that, for every engine."""
     tap_layers: Collection[int] = ()
     """The layers whose outputs a pass can give."""
+    head_width: int = 0
+    """Of the tap `FINAL_NORM`, where it may differ from `hidden_size`."""
     rollback: int | None = 0
     """How many of a slot's last positions a segment may replace, if they are not `Segment.firm`; None for any number,
     firm or not. It may always start at 0."""

@@ -55,6 +55,8 @@ class Options:
     cache_type_k: str = "f16"
     cache_type_v: str = "f16"
     flash_attn: str = "auto"
+    with_head: bool = False
+    """The MTP head in the target's file drafts in the same process, so it is loaded too."""
     gpus: tuple[Device, ...] | None = None
     """In place of this machine's, to plan for another."""
 

@@ -67,6 +67,12 @@ class GgufFile:
             tied = "output.weight" not in tensors
             return TargetSizes(int(hidden), vocab, int(blocks - heads), tied, self._architecture.startswith("gemma"))
 
+    def head_width(self) -> int:
+        """Of the hidden state that an MTP head reads. Hyper-connections carry several streams up to there."""
+        streams = self.container.optional(f"{self._architecture}.hyper_connection.count", 1)
+        with naming(self.path), fields_of("the GGUF metadata"):
+            return self.sizes().hidden_size * (int(streams) if self._architecture in ("deepseek4", "qwen4exp") else 1)
+
     def outside_layers(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Embedding, last norm and head of any architecture, under Llama's names."""
         for own, name in OUTSIDE_LAYERS.items():

@@ -29,8 +29,13 @@ from dspark.process import host_memory, huge_pages
 
 logger = logging.getLogger(__name__)
 
-NORMED = frozenset({"qwen35", "qwen35moe", "qwen3next", "gemma4", "deepseek2", "glm4moe", "nemotron_h"})
-"""The architectures whose state for an MTP head is the one behind the last norm. Others give none, or that before."""
+WITH_HEADS = frozenset(
+    {"bailingmoe3", "cohere2moe", "deepseek2", "deepseek32", "deepseek4", "glm-dsa", "glm4moe", "glm5-next", "hy_v3"}
+    | {"mellum", "mimo2", "nemotron_h_moe", "qwen35", "qwen35moe", "qwen3next", "qwen4exp", "step35", "xing4_0"}
+)
+"""The architectures that have a graph for their MTP head."""
+_WITH_STATE = WITH_HEADS | {"gemma4", "nemotron_h"}
+"""Their tap `FINAL_NORM` is the state that such a head reads, which in a few of them lies before that norm."""
 FEWEST_SNAPSHOTS, MOST_SNAPSHOTS, SNAPSHOT_BYTES = 3, 16, 256 << 20
 """Each draft of a round takes a further recurrent state in every slot. Beyond the fewest they get so much memory."""
 WINDOW_ROLLBACK = 32
@@ -74,7 +79,8 @@ class LlamaCppEngine(ModelEngine):
                 spare_bytes=spares * (1 + self._snapshots) * facts.state_bytes,
                 pools=True,
                 eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
-                tap_layers=(*range(facts.tapped), *[FINAL_NORM] * (architecture in NORMED)),
+                tap_layers=(*range(facts.tapped), *[FINAL_NORM] * (architecture in _WITH_STATE)),
+                head_width=gguf.file.head_width(),
                 rollback=self._snapshots or REPLAYED_ROWS if facts.recurrent else None,
                 replays=facts.recurrent and not self._snapshots,
                 copies_prefixes=facts.moves_rows,

@@ -180,13 +180,14 @@ class Model:
     """A GGUF's weights. on: the GPUs that may take layers. hollow: check names and shapes, and read no weights.
 
     path: of a split file, the first part. in_huge_pages: read it, and map nothing. Raises ModelConfigError.
+    state_size: of the hidden state that it gives to an MTP head, or to its own next pass as a drafter.
     """
 
     def __init__(
         self, path: Path, setup: Setup, on: Sequence[Device] = (), *, hollow: bool = False, in_huge_pages: bool = False
     ) -> None:
         api, by_name = _api(), _unbound("ggml_backend_dev_by_name", c_void_p, c_char_p)
-        self.setup, self.on_gpu = setup, bool(on)
+        self.setup, self.on, self.on_gpu = setup, on, bool(on)
         # The library keeps these pointers. Each list ends with a null.
         handles = (c_void_p * (len(on) + 1))(*(by_name(device.name.encode()) for device in on))
         shares = (ctypes.c_float * MOST_DEVICES)(*setup.tensor_split)
@@ -201,6 +202,7 @@ class Model:
             tensor_split=shares,
             tensor_buft_overrides=ctypes.addressof(overrides) if on and layers else None,
             no_alloc=hollow,
+            load_mtp=setup.with_head,
             load_mode=api.LLAMA_LOAD_MODE_NONE if hollow or in_huge_pages else api.LLAMA_LOAD_MODE_AUTO,
             in_huge_pages=in_huge_pages,
         )
@@ -208,6 +210,7 @@ class Model:
         self.team = _team(self, setup.threads)
         self.vocab_size: int = api.llama_vocab_n_tokens(api.llama_model_get_vocab(self.handle))
         self.hidden_size: int = api.llama_model_n_embd(self.handle)
+        self.state_size: int = api.llama_model_n_embd_out(self.handle)
         self.layers: int = api.llama_model_n_layer(self.handle)
         self.max_context: int = api.llama_model_n_ctx_train(self.handle)
         self.window: int = api.llama_model_n_swa(self.handle)
@@ -238,6 +241,7 @@ class Context:
     pinned: llama.cpp overwrites positions that have left a sliding window, although a rollback or a prefix needs them,
     unless two sequences share them: so each sequence gets a twin. rings: layers with a window have cells only for a
     window of each sequence, and for `RING_ROWS`. Sequences beyond the stated ones can hold cells, but have no passes.
+    fields: further ones of the library's parameters.
     """
 
     def __init__(
@@ -251,6 +255,7 @@ class Context:
         snapshots: int = 0,
         pinned: bool = False,
         rings: bool = False,
+        **fields: Any,
     ) -> None:
         api, setup = _api(), model.setup
         self._model, self._offsets = model, (0, sequences) if pinned else (0,)
@@ -262,6 +267,8 @@ class Context:
         params.type_k, params.type_v = CACHE_TYPES[setup.key_type], CACHE_TYPES[setup.value_type]
         params.flash_attn_type, params.n_rs_seq = FLASH_ATTENTION[setup.flash_attention], snapshots
         params.kv_unified, params.swa_full, params.no_perf, params.n_ubatch = True, not rings, True, RING_ROWS
+        for name, value in fields.items():
+            setattr(params, name, value)
         with messages.deferred_interrupt(), messages.listening() as self.heard:
             self._handle = api.llama_init_from_model(model.handle, params)
             if not self._handle:
@@ -303,8 +310,11 @@ class Context:
             for row in outputs:
                 output(batch, first + row, True)
             first += len(tokens)
+        self._process(_api().LLAMA_PROCESS_TYPE_DECODE)
+
+    def _process(self, how: int) -> None:
         with messages.listening() as heard:
-            status = _api().llama_process(self._handle, _api().LLAMA_PROCESS_TYPE_DECODE, batch)
+            status = _api().llama_process(self._handle, how, self._batch)
             if status in (_CACHE_FULL, _NO_MEMORY):
                 what = "'s cache is full" if status == _CACHE_FULL else " is out of memory"
                 raise MemoryError(f"llama.cpp{what}: {heard.reason()}")
@@ -325,7 +335,10 @@ class Context:
             pointer = _quick("llama_get_embeddings_nextn")(self._handle)
         else:
             pointer = _quick("llama_get_embeddings_layer_inp")(self._handle, layer + 1)
-        return np.asarray(_Borrowed(self, pointer, (rows, self._model.hidden_size)))
+        return np.asarray(_Borrowed(self, pointer, (rows, self.tap_width(layer))))
+
+    def tap_width(self, layer: int) -> int:
+        return self._model.state_size if layer == FINAL_NORM else self._model.hidden_size
 
     def cut(self, sequence: int, length: int = 0) -> bool:
         """Keep the first positions. False, with nothing changed, where a recurrent state cannot go back so far."""
@@ -379,6 +392,70 @@ class Context:
                 is_full = re.search("available cells|not enough cells|alloc", heard.reason())
                 kind = MemoryError if is_full else ValueError
                 raise kind(f"llama.cpp cannot move the cache of a text: {heard.reason()}")
+
+
+class _Floats(ctypes.Structure):
+    """llama_embd."""
+
+    _fields_ = (("data", c_void_p), ("rows", c_size_t), ("width", c_size_t))
+
+
+class DraftContext(Context):
+    """Of a drafter, whose rows bring hidden states. It has at most `RING_ROWS` in a pass.
+
+    is_head: for the MTP head of a model, or an assistant. target: whose embedding, last matrix or cache it may read.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        sequences: int,
+        cells: int,
+        *,
+        outputs: int,
+        is_head: bool,
+        is_causal: bool = True,
+        target: Context | None = None,
+    ) -> None:
+        fields = {"ctx_type": int(is_head), "ctx_other": target._handle if target else None}
+        super().__init__(model, sequences, cells, rows=RING_ROWS, outputs=outputs, snapshots=0, **fields)
+        self._target = target  # which has to outlive this
+        _api().llama_set_embeddings_nextn(self._handle, True, True)
+        _api().llama_set_causal_attn(self._handle, is_causal)
+        attach = _export(_api(), f"llama_batch_ext_set_embd_{'state' if is_head else 'token'}")
+        self._attach = ctypes.PYFUNCTYPE(c_bool, c_void_p, c_int32, _Floats)(attach)
+
+    def run_with(self, parts: Sequence[Rows], states: NDArray[np.float32], *, encodes: bool = False) -> None:
+        """`run` with a row of `states` for each token. A token below 0 stands for a row without one.
+
+        encodes: through the drafter's encoder, which leaves the cache alone.
+        """
+        batch, states, row = self._batch, np.ascontiguousarray(states, np.float32), 0
+        position, floats = (c_int32 * 4)(), _Floats(states.ctypes.data, 1, states.shape[1])
+        add, add_bare = _quick("llama_batch_ext_add_token"), _quick("llama_batch_ext_add")
+        place, output = _quick("llama_batch_ext_set_pos"), _quick("llama_batch_ext_set_output_logits")
+        if len(states) != sum(len(part.tokens) for part in parts):
+            raise ValueError(f"{len(states)} hidden states are not one for each row")
+        _quick("llama_batch_ext_clear")(batch)
+        for sequence, start, tokens, outputs in parts:
+            for position[0], token in enumerate(tokens, start):
+                added = add(batch, sequence, token) if token >= 0 else add_bare(batch, sequence)
+                if added < 0 or not self._attach(batch, row, floats):
+                    raise ValueError(f"llama.cpp takes no token {token} with {floats.width} values as row {row}")
+                position[1] = position[2] = position[0]  # without a token, a row states all axes of M-RoPE
+                place(batch, row, position)
+                floats.data, row = floats.data + states.strides[0], row + 1
+            for wanted in outputs:
+                output(batch, row - len(tokens) + wanted, True)
+        self._process(_api().LLAMA_PROCESS_TYPE_ENCODE if encodes else _api().LLAMA_PROCESS_TYPE_DECODE)
+
+    def states(self, outputs: int) -> NDArray[np.float32]:
+        """What the last pass gives beside its logits, in the library's memory."""
+        return self.tapped(FINAL_NORM, outputs)
+
+    def use_head(self, number: int) -> None:
+        """Of a model that has one for each draft."""
+        _quick("llama_set_nextn_layer_offset")(self._handle, number)
 
 
 def _free_context(handle: Any, batch: Any, _: Model) -> None:

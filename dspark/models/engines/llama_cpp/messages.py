@@ -17,8 +17,12 @@ logger = logging.getLogger(__name__)
 _LEVELS = {3: logging.WARNING, 4: logging.ERROR}
 """By ggml's numbers. What it calls information is hundreds of lines for each model, which is debugging output here."""
 _CONTINUED = 5
-_HARMLESS = ("possible training context overflow", "using full-size SWA cache", "model has unused tensor")
-"""It takes the cache of all slots for one text; windows are kept whole on purpose; an MTP head is for a worker."""
+_HARMLESS = (
+    "possible training context overflow",  # it takes the cache of all slots for one text
+    "using full-size SWA cache",  # windows are kept whole on purpose
+    "model has unused tensor",  # an MTP head that does not draft here
+    "to match the shared source cache",  # an assistant's cache is its target's
+)
 
 
 class Heard(list[tuple[int, str]]):

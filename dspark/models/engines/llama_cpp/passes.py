@@ -31,12 +31,10 @@ class Stretch(NamedTuple):
 class Passes:
     """The passes of one `forward` over so many rows. Where it is only one, its logits are not copied."""
 
-    def __init__(
-        self, context: Context, rows: int = 0, wanted: Sequence[int] = (), taps: Sequence[int] = (), hidden: int = 0
-    ) -> None:
-        self._context, self._wanted, self._tap_layers, self._hidden = context, list(wanted), taps, hidden
+    def __init__(self, context: Context, rows: int = 0, wanted: Sequence[int] = (), taps: Sequence[int] = ()) -> None:
+        self._context, self._wanted, self._tap_layers = context, list(wanted), taps
         self._ascending = sorted(set(wanted))
-        self._taps: Taps = np.empty((rows, len(taps) * hidden), np.uint16)
+        self._taps: Taps = np.empty((rows, sum(map(context.tap_width, taps))), np.uint16)
         self._logits: list[Logits] = []
         self._given: list[int] = []  # the rows that those are of
 

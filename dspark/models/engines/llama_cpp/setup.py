@@ -39,6 +39,8 @@ class Setup:
     threads: int = 1
     short_context: int = 0
     """Where set, a cache of more cells has other rotary frequencies, and so other keys."""
+    with_head: bool = False
+    """The blocks of an MTP head are loaded too."""
 
     @classmethod
     def of(cls, options: Options, threads: int = 1) -> Setup:
@@ -55,7 +57,8 @@ class Setup:
             raise ModelConfigError(f"--flash-attn off does not go with a cache of values in {values}: leave one out")
         layers = -1 if options.n_gpu_layers is None else max(options.n_gpu_layers, -1)
         split = _shares(options.tensor_split)
-        return cls(layers, split, options.n_cpu_moe, keys, values, options.flash_attn, options.threads or threads)
+        threads, head = options.threads or threads, options.with_head
+        return cls(layers, split, options.n_cpu_moe, keys, values, options.flash_attn, threads, with_head=head)
 
 
 def _shares(text: str) -> tuple[float, ...]:

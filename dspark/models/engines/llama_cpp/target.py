@@ -27,11 +27,11 @@ class LlamaCppTarget:
     """Not thread-safe. Results are valid until the next pass. snapshots: see `library.Context`."""
 
     def __init__(self, model: library.Model, description: Description, snapshots: int = 0) -> None:
-        self.description, self._model, self._snapshots = description, model, snapshots
+        self.description, self.model, self._snapshots = description, model, snapshots
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Slots:
         """It takes all its memory at once. Raises ModelConfigError."""
-        model, own = self._model, self.description
+        model, own = self.model, self.description
         window = 0 if model.recurrent else model.window  # the copy of a state has its window in it
         if slots > (most := library.MOST_SEQUENCES // (2 if window else 1) - 1):
             raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {most} for this model")
@@ -112,6 +112,6 @@ class LlamaCppTarget:
                 raise ValueError(f"a token of slot {slot} is none of the model's {own.vocab_size}")
         cache.check_room(segments)
         cache.context.tap(tap_layers)
-        passes = Passes(cache.context, rows, wanted, tap_layers, own.hidden_size)
+        passes = Passes(cache.context, rows, wanted, tap_layers)
         cache.forward(segments, passes)
         return passes.result()
