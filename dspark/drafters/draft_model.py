@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from dspark.drafters.blocks.drafter_layouts import LAYOUTS
-from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.kind import Drafter, Loading, Needs
 from dspark.drafters.reach import within_reach
 from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
@@ -29,7 +29,7 @@ from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Share
 from dspark.models.files.target_source import TargetSource
-from dspark.models.files.weight_files import is_gguf
+from dspark.models.files.weight_files import DRAFTER_PREFIX, TOWER_PREFIX, is_gguf
 from dspark.models.segments import Target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets import identity
@@ -81,6 +81,10 @@ class ModelSpec:
     def download(self) -> None:
         with _as_drafter(self.location):
             self.located.download()
+
+    def needs(self, target: TargetOutline) -> Needs:
+        self.download()
+        return Needs(self.source.path, lambda name: not name.startswith((DRAFTER_PREFIX, TOWER_PREFIX)))
 
     def has_tokens_of(self, target: TargetOutline, tokenizer_hash: bytes) -> bool:
         """Otherwise its drafts are translated. Raises ModelConfigError where they cannot be."""

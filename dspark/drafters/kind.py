@@ -6,7 +6,7 @@ wire and the audit are the same for all kinds, so no kind can make the output in
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, runtime_checkable
@@ -85,6 +85,26 @@ class DrafterSpec(Protocol):
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Its identity: what both sides say in HELLO. Raises ModelConfigError."""
+
+
+class Needs(NamedTuple):
+    """The tensors that a worker reads for a drafter, by their names in the files. Headers and tokenizers come anyway.
+
+    own: the drafter's folder or GGUF on this disk, which may be the target's. is_head: a worker calls it `mtp:OWN`.
+    """
+
+    own: Path
+    of_own: Callable[[str], bool]
+    of_target: Callable[[str], bool] = lambda name: False
+    is_head: bool = False
+
+
+@runtime_checkable
+class Portable(Protocol):
+    """A `DrafterSpec` that a machine which has joined can run."""
+
+    def needs(self, target: TargetOutline) -> Needs:
+        """Downloads what this disk lacks of them. Raises ModelConfigError, also to say why it cannot run elsewhere."""
 
 
 def drafts_in_passes(spec: DrafterSpec) -> bool:

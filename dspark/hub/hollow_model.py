@@ -21,6 +21,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_config import ROPE_TENSORS
 from dspark.models.files.gguf_container import places_in_header
+from dspark.models.files.weight_digests import END_BYTES
 from dspark_proto import system
 
 FIRST_BYTES = 1 << 18
@@ -34,21 +35,24 @@ class _NoRoomError(Exception):
 
 @contextmanager
 def hollow_model(
-    listed: Listing, weights: Sequence[str], whole: Sequence[Path] = (), within: Path | None = None
+    listed: Listing, weights: Sequence[str], whole: Sequence[Path] = (), kept_in: Path | None = None
 ) -> Iterator[Path | None]:
     """A temporary directory; None where it cannot be had. whole: files to put beside the weights, from the snapshot.
 
-    Raises the client's errors.
+    kept_in: the parent of one that is to stay, and so gets the ends that make its identity. Raises the client's errors.
     """
     files = listed.named(list(weights))
     with ExitStack() as stack:
         try:
             with _on_disk():
-                folder = stack.enter_context(_temporary_folder(within))
+                folder = stack.enter_context(_temporary_folder(kept_in))
                 for file in whole:
                     shutil.copyfile(file, _place(folder, file.relative_to(listed.snapshot).as_posix()))
             for one in files:
-                (_gguf if one.name.endswith(".gguf") else _safetensors)(_Hollow(listed, one.name, folder))
+                hollow = _Hollow(listed, one.name, folder, END_BYTES if kept_in else FIRST_BYTES)
+                (_gguf if one.name.endswith(".gguf") else _safetensors)(hollow)
+                if kept_in and hollow.size > END_BYTES:
+                    hollow.fill(max(END_BYTES, hollow.size - END_BYTES), END_BYTES)
         except (NoRangesError, _NoRoomError):
             yield None
         else:
@@ -88,12 +92,12 @@ def _place(folder: Path, name: str) -> Path:
 class _Hollow:
     """One file. `start` has its first bytes."""
 
-    def __init__(self, listed: Listing, name: str, folder: Path) -> None:
+    def __init__(self, listed: Listing, name: str, folder: Path, first: int) -> None:
         self._listed, self._name = listed, name
         with _on_disk():
             self.path = _place(folder, name)
             self.path.touch()
-        self.start = self.fill(0, FIRST_BYTES)
+        self.start = self.fill(0, first)
 
     def fill(self, start: int, count: int) -> bytes:
         self.size, part = hub_api.part_of(self._listed.repository, self._listed.commit, self._name, start, count)
@@ -107,7 +111,7 @@ class _Hollow:
 def _gguf(file: _Hollow) -> None:
     known = len(file.start)
     while (places := places_in_header(file.path, known)) is None:
-        known += len(file.fill(known, 3 * known))
+        known += len(file.fill(known, min(3 * known, max(END_BYTES, known // 2))))
     for name in {*ROPE_TENSORS, "output_norm.weight"} & places.keys():
         file.fill(*places[name])
 

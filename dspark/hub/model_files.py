@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -10,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dspark.hub import download, gguf_names, hub, hub_api, hub_cache
+from dspark.hub import download, gguf_names, hub, hub_api, hub_cache, partial_model
 from dspark.hub.partial_model import PartialModel
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import safetensors_file
@@ -20,6 +21,7 @@ from dspark.process import shared_files
 
 logger = logging.getLogger(__name__)
 
+IDENTITY = "dspark-outline.json"
 CONFIGS = ("config.json", "params.json")
 VOCABULARIES = ("tokenizer.json", "tekken.json", "tokenizer.model*", "*.model", "*.tiktoken", "vocab.json", "vocab.txt")
 _WEIGHTS = ("*.safetensors", "pytorch_model*.bin", "*.pt", "*.pth")
@@ -46,6 +48,12 @@ class ModelFiles:
         if not found:
             raise ModelConfigError(f"{self.directory} has none of {', '.join(patterns)}: fetch the model's file")
         return found[0]
+
+    def descriptions(self) -> list[Path]:
+        """Its configuration, its tokenizer's files and the like, as far as they are on this disk."""
+        found = {self.directory / name for name in hub.DESCRIPTIONS}
+        found |= {*_matching(self.directory, CONFIGS), *_matching(self.directory, VOCABULARIES)}
+        return sorted(filter(Path.is_file, found))
 
     def weights(self) -> list[str]:
         """Names of the weight files, whether they are on this disk or not."""
@@ -151,6 +159,31 @@ class ModelFiles:
         return size, first, last
 
 
+def weights_identity(files: ModelFiles, whole: bool, *, of_drafter: bool = False) -> str:
+    """The digest of a model's files, or of those that hold its drafter. An outline has a record of both."""
+    record = files.directory / IDENTITY
+    if not record.is_file():
+        return files.digest(whole, files.drafter_weights() if of_drafter else None)
+    identity = read_json(record).get(_record_key(whole, of_drafter))
+    if not isinstance(identity, str):
+        raise ModelConfigError(f"{record} lacks this digest: run `dspark outline --digest-whole-files` again")
+    return identity
+
+
+def _record_key(whole: bool, of_drafter: bool) -> str:
+    return ("drafter_" if of_drafter else "") + ("whole_files" if whole else "ends")
+
+
+def identity_record(files: ModelFiles, whole: bool, *, has_drafter: bool) -> bytes:
+    """The file `IDENTITY`, for a folder that lacks some of these weight files."""
+    identities = {
+        _record_key(of_whole, of_drafter): weights_identity(files, of_whole, of_drafter=of_drafter)
+        for of_whole in sorted({False, whole})
+        for of_drafter in sorted({False, has_drafter})
+    }
+    return (json.dumps(identities, indent=2) + "\n").encode()
+
+
 def _on_top(listed: hub_api.Listing, patterns: Sequence[str]) -> list[str]:
     return sorted(name for name in listed.files if "/" not in name and any(map(Path(name).match, patterns)))
 
@@ -188,9 +221,12 @@ def described(where: str, revision: str | None = None) -> dict[str, Any]:
 def _snapshot(repository: str, revision: str | None) -> Path | None:
     """The cached snapshot with all files but the weights, or None for a GGUF. No request is made if they are there."""
     folder = hub_cache.cached_snapshot(repository, revision)
-    if hub_cache.cached_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
+    has_gguf = hub_cache.cached_gguf(repository, "") or partial_model.gguf_note(repository, "").is_file()
+    if has_gguf and not (folder and _matching(folder, _WEIGHTS)):
         return None
     if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
+        return folder
+    if folder and partial_model.checkpoint_folder(repository, folder).is_dir():
         return folder
     with hub.explained(repository):
         try:
@@ -204,7 +240,8 @@ def _snapshot(repository: str, revision: str | None) -> Path | None:
         if gguf_names.models(list(listed.files)) and not (hub.has_safetensors(listed) or _on_top(listed, _WEIGHTS)):
             return None
         # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
-        wanted = {*hub.DESCRIPTIONS, *_on_top(listed, [*CONFIGS, *VOCABULARIES])} & listed.files.keys()
+        vocabulary: list[str] = next(filter(None, (_on_top(listed, [kind]) for kind in VOCABULARIES)), [])
+        wanted = {*hub.DESCRIPTIONS, *_on_top(listed, CONFIGS), *vocabulary} & listed.files.keys()
         if download.fetch(listed, sorted(wanted)).is_dir():
             hub_cache.refer_to(listed, revision)
         return listed.snapshot

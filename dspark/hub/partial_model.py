@@ -1,4 +1,4 @@
-"""A model of the hub of which only some tensors are downloaded: a worker needs a tenth of one that has an MTP head.
+"""A model of the hub of which only some tensors are downloaded: a worker needs little of its target.
 
 It is a `hollow_model` that stays, beside the hub's cache. It has the ends of its files, so its identity is the whole
 model's, and a tensor is filled in when it is first read. The hub has no digests of parts; a damaged one can only lower
@@ -17,11 +17,9 @@ from pathlib import Path
 from dspark.hub import gguf_names, hub, hub_api, hub_cache
 from dspark.hub.hollow_model import hollow_model
 from dspark.hub.hub_api import Listing
-from dspark.models import families
 from dspark.models.files import safetensors_file
-from dspark.models.files.gguf_container import GgufContainer, places_in_header
-from dspark.models.files.weight_digests import END_BYTES
-from dspark.models.files.weight_files import gguf_files
+from dspark.models.files.gguf_container import places_in_header
+from dspark.models.files.weight_files import gguf_files, is_gguf
 from dspark.process import shared_files
 
 logger = logging.getLogger(__name__)
@@ -47,45 +45,56 @@ class PartialModel:
                 logger.info("downloading %s MB of %s, which drafting needs", f"{size / 1e6:,.0f}", self.repository)
             with hub.explained(self.repository):
                 for file, start, count in missing:
-                    _fill(self.repository, self.folder.name, self.folder, file, start, count)
+                    _fill(self, file, start, count)
                     _mark(file, start, count).touch()
 
 
-def of_checkpoint(repository: str, snapshot: Path, weights: Callable[[], list[str]]) -> PartialModel | None:
-    """snapshot: has all files but the weights. None where the cache has those too, or parts cannot be had."""
-    model = PartialModel(repository, _folder(repository, snapshot.name, "checkpoint"))
+def checkpoint_folder(repository: str, snapshot: Path) -> Path:
+    return _folder(repository, snapshot.name, "checkpoint")
+
+
+def of_checkpoint(
+    repository: str, snapshot: Path, described: Sequence[Path], weights: Callable[[], list[str]]
+) -> PartialModel | None:
+    """described: the snapshot's files but the weights. None where the cache has those too, or parts cannot be had."""
+    model = PartialModel(repository, checkpoint_folder(repository, snapshot))
     with suppress(Exception):  # whole files are tried then, and say what is wrong
         if hub.is_cached(repository) and hub_cache.cached_snapshot(repository) == snapshot:
             return None
-        if not model.folder.is_dir() and not all((snapshot / name).is_file() for name in weights()):
-            described = [snapshot / name for name in hub.DESCRIPTIONS if (snapshot / name).is_file()]
-            _make(model.folder, hub_api.listing(repository, snapshot.name), weights(), described, lambda folder: True)
+        names = [] if model.folder.is_dir() else weights()
+        if all(name.endswith(".safetensors") for name in names) and not all((snapshot / n).is_file() for n in names):
+            _make(model.folder, hub_api.listing(repository, snapshot.name), names, described)
     return model if model.folder.is_dir() else None
 
 
+def gguf_note(repository: str, tag: str) -> Path:
+    """Has the commit and the name of the file that a tag stands for, once that is here."""
+    return _folder(repository, "", f"tag-{tag.lower()}").with_name("chosen")
+
+
 def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
-    """And its first file. None where the cache has the whole, its family has no head, or parts cannot be had."""
+    """And its first file. None where the cache has the whole, or parts cannot be had."""
     repository, _, tag = where.partition(":")
     if hub.on_disk(where) or not hub.NAME.fullmatch(where) or hub_cache.cached_gguf(repository, tag):
         return None
-    part = f"tag-{tag.lower()}"
-    note = _folder(repository, "", part).with_name("chosen")
+    note = gguf_note(repository, tag)
+    part = note.parent.name
     with suppress(Exception):  # as above
         if not note.is_file():
             listed = hub_api.listing(repository, patient=False)
             if (name := gguf_names.pick(list(listed.files), tag)) is None:
                 return None
-            if not _make(_folder(repository, listed.commit, part), listed, gguf_files(name), (), _has_mtp(name)):
+            if any(
+                hub_cache.is_whole(one, name) for one in (listed.snapshot, hub_cache.cached_snapshot(repository)) if one
+            ):
+                return None
+            if not _make(_folder(repository, listed.commit, part), listed, gguf_files(name)):
                 return None
             shared_files.put_bytes(note, f"{listed.commit}/{name}".encode())
         commit, _, name = note.read_text("utf-8").partition("/")
         model = PartialModel(repository, _folder(repository, commit, part))
         return (model, model.folder / name) if (model.folder / name).is_file() else None
     return None
-
-
-def _has_mtp(name: str) -> Callable[[Path], bool]:
-    return lambda folder: families.has_mtp(str(GgufContainer(folder / name).required("general.architecture")))
 
 
 def _folder(repository: str, commit: str, part: str) -> Path:
@@ -96,25 +105,22 @@ def _folder(repository: str, commit: str, part: str) -> Path:
     )
 
 
-def _make(
-    folder: Path, listed: Listing, weights: Sequence[str], whole: Sequence[Path], is_of_use: Callable[[Path], bool]
-) -> bool:
+def _make(folder: Path, listed: Listing, weights: Sequence[str], whole: Sequence[Path] = ()) -> bool:
     """The folder gets its name when it has all headers and ends. Workers that start together may each make one."""
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with hollow_model(listed, weights, whole, within=folder.parent) as hollow:
-        if hollow is None or not is_of_use(hollow):
+    with hollow_model(listed, weights, whole, kept_in=folder.parent) as hollow:
+        if hollow is None:
             return False
-        for file in (hollow / name for name in weights):
-            for start in {0, max(0, file.stat().st_size - END_BYTES)}:
-                _fill(listed.repository, listed.commit, hollow, file, start, END_BYTES)
         hollow.chmod(folder.parent.stat().st_mode)
         with suppress(OSError):
             hollow.rename(folder)
     return folder.is_dir()
 
 
-def _fill(repository: str, commit: str, folder: Path, file: Path, start: int, count: int) -> None:
-    _, part = hub_api.part_of(repository, commit, file.relative_to(folder).as_posix(), start, count)
+def _fill(model: PartialModel, file: Path, start: int, count: int) -> None:
+    _, part = hub_api.part_of(
+        model.repository, model.folder.name, file.relative_to(model.folder).as_posix(), start, count
+    )
     with file.open("r+b") as out:
         out.seek(start)
         out.write(part)
@@ -126,11 +132,15 @@ def _mark(file: Path, start: int, count: int) -> Path:
     return file.with_name(f".{file.name}.{start}+{count}")
 
 
+def places_in(file: Path) -> dict[str, tuple[int, int]]:
+    """Offset and length of each tensor. Raises ModelConfigError."""
+    return (places_in_header(file, file.stat().st_size) or {}) if is_gguf(file) else safetensors_file.places(file)
+
+
 def _pieces(file: Path, wanted: Callable[[str], bool]) -> Iterator[tuple[int, int]]:
     """Start and length of each."""
-    places = places_in_header(file, file.stat().st_size) if file.suffix == ".gguf" else safetensors_file.places(file)
     spans: list[list[int]] = []
-    for start, count in sorted(place for name, place in (places or {}).items() if wanted(name)):
+    for start, count in sorted(place for name, place in places_in(file).items() if wanted(name)):
         if spans and start - spans[-1][1] <= GAP_BYTES:
             spans[-1][1] = start + count
         else:

@@ -7,18 +7,18 @@ it knows, the identities are those of `source`.
 from __future__ import annotations
 
 import hashlib
-import json
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from dspark.hub import partial_model
 from dspark.hub.hub import Located
-from dspark.hub.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
+from dspark.hub.model_files import CONFIGS, IDENTITY, VOCABULARIES, ModelFiles, find_files, identity_record
+from dspark.hub.model_files import weights_identity as weights_identity
 from dspark.hub.partial_model import PartialModel
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, naming, read_json
@@ -35,7 +35,6 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import stored_tokenizer
 from dspark.targets.source import EMBEDDED, GgufSource, locate
 
-IDENTITY = "dspark-outline.json"
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
 _TENSORS = {
     _EMBEDDING: "embed_tokens|tok_embeddings|wte|word_embeddings|embed_in|embeddings?|embed",
@@ -103,7 +102,7 @@ class SourceOutline:
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         if self.gguf is not None:
-            self.fetch(tuple(own for own, name in OUTSIDE_LAYERS.items() if only is None or name in only))
+            self.fetch(_in_gguf(only))
             return self.gguf.outside_layers(only)
         return DirectoryOutline(self.name, ModelFiles(self._source.path)).stored(only)
 
@@ -146,11 +145,7 @@ class DirectoryOutline:
         """Embedding, head and last norm, under Llama's names."""
         places = self.files.tensors()
         for name in sorted(_TENSORS.keys() & (only or _TENSORS)):
-            found = _find(name, places)
-            # Many families tie their embeddings without saying so. A quantised head has tensors of other names.
-            if found is None and name == _HEAD and not any("lm_head" in other for other in places):
-                found = _find(_EMBEDDING, places)
-            if found is not None:
+            if (found := _stored_as(name, places)) is not None:
                 (file,) = self.files.holding([found]) if self.files.parts else [self.files.path(places[found])]
                 yield name, dict(safetensors_file.stored(file, frozenset({found})))[found]
 
@@ -167,11 +162,7 @@ class DirectoryOutline:
         stated = read_json(descriptions[0])
         may_draft = has_drafter(stated) or families.has_mtp(families.architecture_of(stated))
         drafter = self.files.drafter_weights() if may_draft else []
-        identities = {
-            _record_key(whole, of_drafter): weights_identity(self.files, whole, of_drafter=of_drafter)
-            for whole in sorted({False, self.digest_whole_files})
-            for of_drafter in sorted({False, bool(drafter)})
-        }
+        record = identity_record(self.files, self.digest_whole_files, has_drafter=bool(drafter))
         tensors: dict[str, StoredTensor | RawTensor] = {}
         for path in self.files.fetch(drafter):
             tensors |= {
@@ -179,7 +170,7 @@ class DirectoryOutline:
             }
         tensors |= self.stored(frozenset(_TENSORS) - ({_HEAD} if is_tied(self) else set()))
         directory.mkdir(parents=True, exist_ok=True)
-        (directory / IDENTITY).write_text(json.dumps(identities, indent=2) + "\n")
+        (directory / IDENTITY).write_bytes(record)
         safetensors_file.write(directory / SINGLE, tensors)
         for file in descriptions:
             shutil.copyfile(file, directory / file.name)
@@ -206,26 +197,37 @@ def architecture_of(target: TargetOutline) -> str:
     return name.lower().replace("_", "")
 
 
-def weights_identity(files: ModelFiles, whole: bool, *, of_drafter: bool = False) -> str:
-    """The digest of a model's files, or of those that hold its drafter. An outline has a record of both."""
-    record = files.directory / IDENTITY
-    if not record.is_file():
-        return files.digest(whole, files.drafter_weights() if of_drafter else None)
-    identity = read_json(record).get(_record_key(whole, of_drafter))
-    if not isinstance(identity, str):
-        raise ModelConfigError(f"{record} lacks this digest: run `dspark outline --digest-whole-files` again")
-    return identity
-
-
-def _record_key(whole: bool, of_drafter: bool) -> str:
-    return ("drafter_" if of_drafter else "") + ("whole_files" if whole else "ends")
-
-
 def _size(raw: Mapping[str, Any], names: tuple[str, ...], file: Path) -> int:
     for name in names:
         if name in raw:
             return integer(raw, name)
     raise ModelConfigError(f"{file} does not state the text model's {names[0]}: add the field")
+
+
+def is_among(target: TargetOutline, names: Collection[str]) -> Callable[[str], bool]:
+    """Whether `stored` reads a tensor of the target's files for one of these names."""
+    if isinstance(target, SourceOutline) and target.gguf is not None:
+        return lambda tensor: tensor.startswith(_in_gguf(names))
+    places = ModelFiles(path_of(target)).tensors()
+    return {_stored_as(name, places) for name in names}.__contains__
+
+
+def path_of(target: TargetOutline) -> Path:
+    """Its folder or its GGUF."""
+    return target.files.directory if isinstance(target, DirectoryOutline) else cast(SourceOutline, target).path
+
+
+def _in_gguf(only: Collection[str] | None) -> tuple[str, ...]:
+    """How the names begin. A matrix may have a scale beside it."""
+    return tuple(own.removesuffix("weight") for own, name in OUTSIDE_LAYERS.items() if only is None or name in only)
+
+
+def _stored_as(name: str, places: Mapping[str, str]) -> str | None:
+    """Many families tie their embeddings without saying so. A quantised head has tensors of other names."""
+    found = _find(name, places)
+    if found is None and name == _HEAD and not any("lm_head" in other for other in places):
+        return _find(_EMBEDDING, places)
+    return found
 
 
 def _find(name: str, places: Mapping[str, str]) -> str | None:
@@ -242,8 +244,8 @@ def open_outline(
 ) -> TargetOutline:
     """Takes the names that `open_target` takes. Raises ModelConfigError.
 
-    revision: of a model on the hub. A GGUF is downloaded whole. in_parts: of a model
-    on the hub that may have an MTP head, only the tensors that are read are downloaded, unless all must be digested.
+    revision: of a model on the hub. in_parts: of a model on the hub, only the tensors that are read are downloaded,
+    unless all must be digested. Otherwise it is the files that hold them.
     """
     files = None if where == EMBEDDED else find_files(where, revision)
     if in_parts and not digest_whole_files and (partial := _in_parts(where, files)) is not None:
@@ -265,7 +267,7 @@ def _in_parts(where: str, files: ModelFiles | None) -> TargetOutline | None:
             return None
         source = GgufSource(where, found[1])
         return SourceOutline(source, source.file.sizes(), found[0])
-    if not files.repository or not families.has_mtp(families.architecture_of(read_json(files.first_of(CONFIGS)))):
+    if not files.repository or has_drafter(read_json(files.first_of(CONFIGS))):  # that kind takes shards of its own
         return None
-    parts = partial_model.of_checkpoint(files.repository, files.directory, files.weights)
+    parts = partial_model.of_checkpoint(files.repository, files.directory, files.descriptions(), files.weights)
     return DirectoryOutline(files.repository, ModelFiles(parts.folder, parts=parts)) if parts else None

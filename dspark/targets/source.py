@@ -13,7 +13,7 @@ from functools import cached_property, reduce
 from pathlib import Path
 
 from dspark.hub import hub, hub_cache, ollama
-from dspark.hub.model_files import ModelFiles
+from dspark.hub.model_files import ModelFiles, weights_identity
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, naming, read_json
 from dspark.models.engines import register
@@ -105,7 +105,7 @@ class DirectorySource:
         """Of all shards, also of one that was not downloaded: a peer may have it, and both must agree."""
         if not self.lacks_tower:
             return file_digest(weight_files(self.path), self.digest_whole_files)
-        return ModelFiles(self.path, hub_cache.repository_of(self.path)).digest(self.digest_whole_files)
+        return weights_identity(ModelFiles(self.path, hub_cache.repository_of(self.path)), self.digest_whole_files)
 
     @property
     def lacks_tower(self) -> bool:

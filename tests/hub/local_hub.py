@@ -28,6 +28,7 @@ class Hub(BaseHTTPRequestHandler):
 
     def do_GET(self):
         body = self.do_HEAD()
+        self.server.sent.append(len(body))
         if self.name and self.status < 300 and not self.is_part:
             self.server.downloads.append(self.name)
             self.server.send(self, self.name, body)
@@ -85,6 +86,7 @@ def hub(tmp_path, monkeypatch):
     server = ThreadingHTTPServer(("127.0.0.1", 0), Hub)
     server.files = {file.name: file.read_bytes() for file in original(tmp_path / "original").iterdir()}
     server.asked, server.downloads, server.sizes, server.commit, server.has_ranges = [], [], {}, COMMIT, True
+    server.sent = []  # the bytes of each reply
     server.status, server.edit_listing, server.answer = (200, ""), lambda info: None, lambda request: None
     server.send = lambda request, name, content: request.wfile.write(content)
     server.endpoint, server.cache = f"http://127.0.0.1:{server.server_port}", tmp_path / "cache"

@@ -4,13 +4,16 @@ import json
 
 import pytest
 import torch
+from gguf import TokenType
 from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
 from dspark.models.config import ModelConfigError, TargetSizes
+from dspark.models.files.weight_digests import END_BYTES
 from dspark.models.files.weight_files import INDEX
+from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
@@ -87,10 +90,37 @@ def test_a_cached_model_without_an_index_has_its_identity_offline(hub, tmp_path)
     assert open_outline("some/model").identity() == open_outline(str(model)).identity()
 
 
-def test_of_a_model_on_the_hub_a_worker_downloads_the_embeddings_shard_only(hub, tiny_pair, tmp_path):
-    model = foreign(tmp_path / "model")
-    hub.files = {file.name: file.read_bytes() for file in model.iterdir()}
+def test_from_a_mirror_without_ranges_a_worker_takes_whole_files(hub, tiny_pair):
+    hub.files, hub.has_ranges = {file.name: file.read_bytes() for file in tiny_pair.target.iterdir()}, False
+    assert hello("some/model", tiny_pair.drafter) == hello(tiny_pair.target, tiny_pair.drafter)
+    assert "model.safetensors" in hub.downloads
+
+
+@pytest.mark.parametrize("layout", ["shards", "one file", "gguf"])
+def test_of_a_model_on_the_hub_a_worker_downloads_only_what_it_reads(hub, tiny_pair, tmp_path, layout):
+    model, layers = foreign(tmp_path / "model"), torch.arange(4_000_000, dtype=torch.int32)
+    save_file({"audio.embed_tokens.weight": layers}, model / "2.safetensors")
+    (model / "vocab.json").write_text("{}")
+    if layout == "one file":
+        save_file(load_file(model / "1.safetensors") | {"layers": layers}, model / "model.safetensors")
+        for name in ("1.safetensors", "2.safetensors", INDEX):
+            (model / name).unlink()
+    elif layout == "gguf":
+        vocabulary = byte_vocabulary(
+            {TokenType.CONTROL: [f"<{n}>" for n in range(31)], TokenType.NORMAL: ["<0"]}, ["< 0"], "gpt-2", None, 256
+        )
+        sizes = {"embedding_length": 64, "block_count": 4}
+        with new_gguf(model := tmp_path / "m-Q8_0.gguf", "unheard", sizes, vocabulary) as writer:
+            tensors = {"blk.0.a": layers, "token_embd.weight": EMBEDDING, "output.weight": HEAD, "blk.1.a": layers}
+            for name, tensor in tensors.items():
+                writer.add_tensor(name, tensor.numpy())
+    hub.files = {file.name: file.read_bytes() for file in (model.iterdir() if model.is_dir() else [model])}
     first = hello("some/model", tiny_pair.drafter)
-    hub.status = (403, "")
+    assert sum(hub.sent) < 2.5 * END_BYTES
+    assert "vocab.json" not in hub.downloads
+    hub.asked.clear()
     assert first == hello("some/model", tiny_pair.drafter) == hello(model, tiny_pair.drafter)
-    assert [name for name in hub.downloads if name.endswith(".safetensors")] == ["1.safetensors"]
+    assert hub.asked == []
+    for read in (target_embedding, target_head):
+        ours, theirs = read(open_outline("some/model", in_parts=True)), read(open_outline(str(model)))
+        assert ours.data.tobytes() == theirs.data.tobytes()

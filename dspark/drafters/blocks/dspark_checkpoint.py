@@ -14,15 +14,16 @@ from dspark.drafters.blocks.handshake_name import handshake_name
 from dspark.drafters.blocks.network import BlockNetwork
 from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.kind import Drafter, Loading, Needs
 from dspark.drafters.reach import within_reach
 from dspark.hub.hub import Located, locate_drafter
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, naming
 from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Share
+from dspark.models.files import safetensors_file
 from dspark.models.files.weight_digests import file_digest
-from dspark.targets.outline import TargetOutline
+from dspark.targets.outline import TargetOutline, is_among
 from dspark_proto import Compatibility, Dtype
 
 METHOD = "dspark"
@@ -91,6 +92,12 @@ class CheckpointSpec:
     def download(self) -> None:
         if self.files:
             self.files.download()
+
+    def needs(self, target: TargetOutline) -> Needs:
+        self.download()
+        stored = StoredDrafter(self.location)
+        own = {name for file in stored.files for name in safetensors_file.names(file)}
+        return Needs(self.location, own.__contains__, is_among(target, stored.borrowed(target).values()))
 
     def weights_digest(self, whole_files: bool) -> str:
         """What ranks must agree on. Two checkpoints may have one name in HELLO, but their parts do not mix."""

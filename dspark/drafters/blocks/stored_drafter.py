@@ -54,12 +54,16 @@ class StoredDrafter:
 
     def with_embedding(self, source: TargetOutline) -> dict[str, StoredTensor]:
         """All weights: embedding and head are the target's, unless the checkpoint brings its own."""
-        tensors = self.tensors()
-        if EMBED not in tensors:
-            tensors[EMBED] = target_embedding(source)
-        if HEAD not in tensors and self.config.draft_vocab_size == self.config.vocab_size:
-            tensors[HEAD] = target_head(source)
-        return tensors
+        return self.tensors() | {own: _of_target(source, name) for own, name in self.borrowed(source).items()}
+
+    def borrowed(self, source: TargetOutline) -> dict[str, str]:
+        """The target's tensor for each that the checkpoint lacks."""
+        lacking = {EMBED, *([HEAD] if self.config.draft_vocab_size == self.config.vocab_size else [])}
+        return {own: name_in_target(own, source) for own in sorted(lacking - self.tensors().keys())}
+
+
+def name_in_target(own: str, source: TargetOutline) -> str:
+    return HEAD if own == HEAD and not is_tied(source) else _TARGET_EMBEDDING
 
 
 def target_embedding(source: TargetOutline) -> StoredTensor:
@@ -67,7 +71,7 @@ def target_embedding(source: TargetOutline) -> StoredTensor:
 
 
 def target_head(source: TargetOutline) -> StoredTensor:
-    return _of_target(source, _TARGET_EMBEDDING if is_tied(source) else HEAD)
+    return _of_target(source, name_in_target(HEAD, source))
 
 
 def _of_target(source: TargetOutline, name: str) -> StoredTensor:

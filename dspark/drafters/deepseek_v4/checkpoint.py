@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
+from dspark.drafters.blocks.stored_drafter import name_in_target, target_embedding, target_head
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, Entry
+from dspark.drafters.kind import Needs
 from dspark.hub.model_files import ModelFiles
+from dspark.models import shapes
 from dspark.models.config import ModelConfigError, naming, read_json
 from dspark.models.files import safetensors_file
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
 from dspark.models.files.weight_files import DRAFTER_PREFIX
-from dspark.targets.outline import TargetOutline
+from dspark.targets.outline import TargetOutline, is_among
 
 _REMEDY = "fetch the checkpoint as DeepSeek publishes it"
 _FOR_A_COPY = (
@@ -53,6 +55,11 @@ class V4Checkpoint:
     def paths(self) -> list[Path]:
         """The files that a worker reads, downloaded if need be."""
         return self.files.fetch(sorted(set(self._places.values())))
+
+    def needs(self, target: TargetOutline) -> Needs:
+        self.paths()
+        borrowed = [name_in_target(shapes.HEAD if name == HEAD else shapes.EMBED, target) for name in self._of_target]
+        return Needs(self.files.directory, self._places.__contains__, is_among(target, borrowed))
 
     def tensors(self) -> dict[str, RawTensor]:
         """Where they lie in the files. Raises ModelConfigError for one that is missing or misshapen."""

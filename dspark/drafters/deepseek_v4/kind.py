@@ -17,7 +17,7 @@ from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.deepseek_v4 import releases, tensors
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.config import V41, V4Config
-from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.kind import Drafter, Loading, Needs
 from dspark.drafters.reach import within_reach
 from dspark.hub import hub
 from dspark.hub.model_files import described, find_files
@@ -65,6 +65,9 @@ class V4Spec:
 
     def download(self) -> None:
         """Only a worker needs its shards, and `sizes` fetches them."""
+
+    def needs(self, target: TargetOutline) -> Needs:
+        return self.checkpoint.needs(target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         return Compatibility(

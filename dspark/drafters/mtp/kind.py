@@ -11,10 +11,10 @@ from pathlib import Path
 
 import numpy as np
 
-from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.kind import Drafter, Loading, Needs
 from dspark.drafters.mtp import companion, network
 from dspark.drafters.mtp.drafter import MtpDrafter
-from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, with_ends
+from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, needs_of, with_ends
 from dspark.drafters.reach import within_reach
 from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
@@ -64,6 +64,9 @@ class MtpSpec:
 
     def download(self) -> None:
         """A verifier needs only its digest."""
+
+    def needs(self, target: TargetOutline) -> Needs:
+        return needs_of(_head(str(self.location), in_parts=not target.digest_whole_files), target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """A shortlist is the worker's own affair, so the token map is that of the whole vocabulary."""

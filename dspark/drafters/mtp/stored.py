@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from dspark.drafters.kind import Needs
 from dspark.drafters.mtp import companion, mtp_tensors
 from dspark.hub.model_files import CONFIGS, ModelFiles
 from dspark.models import families
@@ -17,7 +18,15 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX
 from dspark.models.shapes import HEAD
-from dspark.targets.outline import DirectoryOutline, SourceOutline, TargetOutline, is_tied, weights_identity
+from dspark.targets.outline import (
+    DirectoryOutline,
+    SourceOutline,
+    TargetOutline,
+    is_among,
+    is_tied,
+    path_of,
+    weights_identity,
+)
 
 EMBEDDING = "model.embed_tokens.weight"
 KNOWN = "dspark runs the heads of Qwen3.5 and its successors"
@@ -42,6 +51,10 @@ class CheckpointHead:
     def identity(self, whole_files: bool) -> str:
         return weights_identity(self.files, whole_files, of_drafter=True)
 
+    @property
+    def prefixes(self) -> tuple[str, ...]:
+        return (DRAFTER_PREFIX,)
+
     def tensors(self) -> dict[str, StoredTensor]:
         names = [name for name in self.files.tensors() if name.startswith(DRAFTER_PREFIX)]
         with naming(self.files.directory):
@@ -60,9 +73,13 @@ class GgufHead:
     def identity(self, whole_files: bool) -> str:
         return file_digest(gguf_paths(self.file.path), whole_files)
 
+    @property
+    def prefixes(self) -> tuple[str, ...]:
+        return "output_norm.", f"blk.{self.file.sizes().layers}."
+
     def tensors(self) -> dict[str, StoredTensor]:
         if self.file is self.model.gguf:
-            self.model.fetch(("output_norm.", f"blk.{self.file.sizes().layers}."))
+            self.model.fetch(self.prefixes)
         with naming(self.file.path):
             return mtp_tensors.in_gguf(self.file)
 
@@ -83,19 +100,37 @@ def with_ends(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor
 
     Where the target's are quantised in a way that only another engine reads, they come from the head's model.
     """
-    tensors, shape = head.tensors(), (head.config.vocab_size, head.config.hidden_size)
-    tied = is_tied(target)
+    tensors = head.tensors()
+    return tensors | {name: found for name, _, _, found in _ends(head, tensors, target)}
+
+
+def needs_of(head: StoredHead, target: TargetOutline) -> Needs:
+    """What `with_ends` reads."""
+    ends, prefixes = list(_ends(head, head.tensors(), target)), head.prefixes
+    of_target, of_model = (
+        is_among(one, [wanted for _, wanted, model, _ in ends if model is one]) for one in (target, head.model)
+    )
+    own = head.file.path if isinstance(head, GgufHead) else path_of(head.model)
+    return Needs(own, lambda name: name.startswith(prefixes) or of_model(name), of_target, is_head=True)
+
+
+def _ends(
+    head: StoredHead, tensors: Collection[str], target: TargetOutline
+) -> Iterator[tuple[str, str, TargetOutline, StoredTensor]]:
+    """Each matrix that the head lacks: its names in the network and in the model that has it, that model, itself."""
+    shape, tied = (head.config.vocab_size, head.config.hidden_size), is_tied(target)
     one_matrix = tied and EMBEDDING not in tensors
     for name in (name for name in (EMBEDDING, HEAD) if name not in tensors and not (name == HEAD and one_matrix)):
         wanted = EMBEDDING if tied else name
-        found = _matrix(target, wanted, shape) or _matrix(head.model, wanted, shape)
-        if found is None:
+        for model in (target, head.model):
+            if found := _matrix(model, wanted, shape):
+                yield name, wanted, model, found
+                break
+        else:
             raise ModelConfigError(
                 f"the MTP head needs {wanted} {list(shape)} in floats or in a GGUF's format, which {target.name} "
                 "lacks: name the model that it was made from, as in --drafter mtp:ORG/NAME"
             )
-        tensors[name] = found
-    return tensors
 
 
 def _matrix(model: TargetOutline, name: str, shape: tuple[int, int]) -> StoredTensor | None:

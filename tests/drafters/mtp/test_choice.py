@@ -196,7 +196,8 @@ def ranges(monkeypatch):
     monkeypatch.setattr(hub_api, "part_of", lambda *words, **how: asked.append(words[4]) or part_of(*words, **how))
     monkeypatch.setattr(hollow_model, "FIRST_BYTES", 4096)
     monkeypatch.setattr("dspark.models.files.weight_digests.END_BYTES", 4096)
-    for name, value in {"END_BYTES": 4096, "GAP_BYTES": 64, "PIECE_BYTES": 50_000}.items():
+    monkeypatch.setattr(hollow_model, "END_BYTES", 4096)
+    for name, value in {"GAP_BYTES": 64, "PIECE_BYTES": 50_000}.items():
         monkeypatch.setattr(partial_model, name, value)
     return asked
 
