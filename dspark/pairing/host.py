@@ -28,9 +28,9 @@ from dspark.pairing.store import Pairing, Store, fingerprint, own_name
 from dspark.process import logs
 from dspark_proto import system
 from dspark_proto.join.fields import JoinError, Part
-from dspark_proto.join.messages import Bye, Hello, Status, encode, is_hello
+from dspark_proto.join.messages import Bye, Hello, Status
 from dspark_proto.join.pairing import Code, Invitation, Party
-from dspark_proto.join.session import ByeError
+from dspark_proto.join.session import ByeError, farewell, is_hello
 from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
@@ -187,7 +187,7 @@ class _Door:
         while self._arriving is not None and time.monotonic() < until:
             await asyncio.sleep(0.1)
         if guest is None or self._arriving is not None:
-            why = "it is ten minutes old" if self._invitation.tries else "its tries are used up"
+            why = "its tries are used up" if self._invitation.is_worn else "it is ten minutes old"
             why = f"{guest.name} has used it, and has not reached port {self._place.port}" if guest else why
             logger.warning("the invitation has ended without a pairing, because %s: start again for a new code", why)
         self._invitation = self._arriving = None
@@ -235,7 +235,7 @@ class _Door:
         elif is_hello(frame.buffer):
             self._greet(key, route, frame)
         else:  # of a link that has ended here
-            self._line.send(route, encode(Bye(reason="fault" if key in self._pairings else "revoked")))
+            self._line.send(route, farewell(Bye(reason="fault" if key in self._pairings else "revoked")))
 
     def _greet(self, key: bytes, route: bytes, frame: zmq.Frame) -> None:
         if self._arriving is not None and key == self._arriving.key:
@@ -246,7 +246,7 @@ class _Door:
                 logger.error("%s", error)
             self._arriving = None
         if key not in self._pairings:
-            self._line.send(route, encode(Bye(reason="revoked")))
+            self._line.send(route, farewell(Bye(reason="revoked")))
             return
         if key in self._links:
             self._links[key][1].end(ByeError("replaced"), Bye(reason="replaced"))

@@ -92,12 +92,12 @@ class Applicant:
     async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Party | None:
         attempt = pairing.Guest(self._code, self._own)
         _write(writer, attempt.knock)
-        proof = attempt.prove(await _read(reader))
-        if attempt.claimed.key in self._hosts:  # at another of its addresses, a wrong code would cost a second try
-            return None
-        self._hosts.add(attempt.claimed.key)
+        offer = await _read(reader)
+        if (key := pairing.offerer(offer).key) in self._hosts:
+            return None  # at another of its addresses, a wrong code would cost a second try
+        self._hosts.add(key)
         self._tries -= 1
-        _write(writer, proof)
+        _write(writer, attempt.prove(offer))
         return attempt.confirmed(await _read(reader))
 
 

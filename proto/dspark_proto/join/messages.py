@@ -124,10 +124,11 @@ _NUMBERS: Final = {kind: bytes([number]) for number, kind in TYPES.items()}
 _ITEMS_MAX: Final = 8192
 
 
-def encode(message: Part | Data) -> bytes:
+def encode(message: Part | Data, head: bytes = b"") -> bytes:
+    """head: goes before it, so that a payload is copied once."""
     if isinstance(message, Data):
-        return DATA_HEAD.pack(DATA, message.stream) + message.payload
-    return _NUMBERS[type(message)] + bytes(msgpack.packb(message.model_dump(exclude_none=True)))
+        return head + DATA_HEAD.pack(DATA, message.stream) + message.payload
+    return head + _NUMBERS[type(message)] + bytes(msgpack.packb(message.model_dump(exclude_none=True)))
 
 
 def decode(frame: Buffer) -> Part | Data | None:
@@ -141,8 +142,9 @@ def decode(frame: Buffer) -> Part | Data | None:
         return Data(DATA_HEAD.unpack_from(view)[1], view[DATA_HEAD.size :])
     if (kind := TYPES.get(view[0])) is None:
         return None
+    items = min(_ITEMS_MAX, len(view))  # msgpack makes room for what an array claims, at each level of nesting
     try:
-        fields = msgpack.unpackb(view[1:], use_list=False, max_array_len=_ITEMS_MAX, max_map_len=64, max_ext_len=0)
+        fields = msgpack.unpackb(view[1:], use_list=False, max_array_len=items, max_map_len=64, max_ext_len=0)
         return kind.model_validate(fields)
     except ValidationError as error:
         first = error.errors(include_input=False)[0]
@@ -154,8 +156,3 @@ def decode(frame: Buffer) -> Part | Data | None:
 
 def name_of(kind: type[object]) -> str:
     return kind.__name__.upper()
-
-
-def is_hello(frame: Buffer) -> bool:
-    """Whether a frame would begin a link."""
-    return frame[:1] == _NUMBERS[Hello]

@@ -2,7 +2,8 @@
 
 SPAKE2 makes a key that both ends share only if they have the same code and have seen the same keys and names. Who
 listens learns nothing of the code, and who takes part can test one guess. The host gives nothing to test a guess with
-before it has checked the guest's, so it counts every guess.
+before it has checked the guest's, so it counts every guess. The library's time depends on the code, so both ends also
+bound how often a stranger can make them compute with it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from .messages import VERSION, Confirm, Knock, Offer, Proof, Refuse, decode, enc
 
 FRAME_BYTES_MAX: Final = 1024
 TRIES: Final = 3
+KNOCKS: Final = 32
 LIFE_S: Final = 600
 
 Entropy = Callable[[int], bytes]
@@ -68,46 +70,58 @@ def _proof(key: bytes, role: bytes, offer: bytes) -> bytes:
     return hmac.digest(key, b"dspark join " + role + offer, "sha256")
 
 
+def offerer(frame: bytes) -> Party:
+    """Who an OFFER says that it is from. Raises JoinError."""
+    offer = _expect(frame, Offer)
+    return Party(offer.key, offer.name)
+
+
 class Guest:
     """One attempt. Send `knock`, then what `prove` makes of the answer, and give the second answer to `confirmed`."""
 
     def __init__(self, code: Code, own: Party, entropy: Entropy = os.urandom) -> None:
         self.knock = encode(Knock(version=VERSION, number=code.number, key=own.key, name=own.name))
         self._code, self._entropy = code, entropy
-        self.claimed = Party(b"", "")
-        """Who the OFFER says that it is from."""
-        self._awaited = b""
+        self._awaited, self._claimed = b"", Party(b"", "")
 
     def prove(self, frame: bytes) -> bytes:
-        """Whoever gets the result can test one guess at the code. Raises JoinError."""
+        """The frame's sender can test one guess at the code, even by the time that this takes. Raises JoinError."""
         offer = _expect(frame, Offer)
         names = {"idA": self.knock, "idB": offer.key + offer.name.encode()}
         spake = SPAKE2_A(str(self._code).encode(), **names, entropy_f=self._entropy)
         share = spake.start()
         if (key := _shared_key(spake, offer.share)) is None:
             raise JoinError("a bad OFFER (share)")
-        self._awaited, self.claimed = _proof(key, b"host", frame), Party(offer.key, offer.name)
+        self._awaited, self._claimed = _proof(key, b"host", frame), Party(offer.key, offer.name)
         return encode(Proof(share=share, proof=_proof(key, b"guest", frame)))
 
     def confirmed(self, frame: bytes) -> Party:
         """The host. Raises JoinError."""
         if not hmac.compare_digest(_expect(frame, Confirm).proof, self._awaited):
             raise JoinError("a CONFIRM without the code")
-        return self.claimed
+        return self._claimed
 
 
 @dataclass(slots=True)
 class Invitation:
-    """A code that is good once, for `LIFE_S` and `TRIES` guesses over all attempts. guest: who has used it."""
+    """A code that is good once, for `LIFE_S`, `TRIES` guesses and `KNOCKS` offers. guest: who has used it.
+
+    Times are those of the wall clock, which also runs while the machine sleeps, and may be set back.
+    """
 
     code: Code
     own: Party
     since_s: float
     tries: int = TRIES
+    knocks: int = 0
     guest: Party | None = None
 
+    @property
+    def is_worn(self) -> bool:
+        return self.tries <= 0 or self.knocks > KNOCKS
+
     def is_open(self, now_s: float) -> bool:
-        return self.guest is None and self.tries > 0 and now_s - self.since_s < LIFE_S
+        return self.guest is None and not self.is_worn and abs(now_s - self.since_s) < LIFE_S
 
 
 class Host:
@@ -129,6 +143,9 @@ class Host:
         knock, code, own = _expect(frame, Knock), self._invitation.code, self._invitation.own
         if knock.version != VERSION or knock.number != code.number:
             return encode(Refuse(reason="number" if knock.version == VERSION else "version"))
+        self._invitation.knocks += 1
+        if self._invitation.is_worn:
+            return encode(Refuse(reason="closed"))
         spake = SPAKE2_B(str(code).encode(), idA=frame, idB=own.key + own.name.encode(), entropy_f=self._entropy)
         offer = encode(Offer(key=own.key, name=own.name, share=spake.start()))
         self._offered, self.is_over = (spake, offer, Party(knock.key, knock.name)), False

@@ -1,8 +1,8 @@
 """One end of a link between a host and a guest: its greeting, its heartbeat, and byte streams with credit.
 
-The transport must deliver every frame in order, or end. A session never outlives its connection, so a stream has no
-gaps. Invariants: no more than `WINDOW_BYTES` of a stream are taken and not yet passed on; no more than `STREAMS_MAX`
-streams of each end are open; whatever a peer sends either has its effect or raises JoinError.
+Frames are numbered, because CURVE notices a frame that was changed or repeated on its way, but not one that is missing.
+Invariants: a stream has no gaps; no more than `WINDOW_BYTES` of it are taken and not yet passed on; no more than
+`STREAMS_MAX` streams of each end are open; whatever a peer sends either has its effect or raises JoinError.
 """
 
 from __future__ import annotations
@@ -35,6 +35,22 @@ STREAMS_MAX: Final = 64
 PING_S: Final = 1.0
 SILENCE_S: Final = 10.0
 _CREDIT_BYTES: Final = WINDOW_BYTES // 4
+NUMBER_BYTES: Final = 4
+_HELLO_START: Final = encode(Hello(version=VERSION, services=()), bytes(NUMBER_BYTES))[: NUMBER_BYTES + 1]
+
+
+def _number(count: int) -> bytes:
+    return (count % 256**NUMBER_BYTES).to_bytes(NUMBER_BYTES, "little")
+
+
+def is_hello(frame: Buffer) -> bool:
+    """Whether a frame would begin a link."""
+    return frame[: len(_HELLO_START)] == _HELLO_START
+
+
+def farewell(bye: Bye) -> bytes:
+    """For a connection that has no session. A BYE may have any number."""
+    return encode(bye, _number(0))
 
 
 class ByeError(JoinError):
@@ -64,16 +80,20 @@ class Session:
         """The least id that has not been used, of this end (True) and of the peer. The host's are odd."""
         self._heard_s, self._pinged_s = now_s, now_s - PING_S
         self._ping, self._is_answered = 0, True
+        self._told = self._taken = 0
         self.tell(Hello(version=VERSION, services=self._services))
 
     def tell(self, message: Part | Data) -> None:
-        self._send(encode(message))
+        frame, self._told = encode(message, _number(self._told)), self._told + 1
+        self._send(frame)
 
     def receive(self, frame: Buffer, now_s: float) -> Part | Data | None:
         """What the owner must act on: HELLO, TASK, STATUS, OPEN, DATA, CREDIT or CLOSE. Raises JoinError."""
-        message, self._heard_s = decode(frame), now_s
-        if isinstance(message, Bye):
+        if isinstance(message := decode(memoryview(frame)[NUMBER_BYTES:]), Bye):
             raise ByeError(message.reason)
+        if frame[:NUMBER_BYTES] != _number(self._taken):
+            raise JoinError("frames with a gap between them")
+        self._taken, self._heard_s = self._taken + 1, now_s
         if self.peer is None:
             return self._greeted(message)
         match message:
@@ -84,8 +104,7 @@ class Session:
             case Ping():
                 self.tell(Pong(number=message.number))
             case Pong():
-                if message.number == self._ping and not self._is_answered:
-                    self.round_trip_s, self._is_answered = now_s - self._pinged_s, True
+                self._answered(message, now_s)
             case Part():
                 if not isinstance(message, Status if self._is_host else Task):
                     raise JoinError(f"an unexpected {name_of(type(message))}")
@@ -105,10 +124,9 @@ class Session:
         """The new stream's id. None if the peer has no such service, or too many are open."""
         if self.peer is None or service not in self.peer.services or self._count(own=True) >= STREAMS_MAX:
             return None
-        stream = self._next[True]
+        self.tell(Open(stream=(stream := self._next[True]), service=service, digest=digest, offset=offset))
         self._next[True] += 2
         self._streams[stream] = _Stream()
-        self.tell(Open(stream=stream, service=service, digest=digest, offset=offset))
         return stream
 
     def room(self, stream: int) -> int:
@@ -140,6 +158,10 @@ class Session:
             raise ByeError("version")
         self.peer = message
         return message
+
+    def _answered(self, message: Pong, now_s: float) -> None:
+        if message.number == self._ping and not self._is_answered:
+            self.round_trip_s, self._is_answered = now_s - self._pinged_s, True
 
     def _is_own(self, stream: int) -> bool:
         return stream % 2 == self._is_host
