@@ -322,12 +322,15 @@ INLINE void float_rows(const int R, const int F, const int ADDS, const char *pan
             floats w[2];
             BOTH
                 w[h] = float_weights(F, panel, j, h);
-            EACH_ROW
+            EACH_ROW {
+                /* Read once: behind a KEEP clang would read it again, add into that register, and spill the sums. */
+                const floats input = all(x[r * stride + i + j]);
                 BOTH {
-                    floats sum = fused(w[h], all(x[r * stride + i + j]), sums[r][h]);
+                    floats sum = fused(w[h], input, sums[r][h]);
                     KEEP(sum);
                     sums[r][h] = sum;
                 }
+            }
         }
     }
     EACH_ROW
