@@ -74,6 +74,14 @@ def test_a_wheel_for_another_system_suits_every_python(tmp_path):
         assert [name for name in wheel.namelist() if "dist-info" not in name] == ["dspark/native/_step.pyd"]
 
 
+def test_a_clone_fits_into_the_paths_of_windows():
+    """They end at 259 characters, and pip clones into a folder that has 94 besides the user's name."""
+    if not (ROOT / ".git").exists():
+        pytest.skip("this is no git checkout")
+    names = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
+    assert [name for name in names if len(name) > 120] == []
+
+
 def test_no_source_trusts_the_compilers_check_of_the_processor():
     """Under zig it always says no, and nothing fails: all is just slow."""
     sources = [file for folder in ("dspark", "proto") for file in (ROOT / folder).rglob("*.[ch]")]
