@@ -112,7 +112,7 @@ class Pass(ctypes.Structure):
         *((name, _LONG) for name in ("scratch_bytes", "rows", "segment_count", "tap_count", "logit_count")),
         ("group", ctypes.POINTER(RankGroup)),
         ("before", _POINTER),
-        ("slowed", _LONG),
+        ("work_ns", ctypes.POINTER(_LONG)),
     ]
 
 

@@ -5,6 +5,7 @@ Tokens choose their experts, so the rows are real text: each request has its own
 
 from __future__ import annotations
 
+import ctypes
 import json
 import time
 from collections.abc import Callable, Sequence
@@ -55,30 +56,36 @@ def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[st
 def slowed(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[str, object]:
     """Passes on two threads, of which one waits after each piece of work as long as that took.
 
-    Shared ideally, they take 4/3 of the time of two whole threads. That is the ratio's denominator; the stricter one is
-    2/3 of the time of one thread, which also counts what two equal threads lose.
+    The threads time their own work in the same pass. Shared ideally between speeds of 1 and 1/2, it takes 2/3 of that
+    sum, which no pass can beat. Passes on whole threads are no such bound: two of them share the memory's speed.
     """
     packed = _packed(model, context)
     cache = packed.new_cache(2, context + max(ROWS))
     packed.forward(cache, [_segment(text, 0, 0, context)], logit_rows=())
     passes = {f"{rows} row(s)": _segment(text, 0, context, rows) for rows in (1, max(ROWS))}
     passes["prompt"] = _segment(text, 1, 0, min(context, PROMPT_ROWS))
-    teams = [(2, False), (2, True), (1, False), (1, True)]
 
-    def timed(segment: Segment, team: tuple[int, bool]) -> float:
-        packed.use_threads(*team)
+    def timed(segment: Segment, threads: int, work_ns: ctypes.c_int64 | None = None) -> float:
+        packed.use_threads(threads, work_ns)
         rows = [len(segment.tokens) - 1] if segment.slot else None
         return _milliseconds(partial(packed.forward, cache, [segment], logit_rows=rows))
 
+    def turn(segment: Segment) -> dict[str, float]:
+        work_ns = ctypes.c_int64()
+        two, uneven = timed(segment, 2), timed(segment, 2, work_ns)
+        one, slow = timed(segment, 1), timed(segment, 1, ctypes.c_int64())
+        return {
+            "ms": two,
+            "over ideal": uneven / (work_ns.value / 1e6 * 2 / 3),
+            "over two threads": uneven / two,
+            "over one thread": uneven / one,
+            "slowed speed": one / slow,
+        }
+
     result: dict[str, object] = {"instructions": best_instructions(), "context": context}
     for name, segment in passes.items():
-        times = [[timed(segment, team) for team in teams] for _ in range(turns)]
-        result |= {
-            f"ms, {name}": round(median(two for two, *_ in times), 2),
-            f"over ideal, {name}": round(median(uneven / (two * 4 / 3) for two, uneven, _, _ in times), 3),
-            f"over strict, {name}": round(median(uneven / (one * 2 / 3) for _, uneven, one, _ in times), 3),
-            f"slowed speed, {name}": round(median(one / slow for _, _, one, slow in times), 3),
-        }
+        figures = [turn(segment) for _ in range(turns)]
+        result |= {f"{key}, {name}": round(median(one[key] for one in figures), 3) for key in figures[0]}
     return result
 
 

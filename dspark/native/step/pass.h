@@ -34,12 +34,15 @@ static void do_share(void *team, int number, int members)
     member me = *(const member *)team;
     me.number = number;
     me.members = members;
-    int64_t since = me.pass->slowed && number == me.threads - 1 ? now_ns() : 0;
-    me.working_since = since ? &since : NULL;
+    const int64_t begun = me.pass->work_ns ? now_ns() : 0;
+    int64_t since = begun;
+    me.working_since = begun && number == me.threads - 1 ? &since : NULL;
     fetch_to_write(word_of(&me.board, number, me.board.stamp + 1), 1, 0);
     lay_out_own(&me, me.own_memory + (size_t)number * me.own_bytes);
     me.work(&me);
     lag(&me);
+    if (begun)
+        __atomic_fetch_add(me.pass->work_ns, (now_ns() - begun) / (me.working_since ? 2 : 1), __ATOMIC_RELAXED);
 }
 
 static void run(member *team, stage *work, int members)

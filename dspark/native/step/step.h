@@ -173,7 +173,9 @@ typedef struct {
     int64_t scratch_bytes, rows, segment_count, tap_count, logit_count;
     const rank_group *group; /* NULL where the network is whole */
     const float *before;     /* [rows, hidden]: the hidden states that `join` reads */
-    int64_t slowed;          /* 1: for a measurement, the last member works at half its speed */
+    /* NULL, or for a measurement: the last member works at half its speed, and all add up here how long their shares
+     * would have taken at full speed. */
+    int64_t *work_ns;
 } pass;
 
 /* Positions that a drafter's layers read without computing them: their keys and values are made from the target's

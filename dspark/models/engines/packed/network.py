@@ -160,9 +160,10 @@ class PackedNetwork:
         taps = np.ascontiguousarray(taps)
         self._call(cache, step_library.Tapped(fc, norm, kernels.address_of(taps)))
 
-    def use_threads(self, threads: int, slowed: bool = False) -> None:
-        """For the passes from now on. slowed: for a measurement, the last of them works at half its speed."""
-        self.threads, self._work.slowed = threads, slowed
+    def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
+        """For the passes from now on. With `work_ns`, for a measurement, the last of them works at half its speed, and
+        all add to it how long their work would have taken at full speed."""
+        self.threads, self._work.work_ns = threads, None if work_ns is None else ctypes.pointer(work_ns)
 
     def read_weights(self) -> int:
         """Read as many bytes of the panels as a pass of one row does, and compute nothing; returns how many."""

@@ -6,6 +6,7 @@ speculation, alone and in a batch, is the same: see `network.py`.
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
 
@@ -115,9 +116,9 @@ class PackedTarget:
     def free_slot(self, cache: PackedCache, slot: int, keep: int = 0) -> None:
         cache.free_slot(slot, keep)
 
-    def use_threads(self, threads: int, slowed: bool = False) -> None:
+    def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
         """See `PackedNetwork.use_threads`."""
-        self._network.use_threads(threads, slowed)
+        self._network.use_threads(threads, work_ns)
 
     def read_weights(self) -> int:
         """See `PackedNetwork.read_weights`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import multiprocessing
 import weakref
 from dataclasses import replace
@@ -242,5 +243,9 @@ def test_the_benchmark_of_a_slowed_thread_leaves_the_bits(source) -> None:
     model, segments = packed(source), [Segment(0, 0, range(9))]
     before = model.forward(model.new_cache(1, 16), segments).logits.copy()
     assert step.slowed(model, context=8, turns=1, text=range(50))["over ideal, prompt"] > 0
-    model.use_threads(2, slowed=True)
+    model.use_threads(2, work_ns := ctypes.c_int64())
     assert np.array_equal(model.forward(model.new_cache(1, 16), segments).logits, before)
+    counted = work_ns.value
+    model.use_threads(2)
+    model.forward(model.new_cache(1, 16), segments)
+    assert work_ns.value == counted > 0
