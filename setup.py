@@ -72,7 +72,7 @@ class Kernels(build_ext):
             self.extensions = [one for one in self.extensions if one.name != CODEC]
         if self.distribution.get_name() == "dspark-cpu":  # it has no torch to fall back on
             if not (TAG or PROCESSOR):
-                sys.exit(f"dspark-cpu has vector kernels only for x86-64 and ARM, not for {platform.machine()}")
+                sys.exit(f"dspark-cpu has vector kernels only for x86-64 and ARM, not for {MACHINE}")
             for one in self.extensions:
                 one.optional = one.name == CODEC
 
@@ -101,7 +101,9 @@ class Kernels(build_ext):
 TAG = os.environ.get("DSPARK_WHEEL_FOR")
 if TAG and TAG not in PLATFORMS:
     sys.exit(f"no wheel is built for {TAG}: choose among {', '.join(PLATFORMS)}")
-PROCESSOR = WITH_VECTORS.get(platform.machine().lower()) if sys.maxsize > 2**32 else None
+# Windows on ARM names its own processor also to a Python for x86-64, which it emulates.
+MACHINE = sysconfig.get_platform().removeprefix("win-") if sys.platform == "win32" else platform.machine()
+PROCESSOR = WITH_VECTORS.get(MACHINE) if sys.maxsize > 2**32 else None
 TARGET = zig_target()
 commands: dict[str, type] = {"build_ext": Kernels}
 if TAG:

@@ -140,6 +140,7 @@ static void *member(void *own)
     return NULL;
 }
 
+#ifndef _WIN32
 /* A child of fork has no members: they are started again when they are needed. */
 static void forget(void)
 {
@@ -147,13 +148,17 @@ static void forget(void)
     for_job = for_call = for_end = (room)EMPTY_ROOM;
     pthread_mutex_init(&caller, NULL);
 }
+#endif
 
 /* Members that there are after trying to have `members`. */
 static int recruit(int members)
 {
-    static int watched, warned;
+    static int warned;
+#ifndef _WIN32
+    static int watched;
     if (!watched)
         watched = !pthread_atfork(NULL, NULL, forget);
+#endif
     for (; started < members; started++) {
         seat *s = calloc(1, sizeof *s);
         if (s)
