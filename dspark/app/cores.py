@@ -76,7 +76,7 @@ def cpu_flags() -> frozenset[str]:
 
 def cpu_name() -> str:
     """The make of the first CPU, or else its architecture."""
-    return _cpu_info("model name") or platform.processor() or platform.machine()
+    return _cpu_info("model name") or system.processor_name() or platform.machine()
 
 
 def _cpu_info(*keys: str) -> str:

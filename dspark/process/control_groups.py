@@ -14,4 +14,5 @@ def own_groups(controller: str, own: Path, root: Path) -> Iterator[Path]:
         _, controllers, group = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
             for folder in (Path(group), *Path(group).parents):
-                yield root / controllers / folder.relative_to("/")
+                # Red Hat's 7 says "cpuacct,cpu" for the folder "cpu,cpuacct", to which "cpu" is a link.
+                yield from (root / name / folder.relative_to("/") for name in {controllers, controllers and controller})

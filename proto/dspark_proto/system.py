@@ -40,6 +40,7 @@ IS_LINUX: Final = sys.platform == "linux"
 
 if sys.platform == "win32":
     import msvcrt
+    import winreg
 
     _kernel, _security = (ctypes.WinDLL(name, use_last_error=True) for name in ("kernel32", "advapi32"))
     for _name in ("CreateEventW", "CreateFileW", "CreateJobObjectW", "GetModuleHandleW", "OpenProcess", "VirtualAlloc"):
@@ -261,10 +262,23 @@ def core_records() -> bytes:
         return b""
 
 
+def _sysctl(name: str) -> bytes:
+    value, size, ask = ctypes.create_string_buffer(256), c_size_t(256), getattr(c_library(), "sysctlbyname", None)
+    return b"" if ask is None or ask(name.encode(), value, byref(size), None, c_size_t(0)) else value.raw[: size.value]
+
+
 def sysctl(name: str) -> int:
     """A number of macOS; 0 where there is no such."""
-    value, ask = ctypes.c_int(), getattr(c_library(), "sysctlbyname", None)
-    return 0 if ask is None or ask(name.encode(), byref(value), byref(c_size_t(4)), None, c_size_t(0)) else value.value
+    return int.from_bytes(_sysctl(name), sys.byteorder)
+
+
+def processor_name() -> str:
+    """As Windows or macOS has it, where `platform.processor` gives only its family or "arm". Empty elsewhere."""
+    if sys.platform == "win32":
+        first = r"HARDWARE\DESCRIPTION\System\CentralProcessor\0"
+        with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, first) as key:
+            return str(winreg.QueryValueEx(key, "ProcessorNameString")[0]).strip()
+    return _sysctl("machdep.cpu.brand_string").rstrip(b"\0").decode(errors="replace")
 
 
 # Sockets

@@ -2,6 +2,7 @@
 Ryzen from a published `lscpu -e`."""
 
 import struct
+from types import SimpleNamespace
 
 import pytest
 
@@ -83,6 +84,19 @@ def test_a_mac_counts_its_performance_cores_and_a_quota_bounds_all(monkeypatch, 
         assert topology.usual_threads() == wanted
 
 
+def test_a_mac_is_asked_for_numbers_and_for_its_processor(monkeypatch):
+    known = {b"hw.physicalcpu": struct.pack("i", 12), b"machdep.cpu.brand_string": b"Apple M3 Pro\0"}
+
+    def sysctlbyname(name, value, size, *unchanged):
+        if name in known:
+            value.raw, size._obj.value = known[name], len(known[name])
+        return -(name not in known)
+
+    monkeypatch.setattr(system, "c_library", lambda: SimpleNamespace(sysctlbyname=sysctlbyname))
+    assert (system.sysctl("hw.physicalcpu"), system.sysctl("hw.other")) == (12, 0)
+    assert system.processor_name() == "Apple M3 Pro"
+
+
 @pytest.mark.parametrize(
     ("groups", "files", "cores"),
     [
@@ -96,6 +110,7 @@ def test_a_mac_counts_its_performance_cores_and_a_quota_bounds_all(monkeypatch, 
             {"cpu,cpuacct/cpu.cfs_quota_us": "200000", "cpu,cpuacct/cpu.cfs_period_us": "50000"},
             4,
         ),
+        ("4:cpuacct,cpu:/job", {"cpu/job/cpu.cfs_quota_us": "200000", "cpu/job/cpu.cfs_period_us": "100000"}, 2),
         ("4:cpu:/", {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, None),
         ("3:cpuset:/", {"cpuset/cpu.max": "100000 100000"}, None),
     ],
