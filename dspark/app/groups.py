@@ -142,6 +142,11 @@ def serve(
 
     Raises GroupBrokenError when the group breaks and this process cannot start it again.
     """
+    if engine.options.rpc:
+        from dspark.app import llama_serving
+
+        llama_serving.serve(engine.options.rpc, endpoint, load, run)
+        return
     if place.size == 1:
         run(load(), endpoint)
         return

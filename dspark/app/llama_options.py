@@ -16,9 +16,10 @@ def of_server(machine: Machine, device_is_given: bool, *, is_worker: bool = Fals
     As in llama.cpp, a draft model beside its target takes none of the target's values. On a worker, they are its own.
     """
     usual = 0 if device_is_given and machine.device == "cpu" else AUTO_LAYERS if machine.dtype == "auto" else None
+    layers = AUTO_LAYERS if machine.rpc else usual
     machine = replace(
         machine,
-        n_gpu_layers=usual if machine.n_gpu_layers is None else machine.n_gpu_layers,
+        n_gpu_layers=layers if machine.n_gpu_layers is None else machine.n_gpu_layers,
         n_cpu_moe=EVERY_LAYER if machine.cpu_moe else machine.n_cpu_moe,
         cpu_moe=False,
     )
@@ -37,6 +38,8 @@ def of_local_worker(machine: Machine) -> Machine:
             n_cpu_moe=plain.n_cpu_moe,
             cache_type_k=plain.cache_type_k,
             cache_type_v=plain.cache_type_v,
+            tensor_split=plain.tensor_split if machine.rpc else machine.tensor_split,
+            rpc=plain.rpc,
         )
     )
 

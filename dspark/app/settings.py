@@ -38,6 +38,7 @@ class Machine:
         "prefix_cache_gib",
         "prefix_cache_dir",
         "prefix_cache_dir_gib",
+        "rpc",
     )
     DRAFT_ONLY: ClassVar[tuple[str, ...]] = (
         "n_gpu_layers_draft",
@@ -116,6 +117,14 @@ class Machine:
     flash_attn: Annotated[
         Literal["auto", "on", "off"], options.of_llama("Whether to use flash attention. Other engines ignore it.")
     ] = "auto"
+    rpc: Annotated[
+        str,
+        options.of_llama(
+            "llama.cpp's RPC servers, with commas between them. Their devices count as GPUs, before this machine's. "
+            "Nothing on that link is encrypted or authenticated.",
+            metavar="HOST:PORT",
+        ),
+    ] = ""
     n_gpu_layers_draft: Annotated[int | None, options.gpu_layers("--n-gpu-layers for a draft model.")] = None
     n_cpu_moe_draft: Annotated[int | None, options.of_llama("--n-cpu-moe for a draft model.", min=0, metavar="N")] = (
         None

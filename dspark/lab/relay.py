@@ -48,7 +48,9 @@ class Relay:
     def __init__(self, target: tuple[str, int], delay_ms: float = 0.0) -> None:
         """`delay_ms` is added to a round trip: half of it in each direction."""
         self.target = target
-        self.accepted = 0
+        self.accepted = self.round_trips = 0
+        """A round trip is counted when the far end speaks after the near one has."""
+        self._is_asked = False
         self.delay_ms = delay_ms
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._lanes: list[_Lane] = []  # two for each connection, first the one from the side that connected
@@ -109,6 +111,9 @@ class Relay:
         except OSError:
             data = b""
         lane.open = bool(data)
+        if data:
+            is_near = self._lanes.index(lane) % 2 == 0
+            self.round_trips, self._is_asked = self.round_trips + (self._is_asked and not is_near), is_near
         after = lane.chunks[-1][0] if lane.chunks else 0.0
         lane.chunks.append((max(after, time.perf_counter() + self.delay_ms / 2000), data))
 
@@ -194,13 +199,13 @@ class DelayedLink:
             raise RuntimeError(f"the delaying relay did not start: {line!r}")
         self.endpoint = f"{scheme}://{line.removeprefix(READY_PREFIX)}"
 
-    def delay(self, round_trip_ms: float) -> None:
-        """Add this much to a round trip from now on."""
+    def delay(self, round_trip_ms: float) -> int:
+        """Add this much to a round trip from now on. Returns how many there have been."""
         assert self._process.stdin is not None
         self._process.stdin.write(f"{round_trip_ms}\n")
         self._process.stdin.flush()
         assert self._process.stdout is not None
-        self._process.stdout.readline()  # or the next bytes could overtake the command
+        return int(self._process.stdout.readline())  # or the next bytes could overtake the command
 
     def close(self) -> None:
         """End the relay by closing its standard input."""
@@ -232,7 +237,7 @@ def main(address: str) -> None:
         *lines, pending = (pending + data).split(b"\n")
         if lines:
             relay.delay_ms = float(lines[-1])
-            print(relay.delay_ms, flush=True)
+            print(relay.round_trips, flush=True)
     relay.close()
 
 

@@ -23,8 +23,8 @@ def admit(target: Described, memory: Memory) -> None:
     engine, options = target.engine, target.engine.options
     own = engine.footprint()
     room = memory.gpu if own.on_gpu else memory.host
-    if own.offload and not own.offload.shares_memory:  # what does not fit there stays with the host
-        room += sum(gpu.total for gpu in own.offload.gpus)
+    if own.offload:  # what does not fit there stays with the host
+        room += sum(gpu.total for gpu in own.offload.gpus if not gpu.shares_memory)
     if own.weight_bytes > room:
         device = f"--device {options.device}" if own.on_gpu else "memory"
         ranks = f" on {options.ranks} ranks" if options.ranks > 1 else ""

@@ -98,6 +98,7 @@ class Plan:
     layers: int | None = None
     draft_layers: int | None = None
     on_gpus: tuple[int, int] | None = None
+    place: str = ""
     drops_drafter: bool = False
     narrows_cache: bool = False
 
@@ -114,7 +115,7 @@ class Plan:
         slots = f"{self.slots} slots share {self.pool:,} tokens" if self.pool else f"there are {self.slots} slots"
         parts = [str(self.context), slots if self.slots > 1 else "there is 1 slot"]
         if self.on_gpus:
-            parts.append("{} of {} layers are on the GPU".format(*self.on_gpus))
+            parts.append("{} of {} layers are on {}".format(*self.on_gpus, self.place))
         if self.narrows_cache:
             parts.append("to make room, the cache has 8 bits (--kv-cache-dtype f16 keeps 16)")
         if self.saved_gib:
@@ -170,7 +171,7 @@ class _Models:
         # A cache that does not grow takes all its memory at once, from a host that has other uses.
         of_host = _Limit(left / (2 if own.on_gpu or own.cache_grows else 4), max(left / 2, left - MARGIN))
         taken = gpu.weights + sum(sorted(map(_margin, self.every))[:-1])  # a GPU's room leaves one margin
-        if not own.on_gpu and (offload := next((one.offload for one in self.every if one.offload), None)):
+        if not own.on_gpu and (offload := next((one.offload for one in self.every[::-1] if one.offload), None)):
             return of_host, _Limit(*[max(_room(offload) - taken, 0)] * 2)
         left = max(self.memory.gpu - taken, 0)
         return of_host, _Limit(left / 2, max(left / 2, left - 2 * MARGIN))
@@ -216,6 +217,7 @@ def make_plan(own: Footprint, memory: Memory, wishes: Wishes, drafters: Sequence
         layers=_chosen(own, models.own),
         draft_layers=_chosen(drafters[0], models.every[0]) if drafters else None,
         on_gpus=(offload.layers or 0, len(offload.parts) - 1) if offload else None,
+        place=offload.place if offload else "",
     )
 
 
@@ -343,7 +345,7 @@ def on_gpus(model: Footprint, load: Load) -> _Use:
 
 
 def on_host(model: Footprint, load: Load) -> _Use:
-    away = Part() if model.offload and model.offload.shares_memory else _part(model)
+    away = Part(*(size * (model.offload.apart if model.offload else 1) for size in _part(model)))
     use = _use(model, Part(model.weight_bytes - away.weight_bytes, 1 - away.cache), load, 1)
     return use._replace(cache=use.cache + load.slots * model.states_per_slot * model.saved_state_bytes)
 

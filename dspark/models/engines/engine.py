@@ -55,6 +55,7 @@ class Options:
     cache_type_k: str = "f16"
     cache_type_v: str = "f16"
     flash_attn: str = "auto"
+    rpc: str = ""
     with_head: bool = False
     """The MTP head in the target's file drafts in the same process, so it is loaded too."""
     gpus: tuple[Device, ...] | None = None
@@ -83,7 +84,7 @@ class Options:
         usual, layers = Options(), self.n_gpu_layers
         if layers not in (None, 0, AUTO_LAYERS):
             return f"--n-gpu-layers {'all' if layers == ALL_LAYERS else layers}"
-        names = ["n_cpu_moe", "cache_type_k", "cache_type_v", *["tensor_split"] * (self.role != "draft model")]
+        names = ["rpc", "n_cpu_moe", "cache_type_k", "cache_type_v", *["tensor_split"] * (self.role != "draft model")]
         given = [name for name in names if getattr(self, name) != getattr(usual, name)]
         return f"--{given[0].replace('_', '-')} {getattr(self, given[0])}" if given else None
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import RPC, Device
 
 
 class Part(NamedTuple):
@@ -29,9 +29,16 @@ class Offload:
     split: tuple[float, ...] = ()
 
     @property
-    def shares_memory(self) -> bool:
-        """Whether the GPUs have no memory but the host's."""
-        return any(gpu.kind == "igpu" or gpu.backend in ("MTL", "Metal") for gpu in self.gpus)
+    def apart(self) -> float:
+        """The share of what the GPUs hold that takes none of the host's memory."""
+        shares = self.split[: len(self.gpus)] or [max(gpu.free, 1) for gpu in self.gpus]
+        shared = sum(share for gpu, share in zip(self.gpus, shares, strict=False) if gpu.shares_memory)
+        return 1 - shared / (sum(shares) or 1)
+
+    @property
+    def place(self) -> str:
+        """The GPUs, for a sentence."""
+        return " and ".join(dict.fromkeys(gpu.description if gpu.backend == RPC else "the GPU" for gpu in self.gpus))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Answers 503 on the endpoint's port while a group of ranks is down, so that clients learn why and when to retry."""
+"""Answers 503 on the endpoint's port while ranks or lenders are down, so that clients learn why and when to retry."""
 
 from __future__ import annotations
 
@@ -16,11 +16,18 @@ from dspark_spark.requests.errors import json_response, unavailable
 
 class StandIn:
     """Serves in a thread of its own from `start` to `stop`. restarts: /health then stays 200, since a supervisor need
-    not step in. origins: the values of `--allowed-origins`.
+    not step in. origins: the values of `--allowed-origins`. what: is down.
     """
 
-    def __init__(self, sockets: list[socket.socket], *, restarts: bool, origins: Iterable[str] = ()) -> None:
-        self._sockets, self.restarts, self._reason = sockets, restarts, ""
+    def __init__(
+        self,
+        sockets: list[socket.socket],
+        *,
+        restarts: bool,
+        origins: Iterable[str] = (),
+        what: str = "the group of ranks",
+    ) -> None:
+        self._sockets, self.restarts, self._reason, self._what = sockets, restarts, "", what
         self._thread: threading.Thread | None = None
         self.is_serving = False
         self._app: ASGIApp = self._answer
@@ -39,7 +46,7 @@ class StandIn:
             self._thread.join()
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        error = unavailable(f"the group of ranks is down: {self._reason}", "group_down", 1)
+        error = unavailable(f"{self._what} is down: {self._reason}", "group_down", 1)
         response = error.response()
         if scope["path"] == "/ready":
             facts = {"worker": "down", "worker_error": error.body.error.message}

@@ -9,10 +9,11 @@ from pathlib import Path
 from dspark.models.config import REPLAYED_ROWS, RING_ROWS, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import RPC, Device
 from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
 from dspark.models.engines.footprint import Footprint
-from dspark.models.engines.llama_cpp import library, offload, probe
+from dspark.models.engines.llama_cpp import library, llama_install, offload, probe
+from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.engines.llama_cpp.target import HEADER_BYTES, LlamaCppTarget
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
@@ -55,7 +56,7 @@ class LlamaCppEngine(ModelEngine):
         file, sizes = gguf.file.container, gguf.file.sizes()
         facts = probe.facts_of(self._parts[0], file_digest(self._parts), Setup.of(options))
         architecture, template = file.required("general.architecture"), file.optional("tokenizer.chat_template", "")
-        self.gpus, self._snapshots = _gpus(options), _snapshots(facts, options)
+        self.gpus, self._snapshots = [*_remote(options), *_gpus(options)], _snapshots(facts, options)
         self.kernels = "; ".join([library.version(), library.instructions(), *(gpu.description for gpu in self.gpus)])
         self.layout = f"keys {options.cache_type_k}, values {options.cache_type_v}, flash {options.flash_attn}"
         trained = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
@@ -105,6 +106,7 @@ class LlamaCppEngine(ModelEngine):
                 f"--quantization {options.quantization}: llama.cpp runs a file as it is: take a quantised GGUF instead"
             )
         Setup.of(options)
+        servers.names(options.rpc)
 
     @staticmethod
     def tokenizer(source: TargetSource) -> ChatTokenizer:
@@ -133,7 +135,12 @@ class LlamaCppEngine(ModelEngine):
         setup = replace(Setup.of(self.options, step_library.threads()), short_context=self._short_context)
         on = self.gpus if setup.gpu_layers else ()
         # A pass on the CPU is quicker without page walks. But only a mapped file can give way when memory is short.
-        is_read = not on and huge_pages.are_offered() and self.weight_bytes() <= host_memory.free_bytes() / 2
+        own, layers = self.weight_bytes(), offload.of(self)
+        if layers and on:
+            own -= layers.parts[-1 if layers.layers is None else layers.layers].weight_bytes
+        is_read = (
+            all(gpu.backend == RPC for gpu in on) and huge_pages.are_offered() and own <= host_memory.free_bytes() / 2
+        )
         model = library.Model(self._parts[0], setup, on, in_huge_pages=is_read)
         if self.options.role == "verifier":
             logger.info(NEAR_TIES)
@@ -163,6 +170,12 @@ def _gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
     if not isinstance(source, GgufSource):
         raise OutOfScopeError("it reads only GGUF files")
     return source, gguf_paths(source.path)
+
+
+def _remote(options: Options) -> list[Device]:
+    if options.rpc and (reason := llama_install.rpc_obstacle()):
+        raise ModelConfigError(f"--rpc {options.rpc}: {reason}")
+    return [device for name in servers.names(options.rpc) for device in servers.conduit(name).devices]
 
 
 def _gpus(options: Options) -> list[Device]:

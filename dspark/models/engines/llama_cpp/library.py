@@ -11,8 +11,8 @@ import importlib.util
 import os
 import re
 import weakref
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext, suppress
 from ctypes import POINTER, c_bool, c_char_p, c_int, c_int32, c_size_t, c_uint8, c_uint32, c_void_p
 from functools import cache
 from pathlib import Path
@@ -23,8 +23,9 @@ from numpy.typing import NDArray
 
 from dspark.errors import DeviceFailedError
 from dspark.models.config import RING_ROWS, ModelConfigError
-from dspark.models.engines.device import Device
+from dspark.models.engines.device import RPC, Device
 from dspark.models.engines.llama_cpp import messages
+from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, FLASH_ATTENTION, MOST_DEVICES, Setup
 from dspark.models.saved import fresh
 from dspark.models.segments import FINAL_NORM
@@ -39,6 +40,7 @@ UNKNOWN, UNUSED, CONTROL, USER_DEFINED, STRIPS_LEFT, STRIPS_RIGHT = 1, 2, 8, 16,
 _KINDS = ("cpu", "gpu", "igpu", "accel", "meta")
 _CACHE_FULL, _NO_MEMORY = 1, -2
 _STATE_MARK = 0xAF143CD8
+_remote_devices: set[int] = set()
 
 
 def obstacle() -> str | None:
@@ -88,8 +90,13 @@ def _unbound(name: str, result: Any, *arguments: Any) -> Any:
 
 @cache
 def _quick(name: str) -> Any:
-    """A short call. It keeps the interpreter lock, which a round could wait milliseconds to get back."""
+    """A short call. It keeps the interpreter lock, which a round could wait milliseconds to get back.
+
+    But one that may wait for an RPC server lets go of it, since the thread that passes its requests on needs it.
+    """
     bound = getattr(_api(), name)
+    if _remote_devices and not name.startswith(("llama_batch", "llama_vocab", "llama_token")):
+        return bound
     return ctypes.PYFUNCTYPE(bound.restype, *bound.argtypes)(_export(_api(), name))
 
 
@@ -108,14 +115,19 @@ def devices() -> list[Device]:
     """All that this build can compute on. Raises ModelConfigError."""
     found = []
     for index in range(_unbound("ggml_backend_dev_count", c_size_t)()):
-        handle, free, total = _unbound("ggml_backend_dev_get", c_void_p, c_size_t)(index), c_size_t(), c_size_t()
-        _unbound("ggml_backend_dev_memory", None, c_void_p, POINTER(c_size_t), POINTER(c_size_t))(handle, free, total)
+        handle = _unbound("ggml_backend_dev_get", c_void_p, c_size_t)(index)
         kind = _KINDS[_unbound("ggml_backend_dev_type", c_int, c_void_p)(handle)]
         name, description = (_text(f"ggml_backend_dev_{what}", handle) for what in ("name", "description"))
-        found.append(
-            Device(name, description, kind, free.value, total.value, _text("ggml_backend_reg_name", _backend(handle)))
-        )
+        backend = _text("ggml_backend_reg_name", _backend(handle))
+        found.append(Device(name, description, kind, *_memory(handle), backend))
     return found
+
+
+def _memory(device: int) -> tuple[int, int]:
+    """Free bytes, and all."""
+    free, total = c_size_t(), c_size_t()
+    _unbound("ggml_backend_dev_memory", None, c_void_p, POINTER(c_size_t), POINTER(c_size_t))(device, free, total)
+    return free.value, total.value
 
 
 def gpus() -> list[Device]:
@@ -133,15 +145,48 @@ def _backend(device: int) -> int:
     return int(_unbound("ggml_backend_dev_backend_reg", c_void_p, c_void_p)(device))
 
 
-def _load(path: Path, *, in_huge_pages: bool = False, **fields: Any) -> Any:
+def _of_rpc(name: str, result: Any, *arguments: Any) -> Any:
+    """A function of the RPC back end. Raises ModelConfigError."""
+    if not (backend := _unbound("ggml_backend_reg_by_name", c_void_p, c_char_p)(b"RPC")):
+        raise ModelConfigError("llama.cpp does not load its RPC back end: install it again")
+    address = _unbound("ggml_backend_reg_get_proc_address", c_void_p, c_void_p, c_char_p)(backend, name.encode())
+    return ctypes.CFUNCTYPE(result, *arguments)(address)
+
+
+def _handle(device: Device) -> int | None:
+    if device.backend != RPC:
+        handle: int | None = _unbound("ggml_backend_dev_by_name", c_void_p, c_char_p)(device.name.encode())
+        return handle
+    conduit = servers.conduit(device.description)
+    if device.name not in (names := [one.name for one in conduit.devices]):
+        raise ModelConfigError(f"{conduit.title} has other devices than at the start: start this server again")
+    if not (server := _of_rpc("ggml_backend_rpc_add_server", c_void_p, c_char_p)(conduit.endpoint.encode())):
+        raise ModelConfigError(f"llama.cpp does not reach {conduit.title} through {conduit.endpoint}")
+    handle = int(_unbound("ggml_backend_reg_dev_get", c_void_p, c_void_p, c_size_t)(server, names.index(device.name)))
+    _remote_devices.add(handle)
+    _quick.cache_clear()
+    return handle
+
+
+def serve_rpc(endpoint: str, on: Sequence[Device], threads: int) -> None:
+    """Be an RPC server, with no cache of its own. It returns only if it cannot listen."""
+    start = _of_rpc("ggml_backend_rpc_start_server", None, c_char_p, c_char_p, c_size_t, c_size_t, c_void_p)
+    start(endpoint.encode(), None, threads, len(on), (c_void_p * len(on))(*map(_handle, on)))
+
+
+def _load(
+    path: Path, *, in_huge_pages: bool = False, show: Callable[[float], None] | None = None, **fields: Any
+) -> Any:
     params, before = _api().llama_model_default_params(), huge_pages.large_allocations() if in_huge_pages else None
 
-    def goes_on(*_: object) -> bool:
+    def goes_on(share: float, _: object) -> bool:
         """It is called before each tensor is read: at first, the weights' memory is there and still untouched."""
         nonlocal before
         if before is not None:
             huge_pages.prefer(huge_pages.large_allocations() - before)
             before = None
+        if show is not None:
+            show(share)
         return not interrupted.is_set()
 
     for name, value in {**fields, "progress_callback": _api().llama_progress_callback(goes_on)}.items():
@@ -186,27 +231,31 @@ class Model:
     def __init__(
         self, path: Path, setup: Setup, on: Sequence[Device] = (), *, hollow: bool = False, in_huge_pages: bool = False
     ) -> None:
-        api, by_name = _api(), _unbound("ggml_backend_dev_by_name", c_void_p, c_char_p)
-        self.setup, self.on, self.on_gpu = setup, on, bool(on)
+        api, self.setup, self.on, self.on_gpu = _api(), setup, on, bool(on)
+        self._conduits = [*dict.fromkeys(servers.conduit(one.description) for one in on if one.backend == RPC)]
         # The library keeps these pointers. Each list ends with a null.
-        handles = (c_void_p * (len(on) + 1))(*(by_name(device.name.encode()) for device in on))
+        handles = (c_void_p * (len(on) + 1))(*map(_handle, on))
         shares = (ctypes.c_float * MOST_DEVICES)(*setup.tensor_split)
         layers = "|".join(map(str, range(min(setup.cpu_experts, 1024))))
         experts = ctypes.create_string_buffer(rf"blk\.({layers})\.ffn_(up|down|gate|gate_up)_(ch|)exps".encode())
         overrides = (c_void_p * 4)(ctypes.addressof(experts), _unbound("ggml_backend_cpu_buffer_type", c_void_p)())
         self._kept = handles, shares, experts, overrides
-        self.handle = _load(
-            path,
-            devices=ctypes.addressof(handles),
-            n_gpu_layers=setup.gpu_layers if on else 0,
-            tensor_split=shares,
-            tensor_buft_overrides=ctypes.addressof(overrides) if on and layers else None,
-            no_alloc=hollow,
-            load_mtp=setup.with_head,
-            load_mode=api.LLAMA_LOAD_MODE_NONE if hollow or in_huge_pages else api.LLAMA_LOAD_MODE_AUTO,
-            in_huge_pages=in_huge_pages,
-        )
-        weakref.finalize(self, api.llama_model_free, self.handle)
+        with servers.loading(self._conduits) if self._conduits else nullcontext() as show:
+            self.handle = _load(
+                path,
+                show=show,
+                devices=ctypes.addressof(handles),
+                n_gpu_layers=setup.gpu_layers if on else 0,
+                tensor_split=shares,
+                tensor_buft_overrides=ctypes.addressof(overrides) if on and layers else None,
+                no_alloc=hollow,
+                load_mtp=setup.with_head,
+                load_mode=api.LLAMA_LOAD_MODE_NONE if hollow or in_huge_pages else api.LLAMA_LOAD_MODE_AUTO,
+                in_huge_pages=in_huge_pages,
+            )
+            weakref.finalize(self, api.llama_model_free, self.handle)
+            for handle in _remote_devices.intersection(handles):  # only an answer shows that all weights have arrived
+                _memory(handle)
         self.team = _team(self, setup.threads)
         self.vocab_size: int = api.llama_vocab_n_tokens(api.llama_model_get_vocab(self.handle))
         self.hidden_size: int = api.llama_model_n_embd(self.handle)
@@ -219,6 +268,11 @@ class Model:
         self.continues_text = not (
             api.llama_model_has_encoder(self.handle) or api.llama_model_is_diffusion(self.handle)
         )
+
+    def check(self) -> None:
+        """Raises GroupBrokenError once an RPC server is lost: what llama.cpp gets from then on is blank."""
+        for conduit in self._conduits:
+            conduit.check()
 
     def ends(self) -> list[tuple[int, str]]:
         """See `Vocabulary.ends`."""
@@ -294,7 +348,7 @@ class Context:
             self._taps = wanted
 
     def run(self, parts: Sequence[Rows]) -> None:
-        """One pass. Raises ValueError before it begins, and else MemoryError or DeviceFailedError."""
+        """One pass. Raises ValueError before it begins, and else MemoryError, DeviceFailedError or as `check`."""
         batch, position = self._batch, c_int32()
         add, place = _quick("llama_batch_ext_add_token"), _quick("llama_batch_ext_set_pos")
         twin, output = _quick("llama_batch_ext_add_seq"), _quick("llama_batch_ext_set_output_logits")
@@ -322,6 +376,7 @@ class Context:
                 raise DeviceFailedError(f"a pass of llama.cpp has failed with status {status} ({heard.reason()})")
         if self._model.on_gpu:
             _api().llama_synchronize(self._handle)
+            self._model.check()
 
     def logits(self, outputs: int) -> NDArray[np.float32]:
         """Of the last pass, in the library's memory."""
@@ -392,6 +447,7 @@ class Context:
                 is_full = re.search("available cells|not enough cells|alloc", heard.reason())
                 kind = MemoryError if is_full else ValueError
                 raise kind(f"llama.cpp cannot move the cache of a text: {heard.reason()}")
+        self._model.check()
 
 
 class _Floats(ctypes.Structure):

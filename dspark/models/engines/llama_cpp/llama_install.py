@@ -93,12 +93,23 @@ def obstacle() -> str | None:
     return f"{library.obstacle()}: {advice()}" if is_missing() else library.obstacle()
 
 
+def rpc_obstacle() -> str | None:
+    """Why no model can be spread over machines with it, with the remedy."""
+    if (reason := obstacle()) or _has_backend("rpc"):
+        return reason
+    return f"this llama-cpp-python was built without GGML_RPC: build it again with `{command(backend_here())}`"
+
+
 def built_for_gpus() -> bool:
+    return _has_backend(*_GPU_LIBRARIES)
+
+
+def _has_backend(*names: str) -> bool:
     """Told from the names of its libraries: to load them would cost every start on a CPU a second."""
     if library.obstacle() or (spec := importlib.util.find_spec("llama_cpp")) is None or spec.origin is None:
         return False
     folder = Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(spec.origin).with_name("lib"))
-    return any(any(folder.glob(f"*ggml-{name}.*")) for name in _GPU_LIBRARIES)
+    return any(any(folder.glob(f"*ggml-{name}.*")) for name in names)
 
 
 def wheel_recipe(backend: Backend) -> list[str] | None:
@@ -131,7 +142,7 @@ def recipe(backend: Backend, *, is_fallback: bool = False) -> tuple[dict[str, st
 
     The user's CMAKE_ARGS come last, and so win. A fallback goes without their GPUs, which may be what has failed.
     """
-    arguments = [f"-D{backend.switch}=ON"] * bool(backend.switch) + ["-DLLAVA_BUILD=OFF"]
+    arguments = [f"-D{backend.switch}=ON"] * bool(backend.switch) + ["-DGGML_RPC=ON", "-DLLAVA_BUILD=OFF"]
     given = os.environ.get("CMAKE_ARGS", "")
     if is_fallback:
         given = _GPU_SWITCH.sub("", given)

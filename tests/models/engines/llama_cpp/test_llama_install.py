@@ -23,6 +23,7 @@ from dspark.targets.source import open_target
 from tests.processes import ROOT
 
 AMD, INTEL, VIRTUAL = "0x1002", "0x8086", "0x1af4"
+OURS = "-DGGML_RPC=ON -DLLAVA_BUILD=OFF"
 
 
 @pytest.fixture
@@ -60,7 +61,7 @@ def foreign(tmp_path_factory):
     ("things", "system", "said"),
     [
         ([], ("Darwin", "arm64"), "^build it for Metal .*-DGGML_METAL=ON"),
-        ([], ("Darwin", "x86_64"), "^build it for the CPU with `CMAKE_ARGS=-DLLAVA"),
+        ([], ("Darwin", "x86_64"), "^build it for the CPU with `CMAKE_ARGS=.-DGGML_RPC=ON -DLLAVA"),
         (["nvidia-smi", "nvcc", "glslc"], (), "^build it for CUDA .*-DGGML_CUDA=ON"),
         (["nvidia-smi", "home/nvcc"], (), r"^build it for CUDA .* CUDACXX=\S+/home/nvcc "),
         (["nvidia-smi", "glslc"], (), "^build it for Vulkan .*-DGGML_VULKAN=ON"),
@@ -138,7 +139,7 @@ def test_make_serve_installs_it_where_it_is_needed_or_brings_a_gpu(
         if "--only-binary" in words:
             return subprocess.CompletedProcess(words, 1)
         if "pip" in words:
-            asked.extend(re.findall(r"-DGGML_(\w+)=ON", env["CMAKE_ARGS"]) or ["CPU"])
+            asked.extend(re.findall(r"-DGGML_(?!RPC)(\w+)=ON", env["CMAKE_ARGS"]) or ["CPU"])
         return subprocess.CompletedProcess(words, pip_status, "")
 
     asked = []
@@ -155,10 +156,10 @@ def test_make_serve_installs_it_where_it_is_needed_or_brings_a_gpu(
 @pytest.mark.parametrize(
     ("things", "system", "given", "tried"),
     [
-        ([AMD, "glslc"], "Linux", "-DA=1", ["-DGGML_VULKAN=ON -DLLAVA_BUILD=OFF -DA=1", "-DLLAVA_BUILD=OFF -DA=1"]),
-        ([], "Linux", "-DA=1", ["-DLLAVA_BUILD=OFF -DA=1"]),
-        ([], "Linux", "-DGGML_SYCL=on -DA=1", ["-DLLAVA_BUILD=OFF -DGGML_SYCL=on -DA=1", "-DLLAVA_BUILD=OFF -DA=1"]),
-        ([], "Darwin", "", ["-DGGML_METAL=ON -DLLAVA_BUILD=OFF", "-DLLAVA_BUILD=OFF -DGGML_METAL=OFF"]),
+        ([AMD, "glslc"], "Linux", "-DA=1", [f"-DGGML_VULKAN=ON {OURS} -DA=1", f"{OURS} -DA=1"]),
+        ([], "Linux", "-DA=1", [f"{OURS} -DA=1"]),
+        ([], "Linux", "-DGGML_SYCL=on -DA=1", [f"{OURS} -DGGML_SYCL=on -DA=1", f"{OURS} -DA=1"]),
+        ([], "Darwin", "", [f"-DGGML_METAL=ON {OURS}", f"{OURS} -DGGML_METAL=OFF"]),
     ],
 )
 def test_the_users_cmake_arguments_follow_ours_and_a_fallback_drops_their_gpu(
@@ -207,7 +208,7 @@ def test_a_wheel_is_kept_only_if_doctor_passes_it(machine, monkeypatch, things, 
         elif "uninstall" in words:
             done.append("uninstall")
         elif env:
-            done.extend(re.findall(r"-DGGML_(\w+)=ON", env["CMAKE_ARGS"]) or ["CPU"])
+            done.extend(re.findall(r"-DGGML_(?!RPC)(\w+)=ON", env["CMAKE_ARGS"]) or ["CPU"])
         return subprocess.CompletedProcess(words, bool(env) and done[-1] not in good, says)
 
     done = []

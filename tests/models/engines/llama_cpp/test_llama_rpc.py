@@ -1,0 +1,234 @@
+"""A model with layers behind llama.cpp's RPC: its results, its round trips, its loss, and who else gets in."""
+
+import errno
+import os
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import closing, suppress
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from dspark.errors import GroupBrokenError
+from dspark.lab.relay import RelayThread
+from dspark.models.config import ModelConfigError
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.engines.llama_cpp import llama_install
+from dspark.models.engines.llama_cpp.rpc import child, conduit, servers, shelf, wire
+from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
+from dspark.models.segments import FINAL_NORM, Segment
+from dspark.targets.source import open_target
+from tests.llama_cpp_models import write_qwen
+from tests.processes import wait_until
+from tests.rpc_servers import BarePort, rpc_children
+
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
+HERE = Options(engine="llama.cpp", threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+PROMPT = list(range(5, 25))
+
+
+@pytest.fixture(scope="module")
+def file(tmp_path_factory):
+    return write_qwen(tmp_path_factory.mktemp("rpc"))
+
+
+@pytest.fixture
+def port(tmp_path):
+    with closing(BarePort(tmp_path / "kept")) as bare:
+        yield bare
+        servers.close_all()
+
+
+def load(file, rpc="", layers=99):
+    return register.choose(open_target(file), replace(HERE, rpc=rpc, n_gpu_layers=layers if rpc else 0)).load(64)
+
+
+def steps(model, taps, count=4):
+    """Logits and taps of a prompt and then of single tokens."""
+    cache = model.new_cache(1, 64)
+    for start, tokens in [(0, PROMPT), *((len(PROMPT) + n, [30 + n]) for n in range(count))]:
+        found = model.forward(cache, [Segment(0, start, tokens, len(tokens))], tap_layers=taps)
+        yield found.logits.copy(), (found.taps.astype(np.uint32) << 16).view(np.float32)
+
+
+def assert_same(found, expected):
+    for one, other in zip(found, expected, strict=True):
+        np.testing.assert_allclose(one[0], other[0], atol=1e-3)
+        np.testing.assert_allclose(one[1], other[1], atol=1e-3, rtol=0.03)
+
+
+def test_a_pass_takes_one_round_trip_with_any_taps_and_gives_what_one_machine_does(file, port):
+    with closing(RelayThread(port.port)) as link:
+        link.relay.delay_ms = 1
+        spread, whole = load(file, f"127.0.0.1:{link.port}", layers=5), load(file)
+        every = whole.description.tap_layers
+        assert len(every) > 3
+        for taps in ((), (FINAL_NORM,), every):
+            found, counts = [], []
+            for result in steps(spread, taps):
+                found.append(result)
+                counts.append(link.relay.round_trips)
+            assert np.diff(counts[1:]).tolist() == [1, 1, 1]
+            assert_same(found, steps(whole, taps))
+
+
+def test_a_lost_server_is_an_error_that_names_it_and_the_next_load_sends_no_weights(file, port, monkeypatch):
+    monkeypatch.setattr(conduit, "OFFERED", range(1, 1 << 20))
+    model, heard = load(file, port.address), []
+    first = servers.conduit(port.address)
+    sent, first.on_loss = first.sent_bytes, heard.append
+    expected, running = list(steps(model, ())), steps(model, ())
+    next(running)
+    (server,) = rpc_children()
+    server.kill()
+    wait_until(lambda: heard)  # also while nothing is asked
+    with pytest.raises(GroupBrokenError, match=f"the RPC server {port.address} is lost"):
+        next(running)
+    with pytest.raises(GroupBrokenError, match=port.address):
+        load(file, port.address)
+    servers.close_all()
+    again = load(file, port.address)
+    assert (len(heard), servers.conduit(port.address).sent_bytes) == (1, 0)
+    assert sent > os.path.getsize(file) / 2
+    assert_same(steps(again, ()), expected)
+
+
+class Scripted:
+    """A server of one device that offers RDMA, and ends the connection in the middle of its next reply."""
+
+    def __init__(self, version=wire.VERSION):
+        self.near, far = socket.socketpair()
+        self.greetings = []
+        threading.Thread(target=self._run, args=(Channel(far), version), daemon=True).start()
+
+    def _run(self, client, version):
+        with client.socket, suppress(OSError):
+            for reply in (bytes([*version, 0, 0]) + b"\7" * 24, wire.NUMBER.pack(1), wire.PAIR.pack(5, 9), None):
+                self.greetings.append(client.read(wire.HEAD.unpack(client.read(wire.HEAD.size))[1]))
+                client.answer(reply) if reply else client.socket.sendall(wire.SIZE.pack(16) + b"\7" * 9)
+
+
+def connected_to(endpoint):
+    host, number = endpoint.split(":")
+    return socket.create_connection((host, int(number)), 60)
+
+
+def test_neither_end_hears_of_rdma_and_half_a_reply_is_a_loss():
+    server = Scripted()
+    with closing(conduit.Conduit("far", "it", server.near)) as own, connected_to(own.endpoint) as connected:
+        client = Channel(connected)
+        assert client.ask(Command.HELLO, b"\7" * 24)[4:] == server.greetings[0] == bytes(24)
+        own.check()
+        assert client.ask(Command.GET, bytes(wire.TENSOR.itemsize) + wire.PAIR.pack(0, 16)) == bytes(16)
+        with pytest.raises(GroupBrokenError, match="it is lost"):
+            own.check()
+
+
+def test_the_port_of_the_first_machine_serves_no_other_process():
+    script = "import socket, sys; s = socket.create_connection(('127.0.0.1', int(sys.argv[1])), 60)\n"
+    script += f"s.sendall({wire.HEAD.pack(Command.HELLO, 24) + bytes(24)})\n"
+    script += "try: print(len(s.recv(99)))\nexcept ConnectionError: print(0)"
+    with closing(conduit.Conduit("far", "it", Scripted().near)) as own:
+        command = [sys.executable, "-c", script, own.endpoint.split(":")[1]]
+        assert subprocess.run(command, capture_output=True, text=True).stdout == "0\n"
+        with connected_to(own.endpoint) as connected:
+            assert Channel(connected).ask(Command.HELLO, bytes(24))[0] == wire.VERSION[0]
+
+
+def test_a_lenders_server_ends_before_it_answers_a_client_that_is_not_its_parent():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        number = probe.getsockname()[1]
+    command = [sys.executable, "-m", child.__name__, str(number), "1", "cpu"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+        print("127.0.0.1:1", file=server.stdin, flush=True)
+        found = []
+
+        def connects():
+            with suppress(ConnectionRefusedError):
+                found.append(connected_to(f"127.0.0.1:{number}"))
+            return found
+
+        wait_until(connects)
+        with found[0], pytest.raises(ConnectionError):
+            Channel(found[0]).ask(Command.HELLO, bytes(24))
+        assert server.stdout.read() == "ram\nanother program has connected to its port\n"
+
+
+def test_a_lender_opens_no_port_to_other_servers(port, caplog):
+    with connected_to(port.address) as connected:
+        client = Channel(connected)
+        client.ask(Command.HELLO, bytes(24))
+        client.request(20, bytes(80))
+        with pytest.raises(ConnectionError):
+            client.reply(1)
+    assert "command 20 of 80 bytes, which no lender takes" in caplog.text
+    assert rpc_children() == []
+
+
+@pytest.mark.parametrize("typed", ["host", "host:0", "host:65536", "a:1,", "tcp://a:1", "a:1,a:1", "a..b:1"])
+def test_a_bad_address_is_refused_before_any_file_is_read(typed):
+    with pytest.raises(ModelConfigError, match=r"^--rpc .*: (give HOST:PORT|name each server once)"):
+        register.candidates(Options(rpc=typed))
+
+
+def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port, tmp_path, monkeypatch):
+    port.is_there = False
+    with pytest.raises(ModelConfigError, match=f"--rpc {port.address} does not answer .* start the ggml-rpc-server"):
+        load(file, port.address)
+    with pytest.raises(ConnectionError, match=r"version 9\.0 of RPC, and this llama\.cpp 10\.0"):
+        conduit.Conduit("far", "it", Scripted((9, 0)).near)
+    with pytest.raises(ModelConfigError, match="--rpc a:1 does not go with --engine packed"):
+        register.candidates(Options(engine="packed", rpc="a:1"))
+    assert llama_install.rpc_obstacle() is None
+    monkeypatch.setenv("LLAMA_CPP_LIB_PATH", str(tmp_path))
+    with pytest.raises(ModelConfigError, match=r"built without GGML_RPC: build it again with `CMAKE_ARGS=.*_RPC=ON"):
+        load(file, port.address)
+
+
+def keep(held, name, size):
+    assert b"".join(held.keeping(name, size, [name * (size - 1), name])) == name * size
+
+
+def kept(folder):
+    return sorted(bytes.fromhex(file.stem) for file in folder.iterdir())
+
+
+def test_the_shelf_drops_the_least_recently_used_and_nothing_of_the_model_in_use(tmp_path, monkeypatch):
+    monkeypatch.setattr(shelf, "SPARED_BYTES", 0)
+    first = shelf.Shelf(tmp_path, 30)
+    for name in (b"a", b"b", b"c", b"d"):
+        keep(first, name, 10)
+    assert kept(tmp_path) == [b"a", b"b", b"c"]
+    for age, file in enumerate(sorted(tmp_path.iterdir())):
+        os.utime(file, (age, age))
+    second = shelf.Shelf(tmp_path, 30)
+    with second.open(b"a") as opened:
+        assert opened.read() == b"a" * 10
+    keep(second, b"e", 21)
+    keep(second, b"f", 10)
+    assert kept(tmp_path) == [b"a", b"c", b"f"]
+    shelf.Shelf(tmp_path, 20)
+    assert kept(tmp_path) == [b"a", b"f"]
+
+
+def test_the_shelf_keeps_no_part_of_a_tensor_and_spares_the_disk(tmp_path, monkeypatch):
+    def cut_short():
+        yield b"aaa"
+        raise ConnectionError
+
+    def fails(descriptor):
+        raise OSError(errno.ENOSPC, "full")
+
+    held = shelf.Shelf(tmp_path, 30)
+    monkeypatch.setattr(shelf, "SPARED_BYTES", 1 << 62)
+    keep(held, b"a", 10)
+    monkeypatch.setattr(shelf, "SPARED_BYTES", 0)
+    with pytest.raises(ConnectionError):
+        list(held.keeping(b"a", 10, cut_short()))
+    monkeypatch.setattr(os, "fsync", fails)
+    keep(held, b"a", 10)
+    assert (kept(tmp_path), held.open(b"a")) == ([], None)
