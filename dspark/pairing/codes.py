@@ -27,7 +27,8 @@ tomato topaz tractor trumpet tulip tundra tunnel turtle umbrella unicorn valley 
 volcano waffle wagon walnut walrus whale whistle willow window winter wizard wolf yellow zebra zipper
 compass harp meteor
 """.split()  # noqa: SIM905
-"""Two of these 256 and three tries leave a stranger one chance in 21,845."""
+"""A code has two of these 256. A stranger gets three guesses at the host, and as an impostor three from each `join`:
+one chance in 10,900 with one `join`."""
 
 _APART = r"[\s\u2010-\u2015\u2212_-]+"
 _TYPED = re.compile(rf"(?:(\S+)\s+)??([0-9]{{1,2}}){_APART}([a-z]+){_APART}([a-z]+)", re.IGNORECASE)

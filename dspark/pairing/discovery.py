@@ -7,7 +7,7 @@ import ipaddress
 import logging
 import secrets
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 
 import psutil
@@ -15,6 +15,7 @@ import zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from dspark.pairing.places import EVERYWHERE, Place
+from dspark.process import logs
 
 logger = logging.getLogger(__name__)
 logging.getLogger("zeroconf").setLevel(logging.ERROR)  # it warns with a traceback of every address that has gone
@@ -35,45 +36,61 @@ def own_addresses(host: str = EVERYWHERE) -> list[str]:
 
 async def announce(place: Place, properties: Callable[[], Mapping[str, str]]) -> None:
     """Until it is cancelled, and anew whenever the machine's addresses or the properties change."""
+    await _repeat(lambda: _announce(place, properties))
+
+
+async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
+    """Networks come and go under the library's feet, and nobody would see a task that has died of it."""
     while True:
-        addresses, said = own_addresses(place.host), dict(properties())
-        async with _joined_group(addresses) as group:
-            if group is not None:
-                name = f"dspark-{secrets.token_hex(6)}"  # no cache has an old address for it, and no neighbour has it
-                info = AsyncServiceInfo(
-                    SERVICE,
-                    f"{name}.{SERVICE}",
-                    place.port,
-                    properties=said,
-                    server=f"{name}.local.",
-                    parsed_addresses=addresses,
-                )
-                await (await group.async_register_service(info, cooperating_responders=True))
-            while (addresses, said) == (own_addresses(place.host), properties()):
-                await asyncio.sleep(LOOK_S)
+        try:
+            await work()
+        except Exception as error:
+            logger.warning("mDNS has failed, and begins again: %r", error, extra=logs.event("mdns", cause="error"))
+            await asyncio.sleep(LOOK_S)
+
+
+async def _announce(place: Place, properties: Callable[[], Mapping[str, str]]) -> None:
+    addresses, said = own_addresses(place.host), dict(properties())
+    async with _joined_group(addresses) as group:
+        if group is not None:
+            name = f"dspark-{secrets.token_hex(6)}"  # no cache has an old address for it, and no neighbour has it
+            info = AsyncServiceInfo(
+                SERVICE,
+                f"{name}.{SERVICE}",
+                place.port,
+                properties=said,
+                server=f"{name}.local.",
+                parsed_addresses=addresses,
+            )
+            await (await group.async_register_service(info, cooperating_responders=True))
+        while (addresses, said) == (own_addresses(place.host), properties()):
+            await asyncio.sleep(LOOK_S)
 
 
 async def search(key: str, value: str, hints: list[Place]) -> None:
     """Until it is cancelled, keep in `hints` the latest places whose announcement has this property."""
-    while True:
-        addresses = own_addresses()
-        async with _joined_group(addresses) as group, asyncio.TaskGroup() as resolving:
+    await _repeat(lambda: _search(key, value, hints))
 
-            def heard(name: str, state_change: zeroconf.ServiceStateChange, **_: object) -> None:
-                if group is not None and state_change is not zeroconf.ServiceStateChange.Removed:
-                    with suppress(RuntimeError):  # the search is ending
-                        resolving.create_task(_resolve(group, name, key, value, hints))
 
-            browser = AsyncServiceBrowser(group.zeroconf, SERVICE, handlers=[heard]) if group else None
-            try:
-                # A browser asks ever more rarely, and a machine that slept has missed what was announced meanwhile.
-                for _ in range(20):
-                    await asyncio.sleep(LOOK_S)
-                    if addresses != own_addresses():
-                        break
-            finally:
-                if browser is not None:
-                    await browser.async_cancel()
+async def _search(key: str, value: str, hints: list[Place]) -> None:
+    addresses = own_addresses()
+    async with _joined_group(addresses) as group, asyncio.TaskGroup() as resolving:
+
+        def heard(name: str, state_change: zeroconf.ServiceStateChange, **_: object) -> None:
+            if group is not None and state_change is not zeroconf.ServiceStateChange.Removed:
+                with suppress(RuntimeError):  # the search is ending
+                    resolving.create_task(_resolve(group, name, key, value, hints))
+
+        browser = AsyncServiceBrowser(group.zeroconf, SERVICE, handlers=[heard]) if group else None
+        try:
+            # A browser asks ever more rarely, and a machine that slept has missed what was announced meanwhile.
+            for _ in range(20):
+                await asyncio.sleep(LOOK_S)
+                if addresses != own_addresses():
+                    break
+        finally:
+            if browser is not None:
+                await browser.async_cancel()
 
 
 async def _resolve(group: AsyncZeroconf, name: str, key: str, value: str, hints: list[Place]) -> None:

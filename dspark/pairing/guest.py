@@ -7,6 +7,8 @@ can finish CURVE's handshake for the host's key, so a false hint costs one conne
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import secrets
 import socket
 import sys
@@ -29,13 +31,17 @@ from dspark_proto.join.messages import Bye, Hello, Status
 from dspark_proto.join.pairing import Code, Party
 from dspark_proto.join.session import ByeError
 from dspark_proto.join.task import Task
-from dspark_proto.transports.dialer import is_ipv6_only
+from dspark_proto.transports.dialer import has_name
+
+logger = logging.getLogger(__name__)
 
 SEARCH_S, OTHERS_S = 10.0, 2.0
 """How long a code's host is looked for, and how much longer after one has refused, in case that was an impostor."""
 DIAL_S = 3.0
 PAUSE_S = 0.5
 FIRST_LINK_S = 15.0
+RIVAL_S = 60.0
+"""To be replaced twice within it means another process. Once may be a late HELLO of this one's earlier connection."""
 _NEVER_MS = 10**9
 """Told never to connect again, ZeroMQ would drop what has come and is not yet read, such as a BYE."""
 _AGAIN = "run `dspark serve --invite` there, and `dspark join CODE` here"
@@ -100,6 +106,8 @@ class _Dialer:
         self._status = Status()
         self._pairing: Pairing | None = None
         self._trouble: str | None = None
+        self._calls: list[_Call] = []
+        self._replaced_s = -math.inf
 
     def start(self, host: Pairing | Code, typed: Place | None) -> None:
         self._running = asyncio.create_task(self._run(host, typed))
@@ -131,7 +139,9 @@ class _Dialer:
             self._on_event(UserError(f"the link has failed: {error!r}"))
             raise
         finally:
-            self._context.term()
+            for call in self._calls:
+                call.close()
+            self._context.destroy()  # `term` would wait for ever for a socket of a call that was half made
 
     async def _pair(self, code: Code, typed: Place | None) -> tuple[Party, Place]:
         applicant, until = Applicant(code, self._own), time.monotonic() + SEARCH_S
@@ -174,9 +184,10 @@ class _Dialer:
 
     async def _dial(self, host: Party, places: list[Place]) -> _Call | None:
         """The first of them that has the host's key."""
-        calls = [_Call(self._context, self._store.keys, host.key, place) for place in dict.fromkeys(places)]
-        chosen = None
+        calls, chosen = self._calls, None
+        calls.clear()
         try:
+            calls.extend(_Call(self._context, self._store.keys, host.key, place) for place in dict.fromkeys(places))
             with suppress(TimeoutError):
                 for settled in asyncio.as_completed([call.outcome for call in calls], timeout=DIAL_S):
                     if chosen := await settled:
@@ -214,13 +225,16 @@ class _Dialer:
         is_new = self._pairing is None
         try:
             pairing = self._pairing or self._store.add("host", host.key, host.name)
-            self._pairing = pairing.model_copy(update={"reached": str(place), "typed": typed and str(typed)})
+        except UserError as error:
+            self._on_event(error)
+            return
+        self._pairing = pairing.model_copy(update={"reached": str(place), "typed": typed and str(typed)})
+        try:
             if self._pairing != pairing:
                 self._store.update(self._pairing)
         except UserError as error:
-            self._on_event(error)
-        else:
-            self._on_event(Linked(pairing.name, place, is_new))
+            logger.warning("the address of %s is not kept for the next start: %s", pairing.name, error)
+        self._on_event(Linked(pairing.name, place, is_new))
 
     def _check_pairing(self) -> None:
         if self._pairing is not None and not self._store.has(self._pairing):
@@ -230,6 +244,9 @@ class _Dialer:
         reason = error.reason if isinstance(error, ByeError) else None
         if reason == "revoked" and self._pairing is not None:
             self._store.revoke(self._pairing)
+        if reason == "replaced":
+            before_s, self._replaced_s = self._replaced_s, time.monotonic()
+            reason = reason if self._replaced_s - before_s < RIVAL_S else "fault"
         final = {
             "revoked": f"{host.name} has revoked the pairing: to pair again, {_AGAIN}",
             "replaced": f"another `dspark join` with this machine's key has joined {host.name}: run only one",
@@ -258,16 +275,23 @@ class _Call:
         self.place, self.is_refused = place, False
         self.link: Link | None = None
         self.outcome: asyncio.Future[_Call | None] = asyncio.get_running_loop().create_future()
-        dealer = link_socket(context, zmq.DEALER, keys[1], ipv6=is_ipv6_only(place.endpoint))
+        dealer = link_socket(context, zmq.DEALER, keys[1], ipv6=False)
         dealer.curve_publickey, dealer.curve_serverkey, dealer.reconnect_ivl = keys[0], host_key, _NEVER_MS
         ends = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_AUTH
         watch = dealer.get_monitor_socket(
             ends | zmq.EVENT_HANDSHAKE_SUCCEEDED, f"inproc://watch-{secrets.token_hex(8)}"
         )
         self.line, self._watch = Line(dealer, self._receive), Line(watch, self._observe)
+        self._connecting = asyncio.create_task(self._connect(place))
+
+    async def _connect(self, place: Place) -> None:
         try:
-            dealer.connect(place.endpoint)
-        except zmq.ZMQError:
+            if has_name(place.endpoint):  # ZeroMQ would look it up in the one thread that all calls need
+                found = await asyncio.get_running_loop().getaddrinfo(place.host, None)
+                place = Place(str(min(found, key=lambda one: one[0] != socket.AF_INET)[4][0]), place.port)
+            self.line.socket.ipv6 = ":" in place.host
+            self.line.socket.connect(place.endpoint)
+        except (OSError, UnicodeError, zmq.ZMQError):
             self.outcome.set_result(None)
 
     def _receive(self, parts: list[zmq.Frame]) -> None:
@@ -283,6 +307,9 @@ class _Call:
             asyncio.get_running_loop().call_later(0.1, self.link.end, JoinError("the connection has ended"))
 
     def close(self) -> None:
+        if self.line.socket.closed:
+            return
+        self._connecting.cancel()
         self.line.socket.monitor(None, 0)  # an event for a monitor that is closed would block the library for ever
         self.line.close()
         self._watch.close()

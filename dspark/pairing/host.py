@@ -12,8 +12,8 @@ import logging
 import secrets
 import socket
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -125,11 +125,11 @@ class _Door:
     @property
     def code(self) -> Code | None:
         held = self._invitation
-        return held.code if held is not None and held.is_open(time.monotonic()) else None
+        return held.code if held is not None and held.is_open(time.time()) else None
 
     async def open(self, invite: bool) -> None:
         public, secret = self._store.keys
-        self._follow_store()
+        self._follow(self._store.pairings("guest"))
         context = zmq.Context()
         self._gate = Line(context.socket(zmq.REP), self._admit)
         self._gate.socket.bind("inproc://zeromq.zap.01")
@@ -138,7 +138,7 @@ class _Door:
         try:
             self._line.socket.bind(self._place.endpoint)
             if invite:
-                self._invitation = Invitation(codes.new_code(), Party(public, own_name()), time.monotonic())
+                self._invitation = Invitation(codes.new_code(), Party(public, own_name()), time.time())
                 server = await invitation.listen(self._invitation, self._place, self._guessed)
                 self._tasks.append(asyncio.create_task(self._hold(server)))
         except (OSError, zmq.ZMQError) as error:
@@ -156,8 +156,10 @@ class _Door:
         try:
             while self._pairings or self._invitation:
                 await asyncio.sleep(LOOK_S)
-                with suppress(UserError):  # the folder's trouble showed at the start, and may pass
-                    self._follow_store()
+                try:
+                    self._follow(self._store.pairings("guest"))
+                except UserError:  # it may pass, and meanwhile revoking must work
+                    self._follow(filter(self._store.has, self._pairings.values()))
             logger.info("no machine is paired or invited, so %s is closed", self._place)
             if announcing is not None:
                 announcing.cancel()
@@ -172,7 +174,7 @@ class _Door:
         context.term()
 
     def _properties(self) -> dict[str, str]:
-        invited = {"invitation": str(self.code.number)} if self.code else {}
+        invited = {"invitation": str(code.number)} if (code := self.code) else {}
         return {"key": fingerprint(self._store.keys[0])} | invited
 
     async def _hold(self, server: asyncio.Server) -> None:
@@ -198,8 +200,8 @@ class _Door:
         if self._arriving is None:
             logger.warning("%s gave a wrong code (tries left: %d)", address, self._invitation.tries)
 
-    def _follow_store(self) -> None:
-        self._pairings = {one.public_key: one for one in self._store.pairings("guest")}
+    def _follow(self, pairings: Iterable[Pairing]) -> None:
+        self._pairings = {one.public_key: one for one in pairings}
         for key in self._states.keys() - self._pairings.keys():
             logger.info("the pairing with %s is revoked", self._states.pop(key).name)
             if key in self._links:
@@ -214,7 +216,7 @@ class _Door:
     def _show(self) -> None:
         before, self.shown = self.shown, tuple(self._states.values())
         if before != self.shown:
-            self._on_change()
+            asyncio.get_running_loop().call_soon(self._on_change)  # what it raises is then logged, and ends nothing
 
     def _admit(self, request: list[zmq.Frame]) -> None:
         """ZeroMQ's question whether a key may connect (RFC 27). The user id lets each frame tell its sender's key."""
@@ -241,7 +243,7 @@ class _Door:
         if self._arriving is not None and key == self._arriving.key:
             try:
                 logger.info("paired with %s", self._store.add("guest", key, self._arriving.name).name)
-                self._follow_store()
+                self._follow(self._store.pairings("guest"))
             except UserError as error:
                 logger.error("%s", error)
             self._arriving = None
@@ -275,7 +277,9 @@ class _Door:
             words = {"leaving": "dspark was stopped", "version": "it has another release of dspark"}
             why = words.get(reason.reason, "it has lost the link") if isinstance(reason, ByeError) else str(reason)
             self._states[key] = GuestState(state.name, key, trouble=why)
-            logger.info("%s is away: %s", state.name, why, extra=logs.event("guest_left", guest=state.name))
+            cause = reason.reason if isinstance(reason, ByeError) else "fault"  # `why` may quote the guest
+            extra = logs.event("guest_left", guest=state.name, cause=cause)
+            logger.info("%s is away: %s", state.name, why, extra=extra)
             self._show()
 
     def set_task(self, task: Task) -> None:
@@ -286,6 +290,13 @@ class _Door:
     async def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]
     ) -> None:
+        def take(connected: socket.socket) -> None:
+            with ExitStack() as refusing:
+                refusing.enter_context(connected)
+                if key in self._links and admits(connected):
+                    self._links[key][1].attach(connected, service)
+                    refusing.pop_all()
+
         async def accept() -> None:
             with listener:
                 while True:
@@ -293,11 +304,8 @@ class _Door:
                         connected, _ = await asyncio.get_running_loop().sock_accept(listener)
                     except OSError:  # such as too many open files
                         await asyncio.sleep(LOOK_S)
-                        continue
-                    if key in self._links and admits(connected):
-                        self._links[key][1].attach(connected, service)
                     else:
-                        connected.close()
+                        asyncio.get_running_loop().call_soon(take, connected)  # an error costs that connection alone
 
         listener.listen()
         listener.setblocking(False)

@@ -42,12 +42,13 @@ async def listen(invitation: Invitation, place: Place, on_guess: Callable[[str],
             async with asyncio.timeout(ATTEMPT_S):
                 while not attempt.is_over and under_way.count(address) <= ATTEMPTS_MAX:
                     frame, tries = await _read(reader), invitation.tries
-                    _write(writer, attempt.answer(frame, time.monotonic()))
+                    _write(writer, attempt.answer(frame, time.time()))
                     if invitation.tries < tries:
                         on_guess(address)
         under_way.remove(address)
 
-    return await asyncio.start_server(attend, place.host, place.invitation_port)
+    # asyncio would take "::" for IPv6 alone, where ZeroMQ takes it for both.
+    return await asyncio.start_server(attend, None if place.host == "::" else place.host, place.invitation_port)
 
 
 class Applicant:

@@ -16,7 +16,7 @@ from typing import cast
 from dspark_proto.buffers import Buffer
 from dspark_proto.join.fields import JoinError, Part
 from dspark_proto.join.messages import DATA_BYTES_MAX, Bye, Close, Credit, Data, Open
-from dspark_proto.join.session import PING_S, ByeError, Session
+from dspark_proto.join.session import PING_S, STREAMS_MAX, ByeError, Session
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +39,7 @@ class Link:
         self.ended: asyncio.Future[JoinError] = self._loop.create_future()
         self._send_frame, self._services, self._on_message = send, services, on_message
         self._pipes: dict[int, _Pipe] = {}
+        """Also those of closed streams, until their sockets have taken the last byte."""
         self._is_broken = False
         self.session = Session(self._send, list(services), time.monotonic(), is_host=is_host)
         self._timer = self._loop.call_later(PING_S / 4, self._tick)
@@ -94,6 +95,8 @@ class Link:
                 self._pipes[message.stream].go_on()
             case Close():
                 self._pipes[message.stream].close()
+                for unread in [pipe for pipe in self._pipes.values() if not pipe.is_open][:-STREAMS_MAX]:
+                    unread.close(at_once=True)
             case Open():
                 try:
                     local = self._services[message.service](message)
@@ -113,18 +116,24 @@ class _Pipe(asyncio.BufferedProtocol):
         self._buffer = memoryview(bytearray(DATA_BYTES_MAX))
         self._transport: asyncio.Transport | None = None
         self._early = bytearray()
-        self._held, self._is_full, self._is_open = 0, True, True
-        if local.family in (socket.AF_INET, socket.AF_INET6):
-            local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        loop = asyncio.get_running_loop()
-        self._starting = loop.create_task(loop.connect_accepted_socket(lambda: self, local))
+        self._held, self._is_full, self.is_open = 0, True, True
+        self._starting = asyncio.create_task(self._start(local))
+
+    async def _start(self, local: socket.socket) -> None:
+        try:
+            if local.family in (socket.AF_INET, socket.AF_INET6):
+                local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: self, local)
+        except OSError:  # as macOS says of a connection that is reset already
+            self.close(at_once=True)
+            local.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport, self._is_full = cast(asyncio.Transport, transport), False
         self._transport.write(bytes(self._early))
         self._early.clear()
         self._give_credit()
-        if not self._is_open:
+        if not self.is_open:
             self._transport.close()
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -155,17 +164,20 @@ class _Pipe(asyncio.BufferedProtocol):
         self._give_credit()
 
     def _give_credit(self) -> None:
-        if self._is_open and not self._is_full:
+        if self.is_open and not self._is_full:
             self._session.passed_on(self._stream, self._held)
             self._held = 0
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.close()
+        self._transport = None
+        self.close(at_once=True)
 
     def close(self, *, at_once: bool = False) -> None:
         """Unless `at_once`, the socket still gets what has come for it."""
-        self._is_open = False
-        self._pipes.pop(self._stream, None)
+        self.is_open = False
         self._session.close(self._stream)
+        if at_once:
+            self._pipes.pop(self._stream, None)
+            self._early.clear()
         if self._transport is not None:
             (self._transport.abort if at_once else self._transport.close)()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import zmq
@@ -15,7 +16,7 @@ from dspark_proto.join.messages import FRAME_BYTES_MAX
 Result = TypeVar("Result")
 
 QUEUE_MESSAGES = 1 << 16
-"""Credit bounds what waits in a queue, so a full one means a peer that takes nothing."""
+"""With an honest peer credit bounds what waits in a queue, so a full one means a peer that takes nothing."""
 FAREWELL_MS = 300
 _BURST = 64
 _NOW, _EVENTS, _READABLE = int(zmq.NOBLOCK), int(zmq.EVENTS), int(zmq.POLLIN)
@@ -30,17 +31,19 @@ class Loop:
         self._thread.start()
 
     def run(self, work: Coroutine[Any, Any, Result]) -> Result:
-        """From another thread, which waits for the result and still hears Ctrl-C."""
+        """From another thread, which waits for the result and still hears Ctrl-C. Raises RuntimeError after `close`."""
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         done = threading.Event()
         future.add_done_callback(lambda _: done.set())
         while not done.wait(0.1):
-            pass
+            if not self._thread.is_alive() and not future.done():
+                work.close()
+                raise RuntimeError("the link's loop has ended")
         return future.result()
 
     def call(self, function: Callable[..., object], *arguments: object) -> None:
         """From another thread, without waiting. Nothing happens after `close`."""
-        if not self._loop.is_closed():
+        with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *arguments)
 
     def close(self) -> None:
@@ -92,7 +95,11 @@ class Line:
         for _ in range(_BURST):
             if self.socket.closed or not int(self.socket.get(_EVENTS)) & _READABLE:
                 return
-            self._on_message(self.socket.recv_multipart(_NOW, copy=False))
+            try:
+                self._on_message(self.socket.recv_multipart(_NOW, copy=False))
+            except Exception:
+                self._loop.call_soon(self._drain)  # the descriptor would not tell of the rest again
+                raise
         self._loop.call_soon(self._drain)
 
     def close(self) -> None:

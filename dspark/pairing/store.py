@@ -5,6 +5,7 @@ A pairing is one small file, so processes need no lock: to revoke is to delete, 
 
 from __future__ import annotations
 
+import fnmatch
 import hashlib
 import itertools
 import logging
@@ -61,6 +62,15 @@ def usual_folder() -> Path:
     return Path(os.path.expanduser(os.environ.get(FOLDER) or settings))
 
 
+def _is_gone(path: Path) -> bool:
+    """Only if the system says so. Another error may pass, and a guest that is told of a revoking forgets its host."""
+    try:
+        os.stat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
+
+
 class Store:
     """Reading makes nothing on the disk. Every method raises UserError for a folder that cannot be used."""
 
@@ -80,7 +90,7 @@ class Store:
         file = self.folder / "key"
         with self._private():
             if not file.exists():
-                self._write(file, zmq.curve_keypair()[1] + b"\n")
+                self._write(file, zmq.curve_keypair()[1] + b"\n", replaces=False)
         try:
             secret = read_secret_key(file)
         except TransportError as error:
@@ -89,10 +99,11 @@ class Store:
 
     def pairings(self, role: Role | None = None) -> list[Pairing]:
         """The oldest first. A damaged file costs its own pairing alone."""
-        if not os.path.isdir(self.folder):
+        if _is_gone(self.folder):
             return []
         with self._private():
-            found = [self._read(file) for file in self.folder.glob(f"{role or '*'}-*.json")]
+            names = fnmatch.filter(os.listdir(self.folder), f"{role or '*'}-*.json")  # `glob` hides errors
+            found = [self._read(self.folder / name) for name in names]
         return sorted(filter(None, found), key=lambda pairing: (pairing.since, pairing.name))
 
     def add(self, role: Role, key: bytes, name: str) -> Pairing:
@@ -111,7 +122,7 @@ class Store:
                 self._write(self._file(pairing), pairing.model_dump_json(indent=2).encode())
 
     def has(self, pairing: Pairing) -> bool:
-        return os.path.exists(self._file(pairing))
+        return not _is_gone(self._file(pairing))
 
     def revoke(self, pairing: Pairing) -> None:
         with self._private():
@@ -131,13 +142,18 @@ class Store:
                 logger.warning("%s is no pairing: delete it, and pair that machine again", file)
         return None
 
-    def _write(self, file: Path, content: bytes) -> None:
+    def _write(self, file: Path, content: bytes, *, replaces: bool = True) -> None:
         new = self.folder / f"new.{secrets.token_hex(4)}"
         with open(new, "xb", opener=system.open_private) as opened:
             opened.write(content)
             opened.flush()
             os.fsync(opened.fileno())
-        new.replace(file)
+        if not replaces:  # another process may have been quicker, and use what it wrote
+            with suppress(OSError):
+                os.link(new, file)
+        if replaces or not file.exists():  # not every disk has hard links
+            new.replace(file)
+        new.unlink(missing_ok=True)
 
     @contextmanager
     def _private(self) -> Iterator[None]:

@@ -13,6 +13,7 @@ from dspark.pairing.guest import Guest, Linked
 from dspark.pairing.host import Host
 from dspark.pairing.places import Place
 from dspark.pairing.store import Store
+from dspark_proto.join.messages import DRAFTS
 
 PATIENCE_S = 60
 
@@ -43,6 +44,19 @@ def echo(request):
 
     threading.Thread(target=run, daemon=True).start()
     return far
+
+
+def dial(first, admits=lambda connected: True):
+    listener = socket.create_server(("127.0.0.1", 0))
+    first.forward(first.guests[0].key, DRAFTS, listener, admits)
+    return socket.create_connection(listener.getsockname(), 60)
+
+
+def says_back(connected, text=b"round"):
+    with suppress(ConnectionError):
+        connected.sendall(text)
+        return connected.recv(len(text)) == text
+    return False
 
 
 class Joiner:

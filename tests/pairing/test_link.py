@@ -7,11 +7,13 @@ import threading
 import time
 from contextlib import suppress
 
+import pytest
+
 from dspark.pairing.guest import Away, Linked
 from dspark.pairing.places import Place
 from dspark_proto.join.messages import DRAFTS, PIECE, WINDOW_BYTES, Status
 from dspark_proto.join.task import Task
-from tests.pairing.conftest import echo, until
+from tests.pairing.conftest import dial, echo, says_back, until
 
 
 def read_all(connected):
@@ -34,19 +36,6 @@ def sender(content, sent=None):
         return far
 
     return service
-
-
-def dial(first, admits=lambda connected: True):
-    listener = socket.create_server(("127.0.0.1", 0))
-    first.forward(first.guests[0].key, DRAFTS, listener, admits)
-    return socket.create_connection(listener.getsockname(), 60)
-
-
-def says_back(connected, text=b"round"):
-    with suppress(ConnectionError):
-        connected.sendall(text)
-        return connected.recv(len(text)) == text
-    return False
 
 
 def test_a_stream_of_several_windows_arrives_whole_before_its_end(machines):
@@ -97,10 +86,10 @@ def test_a_failing_service_ends_that_link_and_the_next_one_is_told_everything_ag
 
 
 class Tap:
-    """A relay that keeps what passes, and changes a bit on demand."""
+    """A relay that keeps what passes, and spoils the next long frame on demand."""
 
     def __init__(self, to):
-        self.seen, self.spoils, self.listener = bytearray(), False, socket.create_server(("127.0.0.1", 0))
+        self.seen, self.spoils, self.listener = bytearray(), None, socket.create_server(("127.0.0.1", 0))
         threading.Thread(target=self.accept, args=(to,), daemon=True).start()
 
     def accept(self, to):
@@ -114,14 +103,16 @@ class Tap:
         with source, suppress(OSError):
             while data := bytearray(source.recv(1 << 16)):
                 if self.spoils and len(data) > 500:
-                    data[400] ^= 1
-                    self.spoils = False
+                    data, self.spoils = self.spoils(data), None
                 self.seen += data
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_RDWR)
 
 
-def test_a_relay_reads_nothing_and_a_changed_bit_ends_the_link(machines):
+@pytest.mark.parametrize(
+    "spoils", [lambda data: data[:400] + bytes([data[400] ^ 1]) + data[401:], lambda data: b""], ids=["bit", "frame"]
+)
+def test_a_relay_reads_nothing_and_a_changed_bit_or_a_removed_frame_ends_the_link(machines, spoils):
     first, joiner = machines.paired()
     joiner.guest.close()
     until(lambda: not first.guests[0].address)
@@ -135,7 +126,8 @@ def test_a_relay_reads_nothing_and_a_changed_bit_ends_the_link(machines):
             assert says_back(rounds, b"a user's text" * 50)
             assert len(tap.seen) > 1300
             assert b"user's" not in tap.seen
-            tap.spoils = True
+            tap.spoils = spoils
             rounds.sendall(b"x" * 1000)
-            assert read_all(rounds) == b""
+            until(lambda: tap.spoils is None)
+            assert not says_back(rounds)
         joiner.next(Linked)
