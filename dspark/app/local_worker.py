@@ -14,7 +14,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from dspark.errors import UserError
@@ -78,8 +78,10 @@ class LocalWorker:
         log: Callable[[str], None] = print,
         name: str = "worker",
         scheme: str = "tcp",
+        environment: Mapping[str, str] | None = None,
     ) -> None:
         self._arguments = list(arguments)
+        self._environment = {"env": {**os.environ, **environment}} if environment else {}
         self._restart = restart
         self._say = log
         self._name = name
@@ -114,6 +116,14 @@ class LocalWorker:
                 raise self._start_error("ended at start")
             if time.monotonic() > until:
                 raise self._start_error(f"was not ready after {timeout_s:.0f} s")
+
+    def is_ready(self) -> bool:
+        """Without waiting. Raises WorkerStartError once the child has ended for good."""
+        if self._process is not None and (code := self._process.poll()) is not None and not self._restarts():
+            if self._was_ready or code < 0:  # then its last line is no reason
+                raise WorkerStartError(f"the drafter worker has ended with code {code}")
+            raise self._start_error("ended at start")
+        return self._ready.is_set()
 
     def _restarts(self) -> bool:
         """A child that has never been ready is not started again: what ended it would end the next one too."""
@@ -150,7 +160,9 @@ class LocalWorker:
         self._ready.clear()
         command = [sys.executable, "-P", "-m", "dspark.cli", "worker", "--listen", self.endpoint]
         command += ["--parent-pid", str(os.getpid()), *self._arguments]
-        self._process = system.Child(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        self._process = system.Child(
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, **self._environment
+        )
         self._reader = threading.Thread(target=self._read, args=(self._process,), name="worker-output", daemon=True)
         self._reader.start()
 

@@ -224,9 +224,7 @@ def local_workers(
         resolved.config.engine(worker_options(machine))
     else:
         kind_of(str(resolved.directory)).sizes(resolved.directory)
-    drafting = replace(drafting or Drafting(), draft_reach=pair.speculative.draft_reach)
-    if not resolved.in_passes and resolved.depth > resolved.config.usual_depth:
-        drafting = replace(drafting, draft_block_size=drafting.draft_block_size or resolved.depth)
+    drafting = drafting_for(pair, drafting or Drafting())
     own = llama_options.of_local_worker(machine)
     arguments = binding.arguments(
         own, drafting, remembering or Remembering(), without=Machine.TARGET_ONLY + Machine.DRAFT_ONLY
@@ -244,6 +242,14 @@ def local_workers(
     finally:
         with interrupts.ignored():
             local_worker.stop_all(workers)
+
+
+def drafting_for(pair: Pair, drafting: Drafting) -> Drafting:
+    """With the reach and the block that a worker needs for this verifier."""
+    drafting, resolved = replace(drafting, draft_reach=pair.speculative.draft_reach), pair.drafter
+    if resolved and not resolved.in_passes and resolved.depth > resolved.config.usual_depth:
+        return replace(drafting, draft_block_size=drafting.draft_block_size or resolved.depth)
+    return drafting
 
 
 def worker_settings(

@@ -78,23 +78,29 @@ def _check_room(folder: Path, files: Sequence[HubFile]) -> None:
 
 
 @contextmanager
-def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
+def bar(total: int) -> Iterator[Callable[[int], None]]:
+    """On a terminal. It takes the bytes that are here. A mirror may tell no sizes: with a total of 0 it only pulses."""
     from rich import progress
     from rich.console import Console
 
-    console, total, have = Console(stderr=True), sum(file.size for file in files), {}
+    console = Console(stderr=True)
     counts = (progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
-    # A mirror may tell no sizes. Then the bar only pulses.
     columns = (progress.BarColumn(None), *(counts if total else [progress.TimeElapsedColumn()]))
-    bar = progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
-    task = bar.add_task("", total=total or None)
+    with progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as shown:
+        task = shown.add_task("", total=total or None)
+        yield lambda done: shown.update(task, completed=done)
+
+
+@contextmanager
+def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
+    have = {}
 
     def show(name: str, size: int) -> None:
         have[name] = size
-        bar.update(task, completed=sum(have.values()))
+        show_all(sum(have.values()))
 
     try:
-        with bar:
+        with bar(sum(file.size for file in files)) as show_all:
             yield show
     except KeyboardInterrupt:
         print("the download is stopped; the next start keeps the files that are whole", file=sys.stderr, flush=True)

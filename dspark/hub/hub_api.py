@@ -18,6 +18,7 @@ from urllib.parse import quote
 from dspark.hub import cache_digests
 
 TIMEOUT_S, RETRY_S = 30.0, 1.0
+PUBLIC_TIMEOUT_S = 5.0
 _BUSY = (408, 429, 500, 502, 503, 504)
 
 Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "full", "read-only", "other"]
@@ -70,7 +71,7 @@ def folder_of(repository: str) -> Path:
 
 
 @contextmanager
-def _reply(url: str, headers: dict[str, str], *, patient: bool) -> Iterator[Any]:
+def _reply(url: str, headers: dict[str, str], *, patient: bool, public: bool = False) -> Iterator[Any]:
     """A hub that cannot be reached is not tried again: without a network, a start must not wait."""
     from huggingface_hub import utils
 
@@ -78,9 +79,9 @@ def _reply(url: str, headers: dict[str, str], *, patient: bool) -> Iterator[Any]
     with client.http_stream_backoff(
         "GET",
         url,
-        headers=client.build_hf_headers() | headers,
+        headers=client.build_hf_headers(token=False if public else None) | headers,
         follow_redirects=True,
-        timeout=TIMEOUT_S,
+        timeout=PUBLIC_TIMEOUT_S if public else TIMEOUT_S,
         base_wait_time=RETRY_S,
         retry_on_exceptions=(),
         retry_on_status_codes=_BUSY if patient else (),
@@ -119,17 +120,34 @@ def part_of(
     repository: str, commit: str, name: str, start: int, count: int, *, patient: bool = True
 ) -> tuple[int, bytes]:
     """The size of a file, and at most `count` of its bytes. Raises NoRangesError and the client's errors."""
+    with _range(repository, commit, name, start, count, patient=patient) as (size, reply):
+        part = reply.read()
+    if len(part) != min(count, size - start):
+        raise OSError(f"the server sent {len(part)} bytes of {name} in place of {count}")
+    return size, part
+
+
+def public_part(repository: str, commit: str, name: str, start: int, count: int) -> Iterator[bytes]:
+    """For one who has another source: asked without patience or the user's token. Raises as `part_of` does."""
+    with _range(repository, commit, name, start, count, patient=False, public=True) as (_, reply):
+        for chunk in reply.iter_raw():
+            count -= len(chunk)
+            yield chunk
+    if count:
+        raise OSError(f"the server's {name} has another size")
+
+
+@contextmanager
+def _range(repository: str, commit: str, name: str, start: int, count: int, **how: bool) -> Iterator[tuple[int, Any]]:
+    """The file's size, and the reply."""
     from huggingface_hub import hf_hub_url
 
     headers = {"Range": f"bytes={start}-{start + count - 1}", "Accept-Encoding": "identity"}
-    with _reply(hf_hub_url(repository, name, revision=commit), headers, patient=patient) as reply:
+    with _reply(hf_hub_url(repository, name, revision=commit), headers, **how) as reply:
         size = reply.headers.get("Content-Range", "").rpartition("/")[2]
         if not size.isdecimal():
             raise NoRangesError("the server does not send parts of files")
-        part = reply.read()
-    if len(part) != min(count, int(size) - start):
-        raise OSError(f"the server sent {len(part)} bytes of {name} in place of {count}")
-    return int(size), part
+        yield int(size), reply
 
 
 def diagnosis(error: BaseException) -> HubError:

@@ -663,6 +663,15 @@ def lengthen(descriptor: int, size: int) -> None:
         os.ftruncate(descriptor, size)
 
 
+def makes_holes(descriptor: int) -> bool:
+    """Whether `lengthen` takes no room on the disk of this empty file. Raises as that does."""
+    lengthen(descriptor, 1 << 25)
+    if sys.platform == "win32":
+        return True
+    else:
+        return 512 * os.fstat(descriptor).st_blocks < 1 << 24
+
+
 # Libraries
 
 

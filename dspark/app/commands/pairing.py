@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app import binding
+from dspark.app import binding, llama_options
 from dspark.app.console import say
 from dspark.app.options import Json
-from dspark.app.settings import Logs
+from dspark.app.settings import Logs, Machine
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
@@ -21,11 +21,14 @@ if TYPE_CHECKING:
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    app.command()(binding.command(join, without=["access_log"]))
+    of_host = ["target", "slots", "digest_whole_files", *Machine.TARGET_ONLY, *Machine.DRAFT_ONLY]
+    app.command()(binding.command(join, without=["access_log", *of_host]))
     app.command()(pairings)
 
 
 def join(
+    context: typer.Context,
+    machine: Machine,
     logs: Logs,
     words: Annotated[
         list[str] | None,
@@ -36,6 +39,10 @@ def join(
             show_default=False,
         ),
     ] = None,
+    cache_gib: Annotated[
+        float,
+        typer.Option(min=0, help="The most that the files of all models take here, in GiB. The oldest make room."),
+    ] = 20.0,
 ) -> None:
     """Draft on this machine for a `dspark serve` on another.
 
@@ -46,7 +53,9 @@ def join(
 
     logs.start("join")
     store = Store()
-    joined.run(store, *_host(store, " ".join(words or ())))
+    device = context.get_parameter_source("device")
+    machine = llama_options.of_server(machine, device is not None and device.name != "DEFAULT", is_worker=True)
+    joined.run(store, *_host(store, " ".join(words or ())), machine, cache_gib)
 
 
 def _host(store: Store, typed: str) -> tuple[Pairing | Code, Place | None]:

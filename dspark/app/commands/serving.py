@@ -22,7 +22,7 @@ from dspark.app import (
     placement,
     roles,
 )
-from dspark.app.joining import inviting
+from dspark.app.joining import inviting, offering
 from dspark.app.local_worker import QUICKEST_SCHEME
 from dspark.app.settings import (
     Decoding,
@@ -111,7 +111,7 @@ def serve(
         groups.follow_spark(place, with_defaults(machine, http)[0], secret_file)
         return
     endpoint = endpoints.open_endpoint(http)
-    host = context.with_resource(inviting.hosting(joining, {}))
+    host = context.with_resource(inviting.hosting(joining, (offer := offering.Offer()).services))
     endpoint = replace(endpoint, last_lines=partial(inviting.invitation_lines, host))
     machine, http = with_defaults(machine, http)  # may download, so after the port is known to be free
     endpoint = replace(endpoint, http=http)
@@ -125,6 +125,7 @@ def serve(
     whole = replace(machine, threads=all_threads)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
+    context.with_resource(offer.made_to(host, pair, machine, drafting, remembering))
     with roles.local_workers(
         whole, pair, workers, drafting, restart=restart_worker, scheme=QUICKEST_SCHEME, remembering=remembering
     ) as started:

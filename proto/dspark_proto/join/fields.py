@@ -8,6 +8,8 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 NAME_CHARACTERS: Final = 63
 TEXT_CHARACTERS: Final = 1000
+DRAFTS, PIECE = "drafts", "piece"
+"""Services: the guest's worker, and bytes of the host's task."""
 
 
 class JoinError(Exception):

@@ -13,6 +13,8 @@ import msgpack  # type: ignore[import-untyped]
 from pydantic import Field, ValidationError
 
 from ..buffers import Buffer
+from .fields import DRAFTS as DRAFTS
+from .fields import PIECE as PIECE
 from .fields import Count, Digest, JoinError, Key, Name, Part, Text, shown
 from .task import Task
 
@@ -21,9 +23,6 @@ FRAME_BYTES_MAX: Final = 1 << 20
 DATA_BYTES_MAX: Final = 1 << 17
 WINDOW_BYTES: Final = 1 << 22
 """What a stream's sender may have under way. At a round trip of 100 ms that allows 40 MB/s."""
-
-DRAFTS, PIECE = "drafts", "piece"
-"""Services: the guest's worker, and bytes of the host's task."""
 
 StreamId = Annotated[int, Field(ge=1, lt=2**32)]
 Share = Annotated[bytes, Field(min_length=33, max_length=33)]

@@ -1,0 +1,342 @@
+"""From the first machine's pair to a worker on the second one, whose cache is empty."""
+
+import json
+import socket
+import threading
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from huggingface_hub import constants
+
+from dspark.app import roles
+from dspark.app.joining import duty, fetching, task_files
+from dspark.app.joining.joined import Joined
+from dspark.app.joining.offering import Offer
+from dspark.app.joining.task_cache import TaskCache
+from dspark.app.settings import Drafting, Machine, Remembering
+from dspark.drafters.blocks.stored_drafter import StoredDrafter
+from dspark.drafters.mtp.stored import head_of, with_ends
+from dspark.hub import hub_api
+from dspark.models.files.weight_digests import END_BYTES
+from dspark.random_models import tiny_hybrid
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import SourceOutline, open_outline
+from dspark.targets.source import open_target
+from dspark_proto.join.messages import DRAFTS, PIECE
+from dspark_workers.server import WorkerSettings, build
+from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
+from tests.models.hybrid_files import write_gguf
+from tests.pairing.conftest import until
+
+pytestmark = pytest.mark.system
+
+MACHINE = Machine(dtype="packed", threads=1, slots=2, max_context=256)
+
+
+class Two:
+    """sent: the bytes of each stream of pieces, counted between the host's service and the link.
+
+    cut_after: so many more bytes pass, and then none.
+    """
+
+    def __init__(self, machines, stack):
+        self.sent, self.cut_after, self.host, self.guest = [], None, None, None
+        self._machines, self._serving = machines, stack.enter_context(ExitStack())
+        self._joining = stack.enter_context(ExitStack())
+
+    def serve(self, target, speculative, machine=MACHINE, **drafting):
+        self._serving.close()
+        machine, self.offer = replace(machine, target=str(target)), Offer()
+        self.pair = roles.open_pair(machine, json.dumps(speculative), lambda line: None)
+        is_new = not self._machines.first.pairings()
+        self.host = self._serving.enter_context(closing(self._machines.host({PIECE: self._counted}, invite=is_new)))
+        offered = self.offer.made_to(self.host, self.pair, machine, Drafting(**drafting), Remembering())
+        self._serving.enter_context(offered)
+
+    def join(self):
+        self._joining.close()
+        store = self._machines.second
+        self.guest = self._joining.enter_context(closing(Joined(store, Machine(threads=1), TaskCache(1))))
+        self.guest.guest.start(self.host.code or store.pairings()[0], self._machines.place)
+
+    def until(self, condition):
+        def turned():
+            for _ in range(50):
+                self.guest.turn()
+                if condition():
+                    return True
+                if self.guest.status.phase != "fetching":
+                    break
+            return False
+
+        until(turned)
+
+    def reach(self, phase):
+        """As the host sees it."""
+
+        def is_there():
+            seen = [(guest.status.task, guest.status.phase) for guest in self.host.guests]
+            assert phase == "failed" or self.guest.status.phase != "failed", self.guest.status.reason
+            return self.offer.task and seen == [(self.offer.task.number, phase)]
+
+        self.until(is_there)
+
+    def _counted(self, request):
+        source, (own, far) = self.offer.services[PIECE](request), socket.socketpair()
+
+        def copy():
+            with source, own, suppress(OSError):
+                while data := source.recv(1 << 16)[: self.cut_after]:
+                    self.cut_after = self.cut_after and self.cut_after - len(data)
+                    self.sent.append(len(data))
+                    own.sendall(data)
+
+        threading.Thread(target=copy, daemon=True).start()
+        return far
+
+
+@pytest.fixture
+def two(machines, tmp_path, monkeypatch):
+    """The tiny files are as large, beside these ends, as real ones."""
+    monkeypatch.setattr(constants, "HF_ASSETS_CACHE", str(tmp_path / "assets"))
+    monkeypatch.setattr(task_files, "END_BYTES", 4096)
+    monkeypatch.setattr("dspark.models.files.weight_digests.END_BYTES", 4096)
+    monkeypatch.setattr(fetching, "WAIT_S", 0.01)
+    monkeypatch.setattr(duty, "WAIT_S", 0.01)
+    with ExitStack() as stack:
+        yield Two(machines, stack)
+
+
+@pytest.fixture
+def workers(monkeypatch):
+    """Stand-ins for the processes. Each has its options by their names."""
+
+    class Worker(dict):
+        def __init__(self, arguments, environment, **_):
+            super().__init__(zip(arguments, [*arguments[1:], None], strict=True), **environment)
+            self.is_stopped, self.failure = False, None
+            started.append(self)
+
+        def start(self):
+            pass
+
+        def is_ready(self):
+            if self.failure:
+                raise self.failure
+            return True
+
+        def stop(self):
+            self.is_stopped = True
+
+    started = []
+    monkeypatch.setattr(duty, "LocalWorker", Worker)
+    return started
+
+
+def assert_matches(two, worker):
+    """HELLO is the verifier's, and no tensor that the worker reads is a hole."""
+    spec, outline, whole = two.pair.drafter.config, two.pair.outline, "--digest-whole-files" in worker
+    target, drafter = worker["--target"], worker["--drafter"]
+    settings = WorkerSettings("tcp://127.0.0.1:1", target, drafter, length=64, slots=1, digest_whole_files=whole)
+    wanted = spec.compatibility(outline, tokenizer_hash(outline.tokenizer()))
+    assert build(replace(settings, dtype="packed")).parameters.compatibility == wanted
+
+    def read(target, drafter):
+        if drafter.startswith("mtp:"):
+            return with_ends(head_of(open_outline(drafter.removeprefix("mtp:"))), open_outline(target))
+        if spec.tap_width:
+            return StoredDrafter(Path(drafter)).with_embedding(open_outline(target))
+        return dict(open_target(drafter).stored())
+
+    ours, theirs = read(target, drafter), read(str(outline.path), str(spec.location))
+    assert ours.keys() == theirs.keys()
+    assert all(np.array_equal(ours[name].data, theirs[name].data) for name in theirs)
+    return sum(tensor.data.nbytes for tensor in theirs.values())
+
+
+@pytest.fixture(scope="module")
+def hybrid(tmp_path_factory):
+    return tiny_hybrid.write(tmp_path_factory.mktemp("hybrid"))
+
+
+@pytest.mark.parametrize("kind", ["dspark", "draft model", "head", "head in a GGUF", "companion", "head elsewhere"])
+def test_a_guest_gets_what_its_worker_reads_and_little_else(
+    kind, two, workers, packed_pair, sibling_pair, hybrid, tmp_path, monkeypatch
+):
+    def gguf(name, keep=lambda name: True):
+        monkeypatch.setattr(SourceOutline, "tokenizer", lambda outline: bytes(32))  # these files have none
+        return write_gguf(hybrid, tmp_path / name, keep=keep)
+
+    layers = open_outline(str(hybrid)).config.layers
+    if kind == "companion":
+        gguf("mtp-m.gguf", lambda name: name.startswith((f"blk.{layers}.", "output", "token")))
+    target, speculative = {
+        "dspark": lambda: (packed_pair.target, {"model": str(packed_pair.drafter)}),
+        "draft model": lambda: (sibling_pair.target, {"model": str(sibling_pair.drafter)}),
+        "head": lambda: (hybrid, {"method": "mtp"}),
+        "head in a GGUF": lambda: (gguf("no suffix"), {"method": "mtp"}),
+        "companion": lambda: (gguf("m.gguf", lambda name: f"blk.{layers}." not in name), {"method": "mtp"}),
+        "head elsewhere": lambda: (gguf("m.gguf"), {"model": f"mtp:{hybrid}"}),
+    }[kind]()
+    two.serve(target, speculative)
+    two.join()
+    two.reach("ready")
+    tensors = assert_matches(two, workers[0])
+    assert 0.9 * tensors < sum(two.sent) < tensors + 100_000
+    assert workers[0]["HF_HUB_OFFLINE"] == "1"
+
+
+def test_identities_of_whole_files_take_whole_files(two, workers, packed_pair):
+    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)}, replace(MACHINE, digest_whole_files=True))
+    two.join()
+    two.reach("ready")
+    assert_matches(two, workers[0])
+
+
+def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(two, packed_pair, monkeypatch, capsys):
+    monkeypatch.setattr(task_files, "END_BYTES", END_BYTES)  # as the child has them
+    monkeypatch.setattr("dspark.models.files.weight_digests.END_BYTES", END_BYTES)
+    for _ in range(2):
+        two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
+        if two.guest is None:
+            two.join()
+        two.reach("ready")
+        address = two.host.endpoint_for(two.host.guests[0].key, DRAFTS)
+        speculative = json.dumps({"model": str(packed_pair.drafter)})
+        engine = roles.build_spark(replace(MACHINE, target=str(packed_pair.target)), speculative, address, 2000).engine
+        engine.start()
+        try:
+            assert engine.link.wait_up(60)
+        finally:
+            engine.stop()
+    assert capsys.readouterr().out.count("worker ready") == 1
+
+
+def test_nothing_is_digested_before_a_guest_is_there_nor_again_after_a_restart(two, workers, packed_pair, monkeypatch):
+    digested, digest_of = [], task_files.digest_of
+    monkeypatch.setattr(task_files, "digest_of", lambda *piece: digested.append(piece) or digest_of(*piece))
+    monkeypatch.setattr("dspark.app.joining.offering.LOOK_S", 0.001)
+    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
+    looks, guests = [], type(two.host).guests
+    monkeypatch.setattr(type(two.host), "guests", property(lambda host: looks.append(1) or guests.fget(host)))
+    until(lambda: len(looks) > 3)
+    assert (digested, two.offer.task) == ([], None)
+    two.join()
+    two.reach("ready")
+    first, count = two.offer.task, len(digested)
+    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
+    two.reach("ready")
+    assert (two.offer.task, len(digested), len(workers)) == (first, count, 1)
+    assert count > 0
+
+
+def test_a_guest_follows_the_host_and_fetches_nothing_twice(two, workers, packed_pair, sibling_pair):
+    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
+    two.join()
+    two.reach("ready")
+    two.serve(packed_pair.target, {"method": "suffix"})
+    two.reach("idle")
+    assert "without a drafter" in two.offer.task.reason
+    assert workers[0].is_stopped
+    two.serve(packed_pair.target, {"model": str(sibling_pair.drafter), "draft_reach": 128}, copy=False, stop_below=0.5)
+    two.reach("ready")
+    assert_matches(two, workers[1])
+    wanted = {"--draft-reach": "128", "--stop-below": "0.5", "--slots": "2", "--max-context": "256", "--threads": "1"}
+    assert workers[1].items() >= wanted.items()
+    assert "--no-copy" in workers[1]
+    two.sent.clear()
+    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
+    two.reach("ready")
+    assert (two.sent, workers[2]) == ([], workers[0])
+
+
+@pytest.mark.parametrize("restarted", ["host", "guest"])
+def test_a_fetch_goes_on_at_the_byte_where_it_was_cut(restarted, two, workers, sibling_pair):
+    two.cut_after = 200_000
+    two.serve(sibling_pair.target, speculative := {"model": str(sibling_pair.drafter)})
+    two.join()
+    root = TaskCache(1).root
+    two.until(lambda: two.cut_after == 0 and written(root, two) == 200_000)
+    if restarted == "guest":
+        two.join()
+    else:
+        two.serve(sibling_pair.target, speculative)
+    two.cut_after = None
+    two.reach("ready")
+    assert_matches(two, workers[0])
+    assert sum(two.sent) == distinct(two.offer.task)
+
+
+def distinct(task):
+    return sum({piece.digest: piece.size for _, file in task.files() for piece in file.pieces}.values())
+
+
+def written(root, two):
+    """The bytes of whole pieces, and of the one under way."""
+    if (folder := next(root.glob("*-0"), None)) is None:
+        return 0
+    whole = {
+        piece.digest: piece.size
+        for model, file in two.offer.task.files()
+        for piece in file.pieces
+        if fetching._holds(folder / model / file.name, piece)
+    }
+    return sum(whole.values()) + sum(file.stat().st_size for file in folder.iterdir() if file.is_file())
+
+
+@pytest.mark.parametrize("trouble", [None, "refusal", "other bytes", "no ranges", "cached"])
+def test_the_hub_comes_first_and_sees_no_token(trouble, two, workers, packed_pair, hub, monkeypatch):  # noqa: F811
+    hub.files = {file.name: file.read_bytes() for file in packed_pair.target.iterdir()}
+    two.serve("org/Tiny", {"model": str(packed_pair.drafter)})
+    if trouble != "cached":
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(hub.cache.with_name("empty")))
+    monkeypatch.setenv("HF_TOKEN", "hf_of_the_guest")
+    tokens, hub.sent, hub.has_ranges = [], [], trouble != "no ranges"
+    hub.answer = lambda request: tokens.append(request.headers["Authorization"])
+    hub.status = (403, "") if trouble == "refusal" else hub.status
+    hub.files["model.safetensors"] = hub.files["model.safetensors"][:: -1 if trouble == "other bytes" else 1]
+    two.join()
+    two.reach("ready")
+    assert_matches(two, workers[0])
+    of_drafter = sum(piece.size for file in two.offer.task.drafter_files for piece in file.pieces)
+    assert set(tokens) == (set() if trouble == "cached" else {None})
+    assert (sum(two.sent) == of_drafter) == (trouble in (None, "cached"))
+    if trouble is None:
+        assert sum(hub.sent) == two.offer.task.size - of_drafter
+        hub_api.listing("org/Tiny")
+        assert tokens[-1] == "Bearer hf_of_the_guest"
+
+
+def test_a_worker_that_has_ended_is_reported_and_started_again(two, workers, packed_pair, monkeypatch):
+    monkeypatch.setattr(duty, "PAUSE_FIRST_S", 0.01)
+    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
+    two.join()
+    two.reach("ready")
+    workers[0].failure = duty.WorkerStartError("the drafter worker ended at start:\nno memory")
+    two.until(lambda: two.guest.status.phase == "failed")
+    assert two.guest.status.reason == "no memory"
+    two.until(lambda: two.guest.status.phase == "ready")
+    assert [worker.is_stopped for worker in workers] == [True, False]
+
+
+def test_the_host_gives_no_byte_beyond_its_pieces(two, workers, packed_pair):
+    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
+    two.join()
+    two.reach("ready")
+    piece = next(file for file in two.offer.task.target_files if len(file.pieces) > 1).pieces[0]
+
+    def given(digest, offset):
+        with two.guest.guest.open(PIECE, digest, offset) as stream, stream.makefile("rb") as reader:
+            return len(reader.read())
+
+    asked = [
+        (piece.digest, piece.size - 1),
+        (piece.digest, piece.size),
+        (piece.digest, 2**62),
+        (bytes(32), 0),
+        (None, 0),
+    ]
+    assert [given(*one) for one in asked] == [1, 0, 0, 0, 0]
