@@ -65,6 +65,29 @@ def stop_all(workers: Sequence[LocalWorker]) -> None:
         worker.stop()
 
 
+class OwnWorkers:
+    """Workers that have been started, as the verifier's `OwnDrafter`."""
+
+    def __init__(self, workers: Sequence[LocalWorker]) -> None:
+        self._workers, self._run = workers, True
+        self.endpoints = [worker.endpoint for worker in workers]
+
+    @property
+    def is_ready(self) -> bool:
+        return self._run and any(worker.has_listened for worker in self._workers)
+
+    def start(self) -> None:
+        for worker in () if self._run else self._workers:
+            worker.start()
+        self._run = True
+
+    def stop(self) -> int | None:
+        freed = sum(worker.private_bytes() for worker in self._workers)
+        self._run = False
+        stop_all(self._workers)
+        return freed or None
+
+
 class LocalWorker:
     """A supervised `dspark worker`. `arguments` are its command-line options without `--listen`; `name` begins the
     lines that it logs.
@@ -90,7 +113,7 @@ class LocalWorker:
         self._spawning = threading.Lock()
         self._stopping = threading.Event()
         self._ready = threading.Event()
-        self._was_ready = False
+        self._was_ready = self.has_listened = False
         self._tail: list[str] = []
         self._port = None if scheme == "plain+ipc" else ReservedPort()
         place = f"127.0.0.1:{self._port.number}" if self._port else f"@dspark-{secrets.token_hex(6)}"
@@ -102,10 +125,22 @@ class LocalWorker:
         assert self._process is not None
         return self._process.pid
 
+    def private_bytes(self) -> int:
+        """The memory that the child shares with no other process; 0 where the system does not tell."""
+        import psutil
+
+        with suppress(psutil.Error):
+            process = psutil.Process(self.pid)
+            with suppress(psutil.AccessDenied):  # as on a Mac
+                return int(process.memory_full_info().uss)
+            return int(process.memory_info().rss)
+        return 0
+
     def start(self) -> None:
-        """Spawn the child; returns at once (see `wait_ready`)."""
+        """Spawn the child, also after `stop`; returns at once (see `wait_ready`)."""
+        self._stopping, self.has_listened = threading.Event(), False
         self._spawn()
-        threading.Thread(target=self._watch, name="worker-supervisor", daemon=True).start()
+        threading.Thread(target=self._watch, args=(self._stopping,), name="worker-supervisor", daemon=True).start()
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> None:
         """Block until the child (the restarted one, after a death) listens. Raises WorkerStartError."""
@@ -171,7 +206,7 @@ class LocalWorker:
         for raw in process.stdout:
             line = raw.rstrip()
             if logs.message_of(line).startswith(READY_PREFIX):
-                self._was_ready = True
+                self._was_ready = self.has_listened = True
                 self._ready.set()
             self._tail = [*self._tail[-40:], logs.message_of(line)]
             self._log(logs.relayed(self._name, line))
@@ -181,22 +216,22 @@ class LocalWorker:
         with suppress(OSError):
             self._say(line)
 
-    def _watch(self) -> None:
+    def _watch(self, stopping: threading.Event) -> None:
         """Restart the child with a growing pause while it keeps dying."""
         pause = RESTART_FIRST_S
-        while not self._stopping.is_set():
+        while not stopping.is_set():
             process = self._process
             assert process is not None
             started = time.monotonic()
             code = process.wait()
-            if self._stopping.is_set() or not self._restarts():
+            if stopping.is_set() or not self._restarts():
                 return
             pause = RESTART_FIRST_S if time.monotonic() - started > 30 else min(RESTART_MAX_S, pause * 2)
             self._log(f"[{self._name}] ended with code {code}; starting it again in {pause:.1f} s")
-            if self._stopping.wait(pause):
+            if stopping.wait(pause):
                 return
             with self._spawning:
-                if self._stopping.is_set():
+                if stopping.is_set():
                     return
                 self._spawn()
                 self.restarts += 1

@@ -84,13 +84,17 @@ def start(
     *,
     workers: int = 0,
     has_workers: bool | None = None,
+    has_others: bool = False,
 ) -> tuple[Machine, Pair]:
-    """Choose, fit and download. workers: how many will run the drafter on the same device, with the same context."""
+    """Choose, fit and download. workers: how many will run the drafter on the same device, with the same context.
+
+    has_others: other machines can draft, where those have no room.
+    """
     from dspark.startup import steps
     from dspark.startup.speculative import parse
 
     pair = steps.choose(target, parse(speculative), say, has_workers=has_workers)
-    machine, pair = fit(machine, pair, place, workers)
+    machine, pair = fit(machine, replace(pair, has_others=has_others), place, workers)
     return machine, steps.download(pair, say)
 
 
@@ -212,7 +216,7 @@ def local_workers(
     from dspark.drafters.register import kind_of
 
     check_device(machine.device)
-    if (resolved := pair.drafter) is None:
+    if (resolved := pair.drafter) is None or not (count and pair.drafts_here):
         if not pair.speculative.enabled:
             log("speculation is off (num_speculative_tokens 0): no drafter is loaded")
         elif pair.speculative.copies_only:

@@ -85,6 +85,10 @@ class Host:
         """Of the invitation, while it is open."""
         return self._door.code
 
+    @property
+    def task(self) -> Task | None:
+        return self._door.task
+
     def set_task(self, task: Task) -> None:
         """For all guests, now and when they come."""
         self._loop.call(self._door.set_task, task)
@@ -119,7 +123,7 @@ class _Door:
         """By key, with the connection's routing id."""
         self._invitation: Invitation | None = None
         self._arriving: Party | None = None
-        self._task: Task | None = None
+        self.task: Task | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
@@ -263,8 +267,8 @@ class _Door:
         if isinstance(message, Hello):
             self._states[key] = GuestState(name, key, address, message.services)
             logger.info("%s has joined from %s", name, address, extra=logs.event("guest_joined", guest=name))
-            if self._task is not None:
-                self._links[key][1].session.tell(self._task)
+            if self.task is not None:
+                self._links[key][1].session.tell(self.task)
         elif isinstance(message, Status):
             self._states[key] = replace(self._states[key], status=message)
         self._show()
@@ -283,7 +287,7 @@ class _Door:
             self._show()
 
     def set_task(self, task: Task) -> None:
-        self._task = task
+        self.task = task
         for _, link in self._links.values():
             link.session.tell(task)
 

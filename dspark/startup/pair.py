@@ -39,6 +39,7 @@ class Pair:
     """Nothing is loaded yet. speculative: with the choice made. drafter: None without workers.
 
     is_named: the user has named the drafter, so copies cannot take its place. plan: once it is fitted.
+    has_others: other machines can run the drafter. drafts_here: False if they alone have room for it.
     """
 
     target: Described
@@ -46,6 +47,8 @@ class Pair:
     drafter: ResolvedDrafter | None
     is_named: bool = True
     plan: Plan | None = None
+    has_others: bool = False
+    drafts_here: bool = True
 
     @property
     def engine(self) -> ModelEngine:

@@ -83,6 +83,9 @@ def fit(
             narrow = describe(pair.target.located, options)
             if (other := make_plan(narrow.engine.footprint(), free, wishes, drafters)).rank > plan.rank:
                 pair, plan = replace(pair, target=narrow), replace(other, narrows_cache=True)
+    if plan.drops_drafter and pair.has_others:
+        say("only other machines will draft, because a drafter here would take memory from the target")
+        return fit(replace(pair, drafts_here=False), wishes, say, workers, 0, memories, free)
     if plan.drops_drafter:
         assert drafter is not None
         name = "mtp" if drafter.config.tap_width else drafter.directory

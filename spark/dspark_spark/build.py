@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,7 +20,8 @@ from dspark.startup.speculative import CopySettings, ResolvedDrafter
 from dspark.targets.outline import TargetOutline
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
-from dspark_spark.drafting.connect import open_links
+from dspark_spark.drafting.choice.machines import Joined, Machines, OwnDrafter
+from dspark_spark.drafting.connect import open_beside_own, open_links
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.member_maker import MemberMaker
@@ -41,10 +42,13 @@ class SparkSettings:
     `copy`: copies may take rounds from the drafter. `group`: the ranks that share the target, where there are several.
     `chat_template` replaces the model's own. An `answers_folder` implies `remember_answers`.
     `prefix_cache_dir` keeps prefixes beyond the process, in at most `prefix_cache_dir_gib`.
+    With an `own` drafter or machines that have `joined`, the rank chooses between these and `worker`.
     """
 
     worker: str | Sequence[str] | None = None
     workers_file: Path | None = None
+    own: OwnDrafter | None = None
+    joined: Callable[[], Sequence[Joined]] | None = None
     draft_deadline_ms: int = 1000
     security: Security = NO_SECURITY
     allow_v1: bool = False
@@ -68,14 +72,14 @@ class SparkSettings:
 
 @dataclass(frozen=True, slots=True)
 class Spark:
-    """A built rank; `engine` is not started yet, nor is `watch`, which follows the workers file."""
+    """A built rank; `engine` is not started yet, nor is `watch`, which follows the workers file or the machines."""
 
     engine: EngineRunner
     tokenizer: ChatTokenizer
     metrics: Metrics
     model_name: str
     facts: dict[str, object]
-    watch: WorkersWatch | None = None
+    watch: WorkersWatch | Machines | None = None
     group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they change no text
 
 
@@ -83,7 +87,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     """Load everything. Raises ModelConfigError before anything heavy when the configuration does not fit."""
     target, options, group = pair.engine, pair.engine.options, settings.group
     check_context(settings.engine.max_context, target.description.max_context)
-    drafter = pair.drafter if settings.workers or settings.workers_file else None
+    drafter = pair.drafter if settings.workers or settings.workers_file or settings.own or settings.joined else None
     # Only the planner can tell when a copy promises more than the drafter: at a fixed depth the drafter has all rounds.
     copies = pair.copies(drafter is not None and settings.copy and settings.engine.adaptive_depth)
     depth = drafter.depth if drafter else copies.depth if copies and copies.own_text else 0
@@ -144,7 +148,7 @@ def _prefix_files(pair: Pair, settings: SparkSettings) -> PrefixFiles | None:
 
 def _drafts(
     settings: SparkSettings, drafter: ResolvedDrafter, source: TargetOutline, tokenizer: ChatTokenizer
-) -> tuple[DraftLink | DraftPool, WorkersWatch | None]:
+) -> tuple[DraftLink | DraftPool, WorkersWatch | Machines | None]:
     maker = MemberMaker(
         source,
         tokenizer,
@@ -154,4 +158,6 @@ def _drafts(
         settings.draft_deadline_ms,
         settings.allow_v1,
     )
+    if settings.own or settings.joined:
+        return open_beside_own(maker, settings.own, settings.workers, settings.joined)
     return open_links(maker, settings.workers_file or settings.workers)

@@ -72,7 +72,7 @@ def test_the_words_for_the_models_own_context(word):
         ("serve --speculative-config.method ngram", "one JSON object"),
         ("serve --dtype half", "use 'bf16'"),
         ("serve -c 1.5", "8192 or 8K"),
-        ("serve --worker tcp://a:1", "belongs to `dspark spark`"),
+        ("serve --workers-file a", "belongs to `dspark spark`"),
         ("worker --port 1", "--listen"),
         ("serve --max-modle-len 1", "did you mean --max-context"),
         ("serve --mode x", "did you mean --target"),

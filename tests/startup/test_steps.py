@@ -2,6 +2,7 @@
 
 import json
 import tempfile
+from dataclasses import replace
 
 import pytest
 
@@ -10,6 +11,7 @@ from dspark.app.settings import Machine
 from dspark.models.config import ModelConfigError
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
+from dspark.startup.plan import Memory
 from dspark.startup.siblings import Sibling
 from dspark.startup.speculative import model_mark, parse
 from dspark.targets.identity import tokenizer_hash
@@ -87,3 +89,17 @@ def test_copies_stand_in_for_a_chosen_drafter_whose_download_fails(hub, sibling,
     assert "copied from each request's own text instead, because the draft model org/Small" in capsys.readouterr().out
     with pytest.raises(ModelConfigError, match="the draft model org/Small"):
         steps.download(named, print)
+
+
+def test_a_drafter_without_room_is_left_to_other_machines_if_there_are_any(hub, sibling):
+    def with_memory(pair, size):
+        options = roles.worker_options(MACHINE)
+        return steps.fit(pair, roles.wishes_of(MACHINE), print, options, 16, free=Memory(size))
+
+    pair, size = steps.choose(roles.describe(MACHINE), parse("{}"), print), 2**36
+    while with_memory(pair, size).drafter:
+        size = size * 9 // 10
+    remote = with_memory(replace(pair, has_others=True), size)
+    assert (remote.drafter, remote.drafts_here) == (pair.drafter, False)
+    with roles.local_workers(MACHINE, remote, 1, restart=False) as workers:
+        assert workers == []

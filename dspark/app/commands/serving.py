@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from dspark.app import (
     roles,
 )
 from dspark.app.joining import inviting, offering
-from dspark.app.local_worker import QUICKEST_SCHEME
+from dspark.app.local_worker import QUICKEST_SCHEME, LocalWorker, OwnWorkers
 from dspark.app.settings import (
     Decoding,
     Drafting,
@@ -40,21 +41,26 @@ from dspark.app.settings import (
 from dspark.startup.capacity import WORKER_SLOTS
 
 if TYPE_CHECKING:
+    from dspark.pairing.host import Host
     from dspark.startup.pair import Described, Pair
     from dspark_spark.build import Spark
     from dspark_spark.requests.defaults import SamplingDefaults
 
 Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
 Workers = Annotated[
-    int, typer.Option(min=1, max=16, help="How many worker processes to start. Requests are shared out among them.")
+    int, typer.Option(min=0, max=16, help="How many worker processes to start. With 0, only other machines draft.")
 ]
-SecretFile = Annotated[Path | None, typer.Option(help="With --nnodes: a file with the secret that the ranks share.")]
+Addresses = Annotated[
+    list[str] | None,
+    typer.Option(help="The address of a worker, such as tcp://10.0.0.7:7777; repeat it for several."),
+]
 _CACHE_TYPES = "kv_cache_dtype", "cache_type_k", "cache_type_v"
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=["draft_reach"]))
+    of_others = ["draft_reach", "curve_clients"]
+    app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=of_others))
     app.command()(binding.command(spark, without=["curve_clients", *Machine.DRAFT_ONLY]))
     verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY, *Ranks.SPARK_ONLY]
     app.command()(binding.command(worker, defaults={"slots": WORKER_SLOTS}, without=verifier_only))
@@ -91,27 +97,31 @@ def serve(
     drafting: Drafting,
     remembering: Remembering,
     joining: Joining,
+    link: Link,
     ranks: Ranks,
     logs: Logs,
     model: Model = None,
     workers: Workers = 1,
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
-    secret_file: SecretFile = None,
+    worker: Addresses = None,
 ) -> None:
-    """Serve a model over an OpenAI-compatible API, with its drafter on this machine.
+    """Serve a model over an OpenAI-compatible API, with its drafter on this machine or on another.
 
-    If you name no model, the default one is served with `--quantization int8` on a CPU. With `--workers 2`, one
-    worker takes over the requests of the other as soon as that dies.
+    If you name no model, the default one is served with `--quantization int8` on a CPU. A machine that has joined, or
+    a --worker, drafts unless that measures clearly slower, and the server then ends its own drafter.
     """
     decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
     with_defaults = partial(default_pair.choose, speculative=decoding.speculative, is_given=partial(_is_given, context))
     place, machine = placement.place(ranks), _as_given(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
-        groups.follow_spark(place, with_defaults(machine, http)[0], secret_file)
+        groups.follow_spark(place, with_defaults(machine, http)[0], link.secret_file)
         return
+    security = link_keys.link_security(link)
     endpoint = endpoints.open_endpoint(http)
     host = context.with_resource(inviting.hosting(joining, (offer := offering.Offer()).services))
+    if not (workers or worker or host):
+        raise typer.BadParameter("0 leaves the drafts to others: add --invite or a --worker", param_hint="--workers")
     endpoint = replace(endpoint, last_lines=partial(inviting.invitation_lines, host))
     machine, http = with_defaults(machine, http)  # may download, so after the port is known to be free
     endpoint = replace(endpoint, http=http)
@@ -119,29 +129,46 @@ def serve(
     machine = roles.prepare(place.share_of(machine))
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
     machine = _with_open_slots(context, machine)
-    machine, pair = roles.start(machine, roles.describe(machine, place), decoding.speculative, place, workers=workers)
+    start = partial(roles.start, workers=workers, has_workers=bool(worker) or None, has_others=bool(worker or host))
+    machine, pair = start(machine, roles.describe(machine, place), decoding.speculative, place)
     roles.mention_gpu(machine, pair.engine)
-    defaults = _defaults(pair, http)
-    whole = replace(machine, threads=all_threads)
+    run = partial(endpoints.serve_endpoint, defaults=_defaults(pair, http), tls=security.tls)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
     context.with_resource(offer.made_to(host, pair, machine, drafting, remembering))
-    with roles.local_workers(
-        whole, pair, workers, drafting, restart=restart_worker, scheme=QUICKEST_SCHEME, remembering=remembering
-    ) as started:
+    own = partial(roles.local_workers, restart=restart_worker, scheme=QUICKEST_SCHEME, remembering=remembering)
+    with own(replace(machine, threads=all_threads), pair, workers, drafting) as started:
         roles.announce_loading(machine, pair.engine)
-        starting = list(started)
+        given: dict[str, Any] = {"security": security, "copy": drafting.copy, "chat_template": endpoint.chat_template}
+        load = partial(roles.load_spark, machine, decoding, link, pair, **given, **asdict(remembering))
+        with_drafters = _with_drafters(load, started, _addresses(worker, pair), host)
+        groups.serve(place, machine, pair.engine, link.secret_file, endpoint, with_drafters, run)
 
-        def load(**others: Any) -> Spark:
-            addresses, others["chat_template"] = [worker.endpoint for worker in started], endpoint.chat_template
-            others |= asdict(remembering)
-            spark = roles.load_spark(machine, decoding, pair=pair, worker=addresses, copy=drafting.copy, **others)
-            while starting:  # a group that restarts does not wait for workers again
-                starting.pop().wait_ready()
-            return spark
 
-        run = partial(endpoints.serve_endpoint, defaults=defaults)
-        groups.serve(place, machine, pair.engine, secret_file, endpoint, load, run)
+def _with_drafters(
+    load: Callable[..., Spark], started: list[LocalWorker], addresses: list[str], host: Host | None
+) -> Callable[..., Spark]:
+    starting, own, joined = list(started), OwnWorkers(started) if started else None, None
+    if host is not None:
+        from dspark.app.joining.drafting_guests import DraftingGuests
+
+        joined = DraftingGuests(host)
+
+    def load_and_wait(**others: Any) -> Spark:
+        spark = load(worker=addresses, own=own, joined=joined, **others)
+        while starting:  # a group that restarts does not wait for workers again
+            starting.pop().wait_ready()
+        return spark
+
+    return load_and_wait
+
+
+def _addresses(worker: list[str] | None, pair: Pair, *, has_file: bool = False) -> list[str]:
+    from dspark_spark.drafting.workers_file import with_scheme
+
+    if (worker or has_file) and pair.speculative.copies_only:
+        console.say("warning: copies need no drafter, so the workers are not asked")
+    return list(map(with_scheme, worker or ()))
 
 
 def spark(
@@ -155,10 +182,7 @@ def spark(
     ranks: Ranks,
     logs: Logs,
     model: Model = None,
-    worker: Annotated[
-        list[str] | None,
-        typer.Option(help="The address of a worker, such as tcp://10.0.0.7:7777; repeat it for several."),
-    ] = None,
+    worker: Addresses = None,
     workers_file: Annotated[
         Path | None,
         typer.Option(
@@ -193,12 +217,8 @@ def spark(
     machine, pair = roles.start(machine, target, decoding.speculative, place, has_workers=has_workers)
     roles.mention_gpu(machine, pair.engine)
     defaults = _defaults(pair, http)
-    if has_workers and pair.speculative.copies_only:
-        console.say("warning: copies need no drafter, so the workers are not asked")
+    addresses = _addresses(worker, pair, has_file=bool(workers_file))
     roles.announce_loading(machine, pair.engine)
-    from dspark_spark.drafting.workers_file import with_scheme
-
-    addresses = worker and list(map(with_scheme, worker))
     sources = {"worker": addresses, "workers_file": workers_file, "copy": copy, "chat_template": endpoint.chat_template}
     load = partial(roles.load_spark, machine, decoding, link, pair, security=security, **sources, **asdict(remembering))
     run = partial(endpoints.serve_endpoint, defaults=defaults, tls=security.tls)

@@ -136,6 +136,7 @@ def _served(target: str | None, log: Log) -> Iterator[str]:
         "-m",
         "dspark.cli",
         "serve",
+        "--join-listen=off",
         "--port",
         "0",
         *(["--target", target] if target else []),

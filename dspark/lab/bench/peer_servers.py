@@ -19,6 +19,7 @@ from dspark.errors import UserError
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.processes import Child, cpu_seconds, family, peak_rss_kib, rss_kib
+from dspark.pairing.store import FOLDER as PAIRINGS
 from dspark.training.held_out import chat
 
 START_TIMEOUT_S = 900.0
@@ -157,9 +158,11 @@ def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Pa
     """A role of this build, or of the one whose executable is `program`.
 
     Neither it nor its worker may import the other build: not from the working directory, nor through our PYTHONPATH.
+    Nor may a machine join it that the user has paired: its folder of pairings is one that cannot exist.
     """
     command = [str(program)] if program else [sys.executable, "-P", "-m", "dspark.cli"]
     environment = {"PYTHONSAFEPATH": "1", **({"PYTHONPATH": ""} if program else {})}
+    environment[PAIRINGS] = str(Path(os.devnull) / "pairings")
     return Child(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
 
 

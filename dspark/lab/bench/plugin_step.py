@@ -26,7 +26,8 @@ from dspark.sampling.dyadic import MASS, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 from dspark.startup.speculative import EMBEDDED_DRAFTER, USUAL_SUPPORT, ResolvedDrafter
 from dspark_spark.drafting.client import DraftClient
-from dspark_spark.drafting.leases import DraftRequest, DraftRound, DraftSource
+from dspark_spark.drafting.leases import DraftRequest, DraftRound
+from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm.batch_drafter import BatchDrafter

@@ -84,6 +84,7 @@ class Tally:
             "cached_tokens": done["caching_rounds"],
             "state_tokens": done["state_rounds"],
             "fillers": done["tokens_rounds"],
+            "moves_by_choice": done["choice_rounds"],
         }
         for source in SOURCES:
             done[f"{source}_rejected"] = done[f"{source}_verified"] - done[f"{source}_accepted"]
@@ -133,6 +134,7 @@ def report(tally: Tally, seed: int, seconds: float) -> dict[str, Any]:
         **{name: tally.exercised[name] for name in EXERCISED},
         "state_tokens": tally.exercised["state_tokens"],
         "fillers": tally.exercised["fillers"],
+        "moves_by_choice": tally.exercised["moves_by_choice"],
         "by_source": {
             source: {count: tally.exercised[f"{source}_{count}"] for count in ("rounds", "verified", "accepted")}
             for source in SOURCES

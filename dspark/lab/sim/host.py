@@ -28,7 +28,8 @@ from dspark.lab.sim.toy_target import ToyTarget, ToyTokenizer, toy_drafter
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.traffic import Traffic
 from dspark.startup.speculative import CopySettings
-from dspark_spark.drafting.leases import DraftLease, DraftSource
+from dspark_spark.drafting.leases import DraftLease
+from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.cache.moves import URGENT_PIECES
 from dspark_spark.engine.engine import Engine, EngineSettings

@@ -39,6 +39,7 @@ class Options:
     that repeat themselves are worth copying from. translated: a worker that reads tokens has another tokenizer.
     recurrent: on one rank the target has a recurrent state. final_norm: a worker that reads taps is an MTP head.
     pooled: the slots share a quarter of their positions, and the host lacks the memory for some copies.
+    chooses: worker 0 is the verifier's own, and the verifier chooses between that and the others, where there are any.
     """
 
     groups: int
@@ -80,6 +81,7 @@ class Options:
     recurrent: bool = False
     final_norm: bool = False
     pooled: bool = False
+    chooses: bool = False
 
     @property
     def reads_tokens(self) -> bool:
@@ -176,6 +178,7 @@ def _drawn(seed: int, world: int) -> Options:
         recurrent=world % 7 >= 5,
         final_norm=world % 15 == 12,
         pooled=world % 11 in (6, 7, 9, 10),
+        chooses=world % 13 in (1, 7, 12),
         predictions=rng.random() < 0.5,
         period=rng.choice((0, 0, 1, 3)),
     )

@@ -34,6 +34,7 @@ from dspark_proto.verifier import rounds as verifier_rounds
 from dspark_proto.verifier.leases import Leases
 from dspark_proto.verifier.slot_table import SlotTable
 from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.reply_reader import ReplyReader
 from dspark_spark.drafting.tap_store import TapStore
@@ -303,6 +304,19 @@ def _endless_rest() -> list[Change]:
     return [(DraftAccount, "pass_turn", lambda self: False)]
 
 
+def _hasty_choice() -> list[Change]:
+    vacate = DraftPool._vacate_seats
+
+    def at_once(self: DraftPool, now: int) -> None:
+        for seat in self._seats.values():
+            if seat.worker is not None and self._reason_to_go(seat, seat.worker, now) == "chosen":
+                seat.worker.link.release(seat.lease)
+                seat.worker, seat.cause = None, "chosen"
+        vacate(self, now)
+
+    return [(DraftPool, "_vacate_seats", at_once)]
+
+
 # Sources without taps
 
 
@@ -494,6 +508,7 @@ PLANTS: dict[str, Plant] = {
     "waiting-stays": Plant("the engine ignores the cancellation of a request that waits", _waiting_stays),
     "cut-front": Plant("an early stop keeps the last drafts of a proposal, not the first", _cut_front),
     "endless-rest": Plant("drafting that has come to rest is never tried again", _endless_rest),
+    "hasty-choice": Plant("a change of the drafter drops the rounds that have not been answered yet", _hasty_choice),
     "kept-fillers": Plant("the rows behind the end of a chain are verified as drafts", _kept_fillers),
     "one-scope": Plant("a worker without taps may share prefixes between cache salts", _one_scope),
     "unsure-copy": Plant("a copy is verified as if it had been drawn from two tokens", _unsure_copy),

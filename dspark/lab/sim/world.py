@@ -10,7 +10,7 @@ from __future__ import annotations
 import traceback
 from collections import Counter
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
 from random import Random
@@ -45,6 +45,8 @@ from dspark_proto import (
     spoken_versions,
 )
 from dspark_proto.limits import SILENT_HEARTBEATS
+from dspark_spark.drafting.choice import rules, waits
+from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
@@ -55,6 +57,8 @@ from dspark_spark.engine.pacing import account
 RANK_DELAY_US = (20, 300)
 RESTS: dict[str, Any] = {"FIRST_REST": 2, "LONGEST_REST": 8}
 """Turns for which drafting rests where it does not pay. A served rest would outlast a world, and hide its faults."""
+FICKLE: dict[str, Any] = {"ROUNDS": 2, "TRIED_BELOW": 1.0, "KEPT_BELOW": 1.0, "RETRY_S": 0.5, "LONGEST_RETRY_S": 0.5}
+"""Rules that change the drafter every few rounds, by the luck of their times."""
 PHASE_ONE = 0.9
 """Share of a world's rounds that run under faults."""
 SETTLE_MS = 4000
@@ -260,7 +264,11 @@ class World:
             Member(f"w{worker}", parameters, self.options.deadline_ms, partial(_same, client))
             for worker, client in enumerate(spark.clients)
         ]
-        pool = DraftPool(members, spark.clock)
+        choice = None
+        if self.options.chooses:
+            members[0] = replace(members[0], place="own")
+            choice = DrafterChoice(has_own=True, in_passes=self.options.reads_tokens)
+        pool = DraftPool(members, spark.clock, choice)
         for client, worker in zip(spark.clients, pool._workers, strict=True):
             worker.link.fail = _raised  # type: ignore[method-assign]
             connection = worker.link._connection
@@ -286,7 +294,11 @@ class World:
     def run(self) -> Result:
         """Run to the end, or to the first violation."""
         try:
-            with mock.patch.multiple(account, **RESTS):
+            with (
+                mock.patch.multiple(account, **RESTS),
+                mock.patch.multiple(rules, **FICKLE),
+                mock.patch.object(waits, "ERRORS", 0.0),
+            ):
                 self._run()
         except Exception:
             self.ledger.violate("crashes", traceback.format_exc(limit=-6))
@@ -417,6 +429,7 @@ class World:
             discards += spark.discards
         proposals = sum(spark.proposals for spark in self.sparks)
         options, exercised = self.options, self.ledger.counts.copy()
+        exercised["moves_by_choice"] = sum(spark.source.takeovers["chosen"] for spark in self.sparks)
         alone = options.source is Source.COPIES
         allowed = {
             "adaptive": options.adaptive_depth and not alone,
@@ -425,6 +438,7 @@ class World:
             "copies_alone" if alone else options.source: True,
             "copies_beside": options.copies_own_text and not alone and options.period > 0,
             "prediction": options.predictions,
+            "choice": options.chooses and options.workers > 1 and not alone,
         }
         exercised.update({f"{name}_rounds": self.ledger.rounds * allows for name, allows in allowed.items()})
         return Result(

@@ -17,8 +17,9 @@ from dspark.models.segments import FINAL_NORM, Taps
 from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
 from dspark_spark.drafting.kept_contexts import KeptContexts
-from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, DraftSource, make_request
+from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, make_request
 from dspark_spark.drafting.reply_reader import Answers, ReplyReader
+from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.drafting.token_contexts import TokenContexts
 

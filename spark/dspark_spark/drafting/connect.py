@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from dspark.errors import UserError
@@ -15,10 +16,13 @@ from dspark_proto.limits import SLOTS_MAX
 from dspark_proto.transports import Security, TransportError
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting import workers_file
+from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
+from dspark_spark.drafting.choice.machines import Joined, Machines, OwnDrafter
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.member_maker import MemberMaker
+from dspark_spark.drafting.pool_members import Member
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.drafting.workers_file import WorkerLine, WorkersWatch
 
@@ -84,11 +88,8 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
     Raises UserError for a file, address, secret or key that cannot be used.
     """
     if not isinstance(workers, Path):
-        if len(set(workers)) < len(workers):
-            raise UserError("--worker: an address is there twice: name every worker once")
         with _named("--worker"):
-            members = maker.make([WorkerLine(address) for address in workers])
-            return members[0].link() if len(members) == 1 else DraftPool(members), None
+            return _link_or_pool(_members(maker, workers)), None
     path, raw = workers, workers_file.read(workers)
     option = f"--workers-file {path}:"
     with _named(option):
@@ -105,6 +106,35 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
             logger.warning("%s (nothing was changed)", trouble)
 
     return pool, WorkersWatch(path, raw, apply, report)
+
+
+def open_beside_own(
+    maker: MemberMaker, own: OwnDrafter | None, named: Sequence[str], joined: Callable[[], Sequence[Joined]] | None
+) -> tuple[DraftLink | DraftPool, Machines | None]:
+    """`open_links` for `dspark serve`. joined: the paired machines, None if none can join.
+
+    Without other machines there is nothing to choose, and no round pays for a choice.
+    """
+    here = replace(maker, security=NO_SECURITY)
+
+    def member_at(endpoint: str) -> Member:
+        return here.make([WorkerLine(endpoint)])[0]
+
+    if own is not None and not named and joined is None:
+        return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in own.endpoints]), None
+    pool = DraftPool([], choice=DrafterChoice(has_own=own is not None, in_passes=maker.drafter.in_passes))
+    with _named("--worker"):
+        return pool, Machines(pool, own, _members(maker, named), joined or tuple, member_at)
+
+
+def _members(maker: MemberMaker, addresses: Sequence[str]) -> list[Member]:
+    if len(set(addresses)) < len(addresses):
+        raise UserError("--worker: an address is there twice: name every worker once")
+    return maker.make([WorkerLine(address) for address in addresses])
+
+
+def _link_or_pool(members: Sequence[Member]) -> DraftLink | DraftPool:
+    return members[0].link() if len(members) == 1 else DraftPool(members)
 
 
 @contextmanager

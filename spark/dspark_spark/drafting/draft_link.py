@@ -42,6 +42,7 @@ from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
 from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.rounds import Rounds
 from dspark_spark.drafting.link.slot_table import SlotTable
+from dspark_spark.drafting.link.sounding import Sounding
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +52,8 @@ READS_MAX = 64
 
 class DraftLink:
     """A `VerifierConnection` over a client transport (ZeroMQ by default). A `DraftSource` of one worker."""
+
+    choice = None
 
     def __init__(
         self,
@@ -94,6 +97,7 @@ class DraftLink:
         self._events: Dispatcher = Dispatcher(
             channel, self._handshake, self._credit, self._slots, self._rounds, self._liveness
         )
+        self.soundings = (Sounding(channel, self._events.receive, self.fail),)
 
     @property
     def up(self) -> bool:
@@ -137,8 +141,7 @@ class DraftLink:
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
         """Its one worker; may be read from any thread."""
-        leases = len(self._slots.by_wire)
-        return (WorkerStatus(self.address, self.state, leases, self.last_error, *self.health.far_end),)
+        return (self.health.status(self.state, len(self._slots.by_wire), self.last_error),)
 
     @property
     def held(self) -> int:

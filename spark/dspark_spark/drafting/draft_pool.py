@@ -7,6 +7,8 @@ this lease's rounds twice in a row or not taken its context for long; it is then
 that the engine keeps, as far as credit goes. Between two workers the request is target-only, and so it is while no
 worker has room.
 
+With a `choice`, leases go to the workers that it prefers, and move between two rounds when it changes its mind.
+
 Members change while the pool runs (`set_members`): a new one joins, a missing one finishes its rounds, hands its leases
 over and is closed. The epochs of quarantined worker processes are shared by all links: a process that lied is not
 believed at another address either.
@@ -34,10 +36,12 @@ from collections.abc import Callable, Sequence
 
 from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
+from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerStatus
 from dspark_spark.drafting.link.liveness import PROBE_MS
 from dspark_spark.drafting.link.records import LinkCounts
+from dspark_spark.drafting.link.sounding import Sounding
 from dspark_spark.drafting.pool_members import Member, PoolWorker, Seat
 
 SLICE_MS = 2
@@ -49,14 +53,20 @@ SEED_ROWS = 2048
 
 
 class DraftPool:
-    """A `DraftSource` of any number of workers; `members` may be empty, and change."""
+    """A `DraftSource` of any number of workers; `members` may be empty, and change. Then `shown` has their rows."""
 
-    def __init__(self, members: Sequence[Member], now_ns: Callable[[], int] = time.monotonic_ns) -> None:
+    def __init__(
+        self,
+        members: Sequence[Member],
+        now_ns: Callable[[], int] = time.monotonic_ns,
+        choice: DrafterChoice | None = None,
+    ) -> None:
         """Raises TransportError for an address or a key that cannot be used."""
         self._counts = counts = LinkCounts()
         self.discards, self.takeovers, self.respeculations = counts.discards, counts.takeovers, counts.respeculations
         self.trouble: str | None = None
-        self.workers: tuple[WorkerStatus, ...] = ()
+        self.choice = choice
+        self.shown: tuple[WorkerStatus, ...] = ()
         self._now_ns = now_ns
         self._quarantine: set[int] = set()
         self._workers: list[PoolWorker] = []
@@ -106,6 +116,14 @@ class DraftPool:
         return any(worker.link.up for worker in self._workers)
 
     @property
+    def workers(self) -> tuple[WorkerStatus, ...]:
+        return self.shown if self.choice is None else self.choice.rows(self.shown, self._counts.by_worker)
+
+    @property
+    def soundings(self) -> list[Sounding]:
+        return [sounding for worker in self._workers for sounding in worker.link.soundings]
+
+    @property
     def reconnects(self) -> int:
         """How often a link was lost and came back, since start."""
         return self._counts.reconnects
@@ -129,8 +147,8 @@ class DraftPool:
 
     @property
     def last_error(self) -> str | None:
-        """`trouble`, which its owner sets, or the first worker's that has one."""
-        return self.trouble or next((w.link.last_error for w in self._workers if w.link.last_error), None)
+        """`trouble`, which its owner sets, or that of the first worker in use that has one."""
+        return self.trouble or next((w.link.last_error for w in self._workers if w.is_used and w.link.last_error), None)
 
     # -- the turn ----------------------------------------------------------------------------------------------
 
@@ -142,6 +160,9 @@ class DraftPool:
         now = self._now_ns()
         for worker in self._workers:
             worker.judge(now)
+        if self.choice is not None and self.choice.apply(self._workers, now):
+            for seat in self._seats.values():
+                seat.is_outdated = True
         self._vacate_seats(now)
         self._fill_seats(now)
         self._let_go()
@@ -177,7 +198,7 @@ class DraftPool:
 
     def _show(self) -> None:
         now = self._now_ns()
-        self.workers = tuple(worker.status(now) for worker in self._workers)
+        self.shown = tuple(worker.status(now) for worker in self._workers)
 
     # -- leases ------------------------------------------------------------------------------------------------
 
@@ -243,6 +264,8 @@ class DraftPool:
         if not worker.link.up:
             return "worker_down"
         lease = seat.lease
+        if seat.is_outdated and not worker.is_used and (best := self._best(lease, now, worker)) and best.is_used:
+            return "chosen"
         fails = lease.lost and lease.losses >= MOVE_LOSSES and now >= seat.move_ns
         starves = seat.idle_ns is not None and now - seat.idle_ns >= SEED_S * NS
         if not (fails or starves) or self._best(lease, now, worker) is None:
@@ -265,14 +288,16 @@ class DraftPool:
         if seat.last not in (None, worker):
             self.takeovers[seat.cause] += 1
         seat.worker = seat.last = worker
-        seat.cause, seat.idle_ns = "", None
         worker.link.lease(seat.lease)
+        if seat.cause == "chosen":  # it goes on without drafts, and does not wait while its text is taken in
+            seat.lease.ready_ns = now + seat.lease.intake_ns()
+        seat.cause, seat.idle_ns, seat.is_outdated = "", None, False
         return True
 
     def _best(self, lease: DraftLease, now: int, but: PoolWorker | None) -> PoolWorker | None:
         """The least loaded worker that can take the lease, the first of equals."""
         able = [worker for worker in self._workers if worker is not but and worker.can_take(lease, now)]
-        return min(able, key=lambda worker: worker.load, default=None)
+        return min(able, key=lambda worker: (not worker.is_used, worker.load), default=None)
 
     # -- rounds ------------------------------------------------------------------------------------------------
 

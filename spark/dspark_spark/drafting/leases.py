@@ -1,19 +1,16 @@
 """What the engine and its draft link hold of drafting: a request's lease, what it asks for in a round, and the round.
 
-Values only; `draft_link` and `draft_pool` decide when their state changes. `DraftSource` is what the engine needs of a
-link, or of a pool of them.
+Values only; `draft_link` and `draft_pool` decide when their state changes.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 from dspark.models.segments import Taps
-from dspark.sampling.philox import Keys
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
 from dspark_proto.native import maker
 
@@ -25,6 +22,18 @@ NS = 1_000_000_000
 WorkerState = Literal["connecting", "up", "late", "draining", "quarantined", "away", "ended"]
 """late: it is up, but its rounds keep timing out, so that it rests and gets no new leases. away: a paired machine
 without a link. ended: the server has ended its own worker, because another machine drafts."""
+
+WorkerPlace = Literal["own", "remote"]
+
+
+@dataclass(slots=True)
+class WorkerTotals:
+    """A worker's tokens since start, which the engine counts. They outlast its links."""
+
+    address: str
+    place: WorkerPlace = "remote"
+    drafted: int = 0
+    accepted: int = 0
 
 
 class TapRows(Protocol):
@@ -50,7 +59,8 @@ class DraftLease:
     `retry_ns`; no STEP before `ready_ns`; `losses` in a row; `replied` when the outcome of the last round may be
     committed with the next STEP; `misfit` when the agreed version has no place for the lease; `asked_round`, the last
     round that any worker was asked to draft; `asked_ns`, when the oldest round without an answer was asked for;
-    `lost_ns`, since when a lost worker has cost the request its proposals.
+    `lost_ns`, since when a lost worker has cost the request its proposals; `worker`, who was asked last, and `steps`,
+    how often since it has opened the lease.
     """
 
     slot: int
@@ -84,6 +94,8 @@ class DraftLease:
     asked_ns: int | None = None
     lost_ns: int | None = None
     answer_scope: int | None = None
+    worker: WorkerTotals | None = None
+    steps: int = 0
 
     def open_slot(self) -> int:
         """`wire` of a lease that is open."""
@@ -109,6 +121,10 @@ class DraftLease:
     def is_too_long(self) -> bool:
         """Whether it gets no drafts, probably for its length: the worker's context is shorter, or takes it too long."""
         return self.losses > 0 and self.known - self.start >= LONG_CONTEXT
+
+    def intake_ns(self) -> int:
+        """How long a worker that the lease has come to by choice is left alone with its text."""
+        return int(NS * LOSS_PAUSE_S * min((self.known - self.start) / PAUSE_ROWS, MOST_PAUSES))
 
     def pause_ns(self) -> int:
         """How long to leave the slot alone: nothing after one loss, then doubling."""
@@ -163,7 +179,7 @@ class WorkerStatus:
     wire_version: str | None = None
     slots: int | None = None
     epoch: str | None = None
-    place: Literal["own", "remote"] = "remote"
+    place: WorkerPlace = "remote"
     is_used: bool = True
     note: str | None = None
     round_trip_ms: float | None = None
@@ -171,85 +187,3 @@ class WorkerStatus:
     accepted: int = 0
     gain: float | None = None
     freed_bytes: int | None = None
-
-
-class DraftSource(Protocol):
-    """Where drafts come from. Owned by the engine thread; only `collect` may block, and no call raises for a worker's
-    fault. Three totals are cleared by who reads them: `discards`, proposals that were asked for and never became ready,
-    by cause; `takeovers`, leases that went to another worker, by cause; `respeculations`, for each request whose worker
-    was lost, the seconds from then to its next proposal.
-    """
-
-    discards: Counter[str]
-    takeovers: Counter[str]
-    respeculations: list[float]
-
-    @property
-    def up(self) -> bool:
-        """Whether some worker has accepted."""
-
-    @property
-    def reconnects(self) -> int:
-        """How often a link was lost and came back, since start."""
-
-    @property
-    def generation_bumps(self) -> int:
-        """Slot generations that went up, since start."""
-
-    @property
-    def sent_bytes(self) -> int:
-        """Of the frames for requests, since start."""
-
-    @property
-    def last_error(self) -> str | None:
-        """What a person should know, None when all is well."""
-
-    @property
-    def workers(self) -> tuple[WorkerStatus, ...]:
-        """All workers; may be read from any thread."""
-
-    @property
-    def drops(self) -> Mapping[str, int]:
-        """Frames dropped by cause since start."""
-
-    def pump(self) -> None:
-        """Take what has arrived, let timers run, reconnect when it is time. Never blocks."""
-
-    def close(self) -> None:
-        """Give every lease back and close the sockets."""
-
-    def wait_up(self, timeout_s: float) -> bool:
-        """Wait, from another thread than the engine's, until a worker has accepted."""
-
-    def lease(self, lease: DraftLease) -> None:
-        """Take a lease for a request; a worker opens it as soon as one can."""
-
-    def release(self, lease: DraftLease) -> None:
-        """The request is over."""
-
-    def feed(self, lease: DraftLease) -> None:
-        """Send context rows ahead of the first STEP, as far as credit goes."""
-
-    def pace(self, rows: int | None) -> None:
-        """Until the next call, send each worker at most so many context rows; None, as at first, for no limit."""
-
-    def depth_limit(self, lease: DraftLease) -> int:
-        """Deepest proposal that the lease's worker takes; 0 while it is not there."""
-
-    def refusal(self, lease: DraftLease, asked: Sequence[DraftLease]) -> str:
-        """Why no STEP may ask for this lease now, beside those `asked` already; empty when one may."""
-
-    def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
-        """Ask for all requests' proposals; `refusal` must have been empty for each."""
-
-    def collect(self, round_: DraftRound) -> dict[int, ProposalReady]:
-        """Proposals by slot, once every awaited slot has answered or the round's deadline is over."""
-
-    def proposal_keys(self, request: DraftRequest) -> Keys:
-        """The key under which the worker draws what the request's last STEP asked for."""
-
-    def invalid(self, lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:
-        """The lease's worker sent what passes every checksum and is wrong: quarantine this worker process."""
-
-    def distrusts(self, lease: DraftLease) -> bool:
-        """Whether the worker process that the lease's last STEP went to has been found out since."""

@@ -13,7 +13,7 @@ from dspark.process.refusals import ModelNames
 from dspark_proto import HelloParameters
 from dspark_proto.transports.base import ClientTransport
 from dspark_spark.drafting.draft_link import DraftLink
-from dspark_spark.drafting.leases import NS, DraftLease, WorkerState, WorkerStatus
+from dspark_spark.drafting.leases import NS, DraftLease, WorkerPlace, WorkerState, WorkerStatus
 from dspark_spark.drafting.link.records import LinkCounts
 
 LATE_ROUNDS = 2
@@ -36,6 +36,7 @@ class Member:
     connect: Callable[[], ClientTransport]
     drafter: str = ""
     target: str = ""
+    place: WorkerPlace = "remote"
 
     @property
     def key(self) -> tuple[str, str]:
@@ -50,18 +51,24 @@ class Member:
     ) -> DraftLink:
         """Open the transport, and a link on it. Raises TransportError."""
         names = ModelNames(self.target, self.drafter)
-        return DraftLink(
+        link = DraftLink(
             self.address, self.parameters, self.deadline_ms, None, now_ns, quarantine, self.connect, names, counts
         )
+        link.health.totals.place = self.place
+        return link
 
 
 @dataclass(slots=True, eq=False)
 class PoolWorker:
-    """A member, its link, and its health. leaving: it is no member any more, and goes when its rounds are over."""
+    """A member, its link, and its health. leaving: it is no member any more, and goes when its rounds are over.
+
+    is_used: False where the pool's choice prefers others. It then gets only the leases that those cannot take.
+    """
 
     member: Member
     link: DraftLink
     leaving: bool = False
+    is_used: bool = True
     rest_until_ns: int = 0
     late_rounds: int = 0
 
@@ -91,8 +98,7 @@ class PoolWorker:
         return "late" if state == "up" and now < self.rest_until_ns else state
 
     def status(self, now: int) -> WorkerStatus:
-        link = self.link
-        return WorkerStatus(self.member.address, self.state(now), link.held, link.last_error, *link.health.far_end)
+        return self.link.health.status(self.state(now), self.link.held, self.link.last_error)
 
 
 @dataclass(slots=True, eq=False)
@@ -101,6 +107,7 @@ class Seat:
 
     worker: who drafts for it now, None while it waits for room. last: who did before, and `cause`, why it left.
     idle_ns: since when its worker has not been ready for a STEP. move_ns: not to be moved for its own losses before.
+    is_outdated: the pool's choice has changed since it was placed.
     """
 
     lease: DraftLease
@@ -109,3 +116,4 @@ class Seat:
     cause: str = ""
     idle_ns: int | None = None
     move_ns: int = 0
+    is_outdated: bool = False

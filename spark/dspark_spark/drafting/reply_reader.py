@@ -10,8 +10,9 @@ from dspark.sampling.audit import AuditPlan, all_sound
 from dspark.sampling.dyadic import CertainRows, RowError
 from dspark.sampling.philox import Domain
 from dspark_proto import ProposalReady
-from dspark_spark.drafting.leases import DraftRequest, DraftSource
+from dspark_spark.drafting.leases import DraftRequest
 from dspark_spark.drafting.proposals import Proposal, RowTable, audit_proposal, read_proposal, read_tokens
+from dspark_spark.drafting.source import DraftSource
 
 
 @dataclass(slots=True)

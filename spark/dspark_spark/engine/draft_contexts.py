@@ -9,7 +9,7 @@ from dspark.models.segments import Taps
 from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
 from dspark_spark.drafting.client import DraftClient
-from dspark_spark.drafting.leases import DraftSource
+from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE
 from dspark_spark.engine.sequence import Sequence

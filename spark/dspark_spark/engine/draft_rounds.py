@@ -41,6 +41,9 @@ class DraftRounds:
         self.rest = Rest(self._rows_are_dear)
         self._client, self._link = client, client.link if client else None
         self.deepest, self._groups, self._planner = depth, groups, planner
+        self.choice = client.link.choice if client else None
+        if self.choice is not None and planner is not None:
+            self.choice.rules.on_change = planner.forget_drafter
 
     def start(self, decoding: list[Sequence], tally: Tally, joining: list[Sequence]) -> list[GroupRound]:
         """Start a round for requests that have none under way; returns the rounds to verify in this turn.
@@ -89,6 +92,8 @@ class DraftRounds:
         for sequence, _ in round_.batch.decoding:
             depth = len(proposals[sequence.slot].tokens) if sequence.slot in proposals else 0
             deepest = max(deepest, depth)
+            if depth and sequence.lease and sequence.lease.worker:
+                sequence.lease.worker.drafted += depth
             if self._counts_late:
                 tally.drafted += depth
                 sequence.counters.drafted += depth

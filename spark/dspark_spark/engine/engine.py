@@ -33,8 +33,9 @@ from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import NothingLeftError, PolicyError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.startup.speculative import CopySettings, ResolvedDrafter
-from dspark_spark.drafting.leases import NS, DraftSource
+from dspark_spark.drafting.leases import NS
 from dspark_spark.drafting.proposals import Proposal
+from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
@@ -356,6 +357,8 @@ class Engine:
         if self.planner is not None and turn.outcomes and batch.decoding and self.rounds.rest.is_timed:
             refused = self.link is not None and "draft_failed" in self.link.discards
             self.planner.timed(turn.times(laps, refused=refused))
+        if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
+            turn.tell(self.rounds.choice, laps, self._tally.target_only, rests=self.rounds.rest.rests)
         self._report(laps)
         return Stage.ADMIT
 
@@ -426,6 +429,8 @@ class Engine:
             delivered = min(accepted, len(sequence.tokens) - before)  # not those behind the end of the text
             sequence.counters.judged(len(proposal.tokens), delivered)
             self._tally.judged(len(proposal.tokens), delivered, copied=proposal.copied)
+            if not proposal.copied and sequence.lease and sequence.lease.worker:
+                sequence.lease.worker.accepted += delivered
         if isinstance(delta, Delta) and delta.finish_reason is not None:
             if outcome.taps is not None and self.model.description.rollback is not None:
                 self._advance(outcome, before, 0)  # the state before its anchor is out of reach

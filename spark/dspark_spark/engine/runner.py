@@ -104,6 +104,7 @@ class EngineRunner:
                     raise self.failure
                 if not self.turn():
                     self._profile_while_idle()
+                    any(sounding.take(self._is_idle) for sounding in (self.link.soundings if self.link else ()))
                     self.on_idle()
                 elif self.core.planner is not None and self.core.planner.doubts_profile:
                     self._publish()
@@ -116,10 +117,13 @@ class EngineRunner:
         finally:
             self._shut_down(end)
 
+    def _is_idle(self) -> bool:
+        return not (len(self._inbox) or self._stop.is_set())
+
     def _profile_while_idle(self) -> None:
         """A request that arrives meanwhile waits for one pass at most."""
         planner = self.core.planner
-        while planner is not None and not (len(self._inbox) or self._stop.is_set()) and planner.refine():
+        while planner is not None and self._is_idle() and planner.refine():
             if self.link is not None:
                 self.link.pump()
             self._publish()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import cast
@@ -15,6 +16,7 @@ from dspark.sampling.processors import LogitsError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.sampling.verify import Verdict, verify_greedy
 from dspark.startup.speculative import RejectionMethod
+from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import judge, sample
@@ -83,6 +85,16 @@ class Turn:
         if self.asked and not too_long:
             times.draft_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
         return times
+
+    def tell(self, choice: DrafterChoice, laps: Mapping[str, float], without: Counter[str], *, rests: bool) -> None:
+        """What the choice of the drafter learns from it. without: the requests that had no drafts, by cause."""
+        if self.asked:
+            asked = [request.lease for round_ in self.due for request in round_.asked.values()]
+            wait_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
+            target_s = laps["verify"] + laps.get("sample", 0.0)
+            choice.timed(asked, wait_s, target_s, self.drafted, is_lost=without["discarded"] > 0)
+        elif rests or without["no_lease"]:
+            choice.rules.went_without()
 
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""

@@ -290,7 +290,7 @@ class Metrics:
             self._pool_workers.labels(state)
         self._pool_leases = self._gauge("pool_leases", "Requests that a worker drafts for", "worker")
         self._takeovers = self._counter("lease_takeovers", "Leases that went to another worker, by cause", "cause")
-        for cause in ("worker_down", "draining", "quarantined", "late", "refused"):
+        for cause in ("worker_down", "draining", "quarantined", "late", "refused", "chosen"):
             self._takeovers.labels(cause)
         self._respeculate = self._histogram(
             "request_respeculate_seconds", "Loss of a request's worker to its next proposal", _RECOVERY_SECONDS

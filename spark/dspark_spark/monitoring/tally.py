@@ -11,7 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from operator import add
 
-from dspark_spark.drafting.leases import DraftSource, WorkerStatus
+from dspark_spark.drafting.leases import WorkerStatus
+from dspark_spark.drafting.source import DraftSource
 from dspark_spark.monitoring.metrics import NO_COPIES, CopyCounts, Metrics, RoundRecord
 
 

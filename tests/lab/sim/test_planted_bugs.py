@@ -35,6 +35,7 @@ CAUGHT = {
     "waiting-stays": (0, "drop", "wrong_tokens"),
     "cut-front": (3, "drop", "corrupt_accepted,stale_accepted"),
     "endless-rest": (10, "drop", "not_live"),
+    "hasty-choice": (1, "drop", "leaked"),
     "kept-fillers": (19, "drop", "corrupt_accepted"),
     "one-scope": (4, "drop", "wrong_context"),
     "unsure-copy": (8, "slow_rank", "wrong_tokens"),

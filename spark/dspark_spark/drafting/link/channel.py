@@ -14,6 +14,7 @@ from dspark_proto import (
     VerifierConnection,
 )
 from dspark_proto.transports.base import ClientTransport, HasBacklog, Knocks
+from dspark_spark.drafting.leases import WorkerTotals
 from dspark_spark.drafting.link.guard import Reopening
 from dspark_spark.drafting.link.journal import Journal
 from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
@@ -43,7 +44,7 @@ class Channel:
         self.up = False
         self.last_error: str | None = None
         self.counts = counts
-        self.health = LinkHealth()
+        self.health = LinkHealth(counts.by_worker.setdefault(address, WorkerTotals(address)))
         self.journal = Journal(address, now_ns)
         self._connect = connect
         self._flows = True

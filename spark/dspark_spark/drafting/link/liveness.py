@@ -44,6 +44,7 @@ class Liveness:
 
     def take_pong(self, nonce: int, load_permille: int) -> None:
         """Others hold what the worker reports, less what we held at that PING."""
+        self._channel.health.pong_nonce = nonce
         for sent, own in reversed(self._pings):
             if sent == nonce:
                 self._channel.health.others_load = max(0.0, load_permille / 1000 - own)

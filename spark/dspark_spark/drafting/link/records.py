@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
+from dspark_spark.drafting.leases import WorkerState, WorkerStatus, WorkerTotals
+
 FarEnd = tuple[str | None, int | None, str | None]
-"""The last fields of a `WorkerStatus`."""
+"""`wire_version`, `slots` and `epoch` of a `WorkerStatus`."""
 
 
 @dataclass(slots=True)
@@ -19,13 +21,31 @@ class LinkCounts:
     reconnects: int = 0
     generation_bumps: int = 0
     sent_bytes: int = 0
+    by_worker: dict[str, WorkerTotals] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class LinkHealth:
     """How one worker does; a pool compares its workers by it."""
 
+    totals: WorkerTotals
     far_end: FarEnd = (None, None, None)
     others_load: float = 0.0  # share of the worker that other verifiers held at its last PONG, 0 to 1
     failures: int = 0  # exceptions that nobody foresaw, since the worker answered a round
     late_rounds: int = 0  # in a row, over all leases, since this worker process answered one
+    pong_nonce: int = 0  # of the last one
+    round_trip_ms: float | None = None
+
+    def status(self, state: WorkerState, leases: int, last_error: str | None) -> WorkerStatus:
+        own = self.totals
+        return WorkerStatus(
+            own.address,
+            state,
+            leases,
+            last_error,
+            *self.far_end,
+            place=own.place,
+            round_trip_ms=self.round_trip_ms if self.far_end[0] else None,
+            drafted=own.drafted,
+            accepted=own.accepted,
+        )

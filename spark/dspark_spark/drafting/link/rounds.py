@@ -115,7 +115,8 @@ class Rounds:
         if request.round <= lease.asked_round:
             self._channel.counts.discards["round_used"] += 1
             return False
-        lease.asked_round = request.round
+        lease.asked_round, lease.worker = request.round, self._channel.health.totals
+        lease.steps += 1
         if lease.asked_ns is None:
             lease.asked_ns = self._liveness.probed_ns
         self.awaited[lease.slot] = round_

@@ -111,7 +111,7 @@ class SlotTable:
             return
         wire = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
         lease.replied = lease.restart = False
-        lease.resumed = lease.drafted_at = 0
+        lease.resumed = lease.drafted_at = lease.steps = 0
         start, start_digest = self._credit.origin(lease)
         try:
             frame = self._channel.connection.open(

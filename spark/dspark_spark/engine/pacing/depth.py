@@ -297,6 +297,10 @@ class DepthPlanner:
         self._requests.pop(slot, None)
         self._standing = [plan for plan in self._standing if slot not in plan.limits]
 
+    def forget_drafter(self) -> None:
+        """Another worker drafts from now on: what drafting took, gained and lost says nothing about that one."""
+        self._kinds.clear()
+
     def timed(self, turn: TurnTimes) -> None:
         """Learn from the turn's times, and book what its drafts have gained."""
         times, kind = self._step_times(), self._kind

@@ -1,0 +1,1 @@
+"""How `dspark serve` chooses between its own drafter and those of other machines."""

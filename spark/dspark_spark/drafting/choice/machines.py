@@ -1,0 +1,118 @@
+"""Keeps a choosing pool's members in step with the machines that are there, and starts and ends the own drafter.
+
+All of that may block, so it has a thread of its own, and no request waits for it.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol
+
+from dspark.process import logs
+from dspark_spark.drafting.draft_pool import DraftPool
+from dspark_spark.drafting.leases import WorkerStatus
+from dspark_spark.drafting.pool_members import Member
+
+logger = logging.getLogger(__name__)
+
+PERIOD_S = 0.25
+
+
+class OwnDrafter(Protocol):
+    """The workers that a server runs itself. Their endpoints stay the same through every start."""
+
+    @property
+    def endpoints(self) -> Sequence[str]: ...
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether they have listened since their start."""
+
+    def start(self) -> None:
+        """Unless they run. Returns at once."""
+
+    def stop(self) -> int | None:
+        """End them. Returns the bytes of memory that this frees, if the system tells."""
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """A paired machine. row: what is known of it. endpoint: where it drafts, None while it is not ready to."""
+
+    row: WorkerStatus
+    endpoint: str | None = None
+
+
+class Machines:
+    """named: members that are always there. member_at: makes one for an endpoint on this machine."""
+
+    def __init__(
+        self,
+        pool: DraftPool,
+        own: OwnDrafter | None,
+        named: Sequence[Member],
+        joined: Callable[[], Sequence[Joined]],
+        member_at: Callable[[str], Member],
+    ) -> None:
+        """Raises TransportError for a named member that cannot be used."""
+        assert pool.choice is not None
+        self._pool, self._choice, self._own = pool, pool.choice, own
+        self._named, self._joined, self._member_at = named, joined, member_at
+        self._listed: dict[str, Member] = {}
+        self._is_ended = False
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="drafting-machines", daemon=True)
+        pool.set_members(named)
+
+    def start(self) -> None:
+        self.look()
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread. Safe to call twice, and before `start`."""
+        self._stop.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _run(self) -> None:
+        while not self._stop.wait(PERIOD_S):
+            try:
+                self.look()
+            except Exception:  # such as a system that has no room for another process now
+                logger.exception("the drafters could not be changed")
+                self._stop.wait(100 * PERIOD_S)
+
+    def look(self) -> None:
+        machines = [*self._own_machines(), *self._joined()]
+        listed = {
+            one.row.address: self._listed.get(one.row.address)
+            or replace(self._member_at(one.endpoint), address=one.row.address, place=one.row.place)
+            for one in machines
+            if one.endpoint is not None
+        }
+        self._choice.outside = {one.row.address: one.row for one in machines}
+        if listed.keys() != self._listed.keys():
+            self._pool.set_members([*self._named, *listed.values()])
+            self._listed = listed
+
+    def _own_machines(self) -> list[Joined]:
+        """The own drafter is ended only once the pool has let it go, so that no round is lost."""
+        own, is_wanted = self._own, self._choice.rules.wants_own
+        if own is None:
+            return []
+        if is_wanted:
+            own.start()
+            self._is_ended, self._choice.freed_bytes = False, None
+        elif not self._is_ended and not any(self._is_member(endpoint) for endpoint in own.endpoints):
+            self._is_ended, self._choice.freed_bytes = True, (freed := own.stop())
+            frees = f", which frees {freed / 2**20:.0f} MiB" if freed else ""
+            logger.info("the own drafter is ended%s", frees, extra=logs.event("own_ended"))
+        note = "It is starting." if is_wanted else "It is ended to free its memory, since another machine drafts."
+        row = WorkerStatus("", "connecting" if is_wanted else "ended", 0, None, place="own", note=note)
+        return [Joined(replace(row, address=one), one if is_wanted and own.is_ready else None) for one in own.endpoints]
+
+    def _is_member(self, address: str) -> bool:
+        return address in self._listed or any(row.address == address for row in self._pool.shown)

@@ -1,0 +1,113 @@
+"""A choosing pool under a real engine: the text stays the same, and no round is lost to a change of the drafter."""
+
+from dataclasses import replace
+
+import pytest
+
+from dspark_spark.drafting.choice import rules
+from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
+from dspark_spark.drafting.choice.machines import Joined, Machines
+from dspark_spark.drafting.draft_pool import DraftPool
+from dspark_spark.drafting.leases import WorkerStatus
+from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import Metrics
+from tests.pool_helpers import PROMPT
+from tests.rig import CLOCK, LENGTH, PoolRig, Wire, build_rig, plain_settings
+
+pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
+KINDS = ({}, {"temperature": 1.0, "seed": 7, "lane": "match"})
+
+
+class Served:
+    """Also the server's own drafter. The laptop's rounds take `link_ms`, and a pass 10 ms."""
+
+    endpoints = ("own",)
+
+    def __init__(self, parts, link_ms=0, **settings):
+        self.parts, self.link_ms, self.is_ready, self.is_away, self.wires = parts, link_ms, False, False, {}
+        pool = DraftPool([], CLOCK.now_ns, DrafterChoice(has_own=True, in_passes=False))
+        sizes = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, **settings)
+        self.core = Engine(parts.model, parts.tokenizer, sizes, parts.drafter, pool, lambda rows: 0.01)
+        self.rig = PoolRig(parts, EngineRunner(self.core, Metrics(parts.drafter.depth)), None)
+        self.machines = Machines(pool, self, [], self.joined, self.member_at)
+        self._step, self._now_ns, self.core.step = self.core.step, 0, self.step
+
+    def step(self, events, _real_ns):
+        lap, is_far = self.core.stopwatch.lap, self.rows().get("laptop", WorkerStatus("", "away", 0, None)).leases > 0
+        self._now_ns += 10**6 * {"verify": 10, "link": self.link_ms * is_far}.get(lap, 0)
+        return self._step(events, self._now_ns)
+
+    def start(self):
+        self.is_ready = True
+
+    def stop(self):
+        assert self.wires["own"].closed
+        self.is_ready = False
+        return 1234
+
+    def joined(self):
+        row = WorkerStatus("laptop", "away" if self.is_away else "connecting", 0, None, note="Not yet.")
+        return [Joined(row, None if self.is_away else "laptop")]
+
+    def member_at(self, endpoint):
+        self.wires[endpoint] = Wire(self.parts.worker(step_deadline_ms=600_000))
+        return replace(self.rig.member(self.wires[endpoint]), address=endpoint)
+
+    def rows(self):
+        return {row.address: row for row in self.rig.pool.workers}
+
+    def until(self, condition):
+        for _ in range(400):
+            self.machines.look()
+            self.rig.engine.turn()
+            CLOCK.advance(0.1)
+            if condition():
+                return
+        raise AssertionError(self.rows())
+
+    def ask(self):
+        self.until(lambda: [row.state for row in self.rows().values()] == ["up", "up"])
+        return [self.rig.ask(PROMPT, max_tokens=200, **kind) for kind in KINDS]
+
+
+@pytest.fixture(scope="module")
+def alone(parts):
+    rig = build_rig(parts)
+    return [rig.answer(PROMPT, max_tokens=200, speculate=False, **kind).ids for kind in KINDS]
+
+
+@pytest.mark.parametrize("groups", [1, 2])
+def test_there_and_back(parts, alone, groups, monkeypatch):
+    monkeypatch.setattr(rules, "ROUNDS", 4)
+    monkeypatch.setattr(rules, "AWAY_S", 0.5)
+    served = Served(parts, request_groups=groups)
+    readers, rig = served.ask(), served.rig
+    served.until(lambda: not served.is_ready)
+    own, laptop = served.rows().values()
+    assert (own.place, own.state, own.is_used, own.last_error) == ("own", "ended", False, None)
+    assert (laptop.is_used, laptop.note, laptop.gain, laptop.freed_bytes) == (True, None, 1.0, 1234)
+    assert min(own.drafted, laptop.drafted) > 0
+    served.is_away = True
+    served.until(lambda: served.rows()["own"].drafted > own.drafted)
+    assert (served.rows()["laptop"].is_used, served.rows()["laptop"].freed_bytes) == (False, None)
+    assert not any(reader.finish for reader in readers)
+    rig.finish(*readers)
+    assert [reader.ids for reader in readers] == alone
+    assert rig.labelled("proposal_discards_total") == {}
+    assert rig.labelled("lease_takeovers_total")["chosen"] == 4
+    for count in "drafted", "accepted":
+        of_requests = sum(getattr(reader.last.stats, count) for reader in readers)
+        assert sum(getattr(row, count) for row in served.rows().values()) == of_requests > 0
+
+
+def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_own_drafter(parts, alone):
+    served = Served(parts, link_ms=200, adaptive_depth=True)
+    readers = served.ask()
+    served.until(lambda: served.rows()["laptop"].gain is not None)
+    own, laptop = served.rows().values()
+    assert (served.is_ready, own.is_used, laptop.is_used) == (True, True, False)
+    assert laptop.gain < 0.1
+    assert laptop.note.startswith("It is not used, because with it answers were only 0.0")
+    served.rig.finish(*readers)
+    assert [reader.ids for reader in readers] == alone

@@ -1,0 +1,143 @@
+"""The choice between the own drafter and other machines, on a clock and with waits that the test makes up."""
+
+import logging
+from random import Random
+
+import pytest
+
+from dspark_spark.drafting.choice import rules
+from dspark_spark.drafting.choice.rules import OWN, Rules
+
+PASS_S, DRAFT_S, LOADING_S = 0.35, 0.015, 4.0
+
+
+class Server:
+    """links: the round trip of each machine that is there, in ms. slowness: of a machine's passes."""
+
+    def __init__(self, seed=0, *, pings=True, has_own=True):
+        self.rules, self.rng, self.pings = Rules(has_own=has_own, in_passes=True), Random(seed), pings
+        self.links, self.slowness, self.asked = {}, {}, []
+        self.now_s, self.own_from_s, self.starts, self.changes = 1e4, 0.0 if has_own else None, 0, 0
+
+    def look(self):
+        up = {name: ms if self.pings else None for name, ms in self.links.items()}
+        if self.own_from_s is not None and self.now_s >= self.own_from_s:
+            up[OWN] = None
+        self.changes += self.rules.look(self.now_s, up)
+        if not self.rules.wants_own:
+            self.own_from_s = None
+        elif self.own_from_s is None:
+            self.own_from_s, self.starts = self.now_s + LOADING_S, self.starts + 1
+        return sorted(self.rules.used & up.keys())
+
+    def rounds(self, count):
+        for _ in range(count):
+            used, wait_s, depth = self.look(), 0.0, self.rng.randint(1, 6)
+            if used:
+                self.asked.append(name := self.rng.choice(used))
+                wait_s = depth * DRAFT_S * self.slowness.get(name, 1) * self.rng.uniform(0.8, 1.2)
+                wait_s += self.links.get(name, 0) / 1e3 + (self.rng.random() < 0.01) * 0.3
+                self.rules.timed({name}, wait_s, PASS_S * self.rng.uniform(0.85, 1.15), depth, is_lost=False)
+            self.now_s += PASS_S + wait_s
+        return self
+
+    def seconds(self, seconds):
+        until = self.now_s + seconds
+        while self.now_s < until:
+            self.rounds(1)
+        return self
+
+    def kept(self, name="far"):
+        self.links[name] = 1
+        self.rounds(3 * rules.ROUNDS)
+        assert (name in self.rules.used, self.rules.wants_own) == (True, False)
+        return self
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_an_equal_machine_drafts_first_and_for_good(seed):
+    server = Server(seed).kept().rounds(1500)
+    assert (server.asked[0], server.asked.count(OWN), server.starts) == ("far", rules.ROUNDS, 0)
+    assert server.rules.standings["far"].gain == pytest.approx(1, abs=0.06)
+
+
+@pytest.mark.parametrize(("round_trip_ms", "slowness"), [(100, 1), (1, 3)])
+def test_a_slower_one_is_tried_rarely_and_explained_once(round_trip_ms, slowness, caplog):
+    server = Server(pings=False)
+    server.links["far"], server.slowness["far"] = round_trip_ms, slowness
+    with caplog.at_level(logging.INFO):
+        server.seconds(3600)
+    assert server.asked.count("far") == 3 * rules.ROUNDS  # at once, after ten minutes, and twenty more
+    assert (server.rules.used, server.rules.wants_own, server.starts) == ({OWN}, True, 0)
+    (line,) = caplog.messages
+    assert line.startswith("far is not used, because with it answers were only 0.")
+
+
+def test_a_long_round_trip_costs_no_round_and_a_short_one_brings_the_machine_in():
+    server = Server().rounds(rules.ROUNDS)
+    server.links["far"] = 120
+    server.rounds(500)
+    assert "far" not in server.asked
+    assert "takes 120 ms" in server.rules.standings["far"].why_not
+    assert server.kept().rules.standings["far"].why_not is None
+
+
+def test_a_machine_that_was_set_aside_is_tried_soon_once_its_link_is_better():
+    server = Server()
+    server.links["far"] = 100
+    assert server.seconds(60).rules.standings["far"].verdict == "aside"
+    server.kept()
+
+
+def test_the_own_drafter_starts_only_if_the_machine_stays_away():
+    server = Server().kept()
+    server.links.clear()
+    server.seconds(rules.AWAY_S - 1).kept()
+    assert server.starts == 0
+    server.links.clear()
+    server.seconds(rules.AWAY_S + LOADING_S + 2)
+    assert (server.starts, server.asked[-1]) == (1, OWN)
+    server.seconds(rules.STAY_S).kept()
+
+
+def test_a_machine_that_keeps_leaving_starts_the_own_drafter_ever_more_rarely():
+    server = Server().kept()
+    for _ in range(100):
+        server.links.clear()
+        server.seconds(10).links["far"] = 1
+        server.seconds(26)
+    assert 3 <= server.starts <= 8
+
+
+@pytest.mark.parametrize("pings", [True, False])
+def test_a_machine_that_turns_slow_loses_its_place(pings):
+    server = Server(pings=pings).kept().rounds(200)
+    server.links["far"] = 100
+    server.rounds(150)
+    assert (server.rules.used, server.starts) == ({OWN}, 1)
+
+
+def test_also_where_drafting_comes_to_rest_after_three_rounds():
+    server = Server(pings=False).kept().rounds(200)
+    server.links["far"] = 900
+    for _ in range(2):
+        server.rounds(3)
+        for _ in range(rules.DRY_TURNS):
+            server.rules.went_without()
+    assert server.rounds(40).rules.used == {OWN}
+
+
+def test_of_two_machines_only_the_slow_one_is_set_aside_and_the_own_drafter_stays_ended():
+    server = Server(pings=False).kept().rounds(200).kept("second")
+    assert server.rules.used == {"far", "second"}
+    server.links["third"] = 100
+    server.rounds(50)
+    assert (server.rules.used, server.starts) == ({"far", "second"}, 0)
+
+
+def test_without_an_own_drafter_any_machine_will_do():
+    server = Server(has_own=False)
+    server.links["far"] = 100
+    assert server.rounds(100).asked == ["far"] * 100
+    server.links.clear()
+    assert server.seconds(60).starts == 0
