@@ -33,6 +33,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
@@ -117,7 +118,13 @@ class DraftPool:
 
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
-        return self.shown if self.choice is None else self.choice.rows(self.shown, self._counts.by_worker)
+        """With the totals as they are now: a client that has its answer finds it counted."""
+        return tuple(
+            replace(row, drafted=own.drafted, accepted=own.accepted)
+            if (own := self._counts.by_worker.get(row.address))
+            else row
+            for row in (self.shown if self.choice is None else self.choice.rows(self.shown))
+        )
 
     @property
     def soundings(self) -> list[Sounding]:

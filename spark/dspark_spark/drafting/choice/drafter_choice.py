@@ -42,16 +42,14 @@ class DrafterChoice:
             drafters = {_name(lease.worker) for lease in asked if lease.worker is not None}
             self.rules.timed(drafters, wait_s, target_s, depth, is_lost=is_lost)
 
-    def rows(self, members: Sequence[WorkerStatus], totals: Mapping[str, WorkerTotals]) -> tuple[WorkerStatus, ...]:
+    def rows(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:
         """For any thread."""
         outside = dict(self.outside)
         rows = [
             replace(row, round_trip_ms=outside.pop(row.address, row).round_trip_ms or row.round_trip_ms)
             for row in members
         ]
-        for row in outside.values():
-            counted = totals.get(row.address) or WorkerTotals(row.address)
-            rows.append(replace(row, drafted=counted.drafted, accepted=counted.accepted))
+        rows += outside.values()
         return tuple(sorted(map(self._explained, rows), key=lambda row: (row.place, row.address)))
 
     def _explained(self, row: WorkerStatus) -> WorkerStatus:
