@@ -189,7 +189,7 @@ def test_a_guest_gets_what_its_worker_reads_and_little_else(
     assert workers[0]["HF_HUB_OFFLINE"] == "1"
 
 
-def test_identities_of_whole_files_take_whole_files(two, workers, packed_pair):
+def test_identities_of_whole_files_match_too(two, workers, packed_pair):
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)}, replace(MACHINE, digest_whole_files=True))
     two.join()
     two.reach("ready")
@@ -301,11 +301,12 @@ def test_the_hub_comes_first_and_sees_no_token(trouble, two, workers, packed_pai
     two.join()
     two.reach("ready")
     assert_matches(two, workers[0])
-    of_drafter = sum(piece.size for file in two.offer.task.drafter_files for piece in file.pieces)
+    elsewhere = sum(piece.size for _, file in two.offer.task.files() if not file.origin for piece in file.pieces)
+    assert 0 < elsewhere < two.offer.task.size - 50_000
     assert set(tokens) == (set() if trouble == "cached" else {None})
-    assert (sum(two.sent) == of_drafter) == (trouble in (None, "cached"))
+    assert (sum(two.sent) == elsewhere) == (trouble in (None, "cached"))
     if trouble is None:
-        assert sum(hub.sent) == two.offer.task.size - of_drafter
+        assert sum(hub.sent) == two.offer.task.size - elsewhere
         hub_api.listing("org/Tiny")
         assert tokens[-1] == "Bearer hf_of_the_guest"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import socket
 import threading
@@ -33,7 +34,7 @@ class Offer:
 
     def __init__(self) -> None:
         self.task: Task | None = None
-        self._pieces: dict[bytes | None, tuple[Path, int, int]] = {}
+        self._pieces: dict[bytes | None, tuple[Path | bytes, int, int]] = {}
         self.services: dict[str, Service] = {PIECE: self._give}
 
     @contextmanager
@@ -62,6 +63,7 @@ class Offer:
             except Exception as error:  # its guests would otherwise wait for ever, without a word
                 task = task.model_copy(update={"reason": shown(" ".join(str(error).split()) or repr(error))})
                 may_pass = not isinstance(error, _NothingToDraftError)
+            gc.collect()  # a GGUF's vocabulary is held by cycles
             if stop.is_set():
                 return
             if (task := task.numbered()) != self.task:
@@ -114,7 +116,7 @@ class _NothingToDraftError(UserError):
     """That stays so while this server runs."""
 
 
-def _send(own: socket.socket, path: Path, offset: int, size: int) -> None:
+def _send(own: socket.socket, path: Path | bytes, offset: int, size: int) -> None:
     from dspark.app.joining.task_files import chunks
 
     with own, suppress(OSError):

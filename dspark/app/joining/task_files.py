@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -24,8 +25,9 @@ from dspark_proto.join.task import BLOCK_BYTES, DESCRIPTIONS, PIECE_BYTES_MAX, F
 CHUNK_BYTES = 1 << 17
 
 Wanted = Callable[[str], bool]
-Sources = dict[File, Path]
-"""The files of one model, and where each lies on this disk."""
+Source = Path | bytes
+"""A file on this disk, or the content of one that is made for the task."""
+Sources = dict[File, Source]
 
 
 def own_folder(name: str) -> Path:
@@ -35,9 +37,9 @@ def own_folder(name: str) -> Path:
     return Path(constants.HF_ASSETS_CACHE, "dspark", name)
 
 
-def chunks(path: Path, offset: int, size: int) -> Iterator[bytes]:
+def chunks(source: Source, offset: int, size: int) -> Iterator[bytes]:
     """They end early if the file does. Raises OSError."""
-    with path.open("rb", buffering=0) as file:
+    with io.BytesIO(source) if isinstance(source, bytes) else source.open("rb", buffering=0) as file:
         file.seek(offset)
         while chunk := file.read(min(size, CHUNK_BYTES)):
             size -= len(chunk)
@@ -53,13 +55,14 @@ def digest_of(path: Path, offset: int, size: int) -> bytes:
 
 def of_pair(target: Path, needs: Needs, whole: bool) -> tuple[Sources, Sources]:
     """The target's and the drafter's. whole: for identities of whole files. Raises UserError, OSError, ValueError."""
-    if needs.own.resolve() == target.resolve():
-        return _of_model(target, lambda name: needs.of_target(name) or needs.of_own(name), whole), {}
-    return _of_model(target, needs.of_target, whole), _of_model(needs.own, needs.of_own, whole)
+    if needs.own.resolve() != target.resolve():
+        return _of_model(target, needs.of_target, whole, True), _of_model(needs.own, needs.of_own, whole, needs.is_head)
+    return _of_model(target, lambda name: needs.of_target(name) or needs.of_own(name), whole, needs.is_head), {}
 
 
-def _of_model(path: Path, wanted: Wanted, whole: bool) -> Sources:
-    described: dict[str, Path] = {}
+def _of_model(path: Path, wanted: Wanted, whole: bool, is_outline: bool) -> Sources:
+    """is_outline: a worker opens it as one, and so takes a folder's identity from a record, and not from its bytes."""
+    described: dict[str, Source] = {}
     if is_gguf(path):  # its own name may be anything
         count = len(parts := gguf_paths(path))
         weights = {f"model-{n:05}-of-{count:05}.gguf" if count > 1 else "model.gguf": p for n, p in enumerate(parts, 1)}
@@ -68,18 +71,25 @@ def _of_model(path: Path, wanted: Wanted, whole: bool) -> Sources:
         listed, spare = files.weights(), "tekken.json" if (path / "tokenizer.json").is_file() else None
         weights = {name: path / name for name in listed if (path / name).is_file()}
         described = {name: path / name for name in DESCRIPTIONS if (path / name).is_file() and name != spare}
-        if len(weights) < len(listed):
+        if is_outline or len(weights) < len(listed):
             record = identity_record(files, whole, has_drafter=bool(files.drafter_weights()))
-            described[IDENTITY] = own_folder("pieces") / hashlib.sha256(record).hexdigest()
-            shared_files.put_bytes(described[IDENTITY], record)
+            described[IDENTITY] = record
+    by_record = is_outline and IDENTITY in described
     found = {_file(name, file, None): file for name, file in described.items()}
-    return found | {_file(name, file, None if whole else wanted): file for name, file in weights.items()}
+    for name, file in weights.items():
+        ends = 0 if by_record else file.stat().st_size if whole else END_BYTES
+        found[_file(name, file, _read_by_worker(file, wanted, ends))] = file
+    return found
 
 
-def _file(name: str, path: Path, wanted: Wanted | None) -> File:
-    """wanted: None for all its bytes."""
+def _file(name: str, path: Source, read: list[tuple[int, int]] | None) -> File:
+    """read: None for all its bytes."""
+    if isinstance(path, bytes):
+        return File(
+            name=name, size=len(path), pieces=(Piece(offset=0, size=len(path), digest=hashlib.sha256(path).digest()),)
+        )
     size = path.stat().st_size
-    spans = list(_cut([(0, size)] if wanted is None else _read_by_worker(path, size, wanted), size))
+    spans = list(_cut(read or [(0, size)], size))
     pieces = (
         Piece(offset=offset, size=count, digest=bytes.fromhex(digest))
         for (offset, count), digest in zip(spans, _digests(path, spans), strict=True)
@@ -87,12 +97,12 @@ def _file(name: str, path: Path, wanted: Wanted | None) -> File:
     return File(name=name, size=size, pieces=tuple(pieces), origin=_origin(path))
 
 
-def _read_by_worker(path: Path, size: int, wanted: Wanted) -> list[tuple[int, int]]:
+def _read_by_worker(path: Path, wanted: Wanted, ends: int) -> list[tuple[int, int]]:
     """Offset and length of the header, of the ends that make the file's identity, and of tensors."""
-    places = places_in(path)
+    places, size = places_in(path), path.stat().st_size
     header = min((offset for offset, _ in places.values()), default=size)
     tensors = [place for name, place in places.items() if wanted(name) or name in ROPE_TENSORS]
-    return [(0, max(header, END_BYTES)), (max(0, size - END_BYTES), END_BYTES), *tensors]
+    return [(0, max(header, ends)), *([(max(0, size - ends), ends)] if ends else []), *tensors]
 
 
 def _cut(spans: list[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
