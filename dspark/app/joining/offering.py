@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import socket
 import threading
@@ -63,7 +62,6 @@ class Offer:
             except Exception as error:  # its guests would otherwise wait for ever, without a word
                 task = task.model_copy(update={"reason": shown(" ".join(str(error).split()) or repr(error))})
                 may_pass = not isinstance(error, _NothingToDraftError)
-            gc.collect()  # a GGUF's vocabulary is held by cycles
             if stop.is_set():
                 return
             if (task := task.numbered()) != self.task:

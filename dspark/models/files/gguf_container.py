@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 import struct
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from dspark.models.files.weight_files import gguf_files
 _MOST_ENTRIES, _MOST_ITEMS, _LONGEST_HEADER = 1 << 17, 1 << 23, 1 << 28
 _MOST_DIMENSIONS = 4
 _PREFIX = struct.Struct("<4sIQQ")
+_length = struct.Struct("<Q").unpack_from
 _TYPES = {
     r"general\.architecture|tokenizer\.chat_template|tokenizer\.ggml\.(model|pre)": "text",
     r"split\.(tensors\.)?count|tokenizer\.ggml\.\w+_token_id": "integer",
@@ -50,7 +52,8 @@ class _Reader(gguf.GGUFReader):
     """The library's reader, which trusts a file, with bounds. Raises ValueError that says what is damaged.
 
     It also has a quicker way to lists: the library makes arrays for each item, and a vocabulary has 150,000.
-    lists: by the offset that stands in a field's last part, an array of numbers or the bytes of strings.
+    lists: by the offset that stands in a field's last part, an array of numbers, or the bytes of a list of strings.
+    Those become objects only when they are asked for: a server that reads a header would keep their memory.
     """
 
     def __init__(self, path: Path, longest: int = _LONGEST_HEADER) -> None:
@@ -62,7 +65,7 @@ class _Reader(gguf.GGUFReader):
             raise ValueError("it is big-endian, or has no version")
         if max(counts) > _MOST_ENTRIES:
             raise ValueError(f"it claims {counts[0]} tensors and {counts[1]} keys")
-        self.lists: dict[int, npt.NDArray[Any] | list[bytes]] = {}
+        self.lists: dict[int, npt.NDArray[Any] | memoryview] = {}
         self._end = min(path.stat().st_size, longest)
         super().__init__(path)
 
@@ -71,7 +74,7 @@ class _Reader(gguf.GGUFReader):
         if field.types[0] != _Type.ARRAY:
             return field.contents()
         items = self.lists[int(field.parts[-1][0])]
-        return [str(item, "utf-8") for item in items] if isinstance(items, list) else items.tolist()
+        return _strings(bytes(items)) if isinstance(items, memoryview) else items.tolist()
 
     def _push_field(self, field: gguf.ReaderField, skip_sum: bool = False) -> int:
         if field.name in self.fields:
@@ -94,7 +97,8 @@ class _Reader(gguf.GGUFReader):
         if count > _MOST_ITEMS:
             raise ValueError(f"it claims a list of {count} items")
         if kind == _Type.STRING:
-            self.lists[orig_offs], end = _strings(self.data.data[: self._end], begin, count)
+            end = _end_of_strings(self.data.data[: self._end], begin, count)
+            self.lists[orig_offs] = self.data.data[begin:end]
         elif kind in self.gguf_scalar_to_np:
             self.lists[orig_offs] = numbers = self._get(begin, self.gguf_scalar_to_np[kind], count)
             end = begin + numbers.nbytes
@@ -136,16 +140,23 @@ class _Reader(gguf.GGUFReader):
         return np.frombuffer(self.data, dtype, int(count), int(offset))
 
 
-def _strings(data: memoryview, begin: int, count: int) -> tuple[list[bytes], int]:
-    """`count` strings, each behind its length, and where they end. Raises ValueError where the file ends first."""
-    items = []
-    for _ in range(count):
-        text = begin + 8
-        begin = text + int.from_bytes(data[text - 8 : text], "little")
-        if begin > len(data):
-            raise _CutOffError("it ends in the middle of a list")
-        items.append(bytes(data[text:begin]))
-    return items, begin
+def _end_of_strings(data: memoryview, begin: int, count: int) -> int:
+    """Of `count` strings, each behind its length. Raises ValueError where the file ends first."""
+    with suppress(struct.error, OverflowError):
+        for _ in range(count):
+            begin += 8 + _length(data, begin)[0]
+        if begin <= len(data):
+            return begin
+    raise _CutOffError("it ends in the middle of a list")
+
+
+def _strings(data: bytes) -> list[str]:
+    items, end, size = [], 0, len(data)
+    while end < size:
+        begin = end + 8
+        end = begin + _length(data, end)[0]
+        items.append(data[begin:end].decode())
+    return items
 
 
 def gguf_paths(path: Path) -> list[Path]:
