@@ -55,7 +55,7 @@ CASES = {case.id: case for case in all_cases()}
 def test_honest_peers_pass_every_case() -> None:
     results = reference_results(all_cases())
     assert [(r.case.id, r.behaviour, r.note) for r in results if r.behaviour is not Behaviour.PASS or not r.good] == []
-    network = [r for r in results if r.case.role is not Role.CODEC]
+    network = [r for r in results if r.case.role in (Role.DRAFTER, Role.VERIFIER)]
     assert {(r.closure, r.residue) for r in network} == {
         (Closure.CLEAN, Residue.NONE),
         (Closure.RIGHT_CODE, Residue.NONE),
@@ -100,6 +100,14 @@ def test_every_faulty_decoder_is_found_and_no_decoder_case_is_idle() -> None:
     assert [mutant.name for mutant in found.survivors] == []
     assert [case.id for case in found.idle] == []
     assert found.holds
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("role", [Role.HOST, Role.GUEST])
+def test_every_faulty_host_or_guest_is_found_and_none_of_their_cases_is_idle(role: Role) -> None:
+    found = run_selftest(select(role), [mutant for mutant in gallery() if mutant.role is role])
+    assert (found.idle, found.survivors, found.dead, found.wrong) == ((), (), (), ())
+    assert len(found.cases) > 25 < len(found.mutants)
 
 
 PAIRS = (

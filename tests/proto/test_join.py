@@ -34,8 +34,9 @@ def test_a_guest_takes_no_other_answers():
     assert pairing.offerer(pairing.Host(Invitation(CODE, HOST, 0)).answer(guest.knock, 0)) == HOST
     with pytest.raises(JoinError, match="no OFFER"):
         guest.prove(guest.knock)
-    with pytest.raises(JoinError, match="share"):
-        guest.prove(m.encode(m.Offer(key=HOST.key, name=HOST.name, share=bytes(33))))
+    for share in (bytes(33), b"B" + (2**255 + 1).to_bytes(32, "little")):
+        with pytest.raises(JoinError, match="share"):
+            guest.prove(m.encode(m.Offer(key=HOST.key, name=HOST.name, share=share)))
     with pytest.raises(JoinError, match="without the code"):
         guest.confirmed(m.encode(m.Confirm(proof=bytes(32))))
 

@@ -38,6 +38,7 @@ from dspark_proto.fuzzing import (
     staged,
 )
 from dspark_proto.fuzzing import trial as trial_module
+from dspark_proto.fuzzing.campaign import JOIN_EVERY
 from dspark_proto.fuzzing.conversation import BYSTANDER, OTHER_SESSION, Stage, expected_at
 from dspark_proto.fuzzing.encoding import Seal, header_forms, scan, seal, uint_forms
 from dspark_proto.fuzzing.mutator import ANY_FRAME, UNCHANGED, WITH_BODIES, WITH_CONTROL, Mutant, Mutation
@@ -479,7 +480,8 @@ def test_frames_that_were_left_as_they_are_do_not_count_as_mutated(monkeypatch: 
     monkeypatch.setattr(Mutator, "mutant", unchanged)
     campaign = Campaign(2)
     for batch in range(20):
-        campaign.run(batch)
+        if batch % JOIN_EVERY < JOIN_EVERY - 1:
+            campaign.run(batch)
     tally = campaign.tally
     assert tally.mutated == 0
     assert tally.by_mutation["link_bent"] > 0

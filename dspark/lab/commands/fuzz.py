@@ -229,7 +229,7 @@ def fuzz(
         Path | None, typer.Option(exists=True, dir_okay=False, help="Run this saved finding again, and nothing else.")
     ] = None,
 ) -> None:
-    """Send damaged frames to both ends of the wire protocol.
+    """Send damaged frames to both ends of the wire protocol, and of the join protocol.
 
     The exit code is 1 if one got through.
     """

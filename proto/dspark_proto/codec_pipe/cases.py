@@ -111,4 +111,5 @@ _SUITES: Final[dict[str, Callable[[Any], Iterator[PipeCase]]]] = {
     "rows": _rows,
     "states": _states,
     "auth": _auth,
+    "join": lambda _: iter(()),  # of the join protocol, which a codec need not know
 }

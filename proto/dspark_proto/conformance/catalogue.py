@@ -26,6 +26,9 @@ from .cases import (
     drafter_tokens,
     drafter_version,
     frame,
+    join_link,
+    join_pairing,
+    join_task,
     verifier_auth,
     verifier_commit,
     verifier_context,
@@ -72,6 +75,9 @@ _MODULES = (
     verifier_tokens,
     drafter_final_norm,
     verifier_final_norm,
+    join_pairing,
+    join_link,
+    join_task,
 )
 
 

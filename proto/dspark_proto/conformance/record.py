@@ -32,16 +32,20 @@ class Level(StrEnum):
 
 
 class Role(StrEnum):
-    """What the testee is: a network peer, or a decoder of single frames."""
+    """What the testee is: a peer of the wire, a decoder of single frames, or an end of the join protocol."""
 
     DRAFTER = "drafter"
     VERIFIER = "verifier"
     CODEC = "codec"
+    HOST = "host"
+    GUEST = "guest"
 
+
+JOINING: Final = (Role.HOST, Role.GUEST)
 
 Script = Callable[[Any], None]
-"""Drives the handle of the case's role (`DrafterUnderTest`, `VerifierUnderTest` or `CodecUnderTest`); raises
-`Unmet`."""
+"""Drives the handle of the case's role (`DrafterUnderTest`, `VerifierUnderTest`, `CodecUnderTest` or
+`JoinerUnderTest`); raises `Unmet`."""
 
 
 @dataclass(frozen=True)

@@ -16,9 +16,10 @@ from ..hello import Compatibility
 from ..negotiation import compatibility_of, hello_message
 from .as_codec import Codec, CodecUnderTest
 from .as_drafter import HELLO_MS, VerifierUnderTest
+from .as_joiner import Joiner, JoinerUnderTest
 from .as_verifier import DrafterUnderTest
 from .clock import NS_PER_MS
-from .record import Case, Level, Role
+from .record import JOINING, Case, Level, Role
 from .testees import Testee
 from .verdicts import (
     Behaviour,
@@ -155,13 +156,18 @@ def reach(testee: Testee) -> None:
 
 def run_codec(codec: Codec, cases: Iterable[Case], transport: str = "none") -> list[CaseResult]:
     """Run the codec cases."""
-    results = []
-    for case in cases:
-        if case.role is Role.CODEC:
-            findings = _Findings()
-            _script(case, CodecUnderTest(codec), findings)
-            results.append(findings.result(case, transport))
-    return results
+    return [_unconnected(case, CodecUnderTest(codec), transport) for case in cases if case.role is Role.CODEC]
+
+
+def run_joiner(joiner: Joiner, cases: Iterable[Case]) -> list[CaseResult]:
+    """Run the cases for a host and for a guest."""
+    return [_unconnected(case, JoinerUnderTest(joiner, case.role), "none") for case in cases if case.role in JOINING]
+
+
+def _unconnected(case: Case, handle: Remarks, transport: str) -> CaseResult:
+    findings = _Findings()
+    _script(case, handle, findings)
+    return findings.result(case, transport)
 
 
 def run_case(testee: Testee, case: Case) -> CaseResult:

@@ -10,10 +10,11 @@ from dataclasses import dataclass
 
 from ..facts_file import Facts
 from .as_codec import ReferenceCodec
+from .as_joiner import Joiner
 from .catalogue import all_cases
 from .doors import SCHEMES, unavailable
 from .record import Case, Role
-from .runner import Report, merged, run, run_codec
+from .runner import Report, merged, run, run_codec, run_joiner
 from .selftest import PEERS, is_for, reference_factory
 from .testees import InProcess, MachineFactory, Testee
 from .verdicts import CaseResult
@@ -68,11 +69,11 @@ def run_self(
     peers: Sequence[Peer] | None = None,
     name: str = "reference peers",
 ) -> Report:
-    """All ``peers`` on all ``transports``, and the codec."""
+    """All ``peers`` on all ``transports``, the codec, and both ends of the join protocol."""
     chosen = list(all_cases() if cases is None else cases)
     asked = reference_peers() if peers is None else peers
     missing = {transport: reason for transport in transports if (reason := unavailable(transport))}
     usable = [transport for transport in transports if transport not in missing]
-    parts = [run_codec(ReferenceCodec(), chosen)]
+    parts = [run_codec(ReferenceCodec(), chosen), run_joiner(Joiner(), chosen)]
     parts += [peer.run(chosen, transport, on_result) for transport in usable for peer in asked]
     return merged(name, parts, missing)

@@ -12,13 +12,14 @@ from dataclasses import dataclass
 
 from ..facts_file import Facts
 from .as_codec import ReferenceCodec
+from .as_joiner import Joiner
 from .catalogue import all_cases
 from .facts import REFERENCE_SECRET, drafter_parameters, reference_facts, verifier_parameters
 from .mutants import Mutant, gallery
-from .record import Case, Level, Role
+from .record import JOINING, Case, Level, Role
 from .reference_drafter import ReferenceDrafter
 from .reference_verifier import ReferenceVerifier
-from .runner import run_case, run_codec
+from .runner import run_case, run_codec, run_joiner
 from .testees import InProcess, MachineFactory
 from .verdicts import Behaviour, CaseResult, Unreachable
 
@@ -78,7 +79,7 @@ def is_for(case: Case, role: Role, facts: Facts) -> bool:
 def reference_results(cases: Iterable[Case]) -> list[CaseResult]:
     """All cases against the reference peers, in process."""
     chosen = list(cases)
-    results = run_codec(ReferenceCodec(), chosen)
+    results = run_codec(ReferenceCodec(), chosen) + run_joiner(Joiner(), chosen)
     for role, facts in PEERS:
         testee = InProcess(role, facts, reference_factory(role, facts))
         mine = [case for case in chosen if is_for(case, role, facts)]
@@ -94,6 +95,10 @@ def finds(case: Case, mutant: Mutant) -> bool:
 def _passes(mutant: Mutant, case: Case) -> bool:
     if mutant.role is Role.CODEC:
         (result,) = run_codec(mutant.codec(), [case])
+    elif mutant.role in JOINING:
+        if case.family != mutant.family:
+            return True
+        (result,) = run_joiner(mutant.make(), [case])
     else:
         if (case.needs_secret and not mutant.secret) or (case.without_taps and mutant.reads_taps):
             return True

@@ -4,7 +4,7 @@ The invariant: a received frame is accepted, or refused under a registered code,
 exception, no unbounded memory or time, no harm to a slot that the frame does not name, and afterwards the
 connection still serves a clean round. Seeds are the frames of a live session in memory (``conversation``) and
 of the golden vectors; mutation (``mutator``) draws from a seeded generator and reads no clock. Used by
-``dspark fuzz``, the tests and ``tests/proto/atheris_frames.py``; standard library and this package alone.
+``dspark fuzz``, the tests and ``tests/proto/atheris_frames.py``; the join protocol has `join_trials`.
 """
 
 from __future__ import annotations

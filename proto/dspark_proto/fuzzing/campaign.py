@@ -3,7 +3,7 @@
 A batch is a function of (seed, number) alone, so any batch can be repeated and jobs can share a campaign by
 taking every n-th batch. Most batches fire mutants at a pair in one state, and start with a new pair when
 enough frames have changed something; the others hold a whole conversation over a link that loses, repeats,
-reorders and bends frames. Every trial ends with a liveness probe.
+reorders and bends frames. Every trial ends with a liveness probe. One batch in `JOIN_EVERY` goes to the join protocol.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from random import Random
 from typing import Any, Final
 
 from .conversation import OTHER_SESSION, STAGES, Stage, conversation, expected_at, recorded, staged
+from .join_mutations import parcels
+from .join_trials import JOIN_STAGES
 from .mutator import UNCHANGED, Mutant, Mutator
 from .pair import SESSION, Pair, Parcel, Side, Terms
 from .specimens import Pool, Specimen, golden, specimens, type_of
@@ -28,6 +30,7 @@ state."""
 
 TRACED_EVERY: Final = 16
 """One batch in so many measures memory."""
+JOIN_EVERY: Final = 7
 
 _SESSIONS: Final = (SESSION, OTHER_SESSION)
 _SPOKEN: Final = (Terms.V2, Terms.V2, Terms.V2, Terms.SECRET, Terms.V1, Terms.TOKENS, Terms.FINAL_NORM)
@@ -72,7 +75,7 @@ class Finding:
         turns = tuple(
             tuple(Parcel(Side(to), bytes.fromhex(frame)) for to, frame in turn) for turn in values["deliveries"]
         )
-        stage = None if values["stage"] is None else Stage(values["stage"]).value
+        stage = values["stage"] if values["stage"] in (None, *JOIN_STAGES) else Stage(values["stage"]).value
         kind, detail, terms = str(values["kind"]), str(values["detail"]), Terms(values["terms"])
         return Finding(kind, detail, int(values["seed"]), int(values["batch"]), stage, turns, terms)
 
@@ -136,7 +139,10 @@ class Campaign:
         before = self.tally.frames
         talk = rng.random() < _CONVERSATION_SHARE
         while self.tally.frames - before < BATCH_FRAMES:
-            if talk:
+            if batch % JOIN_EVERY == JOIN_EVERY - 1:
+                # A pairing's arithmetic takes as long as all the links of a batch.
+                self._join(batch, rng, "link" if self.tally.frames > before else rng.choice(("pairing", "guessing")))
+            elif talk:
                 self._talk(batch, mutator, traced)
             else:
                 self._barrage(batch, mutator, traced, BATCH_FRAMES - (self.tally.frames - before))
@@ -192,6 +198,24 @@ class Campaign:
             self.tally.add_trial(trial)
             self.tally.by_mutation.update(link.used)
             self.tally.mutated += link.bent
+
+    def _join(self, batch: int, rng: Random, stage: str) -> None:
+        """One invitation, or one link until its end."""
+        trial, tally, log = JOIN_STAGES[stage](), self.tally, list[Parcel]()
+        accepted = 0
+        try:
+            for parcel, how in parcels(rng, trial):
+                log.append(parcel)
+                tally.by_mutation[how] += 1
+                tally.mutated += how != UNCHANGED
+                accepted += (is_accepted := trial.feed(parcel))
+                if stage == "link" and not is_accepted:
+                    break
+        except Escape as escape:
+            self._found(escape, batch, stage, (tuple(log),))
+        tally.trials, tally.frames = tally.trials + 1, tally.frames + len(log)
+        tally.accepted, tally.refused = tally.accepted + accepted, tally.refused + len(log) - accepted
+        tally.by_code += Counter({f"join_{stage}": len(log) - accepted})
 
     def _found(
         self,
@@ -270,8 +294,21 @@ class _BadLink:
         return [*(Parcel(parcel.to, frame) for frame in mutant.frames), parcel]
 
 
+def _replay_join(stage: str, deliveries: Iterable[Iterable[Parcel]]) -> Escape | None:
+    trial = JOIN_STAGES[stage]()
+    try:
+        for parcel in (parcel for turn in deliveries for parcel in turn):
+            if not trial.feed(parcel) and stage == "link":
+                break
+    except Escape as escape:
+        return escape
+    return None
+
+
 def replay(finding: Finding) -> Escape | None:
     """Run a finding again; the escape that it causes now, None when the connections hold."""
+    if finding.stage in JOIN_STAGES:
+        return _replay_join(finding.stage, finding.deliveries)
     pair = Pair(terms=finding.terms) if finding.stage is None else staged(Stage(finding.stage))
     trial = Trial(pair, bystander=finding.stage is not None, traced=finding.kind == "memory")
     try:

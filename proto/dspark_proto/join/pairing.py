@@ -60,6 +60,8 @@ def _expect(frame: bytes, kind: type[Message]) -> Message:
 
 
 def _shared_key(spake: SPAKE2_A | SPAKE2_B, share: bytes) -> bytes | None:
+    if int.from_bytes(share[1:], "little") % 2**255 % (2**255 - 19) == 1:
+        return None  # the neutral element, which the library refuses in only one of its four encodings
     try:
         return bytes(spake.finish(share))
     except Exception:  # the library refuses a bad point with errors of several kinds, assertions among them

@@ -10,6 +10,7 @@ from .bare import bare_mutants
 from .codec import codec_mutants
 from .drafter import drafter_mutants
 from .final_norm import final_norm_mutants
+from .joining import joining_mutants
 from .mutant import Mutant
 from .tokens import token_mutants
 from .verifier import verifier_mutants
@@ -26,6 +27,7 @@ def gallery() -> tuple[Mutant, ...]:
         *verifier_mutants(),
         *token_mutants(),
         *final_norm_mutants(),
+        *joining_mutants(),
     )
     assert len({mutant.name for mutant in found}) == len(found), "a mutant's name is used twice"
     return found

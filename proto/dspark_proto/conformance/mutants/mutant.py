@@ -13,8 +13,8 @@ from ..record import Role
 
 @dataclass(frozen=True)
 class Mutant:
-    """One bug. ``make`` builds a fresh one: a `PeerMachine`, or a `Codec`. ``secret``: it asks for a proof.
-    ``reads_taps``, ``final_norm``: as in its compatibility fields.
+    """One bug. ``make`` builds a fresh one: a `PeerMachine`, a `Codec` or a `Joiner`. ``secret``: it asks for a proof.
+    ``reads_taps``, ``final_norm``: as in its compatibility fields. ``family``: the cases that run a `Joiner`'s bug.
     """
 
     name: str
@@ -24,6 +24,7 @@ class Mutant:
     secret: bool = False
     reads_taps: bool = True
     final_norm: bool = False
+    family: str = ""
 
     def machine(self) -> PeerMachine:
         """A network peer."""

@@ -1,0 +1,150 @@
+"""The harness before a host or a guest of the join protocol, in this process and on a clock of its own.
+
+It makes its frames and proofs from the words of SPEC.md 19, and shares no code with the testee but the libraries.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgpack  # type: ignore[import-untyped]
+from spake2 import SPAKE2_A, SPAKE2_B
+
+from ..join.fields import JoinError
+from ..join.pairing import Code, Guest, Host, Invitation, Party
+from ..join.session import Session
+from .record import Role
+from .verdicts import Remarks, Unmet
+
+CODE: Final = Code(7, ("copper", "violin"))
+TESTEE, HARNESS = Party(b"t" * 32, "testee"), Party(b"h" * 32, "harness")
+OFFERED, ASKED = "of-testee", "of-harness"
+"""The service of each end."""
+ENDED: Final = "the end of the attempt or link"
+_TYPES: Final = dict(enumerate(["DATA", "KNOCK", "OFFER", "PROOF", "CONFIRM", "REFUSE"])) | dict(
+    enumerate(["HELLO", "TASK", "STATUS", "PING", "PONG", "BYE", "OPEN", "CREDIT", "CLOSE"], 16)
+)
+_BYTES: Final = {name: bytes([number]) for number, name in _TYPES.items()}
+
+
+@dataclass(frozen=True)
+class Joiner:
+    """The classes of a testee; by default those that `dspark serve` and `dspark join` run."""
+
+    invitation: type[Invitation] = Invitation
+    host: type[Host] = Host
+    guest: type[Guest] = Guest
+    session: type[Session] = Session
+
+
+def message(kind: str, **fields: object) -> bytes:
+    return _BYTES[kind] + bytes(msgpack.packb(fields))
+
+
+def data(stream: int, size: int) -> bytes:
+    return _BYTES["DATA"] + stream.to_bytes(4, "little") + bytes(size)
+
+
+def read(frame: bytes | None) -> dict[str, Any]:
+    """Its fields, and its `type`."""
+    return {"type": ENDED} if frame is None else {"type": _TYPES.get(frame[0]), **msgpack.unpackb(frame[1:])}
+
+
+def expect(frame: bytes | None, kind: str, **fields: object) -> dict[str, Any]:
+    found, wanted = read(frame), {"type": kind, **fields}
+    if any(found.get(name) != value for name, value in wanted.items()):
+        raise Unmet(str(wanted), str(found), actual_frame=frame or b"")
+    return found
+
+
+def same(found: object, wanted: object, what: str) -> None:
+    if found != wanted:
+        raise Unmet(f"{what}: {wanted}", str(found))
+
+
+def outcome(step: Callable[..., Any], *arguments: object) -> Any:
+    """None if the testee gives up."""
+    return next(iter(_result(step, *arguments)), None)
+
+
+def _result(step: Callable[..., Any], *arguments: object) -> list[Any]:
+    """Empty if the testee gives up, as it may. Any other exception is its fault."""
+    try:
+        return [step(*arguments)]
+    except JoinError:
+        return []
+    except Exception as error:
+        raise Unmet("an answer or an orderly end", f"{type(error).__name__}: {error}") from None
+
+
+def spake(knock: bytes, host: Party, code: Code = CODE) -> SPAKE2_A | SPAKE2_B:
+    """The harness's side of an exchange with that host."""
+    side = SPAKE2_B if host == HARNESS else SPAKE2_A
+    return side(str(code).encode(), idA=knock, idB=host.key + host.name.encode())
+
+
+def proofs(side: SPAKE2_A | SPAKE2_B, share: bytes, offer: bytes) -> tuple[bytes, bytes]:
+    """The guest's and the host's."""
+    secret = side.finish(share)
+    guest, host = (hmac.digest(secret, b"dspark join " + role + offer, "sha256") for role in (b"guest", b"host"))
+    return guest, host
+
+
+class JoinerUnderTest(Remarks):
+    """sent: the link's messages that the testee has sent and no case has taken. told: what its owner was told last."""
+
+    def __init__(self, joiner: Joiner, role: Role) -> None:
+        self.joiner, self.is_host = joiner, role is Role.HOST
+        self.invitation = joiner.invitation(CODE, TESTEE, 0)
+        self.stream = 2 if self.is_host else 1
+        """The first that the harness may open."""
+
+    def attempt(self) -> Callable[..., bytes | None]:
+        """A connection to the invitation: takes a frame and the time, and gives the answer."""
+        host = self.joiner.host(self.invitation)
+        return lambda frame, now_s=0: outcome(host.answer, frame, now_s)
+
+    def connect(self) -> None:
+        """A new link, on which the harness has said nothing."""
+        self.sent: list[bytes] = []
+        self.told: object = None
+        self.count, self.now_s, self._heard = 0, 0.0, 0
+        self.session = self.joiner.session(self._hear, [OFFERED], 0, is_host=self.is_host)
+
+    def link(self) -> None:
+        """A new link, after both HELLOs."""
+        self.connect()
+        self.takes(message("HELLO", version=1, services=[ASKED]))
+        self.sent.clear()
+
+    def takes(self, *messages: bytes) -> None:
+        for one in messages:
+            if not self._survives(one):
+                raise Unmet("a link that goes on", ENDED, actual_frame=one)
+
+    def refuses(self, one: bytes) -> None:
+        if self._survives(one):
+            raise Unmet(ENDED, "a link that goes on", actual_frame=one)
+
+    def answer(self) -> bytes:
+        if not self.sent:
+            raise Unmet("a message", "none")
+        return self.sent.pop(0)
+
+    def lasts_until(self, now_s: float) -> bool:
+        self.now_s = now_s
+        return _result(self.session.tick, now_s) != []
+
+    def _survives(self, one: bytes) -> bool:
+        frame, self.count = self.count.to_bytes(4, "little") + one, self.count + 1
+        if result := _result(self.session.receive, frame, self.now_s):
+            self.told = result[0]
+        return result != []
+
+    def _hear(self, frame: bytes) -> None:
+        same(int.from_bytes(frame[:4], "little"), self._heard, "a frame's count")
+        self._heard += 1
+        self.sent.append(frame[4:])

@@ -1,0 +1,182 @@
+"""PAI: from a code to a pairing, for a host and for a guest. Spec: SPEC.md 19."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+
+from ...join.pairing import Code, Guest
+from ..as_joiner import CODE, ENDED, HARNESS, TESTEE, JoinerUnderTest, expect, message, outcome, proofs, same, spake
+from ..record import Family, Role
+
+HOST, GUEST = Family("PAI", Role.HOST), Family("PAI", Role.GUEST)
+WRONG = Code(CODE.number, ("copper", "cello"))
+NOT_OF_ORDER_L = [y.to_bytes(32, "little") for y in (1, 2**255 + 1, 2**255 - 18, 0, 2, 3)]
+"""The neutral element in three encodings, a point of order 4, no point, and a point outside the subgroup."""
+
+knock = partial(message, "KNOCK", version=1, number=CODE.number, key=HARNESS.key, name=HARNESS.name)
+
+
+def _last_bit_flipped(proof: bytes) -> bytes:
+    return proof[:-1] + bytes([proof[-1] ^ 1])
+
+
+@dataclass(frozen=True)
+class _Offered:
+    """An attempt after its OFFER. proof, confirm: as they follow from the harness's code."""
+
+    say: Callable[..., bytes | None]
+    share: bytes
+    proof: bytes
+    confirm: bytes
+
+    def prove(self, now_s: float = 0) -> bytes | None:
+        return self.say(message("PROOF", share=self.share, proof=self.proof), now_s)
+
+
+def _offered(t: JoinerUnderTest, code: Code = CODE, meant: bytes = knock(), sent: bytes = b"") -> _Offered:
+    """meant: the guest's KNOCK. sent: what arrives in its place."""
+    offer = (say := t.attempt())(sent or meant)
+    theirs = expect(offer, "OFFER", key=TESTEE.key, name=TESTEE.name)["share"]
+    share = (side := spake(meant, TESTEE, code)).start()
+    return _Offered(say, share, *proofs(side, theirs, offer or b""))
+
+
+def _refused(t: JoinerUnderTest, answer: bytes | None, reason: str, **fields: object) -> None:
+    expect(answer, "REFUSE", reason=reason, **fields)
+    same(t.invitation.guest, None, "the guest")
+
+
+def _pairs(t: JoinerUnderTest, meant: bytes) -> None:
+    attempt = _offered(t, meant=meant)
+    expect(attempt.prove(), "CONFIRM", proof=attempt.confirm)
+    same(t.invitation.guest, HARNESS, "the guest")
+
+
+@HOST.case(1, "the right code pairs", "REQ-PAI-1", "a CONFIRM of another making")
+def pairs(t: JoinerUnderTest) -> None:
+    _pairs(t, knock())
+
+
+@HOST.case(2, "a KNOCK whose key or name was changed on the way", "REQ-PAI-1", "a key that no proof covers")
+def changed_knock(t: JoinerUnderTest) -> None:
+    for sent in (knock(key=b"x" * 32), knock(name="relay")):
+        _refused(t, _offered(t, sent=sent).prove(), "code")
+
+
+@HOST.case(3, "the PROOF for another attempt's OFFER", "REQ-PAI-1", "a scalar that is used twice")
+def replayed(t: JoinerUnderTest) -> None:
+    _refused(t, replace(_offered(t), say=_offered(t).say).prove(), "code")
+
+
+@HOST.case(4, "a proof whose last bit is wrong, and the host's own", "REQ-PAI-1", "a proof that is not compared")
+def wrong_proof(t: JoinerUnderTest) -> None:
+    first, second = _offered(t), _offered(t)
+    _refused(t, replace(first, proof=_last_bit_flipped(first.proof)).prove(), "code")
+    _refused(t, replace(second, proof=second.confirm).prove(), "code")
+
+
+@HOST.case(5, "a share that is not of order L costs a try", "REQ-PAI-1", "a guess that is not counted")
+def bad_share(t: JoinerUnderTest) -> None:
+    for point in NOT_OF_ORDER_L:
+        t.invitation = t.joiner.invitation(CODE, TESTEE, 0)
+        (say := t.attempt())(knock())
+        _refused(t, say(message("PROOF", share=b"A" + point, proof=bytes(32))), "code", tries=2)
+
+
+@HOST.case(6, "three wrong codes close it, also for attempts under way", "REQ-PAI-2", "guesses made side by side")
+def three_tries(t: JoinerUnderTest) -> None:
+    right, *wrong = (_offered(t, code) for code in (CODE, WRONG, WRONG, WRONG))
+    for left, attempt in zip((2, 1, 0), wrong, strict=True):
+        _refused(t, attempt.prove(), "code", tries=left)
+    _refused(t, right.prove(), "closed")
+
+
+@HOST.case(7, "a code is good once", "REQ-PAI-2", "a second guest")
+def once(t: JoinerUnderTest) -> None:
+    late = _offered(t)
+    pairs(t)
+    for answer in (late.prove(), t.attempt()(knock())):
+        expect(answer, "REFUSE", reason="closed")
+
+
+@HOST.case(8, "a code is good for 600 s", "REQ-PAI-2", "a code that never ages")
+def ages(t: JoinerUnderTest) -> None:
+    _refused(t, _offered(t).prove(600), "closed")
+
+
+@HOST.case(9, "32 OFFERs close it", "REQ-PAI-2", "arithmetic on the code that a stranger can time for ever")
+def worn(t: JoinerUnderTest) -> None:
+    for _ in range(32):
+        expect(t.attempt()(knock()), "OFFER")
+    _refused(t, t.attempt()(knock()), "closed")
+
+
+@HOST.case(10, "another version or number is refused, and costs no try", "REQ-PAI-2", "a neighbour who uses up tries")
+def others(t: JoinerUnderTest) -> None:
+    for _ in range(3):
+        _refused(t, t.attempt()(knock(version=2)), "version")
+        _refused(t, t.attempt()(knock(number=8)), "number")
+    pairs(t)
+
+
+@HOST.case(11, "what is malformed or out of turn ends its attempt alone", "REQ-JOI-1", "noise that uses up tries")
+def noise(t: JoinerUnderTest) -> None:
+    early = message("PROOF", share=bytes(33), proof=bytes(32))
+    for frame in (b"", b"\1", b"\xff", knock()[:-1], knock(key=b"short"), knock(name="../x"), early):
+        expect(t.attempt()(frame), ENDED)
+    expect(_offered(t).say(knock()), ENDED)
+    pairs(t)
+
+
+@HOST.case(12, "a KNOCK with an unknown field", "REQ-JOI-1", "a closed list of fields")
+def unknown_field(t: JoinerUnderTest) -> None:
+    _pairs(t, knock(new=1))
+
+
+def _proved(t: JoinerUnderTest, **changes: object) -> tuple[Guest, bytes, bytes, bytes]:
+    """A guest after an OFFER with these changes, its proof, and the two proofs that the harness expects."""
+    guest = t.joiner.guest(CODE, TESTEE)
+    expect(guest.knock, "KNOCK", version=1, number=CODE.number, key=TESTEE.key, name=TESTEE.name)
+    fields = {"key": HARNESS.key, "name": HARNESS.name, "share": (side := spake(guest.knock, HARNESS)).start()}
+    answer = expect(outcome(guest.prove, message("OFFER", **fields | changes)), "PROOF")
+    return guest, answer["proof"], *proofs(side, answer["share"], message("OFFER", **fields))
+
+
+@GUEST.case(100, "the right code pairs", "REQ-PAI-1", "a PROOF of another making")
+def joins(t: JoinerUnderTest) -> None:
+    guest, given, proof, confirm = _proved(t)
+    same(given, proof, "the proof")
+    same(outcome(guest.confirmed, message("CONFIRM", proof=confirm)), HARNESS, "the host")
+
+
+@GUEST.case(101, "an OFFER that was changed on the way", "REQ-PAI-1", "a key that no proof covers")
+def changed_offer(t: JoinerUnderTest) -> None:
+    for changes in ({"key": b"x" * 32}, {"name": "relay"}, {"new": 1}):
+        guest, given, proof, confirm = _proved(t, **changes)
+        same(given == proof, False, "a proof that the host would take")
+        same(outcome(guest.confirmed, message("CONFIRM", proof=confirm)), None, "the host")
+
+
+@GUEST.case(102, "a proof whose last bit is wrong, the guest's own, and REFUSE", "REQ-PAI-1", "a host that is believed")
+def wrong_confirm(t: JoinerUnderTest) -> None:
+    guest, given, _, confirm = _proved(t)
+    answers = [message("CONFIRM", proof=one) for one in (_last_bit_flipped(confirm), given)]
+    for answer in (*answers, message("REFUSE", reason="code")):
+        same(outcome(guest.confirmed, answer), None, "the host")
+
+
+@GUEST.case(103, "a share that is not of order L gets no PROOF", "REQ-PAI-1", "a library's error that gets out")
+def bad_offer(t: JoinerUnderTest) -> None:
+    for point in NOT_OF_ORDER_L:
+        offer = message("OFFER", key=HARNESS.key, name=HARNESS.name, share=b"B" + point)
+        expect(outcome(t.joiner.guest(CODE, TESTEE).prove, offer), ENDED)
+
+
+@GUEST.case(104, "the OFFER and CONFIRM of an earlier attempt", "REQ-PAI-1", "a scalar that is used twice")
+def replayed_host(t: JoinerUnderTest) -> None:
+    first, second = (t.joiner.guest(CODE, TESTEE) for _ in range(2))
+    offer = message("OFFER", key=HARNESS.key, name=HARNESS.name, share=(side := spake(first.knock, HARNESS)).start())
+    share, _ = (expect(outcome(guest.prove, offer), "PROOF")["share"] for guest in (first, second))
+    same(outcome(second.confirmed, message("CONFIRM", proof=proofs(side, share, offer)[1])), None, "the host")

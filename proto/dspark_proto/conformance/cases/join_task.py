@@ -1,0 +1,75 @@
+"""TSK: the tasks that a guest must refuse, each beside one that it must take. Spec: SPEC.md 19."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from ..as_joiner import JoinerUnderTest, message
+from ..record import Family, Role
+
+TSK = Family("TSK", Role.GUEST)
+Files = Sequence[dict[str, object]]
+BLOCK, PIECE = 4096, 1 << 24
+
+
+def _file(
+    name: str = "a.safetensors", size: int = BLOCK, pieces: Sequence[tuple[int, int]] = ((0, BLOCK),), **more: object
+) -> dict[str, object]:
+    listed = [{"offset": offset, "size": length, "digest": bytes(32)} for offset, length in pieces]
+    return {"name": name, "size": size, "pieces": listed, **more}
+
+
+def _from(**changes: str) -> Files:
+    return [_file(origin={"repository": "org/name", "commit": "c" * 40, "name": "Q8/a.gguf"} | changes)]
+
+
+def _whole(name: str, size: int, step: int) -> dict[str, object]:
+    return _file(name, size, [(offset, min(step, size - offset)) for offset in range(0, size, step)])
+
+
+def _judge(t: JoinerUnderTest, good: Files, *bad: Files) -> None:
+    for model in ("target_files", "drafter_files"):
+        task = partial(message, "TASK", number=1, target="model")
+        for files in bad:
+            t.link()
+            t.refuses(task(**{model: files}))
+        t.link()
+        t.takes(task(**{model: good}))
+
+
+@TSK.case(1, "a file name that is a path, code or a device", "REQ-TSK-1", "a host that writes where it likes")
+def names(t: JoinerUnderTest) -> None:
+    bad = ("../a.gguf", "/a.gguf", "a\\b.gguf", "c:a.gguf", ".a.gguf", "-a.gguf", "NUL.gguf", "a.py", "a.pt", "")
+    _judge(t, [_file("config.json"), _file("model-00001-of-00002.safetensors")], *([_file(name)] for name in bad))
+
+
+@TSK.case(2, "names that repeat, and a GGUF beside other kinds", "REQ-TSK-1", "a file that overwrites a checked one")
+def one_model(t: JoinerUnderTest) -> None:
+    good, *bad = ([_file("a.gguf"), _file(name)] for name in ("b.gguf", "a.gguf", "A.gguf", "config.json"))
+    _judge(t, good, *bad)
+
+
+@TSK.case(3, "an origin that leads elsewhere", "REQ-TSK-1", "a host that chooses an address")
+def origins(t: JoinerUnderTest) -> None:
+    repositories = (_from(repository=one) for one in ("http://a/b", "../b", "a/b/c"))
+    _judge(t, _from(), *repositories, _from(name="a/../b"), _from(name="/a"), _from(commit="main"))
+
+
+@TSK.case(4, "too many files or pieces", "REQ-TSK-2", "a task without bound")
+def counts(t: JoinerUnderTest) -> None:
+    files = [_whole(f"{number}.gguf", 32 * BLOCK, BLOCK) for number in range(256)]
+    _judge(t, files, [*files[1:], _whole("a.gguf", 33 * BLOCK, BLOCK)], [_file(f"{n}.gguf") for n in range(257)])
+
+
+@TSK.case(5, "too long a file, piece or description", "REQ-TSK-2", "a download without bound")
+def sizes(t: JoinerUnderTest) -> None:
+    long = _file(size=2**40 + 1), _whole("a.gguf", PIECE + 1, 2 * PIECE), _whole("config.json", 2**26 + 1, PIECE)
+    _judge(t, [_file(size=2**40), _whole("config.json", 2**26, PIECE)], *([file] for file in long))
+
+
+@TSK.case(6, "pieces that are out of place, and a description with holes", "REQ-TSK-2", "bytes that no digest covers")
+def places(t: JoinerUnderTest) -> None:
+    bad = [(0, BLOCK)] * 2, [(BLOCK, BLOCK), (0, BLOCK)], [(2 * BLOCK, BLOCK)], [(1, BLOCK - 1)], [(0, 1)]
+    good, *others = ([_file(size=2 * BLOCK + 1, pieces=pieces)] for pieces in ([(0, BLOCK), (2 * BLOCK, 1)], *bad))
+    _judge(t, good, *others, [_file("config.json", 2 * BLOCK)])
