@@ -31,8 +31,8 @@ VARIABLES = {
     "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",
     "DSPARK_LLAMA_CPP": "`0` makes dspark behave as if llama.cpp were not installed.",
     "DSPARK_LLAMA_INDEX": "It names a mirror of the index of llama-cpp-python's wheels.",
-    "DSPARK_PAIRINGS": "It names the folder of this machine's key and pairings, instead of `dspark/pairings` under "
-    "`XDG_CONFIG_HOME`.",
+    "DSPARK_PAIRINGS": "It names the folder of this machine's key and pairings, instead of "
+    "`$XDG_CONFIG_HOME/dspark/pairings`.",
     "OMP_NUM_THREADS": "It sets the number of threads if `--threads` is not given.",
     "CUDA_VISIBLE_DEVICES": "It limits the GPUs that dspark sees and that the launcher shares out.",
     "HF_HOME, HF_HUB_CACHE": "They say where models from the Hugging Face hub are kept.",
