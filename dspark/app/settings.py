@@ -469,6 +469,40 @@ class Joining:
             "listens there. 'off' serves without them.",
         ),
     ] = "0.0.0.0:7778"
+    lenders: Annotated[
+        int,
+        Option(
+            min=0,
+            max=15,
+            help="Wait for so many machines with `dspark join --lend`, and spread the model over them even if it fits "
+            "here. Those of `dspark spark` have its --secret-file in place of a pairing.",
+        ),
+    ] = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Lend:
+    """For `lending`."""
+
+    TITLE: ClassVar[str] = "Lending memory"
+
+    lend: Annotated[
+        bool,
+        Option(
+            "--lend",
+            help="Also offer this machine's GPUs, or else its memory, for a model that does not fit the other one. "
+            "That machine can then run any code here as you.",
+        ),
+    ] = False
+    lend_cache_gib: Annotated[
+        float, Option(min=0, help="The most that weights take on this disk, in GiB, so that they are sent only once.")
+    ] = 64.0
+    secret_file: Annotated[
+        Path | None, Option(help="In place of a pairing: the secret of the `dspark spark --lenders` at HOST.")
+    ] = None
+    lender_number: Annotated[
+        int, Option(min=0, max=14, help="With --secret-file: which of its lenders this is, counting from 0.")
+    ] = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -51,6 +51,8 @@ class GuestState:
     status: Status = field(default_factory=Status)
     round_trip_ms: float | None = None
     trouble: str | None = None
+    offers: tuple[str, ...] = ()
+    """Its services when it was last here, also before this process began."""
 
 
 class Host:
@@ -98,6 +100,12 @@ class Host:
     ) -> None:
         """Join each connection to `listener` that it `admits` to a guest's service. While that is away they end."""
         self._loop.run(self._door.forward(key, service, listener, admits))
+
+    def open(self, key: bytes, service: str) -> socket.socket:
+        """A stream to a guest's service, with no port that others could reach. It ends at once while that is away."""
+        own, far = socket.socketpair()
+        self._loop.call(self._door.attach, key, far, service)
+        return own
 
     def endpoint_for(self, key: bytes, service: str) -> str:
         """`forward` from a new address that a verifier can dial, as it dials a worker of its own."""
@@ -214,7 +222,7 @@ class _Door:
             session = self._links[key][1].session if key in self._links else None
             round_trip_ms = 1000 * session.round_trip_s if session and session.round_trip_s is not None else None
             state = self._states.get(key) or GuestState(pairing.name, key)
-            self._states[key] = replace(state, round_trip_ms=round_trip_ms)
+            self._states[key] = replace(state, round_trip_ms=round_trip_ms, offers=pairing.offers)
         self._show()
 
     def _show(self) -> None:
@@ -265,7 +273,10 @@ class _Door:
     def _heard(self, key: bytes, address: str, message: Part) -> None:
         name = self._states[key].name
         if isinstance(message, Hello):
-            self._states[key] = GuestState(name, key, address, message.services)
+            self._states[key] = GuestState(name, key, address, message.services, offers=message.services)
+            if self._pairings[key].offers != message.services:
+                with suppress(UserError):  # the next start then only does not wait for a lender
+                    self._store.update(self._pairings[key].model_copy(update={"offers": message.services}))
             logger.info("%s has joined from %s", name, address, extra=logs.event("guest_joined", guest=name))
             if self.task is not None:
                 self._links[key][1].session.tell(self.task)
@@ -280,11 +291,17 @@ class _Door:
         if state := self._states.get(key):
             words = {"leaving": "dspark was stopped", "version": "it has another release of dspark"}
             why = words.get(reason.reason, "it has lost the link") if isinstance(reason, ByeError) else str(reason)
-            self._states[key] = GuestState(state.name, key, trouble=why)
+            self._states[key] = GuestState(state.name, key, trouble=why, offers=state.offers)
             cause = reason.reason if isinstance(reason, ByeError) else "fault"  # `why` may quote the guest
             extra = logs.event("guest_left", guest=state.name, cause=cause)
             logger.info("%s is away: %s", state.name, why, extra=extra)
             self._show()
+
+    def attach(self, key: bytes, local: socket.socket, service: str) -> None:
+        if key in self._links:
+            self._links[key][1].attach(local, service)
+        else:
+            local.close()
 
     def set_task(self, task: Task) -> None:
         self.task = task

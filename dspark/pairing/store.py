@@ -43,6 +43,8 @@ class Pairing(BaseModel):
     since: date
     typed: str | None = None
     reached: str | None = None
+    offers: tuple[Name, ...] = ()
+    """A guest's services when it was last here."""
 
     @property
     def public_key(self) -> bytes:

@@ -10,7 +10,7 @@ import typer
 from dspark.app import binding, llama_options
 from dspark.app.console import say
 from dspark.app.options import Json
-from dspark.app.settings import Logs, Machine
+from dspark.app.settings import Lend, Logs, Machine
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ def register(app: typer.Typer) -> None:
 def join(
     context: typer.Context,
     machine: Machine,
+    lend: Lend,
     logs: Logs,
     words: Annotated[
         list[str] | None,
@@ -48,14 +49,15 @@ def join(
 
     The two find each other by themselves, and their link is encrypted. This machine loads what the other one asks for.
     """
-    from dspark.app.joining import joined
+    from dspark.app.joining import joined, lending
     from dspark.pairing.store import Store
 
     logs.start("join")
-    store = Store()
     device = context.get_parameter_source("device")
     machine = llama_options.of_server(machine, device is not None and device.name != "DEFAULT", is_worker=True)
-    joined.run(store, *_host(store, " ".join(words or ())), machine, cache_gib)
+    with lending.services(lend, machine) as services:
+        store = lending.secret_store(lend, words or []) or Store()
+        joined.run(store, *_host(store, " ".join(words or ())), machine, cache_gib, services)
 
 
 def _host(store: Store, typed: str) -> tuple[Pairing | Code, Place | None]:

@@ -23,7 +23,7 @@ from dspark.app import (
     placement,
     roles,
 )
-from dspark.app.joining import inviting, offering
+from dspark.app.joining import borrowing, inviting, offering
 from dspark.app.local_worker import QUICKEST_SCHEME, LocalWorker, OwnWorkers
 from dspark.app.settings import (
     Decoding,
@@ -61,7 +61,7 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     of_others = ["draft_reach", "curve_clients"]
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=of_others))
-    app.command()(binding.command(spark, without=["curve_clients", *Machine.DRAFT_ONLY]))
+    app.command()(binding.command(spark, without=["curve_clients", "invite", *Machine.DRAFT_ONLY]))
     verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY, *Ranks.SPARK_ONLY]
     app.command()(binding.command(worker, defaults={"slots": WORKER_SLOTS}, without=verifier_only))
 
@@ -128,9 +128,9 @@ def serve(
     all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
     machine = roles.prepare(place.share_of(machine))
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-    machine = _with_open_slots(context, machine)
+    machine, target = borrowing.describe(_with_open_slots(context, machine), place, host, joining)
     start = partial(roles.start, workers=workers, has_workers=bool(worker) or None, has_others=bool(worker or host))
-    machine, pair = start(machine, roles.describe(machine, place), decoding.speculative, place)
+    machine, pair = start(machine, target, decoding.speculative, place)
     roles.mention_gpu(machine, pair.engine)
     run = partial(endpoints.serve_endpoint, defaults=_defaults(pair, http), tls=security.tls)
     if not decoding.adaptive_depth and drafting.stop_below is None:
@@ -179,6 +179,7 @@ def spark(
     shorthands: Shorthands,
     remembering: Remembering,
     link: Link,
+    joining: Joining,
     ranks: Ranks,
     logs: Logs,
     model: Model = None,
@@ -212,8 +213,12 @@ def spark(
     security = link_keys.link_security(link)
     endpoint = endpoints.open_endpoint(http)
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-    target = target or roles.describe(machine, place)
-    machine = _with_open_slots(context, machine)
+    machine, host = (
+        _with_open_slots(context, machine),
+        context.with_resource(borrowing.hosting(joining, link.secret_file)),
+    )
+    if host or not target:
+        machine, target = borrowing.describe(machine, place, host, joining)
     machine, pair = roles.start(machine, target, decoding.speculative, place, has_workers=has_workers)
     roles.mention_gpu(machine, pair.engine)
     defaults = _defaults(pair, http)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import queue
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, suppress
 
 from dspark.app.console import say
@@ -15,6 +15,7 @@ from dspark.app.joining.task_cache import TaskCache
 from dspark.app.settings import Machine
 from dspark.errors import UserError
 from dspark.pairing.guest import Away, Event, Guest, Linked
+from dspark.pairing.link import Service
 from dspark.pairing.places import Place
 from dspark.pairing.store import Pairing, Store
 from dspark.process.signals import left_on_signals
@@ -23,11 +24,14 @@ from dspark_proto.join.pairing import Code
 from dspark_proto.join.task import Task
 
 PROGRESS_S = 0.5
+Services = Mapping[str, Service]
 
 
-def run(store: Store, host: Pairing | Code, typed: Place | None, machine: Machine, cache_gib: float) -> None:
-    """Until a signal. Raises UserError if the pairing fails or ends."""
-    with left_on_signals(), closing(Joined(store, machine, TaskCache(cache_gib))) as joined:
+def run(
+    store: Store, host: Pairing | Code, typed: Place | None, machine: Machine, cache_gib: float, more: Services
+) -> None:
+    """Until a signal. more: beside drafts. Raises UserError if the pairing fails or ends."""
+    with left_on_signals(), closing(Joined(store, machine, TaskCache(cache_gib), more)) as joined:
         joined.guest.start(host, typed)
         while True:
             joined.turn()
@@ -36,14 +40,14 @@ def run(store: Store, host: Pairing | Code, typed: Place | None, machine: Machin
 class Joined:
     """A duty outlasts links, and ends only for another task. status: what the host was told last."""
 
-    def __init__(self, store: Store, machine: Machine, cache: TaskCache) -> None:
+    def __init__(self, store: Store, machine: Machine, cache: TaskCache, more: Services | None = None) -> None:
         self.status, self._told_s = Status(), 0.0
         self._machine, self._cache, self._is_apart = machine, cache, False
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self._duty: Duty | None = None
         self._steps: Iterator[Status] | None = None
         self._stack = ExitStack()
-        self.guest = Guest(store, {DRAFTS: self._drafts}, self._events.put)
+        self.guest = Guest(store, {DRAFTS: self._drafts, **(more or {})}, self._events.put)
 
     def turn(self) -> None:
         """It waits only briefly, because on Windows no signal ends a wait. Raises UserError."""

@@ -82,7 +82,7 @@ class Options:
     def needs_llama(self) -> str | None:
         """The option that no other engine could honour, if any. A draft model gets its target's split unasked."""
         usual, layers = Options(), self.n_gpu_layers
-        if layers not in (None, 0, AUTO_LAYERS):
+        if layers not in (None, 0, AUTO_LAYERS) and not self.rpc:
             return f"--n-gpu-layers {'all' if layers == ALL_LAYERS else layers}"
         names = ["rpc", "n_cpu_moe", "cache_type_k", "cache_type_v", *["tensor_split"] * (self.role != "draft model")]
         given = [name for name in names if getattr(self, name) != getattr(usual, name)]

@@ -23,6 +23,8 @@ FRAME_BYTES_MAX: Final = 1 << 20
 DATA_BYTES_MAX: Final = 1 << 17
 WINDOW_BYTES: Final = 1 << 22
 """What a stream's sender may have under way. At a round trip of 100 ms that allows 40 MB/s."""
+MEMORY = "memory"
+"""The service of a guest that lends: the RPC server of llama.cpp."""
 
 StreamId = Annotated[int, Field(ge=1, lt=2**32)]
 Share = Annotated[bytes, Field(min_length=33, max_length=33)]

@@ -6,7 +6,7 @@ import logging
 import re
 import socket
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -76,11 +76,11 @@ def _connect(name: str) -> Conduit:
         ) from None
 
 
-def close_all() -> None:
+def close_all(but: Collection[str] = ()) -> None:
     """Also those that are not lost: a server counts its client's graphs, so a new client needs a new connection."""
     with _lock:
-        while _conduits:
-            _conduits.popitem()[1].close()
+        for name in _conduits.keys() - set(but):
+            _conduits.pop(name).close()
 
 
 @contextmanager

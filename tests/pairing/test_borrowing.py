@@ -1,0 +1,68 @@
+"""When start-up waits for a lender, with both machines in this process."""
+
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from dspark.app import placement
+from dspark.app.joining import borrowing, lending
+from dspark.app.settings import Joining, Lend, Machine, Ranks
+from dspark.errors import UserError
+from dspark.models.engines.engine import AUTO_LAYERS
+from dspark.models.engines.llama_cpp.rpc import servers
+from dspark.pairing.guest import Linked
+from dspark.random_models.tiny_gguf import write_gguf
+from dspark.startup import memory
+from dspark.startup.plan import GIB
+from dspark_proto.join.messages import MEMORY
+from tests.pairing.conftest import until
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
+    machines, tmp_path, monkeypatch, capsys
+):
+    machine = Machine(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, slots=0, n_gpu_layers=AUTO_LAYERS)
+    place, free = placement.place(Ranks()), [1 << 20]
+    monkeypatch.setattr(memory, "free_memory", lambda device, steady=False: free[0])
+    monkeypatch.setattr(servers, "lenders", {})
+
+    def described(host, **changes):
+        return borrowing.describe(replace(machine, **changes), place, host, Joining())[0]
+
+    with lending.services(Lend(), machine) as unasked, lending.services(Lend(lend=True), machine) as services:
+        host, drafter = machines.paired(guest_services=unasked)
+        assert described(host) == machine
+        drafter.guest.close()
+        lender = machines.join(services=services)
+        until(lambda: MEMORY in host.guests[0].services)
+        lender.guest.close()
+        host.close()
+        with closing(machines.host()) as host:
+            assert (host.guests[0].address, described(host, n_gpu_layers=2).rpc) == (None, "")
+            free[0] = GIB
+            assert described(host) == machine
+            free[0] = 1 << 20
+            monkeypatch.setattr(
+                borrowing, "say", lambda line: "waiting" in line and machines.join(services=services).next(Linked)
+            )
+            spread_over = described(host)
+            servers.close_all()
+            assert (spread_over.rpc, spread_over.n_gpu_layers) == (host.guests[0].name, 5)
+
+
+def test_options_of_lending_that_cannot_be_had_name_the_remedy(tmp_path, monkeypatch):
+    with pytest.raises(UserError, match="--lenders 1: no machine is paired: add --invite"):
+        borrowing.describe(Machine(), placement.place(Ranks()), None, Joining(lenders=1))
+    with (
+        pytest.raises(UserError, match="--lenders: give the --secret-file"),
+        borrowing.hosting(Joining(lenders=1), None),
+    ):
+        pass
+    monkeypatch.setenv("DSPARK_LLAMA_CPP", "0")
+    with pytest.raises(UserError, match="--lend: DSPARK_LLAMA_CPP=0"), lending.services(Lend(lend=True), Machine()):
+        pass
+    with pytest.raises(UserError, match="--secret-file is for `dspark join HOST --lend`"):
+        lending.secret_store(Lend(secret_file=tmp_path), ["host"])
