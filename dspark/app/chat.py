@@ -10,7 +10,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
@@ -22,6 +22,7 @@ from rich.text import Text
 from dspark.app.chat_client import ChatError, Client
 from dspark.app.chat_markdown import DRAFT_STYLE, harmless
 from dspark.app.chat_screen import Plain, Rendered, can_redraw, without_echo
+from dspark_spark.monitoring import pool_view
 
 HELP = """\
 /compare [TEXT]  answer TEXT, or the last question, without and with drafts
@@ -81,7 +82,23 @@ class Answer:
             return f"{speed}, no drafts{cut}"
         per_step = self.speculation.get("mean_tokens_per_step", 0)
         share = f"{accepted} of {verified} draft tokens accepted ({accepted / verified:.0%})"
-        return f"{speed}\n{share}, {per_step:.2f} tokens per step{cut}"
+        return f"{speed}\n{share}, {per_step:.2f} tokens per step{self._sources()}{cut}"
+
+    @property
+    def has_only_copies(self) -> bool:
+        """A server of an earlier release does not say."""
+        return bool(self.speculation.get("from_workers", {}).get("verified") == 0)
+
+    def _sources(self) -> str:
+        workers, copies = self.speculation.get("from_workers"), self.speculation.get("from_copies")
+        if not (workers and copies):
+            return ""
+        if self.has_only_copies:
+            return "\nAll were copied from the text, and none came from a worker."
+        if not copies["verified"]:
+            return "\nAll came from workers."
+        share = "{accepted} of {verified}".format_map
+        return f"\n{share(workers)} came from workers, and {share(copies)} were copied from the text."
 
 
 def verdict(alone: Answer, drafted: Answer) -> str:
@@ -93,6 +110,8 @@ def verdict(alone: Answer, drafted: Answer) -> str:
         return "The text is the same, but no drafts were used: the server's log says why."
     gain = alone.seconds / drafted.seconds
     speed = f"{gain:.2f} times as fast" if gain > _EVEN else "slower" if gain < 1 / _EVEN else "about as fast"
+    if drafted.has_only_copies:
+        times = times.replace("with them", "with copies alone")
     return f"{times}: {speed}. The text is the same."
 
 
@@ -104,6 +123,7 @@ class Conversation:
     console: Console
     messages: Messages = field(default_factory=list)
     clock: Callable[[], float] = time.perf_counter
+    _warned: set[tuple[str, str]] = field(default_factory=set)
 
     @property
     def client(self) -> Client:
@@ -112,7 +132,9 @@ class Conversation:
     def ask(self, text: str) -> None:
         """One turn. Raises ChatError, and then the conversation stays as it was."""
         messages = [*self.messages, {"role": "user", "content": text}]
-        self._keep(messages, self._answer(messages))
+        self._keep(messages, answer := self._answer(messages))
+        if not answer.is_stopped:
+            self.warn_of_workers()
 
     def compare(self, text: str) -> None:
         """A turn that is answered twice; without text, the last one again."""
@@ -129,9 +151,24 @@ class Conversation:
             )
             if answers[-1].is_stopped:
                 return
+        self.warn_of_workers()
         self.console.print(verdict(*answers), style="bold", markup=False)
         if text:
             self._keep(messages, answers[-1])
+
+    def warn_of_workers(self) -> None:
+        """Say once why a worker does not draft, and when it does again. No answer shows that: its text is the same."""
+        with suppress(ChatError):  # a proxy may pass on /v1 alone
+            workers = pool_view.views(self.client.engine())
+            # The own drafter rests whenever another machine drafts.
+            idle = [one for one in workers if one.is_down or not (one.is_drafting or one.is_own)]
+            before, self._warned = self._warned, {(one.name, one.state) for one in idle}
+            for worker in idle:
+                if (worker.name, worker.state) not in before:
+                    style, head = ("yellow", "warning: ") if worker.is_down else ("dim", "")
+                    self.console.print(head + worker.why, style=style, markup=False)
+            if before != self._warned and (drafting := [one.name for one in workers if one.is_drafting]):
+                self._note(f"Drafting now: {', '.join(drafting)}")
 
     def obey(self, line: str) -> None:
         """What the user has typed. Raises EOFError at the end of the chat, and ChatError."""
@@ -223,6 +260,7 @@ def run(options: ChatOptions) -> int:
             return 0
         console.print(harmless(f"{conversation.client.model()} at {options.url}"), markup=False)
         console.print("Accepted drafts are ", Text("green", style=DRAFT_STYLE), ". /help lists the commands.", sep="")
+        conversation.warn_of_workers()
         read = _reader(console)
         while True:
             try:

@@ -42,6 +42,11 @@ class Client:
             name: str = json.loads(response.read())["data"][0]["id"]
             return name
 
+    def engine(self) -> dict[str, Any]:
+        """What the server says of its engine and its workers."""
+        with self._response("GET", "/ready") as response:
+            return dict(json.loads(response.read())["engine"])
+
     def stream(self, fields: Mapping[str, object]) -> Generator[dict[str, Any], None, None]:
         """Events of one chat completion; closing the iterator closes the connection. Fields of None are not sent."""
         body = {

@@ -20,6 +20,7 @@ from dspark import __version__
 from dspark.app import help_pages, interrupts
 from dspark.app.commands import check, cluster, outline, pairing, plan, serving, training
 from dspark.app.options import DEFAULT_URL, Engine, Json, known_device
+from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
 from dspark.process import garbage, logs, packages
 from dspark_proto import system
 
@@ -44,6 +45,8 @@ class Root(help_pages.Group):
         self._commands = dict(own)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        if cmd_name in ("top", "ps", "watch"):
+            raise UserError(f"there is no command {cmd_name!r}: `dspark status --watch` shows a server's workers live")
         return self._commands.get(cmd_name) or self.commands.get(cmd_name)
 
 
@@ -115,7 +118,6 @@ def keys(
     ],
 ) -> None:
     """Make a pair of CURVE keys for one end of a ZeroMQ link between machines."""
-    from dspark.errors import UserError
     from dspark_proto.transports import TransportError
     from dspark_proto.transports.curve import write_curve_keys
 
@@ -187,7 +189,6 @@ def _again_with_torch(venv: str, variables: dict[str, str]) -> None:
 
 def main() -> None:
     """Entry point: configuration errors are one clear line, not a traceback."""
-    from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
     from dspark.process.device_health import memory_explained
 
     venv, variables = os.environ.pop(TORCH_SETUP, None), dict(os.environ)  # no child may install too

@@ -20,6 +20,7 @@ from contextlib import suppress
 from dspark.errors import UserError
 from dspark.process import logs
 from dspark_proto import system
+from dspark_workers.activity import Activity
 
 READY_PREFIX = "worker ready "
 START_TIMEOUT_S = 120.0
@@ -90,7 +91,7 @@ class OwnWorkers:
 
 class LocalWorker:
     """A supervised `dspark worker`. `arguments` are its command-line options without `--listen`; `name` begins the
-    lines that it logs.
+    lines that it logs. `activity` is what it did in the last second, if its `environment` has TO_PARENT.
     """
 
     def __init__(
@@ -119,6 +120,7 @@ class LocalWorker:
         place = f"127.0.0.1:{self._port.number}" if self._port else f"@dspark-{secrets.token_hex(6)}"
         self.endpoint = f"{scheme}://{place}"
         self.restarts = 0
+        self.activity: Activity | None = None
 
     @property
     def pid(self) -> int:
@@ -205,11 +207,15 @@ class LocalWorker:
         assert process.stdout is not None
         for raw in process.stdout:
             line = raw.rstrip()
+            if activity := Activity.read(line):
+                self.activity = activity
+                continue
             if logs.message_of(line).startswith(READY_PREFIX):
                 self._was_ready = self.has_listened = True
                 self._ready.set()
             self._tail = [*self._tail[-40:], logs.message_of(line)]
             self._log(logs.relayed(self._name, line))
+        self.activity = None
 
     def _log(self, line: str) -> None:
         """A log that nobody reads any more must not end its thread: the child would block on its full pipe."""

@@ -10,15 +10,8 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 from dspark.errors import UserError
-
-_COLUMNS = {
-    "address": "WORKER",
-    "state": "STATE",
-    "leases": "REQUESTS",
-    "slots": "SLOTS",
-    "wire_version": "WIRE",
-    "last_error": "LAST ERROR",
-}
+from dspark.reports.tables import as_columns
+from dspark_spark.monitoring import pool_view
 
 
 def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
@@ -32,27 +25,37 @@ def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
         with answer:
             return {**json.load(answer)["engine"], "ready": answer.status == 200}
     except OSError as error:
-        raise UserError(f"{url}: {getattr(error, 'reason', error)}: give the URL of a running endpoint") from None
+        remedy = "start `dspark serve`, or give the URL of a running endpoint"
+        raise UserError(f"{url}: {getattr(error, 'reason', error)}: {remedy}") from None
     except (HTTPException, ValueError, KeyError, TypeError):
         raise UserError(f"{url} is not a dspark endpoint: give the URL of its ready line") from None
 
 
 def is_healthy(facts: Mapping[str, Any]) -> bool:
-    """Whether the endpoint is ready, every worker is up, and no alarm is raised. Drafts may rest by design."""
-    all_up = all(worker["state"] == "up" for worker in facts.get("workers", ()))
-    return bool(facts.get("ready", True)) and all_up and set(facts.get("alarms", ())) <= {"drafts_resting"}
+    """Whether the endpoint is ready, no worker is down, and no alarm is raised.
+
+    Drafts may rest by design, and a paired machine may leave at any time.
+    """
+    is_down = any(worker.is_down and worker.state != "away" for worker in pool_view.views(facts))
+    return bool(facts.get("ready", True)) and not is_down and set(facts.get("alarms", ())) <= {"drafts_resting"}
 
 
 def render(facts: Mapping[str, Any]) -> str:
-    """One row for each worker, then a line for each alarm."""
-    workers = facts.get("workers", [])
-    rows = [list(_COLUMNS.values())]
-    rows += [["-" if worker.get(key) is None else str(worker[key]) for key in _COLUMNS] for worker in workers]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    """One row for each worker, why those that do not draft do not, and a line for each alarm."""
+    workers = pool_view.views(facts)
     alone = "only copies draft" if facts.get("num_speculative_tokens") else "the target runs alone"
-    lines = table if workers else [f"no workers: {alone}"]
-    if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in workers)):
+    lines = [worker.why for worker in workers if worker.why]
+    if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in facts.get("workers", ()))):
         lines.append(f"error: {facts['worker_error']}")
     lines += [f"alarm {name}: {reason}" for name, reason in facts.get("alarms", {}).items()]
-    return "\n".join(lines)
+    if not facts.get("ready", True):
+        lines.append("the server takes no requests now")
+    if any(worker.figures["gain"] for worker in workers):
+        lines.append("GAIN is the speed with that worker over the speed with the server's own drafter.")
+    return "\n".join([_table(workers) if workers else f"no workers: {alone}", *map(pool_view.printable, lines)])
+
+
+def _table(workers: list[pool_view.WorkerView]) -> str:
+    titles = [title for title in workers[0].figures if any(worker.figures[title] for worker in workers)]
+    rows = [[one.name, one.state, *(one.figures[title] or "-" for title in titles)] for one in workers]
+    return as_columns([["WORKER", "STATE", *map(str.upper, titles)], *rows], str.ljust)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker
+from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker, other_side
 from dspark.app.console import say
 from dspark.app.settings import Decoding, Drafting, Link, Machine, Remembering, WorkerHttp
 from dspark.errors import UserError
@@ -291,7 +291,12 @@ def run_worker(settings: WorkerSettings) -> None:
     """Serve drafts until SIGTERM."""
     from dspark_workers.server import serve
 
-    serve(settings, lambda endpoint: say(f"{local_worker.READY_PREFIX}{endpoint}"))
+    def announce(endpoint: str) -> None:
+        say(f"{local_worker.READY_PREFIX}{endpoint}")
+        for line in other_side.lines(settings, endpoint):
+            print(logs.printable(line), flush=True)  # not wrapped: a command must be pasted as one line
+
+    serve(settings, announce)
 
 
 def load_spark(

@@ -17,7 +17,7 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.process import certificates
-from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, PROBE_VOCABULARY, ModelNames, explain
+from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, PROBE_OFFER, PROBE_VOCABULARY, ModelNames, explain
 from dspark_proto import (
     FINAL_NORM,
     Accepted,
@@ -32,10 +32,11 @@ from dspark_proto import (
     VerifierConnection,
     spoken_versions,
 )
-from dspark_proto.limits import DEPTH_MAX, IN_FLIGHT_MIN, SLOTS_MAX
+from dspark_proto.limits import DEPTH_MAX
 from dspark_proto.transports import ClientTransport, Security, TransportError, open_client
 from dspark_proto.transports.base import NO_GREETING, NO_PATH
 from dspark_proto.transports.dialer import has_name
+from dspark_proto.transports.endpoint import check_peer, completed
 
 PINGS = 5
 _SLICE_MS = 20
@@ -161,14 +162,16 @@ def check(
 ) -> Report:
     """expected: the models that the worker must serve. Raises UserError for an address or keys that cannot be used."""
     compatibility, names = expected or (_PLACEHOLDERS, None)
+    address, (slots, in_flight) = completed(address), PROBE_OFFER
     try:
+        check_peer(address)
         # The largest offer, so that the agreed terms are the worker's own limits.
         offer = HelloParameters(
             compatibility,
             secrets.randbits(64),
-            max_slots=SLOTS_MAX,
+            max_slots=slots,
             max_depth=DEPTH_MAX,
-            max_in_flight=IN_FLIGHT_MIN,
+            max_in_flight=in_flight,
             versions=spoken_versions(compatibility, drafter=False, allow_v1=allow_v1),
             authentication=security.authentication(address),
         )

@@ -161,6 +161,10 @@ def child_arguments() -> list[str]:
     return ["--log-level", level, "--log-format", "json" if _json_format() else "text"]
 
 
+def is_json() -> bool:
+    return _json_format() is not None
+
+
 def printable(text: str, level: int = logging.INFO) -> str:
     """A line that is printed at any log level, such as the ready line: as it is, or as JSON if the log is JSON."""
     formatter = _json_format()

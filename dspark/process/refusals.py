@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import PurePath
 
 from dspark_proto import Compatibility, ErrorCode
-from dspark_proto.limits import TEXT_BYTES_MAX
+from dspark_proto.limits import IN_FLIGHT_MIN, SLOTS_MAX, TEXT_BYTES_MAX
 from dspark_proto.negotiation import (
     DRAFTER_NEEDS_2_1,
     DRAFTER_NEEDS_2_2,
@@ -19,8 +19,10 @@ from dspark_proto.negotiation import (
 
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
+PROBE_OFFER = SLOTS_MAX, IN_FLIGHT_MIN
+"""Its slots and rounds in flight, which tell it when it names real models: a verifier has a round for each slot."""
 
-NO_ANSWER = "it does not answer HELLO: check that the worker is not stopped, and that both ends name the same scheme"
+NO_ANSWER = "it does not answer: check that the worker is not stopped, and that both ends name the same scheme"
 NO_CONNECTION = "no connection comes about: check the host's name, the address and the firewall"
 
 _REMEDIES = {
@@ -32,6 +34,7 @@ _REMEDIES = {
 }
 _OF_TARGET = ("vocab_size", "target_identity", "tokenizer_hash", "tap_width")
 _OF_DRAFTER = ("token_map_hash", "draft_identity", "tap_layers", "tap_dtype", "draft_layout")
+_SAME_DRAFTER = "give both the same --drafter"
 _SHOWN = REMARK_AFTER
 _WHOLE_FILES = "digest-whole-files:"
 _OTHER_TARGET, _SAME_TARGET = "my target is ", "same target, drafter "
@@ -84,27 +87,29 @@ def explain_to_worker(code: ErrorCode, found: Mismatch, names: ModelNames, said:
     if not said.startswith(_OTHER_TARGET):
         return explain(code, found.field, found.local, found.peer, names, same_target=bool(said))
     if name == names.target:
-        return f"{_other_target(name, names)} ({code.counter})"
+        return _other_target(name, names)
     name = _DEFAULT_TARGETS.get(theirs) or name or f"another (digest {theirs[:_SHOWN]}; its log names it)"
     ours = said.removeprefix(_OTHER_TARGET)
-    return f"its target is {name}, and this worker's is {ours}: give both the same --target ({code.counter})"
+    return f"its target is {name}, and this worker's is {ours}: give both the same --target"
 
 
 def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelNames, same_target: bool = False) -> str:
-    """The remedy first, then the protocol's code and values in brackets. `here` may end with a worker's `remark`."""
+    """With the protocol's code and values only where no names say what differs. `here` may end with a `remark`."""
     here, _, said = (here, "", "") if here in (DRAFTER_NEEDS_2_1, DRAFTER_NEEDS_2_2) else here.partition(REMARK)
     if said.startswith(_OTHER_TARGET):
-        return f"{_other_target(said.removeprefix(_OTHER_TARGET), names)} ({code.counter})"
-    if code is ErrorCode.BAD_VERSION and (remedy := _needed_version(here, there, names)):
-        return f"{remedy} ({code.counter})"
+        return _other_target(said.removeprefix(_OTHER_TARGET), names)
+    if code is ErrorCode.BAD_VERSION and (remedy := _other_kind(here, there, names)):
+        return remedy
     if code in _REMEDIES:
-        return f"{_REMEDIES[code]} ({code.counter})"
+        return _REMEDIES[code]
     if (_WHOLE_FILES in here) != (_WHOLE_FILES in there):
-        remedy = "only one end has --digest-whole-files: give it to both or to neither"
-    elif field in _OF_TARGET:
+        return "only one end has --digest-whole-files: give it to both or to neither"
+    if field in _OF_DRAFTER and (said or same_target):
+        return _other_drafter(said or _SAME_TARGET, names)
+    if field in _OF_TARGET:
         remedy = f"its target is not {names.target or 'ours'}: give both the same --target"
     elif field in _OF_DRAFTER:
-        remedy = _other_drafter(said or _SAME_TARGET * same_target, names)
+        remedy = _other_drafter("", names)
     else:
         remedy = "their terms differ: run the same release on both"
     values = f" is {here[:_SHOWN] or 'none'} here, {there[:_SHOWN] or 'none'} there" if here or there else ""
@@ -119,39 +124,34 @@ def _other_target(theirs: str, names: ModelNames) -> str:
 
 def _other_drafter(said: str, names: ModelNames) -> str:
     ours, theirs = names.drafter or "ours", said.removeprefix(_SAME_TARGET)
-    remedy = "name the worker's --drafter in the verifier's --speculative-config or workers file"
     if said:
-        return f"the target is the same, but its drafter is {theirs + ', and ' * bool(theirs)}not {ours}: {remedy}"
+        return (
+            f"the target is the same, but its drafter is {theirs + ', and ' * bool(theirs)}not {ours}: {_SAME_DRAFTER}"
+        )
     # A worker of an earlier release, or of another make, does not say whether the targets agree.
     target = names.target or "ours"
-    return f"its drafter is not {ours}: see first that its --target is {target} too, and if so, {remedy}"
+    return f"its drafter is not {ours}: see first that its --target is {target} too, and if so, {_SAME_DRAFTER}"
 
 
-def _needed_version(here: str, there: str, names: ModelNames) -> str:
+def _other_kind(here: str, there: str, names: ModelNames) -> str:
     """Why there is no common version when one end's drafter needs a later one than 2.0; empty when neither does."""
-    drafter = names.drafter or "this drafter"
-    if here == VERIFIER_NEEDS_2_2:
-        return (
-            f"{drafter} has an MTP head, which needs wire 2.2, and the worker does not speak it: "
-            "give both the same drafter, and upgrade the worker if it is an older release"
-        )
-    if there.startswith("2.2"):  # a drafter's own words (REQ-FIN-3), or the version that a verifier asked for
-        return f"its drafter is an MTP head and {names.drafter or 'ours'} is none: give both the same drafter"
-    if here == DRAFTER_NEEDS_2_2:
-        return (
-            f"{drafter} has an MTP head, which needs wire 2.2, and the verifier asked for {there}: "
-            "upgrade the verifier if it is an older release, and give both the same drafter"
-        )
-    if here == VERIFIER_NEEDS_2_1:
-        return (
-            f"{drafter} reads no taps, which needs wire 2.1, and the worker does not speak it: "
-            "upgrade the worker, and give both the same drafter"
-        )
-    if here == DRAFTER_NEEDS_2_1:
-        return (
-            f"{drafter} reads no taps, which needs wire 2.1, and the verifier asked for {there}: "
-            "upgrade the verifier if it is an older release, and give both the same drafter"
-        )
-    if there.startswith("2.1"):  # REQ-TOK-3: a drafter of another make has words of its own
-        return f"its drafter reads no taps and {names.drafter or 'ours'} does: give both the same drafter"
-    return ""
+    ours = names.drafter or "ours"
+    for needs, kind, other_end in (
+        (VERIFIER_NEEDS_2_2, "an MTP head", "worker"),
+        (DRAFTER_NEEDS_2_2, "an MTP head", "verifier"),
+        (VERIFIER_NEEDS_2_1, "a draft model", "worker"),
+        (DRAFTER_NEEDS_2_1, "a draft model", "verifier"),
+    ):
+        if here == needs:
+            return (
+                f"{names.drafter or 'our drafter'} is {kind}, and the {other_end} expects another kind of drafter: "
+                f"{_SAME_DRAFTER}; if they have it, upgrade the {other_end}"
+            )
+    # A drafter's own words (REQ-TOK-3, REQ-FIN-3), or the version that a verifier asked for.
+    theirs = {"2.1": "a draft model", "2.2": "an MTP head"}.get(there[:3])
+    return f"its drafter is {theirs}, and {ours} is of another kind: {_SAME_DRAFTER}" if theirs else ""
+
+
+def is_about_keys(trouble: str) -> bool:
+    """Whether a transport's trouble is that one end does not accept the other, which no waiting mends."""
+    return any(word in trouble for word in ("--curve-", "--tls-", "certificate"))

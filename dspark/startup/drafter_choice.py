@@ -24,6 +24,7 @@ from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline, open_outline
 
 _OTHERWISE = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
+_TOO_SMALL = "a draft model would not pay (targets gain from about 1.7B weights on, or with a far smaller sibling)"
 
 
 class NoSiblingError(NoDrafterError):
@@ -67,7 +68,7 @@ def _usual(
         return str(head.location), head
     models = [model for model in small_models(target) if model == sibling_of(target) or not only_sibling]
     if not models:
-        reason = "a draft model needs a --worker" if small_models(target) else "a draft model would not pay"
+        reason = "a draft model needs a --worker" if small_models(target) else _TOO_SMALL
         raise NoDrafterError(f"no drafter ships for this target, and {reason}: name one with {option}; {TRAINING}")
     for model in models[:-1]:
         try:

@@ -173,7 +173,7 @@ class HelloReceived:
     ``reject``.
 
     ``mismatch`` is set when ``code`` is INCOMPATIBLE, ``negotiated`` when the two sides can talk. ``hello`` is
-    the refused message, for a worker that tells its operator more than the first difference.
+    the message itself, for a worker that tells its operator more than the first difference.
     """
 
     code: ErrorCode | None

@@ -142,6 +142,17 @@ def parent_lives(pid: int) -> bool:
         return os.getppid() == pid
 
 
+def is_in_foreground(terminal: int) -> bool:
+    """False while a shell has given this terminal to another job."""
+    if sys.platform == "win32":
+        return True
+    else:
+        try:
+            return os.tcgetpgrp(terminal) == os.getpgrp()
+        except OSError:  # it does not control this process, so it knows no jobs of ours
+            return True
+
+
 def ending_signals() -> list[signal.Signals]:
     """Those of `kill` and of a terminal that closes, unless they are ignored, as under `nohup`."""
     if sys.platform == "win32":

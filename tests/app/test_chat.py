@@ -82,6 +82,22 @@ def test_the_lines_under_an_answer() -> None:
     assert "\n9 of 20 draft tokens accepted (45%), 2.50 tokens per step\nThe answer reached" in drafted.summary()
 
 
+@pytest.mark.parametrize(
+    ("workers", "copies", "said", "compared"),
+    [
+        ((0, 0), (15, 8), "All were copied from the text, and none came from a worker.", "with copies alone"),
+        ((15, 8), (0, 0), "All came from workers.", "with them"),
+        ((5, 1), (10, 7), "1 of 5 came from workers, and 7 of 10 were copied from the text.", "with them"),
+    ],
+)
+def test_copies_are_not_passed_off_as_a_workers_drafts(workers, copies, said, compared):
+    sources = {"from_workers": workers, "from_copies": copies}
+    counts = {name: {"verified": verified, "accepted": accepted} for name, (verified, accepted) in sources.items()}
+    drafted = Answer("a", 9, 1.0, speculation={"verified": 15, "accepted": 8, **counts})
+    assert drafted.summary().splitlines()[2] == said
+    assert f"1.0 s {compared}: 2.00 times as fast" in verdict(Answer("a", 9, 2.0), drafted)
+
+
 def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
     assert chat.run(options(tiny_endpoint.url, temperature=1.0, compare=True)) == 0
     shown = " ".join(capsys.readouterr().out.split())

@@ -189,8 +189,8 @@ def test_what_does_not_fit_is_one_line_with_a_remedy(tiny_pair: TinyPair, tmp_pa
         ),
         (["bench", "perplexity", *target, "--text", "/nonexistent"], ["--text /nonexistent", "No such file"]),
         (
-            ["spark", "--worker", "nowhere", *target, *spec, tiny_pair.speculative(2), "--max-context", "256"],
-            ["--worker nowhere", "tcp://"],
+            ["spark", "--worker", "no where", *target, *spec, tiny_pair.speculative(2), "--max-context", "256"],
+            ["--worker tcp://no where", "tcp://"],
         ),
         (
             [
@@ -226,14 +226,14 @@ def test_what_does_not_fit_is_one_line_with_a_remedy(tiny_pair: TinyPair, tmp_pa
                 "--worker",
                 "tcp://127.0.0.1:9",
                 "--worker",
-                "nowhere",
+                "no where",
                 *target,
                 *spec,
                 tiny_pair.speculative(2),
                 "--max-context",
                 "256",
             ],
-            ["--worker nowhere", "tcp://"],
+            ["--worker tcp://no where", "tcp://"],
         ),
         (
             [
@@ -259,7 +259,7 @@ def test_what_does_not_fit_is_one_line_with_a_remedy(tiny_pair: TinyPair, tmp_pa
                 "--max-context",
                 "256",
             ],
-            ["--workers-file", "line 1", "is no address", "tcp://HOST:PORT"],
+            ["--workers-file", "line 1", "tcp://host:port"],
         ),
         (
             [
@@ -295,11 +295,21 @@ def test_what_does_not_fit_is_one_line_with_a_remedy(tiny_pair: TinyPair, tmp_pa
             ["--curve-secret-key", "line 1", "Z85"],
         ),
         (
-            ["spark", "--worker", "nowhere", *secret, *target, *spec, tiny_pair.speculative(2), "--max-context", "256"],
-            ["--worker nowhere", "tcp://"],
+            [
+                "spark",
+                "--worker",
+                "no where",
+                *secret,
+                *target,
+                *spec,
+                tiny_pair.speculative(2),
+                "--max-context",
+                "256",
+            ],
+            ["--worker tcp://no where", "tcp://"],
         ),
         (
-            ["spark", "--worker", "tcp://127.0.0.1", *target, *spec, tiny_pair.speculative(2), "--max-context", "256"],
+            ["spark", "--worker", "127.0.0.1:0", *target, *spec, tiny_pair.speculative(2), "--max-context", "256"],
             ["--worker tcp://127.0.0.1", "port"],
         ),
         (

@@ -39,6 +39,7 @@ def test_every_variable_of_ours_is_listed():
         "DSPARK_FIRST_GPU",
         "DSPARK_RANK",
         "DSPARK_VLLM_METRICS",
+        "DSPARK_WORKER_TELLS_PARENT",
     }
     sources = [file for folder in ("dspark", "proto", "spark", "workers") for file in (ROOT / folder).rglob("*.py")]
     read = {name for file in sources for name in re.findall(r'"(DSPARK_[A-Z_]+)"', file.read_text("utf-8"))}

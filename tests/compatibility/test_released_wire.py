@@ -154,7 +154,7 @@ def test_a_peer_before_wire_2_2_and_one_with_the_final_norm_part_at_hello(tmp_pa
     release = unpacked(tmp_path, commit)
     head = replace(surface.identities(PAIR.target, PAIR.drafter), tap_layers=(FINAL_NORM,))
     with started(release, "worker", *MACHINE, "--drafter", PAIR.drafter, "--listen", "tcp://127.0.0.1:0") as address:
-        assert "needs wire 2.2" in check(address, Security(), 60, (head, ModelNames("big", "small"))).problem
+        assert "upgrade the worker" in check(address, Security(), 60, (head, ModelNames("big", "small"))).problem
     worker = Worker(
         Scribe(head.vocab_size, []), HelloParameters(head, 1, versions=(WireVersion.V2_2,)), slots=1, length=8
     )

@@ -158,5 +158,5 @@ def test_a_certificate_that_is_not_accepted_costs_that_link_alone(
             return [w.address for w in pool.workers if reasons.get(w.address, "") not in (w.last_error or "")]
 
         check_service(rig, pool, good, silent)
-        assert [worker.state for worker in pool.workers] == ["up"] + ["connecting"] * len(reasons)
+        assert [worker.state for worker in pool.workers] == ["up"] + ["refused"] * len(reasons)
     assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []

@@ -47,7 +47,10 @@ def test_a_worker_on_two_ranks_works_ahead_and_passes_the_check(sibling_pair, pa
             assert (report["ok"], report["wire_version"], report["tap_layers"]) == (True, "2.1", [])
             assert report["draft_identity"] == open_target(small).identity()
         assert count(httpx, "dspark:worker_refus", f"http://127.0.0.1:{port}/metrics") == 0, "a check is no verifier"
-        assert "reads no taps" in check("--target", target, "--drafter", str(packed_pair.drafter))["problem"]
+        assert (
+            "its drafter is a draft model"
+            in check("--target", target, "--drafter", str(packed_pair.drafter))["problem"]
+        )
         assert "the target is the same, but its drafter is" in check("--target", target, "--drafter", target)["problem"]
 
 

@@ -87,4 +87,4 @@ def test_a_wrong_secret_serves_the_target_alone(packed_pair: TinyPair, tmp_path:
     with served(packed_pair, "plain+tcp", right, wrong, packed_pair.speculative()) as (url, verifier):
         ask(url)
         assert accepted(url) == 0
-        assert verifier.wait_for("does not answer yet.*(auth_failed)") == "auth_failed"
+        assert verifier.wait_for("serving without a worker.*refused: (the secret differs)")

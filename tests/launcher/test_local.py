@@ -41,7 +41,7 @@ def test_a_detached_cluster_from_launch_to_stop(user):
     assert SECRET not in user.run("logs").stdout + str([(one.cmdline(), one.environ()) for one in ours])
     assert user.run("stop").exit_code == 0
     assert gone(ours)
-    assert user.run("status").exit_code == 1
+    assert user.run("status", user.home / "test.yaml").exit_code == 1
 
 
 def test_preflight_names_everything_that_is_wrong_and_starts_nothing(user):

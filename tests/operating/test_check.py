@@ -1,8 +1,11 @@
 """Each mistake on a link has its own remedy, at both ends; keys and certificates change under running processes."""
 
+import itertools
+import re
 import shutil
 import socket
 import threading
+import time
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -14,13 +17,14 @@ from dspark.process import certificates
 from dspark.process.refusals import ModelNames
 from dspark.targets.source import open_target
 from dspark_proto import spoken_versions
-from dspark_proto.transports import Security, open_client, open_server, zmq, zmq_monitor
+from dspark_proto.transports import Security, endpoint, open_client, open_server, zmq, zmq_monitor
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.server import turn
 from tests.link_keys import Keys
 from tests.processes import wait_until
 from tests.scribe import with_scribe
+from tests.workers.verifier_side import spark_of
 
 OPEN = Security()
 PATIENCE_S = 60
@@ -34,10 +38,10 @@ def own_keys(keys, tmp_path):
 
 
 @contextmanager
-def serving(parts, scheme, security=OPEN, names=None):
+def serving(parts, scheme, security=OPEN, names=None, worker=None):
     address, over = f"{scheme}://127.0.0.1:0", threading.Event()
     versions = spoken_versions(parts.compatibility, drafter=True)
-    worker = parts.worker(authentication=security.authentication(address), versions=versions)
+    worker = worker or parts.worker(authentication=security.authentication(address), versions=versions)
     worker.log.names = names or ModelNames()
 
     def loop():
@@ -66,6 +70,44 @@ def test_check_learns_the_identities_and_leaves_the_workers_log_alone(parts, sch
     assert (facts["wire_version"], facts["slots"], facts["load"]) == ("2.0", 4, 0)
     assert facts["draft_identity"] == parts.compatibility.draft_identity
     assert events("dspark_workers") == []
+
+
+def test_only_a_verifier_that_has_gone_is_said_to_have_left(parts, events):
+    worker = parts.worker()
+    with serving(parts, "plain+tcp", worker=worker) as address:
+        assert check(address, OPEN, PATIENCE_S, (parts.compatibility, ModelNames())).problem is None
+    worker.expire(time.monotonic_ns() + 10**12)
+    assert (worker.peers, events("dspark_workers")) == ({}, [])
+    worker.log.origin = lambda arrival: "desk"
+    for name in b"before a restart", b"after it":
+        spark_of(parts, worker, name)
+    worker.expire(10**12)
+    assert [one["message"] for one in events("dspark_workers")] == [
+        *["verifier desk joined"] * 2,
+        "verifier desk has left",
+    ]
+
+
+@pytest.mark.parametrize("scheme", ["", "tcp://"])
+def test_a_bare_address_is_checked(parts, scheme, monkeypatch):
+    with serving(parts, "tcp") as address:
+        monkeypatch.setattr(endpoint, "WORKER_PORT", address.rpartition(":")[2])
+        report = check(f"{scheme}127.0.0.1", OPEN, PATIENCE_S)
+    assert (report.address, report.problem) == (address, None)
+
+
+def test_a_drafter_of_another_kind_is_explained_without_the_wires_words(parts, events):
+    draft_model = replace(parts.compatibility, **NO_TAPS)
+    for ours, theirs in itertools.permutations((parts.compatibility, draft_model)):
+        worker = parts.worker(versions=spoken_versions(parts.compatibility, drafter=True))
+        worker.parameters = replace(
+            worker.parameters, compatibility=theirs, versions=spoken_versions(theirs, drafter=True)
+        )
+        with serving(parts, "plain+tcp", names=ModelNames("Smol", "a"), worker=worker) as address:
+            said = check(address, OPEN, PATIENCE_S, (ours, ModelNames("Smol", "b"))).problem
+        for text in said, events("dspark_workers")[0]["message"]:
+            assert "give both the same --drafter" in text
+            assert not re.search("tap|wire|_", text)
 
 
 def test_check_learns_a_drafter_of_the_final_norm(parts):
@@ -177,6 +219,7 @@ def test_a_running_verifier_takes_new_keys(parts, own_keys, scheme, monkeypatch)
         closing(DraftLink(address, parts.parameters(), 1000, open_client(address, ours))) as link,
     ):
         wait_until(lambda: link.pump() or remedy in str(link.last_error))
+        assert link.state == "refused"
         renew(own_keys, "expired", "spark")
         shutil.copy(own_keys.curve / "spark", own_keys.curve / "stranger")
         wait_until(lambda: link.pump() or link.up)
@@ -211,4 +254,4 @@ def test_a_worker_learns_the_name_of_any_verifier_s_target(parts, keys, caplog, 
 
         with closing(link):
             wait_until(lambda: len(told()) > 1)  # also at the verifier's next attempt
-            assert "give both the same" in link.last_error
+            assert ("give both the same" in link.last_error, link.state) == (True, "refused")

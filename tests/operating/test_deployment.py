@@ -53,7 +53,7 @@ def test_version_status_and_check_name_the_same_worker(deployment, packed_pair):
     code, checked = dspark("check", deployment.address, "--json", "--timeout", 60, *models)
     assert (code, checked["epoch"], facts["workers"][0]["epoch"]) == (0, own["epoch"], own["epoch"])
     assert own["verifiers"][0]["host"] == "127.0.0.1"
-    assert pool_table.render(facts).splitlines()[1].split() == [deployment.address, "up", "0", "4", "2.0", "-"]
+    assert pool_table.render(facts).splitlines()[1].split()[:5] == [deployment.address, "up", "0", "of", "4"]
     assert pool_table.is_healthy(facts)
     assert not pool_table.is_healthy(facts | {"alarms": {"pool_degraded": "why"}})
     with pytest.raises(UserError, match="is not a dspark endpoint"):
@@ -62,7 +62,7 @@ def test_version_status_and_check_name_the_same_worker(deployment, packed_pair):
 
 def test_check_tells_a_failure_from_a_wrong_option(deployment):
     assert dspark("check", f"plain+{deployment.address}", "--json", "--timeout", 0.1)[0] == 1
-    assert dspark("check", "no-scheme")[0] == 2
+    assert dspark("check", "no address")[0] == 2
 
 
 def test_only_the_pages_static_files_need_no_key(deployment):

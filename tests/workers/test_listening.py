@@ -10,10 +10,14 @@ from typing import Any
 
 import pytest
 
+from dspark.app import default_pair, other_side
 from dspark.app.endpoints import announce
 from dspark.app.settings import Http
+from dspark.errors import UserError
 from dspark.native import step_library
+from dspark.pairing import discovery
 from dspark_proto.transports import Security
+from dspark_proto.transports.endpoint import completed
 from dspark_workers.server import WorkerSettings, _listen
 
 
@@ -69,3 +73,47 @@ def test_a_worker_on_native_passes_does_without_torch() -> None:
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)
     assert done.stdout.split() == ["False"], done.stderr
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("laptop", "tcp://laptop:7777"),
+        ("10.0.0.7:80", "tcp://10.0.0.7:80"),
+        ("tcp://10.0.0.7", "tcp://10.0.0.7:7777"),
+        ("fd00::7", "tcp://[fd00::7]:7777"),
+        ("tls+tcp://[::]", "tls+tcp://[::]:7777"),
+        ("ipc://name", "ipc://name"),
+        ("tcp://eth0;laptop:80", "tcp://eth0;laptop:80"),
+    ],
+)
+def test_scheme_and_port_may_be_left_out(typed, meant):
+    assert completed(typed) == meant
+
+
+@pytest.mark.parametrize(
+    ("typed", "remedy"),
+    [
+        ("192.0.2.7", "no such address: give one of its own, or 0.0.0.0"),
+        ("plain+tcp://192.0.2.7", "no such address: give one of its own, or 0.0.0.0"),
+        ("7777", "or 0.0.0.0:7777 for others"),
+        ("127.0.0.1:99999", "give a port up to 65535"),
+    ],
+)
+def test_an_address_that_cannot_be_bound_has_a_remedy(typed, remedy, tmp_path):
+    with pytest.raises(UserError, match=remedy):
+        _listen(WorkerSettings(completed(typed), "target", None, security=Security(psk_file=tmp_path / "secret")))
+
+
+def test_a_worker_prints_the_command_for_the_other_side(monkeypatch):
+    monkeypatch.setattr(discovery, "own_addresses", lambda: ["172.17.0.1", "192.168.1.7"])
+
+    def command(endpoint, target="org/big", drafter=None):
+        settings = WorkerSettings(endpoint, target, drafter, security=Security(psk_file=Path("/home/me/s")))
+        return "".join(other_side.lines(settings, endpoint)[1:2]).strip()
+
+    assert command("tcp://127.0.0.1:7777") == ""
+    assert command("tcp://0.0.0.0:7777") == "dspark serve org/big --worker 192.168.1.7:7777 --secret-file s"
+    assert command("ucx://[fd00::7]:9", default_pair.TARGET, Path("org/small")) == (
+        "dspark serve --worker 'ucx://[fd00::7]:9' --drafter org/small --secret-file s"
+    )

@@ -35,6 +35,8 @@ _PREFIX = "dspark:worker_"
 _COUNTERS = {
     "rounds": "Proposals sent",
     "drafted_tokens": "Tokens in proposals",
+    "judged_tokens": "Drafts of which a verifier has said whether it took them",
+    "accepted_tokens": "Those that it took",
     "context_rows": "Positions of contexts taken in",
     "ahead_hits": "Steps whose text the worker had guessed while the target verified",
     "ahead_misses": "Steps for which it had worked ahead on other texts",

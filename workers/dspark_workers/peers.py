@@ -24,6 +24,7 @@ class Lease:
     choice: int
     state_slot: int | None = None
     drafted: tuple[int, list[int]] = (0, [])
+    drawn: int = 0  # of those drafts; the others are fillers
     guesses: Guesses | None = None
     answer: Answer | None = None
 

@@ -39,6 +39,7 @@ from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
 from dspark_proto.transports import Security, ServerTransport, TransportError, open_server
 from dspark_proto.transports.dialer import hides
 from dspark_proto.transports.endpoint import scheme_of
+from dspark_workers import activity
 from dspark_workers.health import Health, served
 from dspark_workers.idle_work import WorkAhead
 from dspark_workers.worker import Worker
@@ -52,6 +53,7 @@ FAREWELL_MS = 250
 """How long a worker without leases stays: closing drops a DRAIN that is not read yet, and it would count as lost."""
 MAX_SUPPORT = 256
 STEP_TOKENS = 256
+PORT_MAX = 65535
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,7 +228,7 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
         ExitStack() as files,
     ):
         worker = build(settings, files.callback)
-        with garbage.only_new_objects():
+        with garbage.only_new_objects(), activity.shown(worker):
             _run(worker, settings, health, on_ready)
 
 
@@ -260,6 +262,11 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
 
 
 def _listen(settings: WorkerSettings) -> ServerTransport:
+    if (port := settings.endpoint.removeprefix("tcp://").removeprefix(":")).isdigit():
+        raise UserError(f"--listen {port}: give 127.0.0.1:{port} for this machine alone, or 0.0.0.0:{port} for others")
+    # ZeroMQ would take it modulo 65536, and listen where nobody expects it.
+    if (port := settings.endpoint.rpartition(":")[2]).isdecimal() and int(port) > PORT_MAX:
+        raise UserError(f"--listen {settings.endpoint}: give a port up to {PORT_MAX}")
     try:
         server = open_server(settings.endpoint, settings.security)
     except LocalProtocolError:

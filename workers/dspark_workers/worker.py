@@ -204,6 +204,7 @@ class Worker:
             return
         self.counters.rounds += 1
         self.counters.drafted_tokens += draft.drawn
+        peer.leases[item.slot].drawn = draft.drawn
         self.idle.replied(peer.leases[item.slot], draft)
 
     def _fail(self, peer: Peer, item: StepItem) -> None:
@@ -287,7 +288,7 @@ class Worker:
             self.log.refused(peer, ErrorCode.DRAINING)
             self._send(peer, [peer.connection.reject(ErrorCode.DRAINING)])
         elif event.code is None:
-            self.log.joined(peer)
+            self.log.joined(peer, event.hello)
             self._send(peer, [peer.connection.accept(now_ns)])
         else:
             remark = self.log.refused(peer, event.code, event.mismatch, event.hello)
@@ -300,6 +301,7 @@ class Worker:
             self.idle.stepped(peer.leases.get(item.slot), item)
             held = self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, item.token_ids)
             if held and (item.accepted_count == NO_COMMIT or self._leases.commit(peer, item.slot, item.accepted_count)):
+                self.counters.stepped(peer.leases[item.slot], item)
                 _note_answer(peer.leases[item.slot], item)
                 self._pending.append((peer, item))
             else:

@@ -28,7 +28,7 @@ def register(app: typer.Typer) -> None:
 
 def check(
     link: Link,
-    address: Annotated[str, typer.Argument(help="The worker's address, as --worker of `dspark spark` takes it.")],
+    address: Annotated[str, typer.Argument(help="The worker's address as --worker takes it, such as HOST:PORT.")],
     target: Annotated[str | None, typer.Option(help="Fail unless the worker serves this target.")] = None,
     drafter: Annotated[
         str | None, typer.Option(help="With --target: the drafter to expect; by default the one that a worker chooses.")

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer import Argument, Option
 
 from dspark.app import systems
-from dspark.app.options import Json
+from dspark.app.options import DEFAULT_URL, Json
 from dspark.errors import UserError
+from dspark_proto import system
 
 if TYPE_CHECKING:
     from dspark.app.launcher.cluster import Cluster
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
 
 _WHICH = "The cluster's name or file; not needed while only one runs."
 Which = Annotated[str | None, Option("--cluster", "-c", help=_WHICH)]
+Status = tuple[dict[str, Any], str, bool]
+"""The facts, their text, and whether all is well."""
 
 
 def register(app: typer.Typer) -> None:
@@ -132,24 +136,73 @@ def status(
     which: Annotated[str | None, Argument(help="A cluster's name or file, or the URL of any endpoint.")] = None,
     cluster: Which = None,
     url: Annotated[str | None, Option(help="The URL of a server, however it was started.")] = None,
+    watch: Annotated[bool, Option("--watch", "-w", help="Look again every second, until Ctrl-C.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Show a cluster's roles and worker pools, or the pool of one endpoint.
+    """Show a server's workers and what each gives, or a cluster's roles and worker pools.
 
-    The exit code is 0 when all is well, else 1.
+    If you name neither and no cluster runs, it shows the server on this machine's port 8000. The exit code is 0 when
+    all is well, else 1.
     """
-    from dspark.app import pool_table
+    url = url or (which if which and ":" in which else None)
+    if is_implied := not (url or which or cluster) and not _cluster_is_meant():
+        url = DEFAULT_URL
+    look = (
+        partial(_server_status, url, is_named=watch or is_implied)
+        if url
+        else partial(_roles, _control(which or cluster))
+    )
+    if watch:
+        from dspark.app import status_watch
 
-    if url := url or (which if which and ":" in which else None):
-        facts = pool_table.fetch(url)
-        text, healthy = pool_table.render(facts), pool_table.is_healthy(facts)
-    else:
-        facts = _control(which or cluster).status()
-        from dspark.app.launcher.control import status_text
-
-        text, healthy = status_text(facts), facts["healthy"]
+        status_watch.watch(partial(_watched, look, as_json), in_place=not as_json)
+        return
+    facts, text, healthy = look()
     typer.echo(json.dumps(facts, indent=2) if as_json else text)
     raise typer.Exit(0 if healthy else 1)
+
+
+def _cluster_is_meant() -> bool:
+    """A cluster that has been stopped gives way to a server. One that has failed does not: that is its news."""
+    from dspark.app import pool_table
+
+    if not system.IS_POSIX:
+        return False
+    from dspark.app.launcher import control
+
+    try:
+        if control.find(None).record()["state"] != "stopped":
+            return True
+    except control.NoClusterError:
+        return False
+    try:
+        pool_table.fetch(DEFAULT_URL)
+    except UserError:
+        return True
+    return False
+
+
+def _server_status(url: str, *, is_named: bool) -> Status:
+    from dspark.app import pool_table
+
+    facts = pool_table.fetch(url)
+    return facts, f"the server at {url}\n" * is_named + pool_table.render(facts), pool_table.is_healthy(facts)
+
+
+def _roles(control: Control) -> Status:
+    from dspark.app.launcher.control import status_text
+
+    facts = control.status()
+    return facts, status_text(facts), facts["healthy"]
+
+
+def _watched(look: Callable[[], Status], as_json: bool) -> str:
+    """A server that is not there may be starting again."""
+    try:
+        facts, text, _ = look()
+    except UserError as error:
+        facts, text = {"ready": False, "error": str(error)}, str(error)
+    return json.dumps(facts) if as_json else text
 
 
 def logs(

@@ -39,6 +39,7 @@ from dspark.app.settings import (
     WorkerHttp,
 )
 from dspark.startup.capacity import WORKER_SLOTS
+from dspark_proto.transports.endpoint import completed
 
 if TYPE_CHECKING:
     from dspark.pairing.host import Host
@@ -164,11 +165,9 @@ def _with_drafters(
 
 
 def _addresses(worker: list[str] | None, pair: Pair, *, has_file: bool = False) -> list[str]:
-    from dspark_spark.drafting.workers_file import with_scheme
-
     if (worker or has_file) and pair.speculative.copies_only:
         console.say("warning: copies need no drafter, so the workers are not asked")
-    return list(map(with_scheme, worker or ()))
+    return list(map(completed, worker or ()))
 
 
 def spark(
@@ -262,8 +261,8 @@ def worker(
     listen: Annotated[
         str,
         typer.Option(
-            help="The address to listen on: tcp:// (ZeroMQ), plain+tcp://, plain+ipc://, tls+tcp:// or ucx://. Port 0 "
-            "takes a free one."
+            help="The address to listen on, as HOST or HOST:PORT; 0.0.0.0 is every interface, and port 0 takes a free "
+            "one. Instead of tcp:// (ZeroMQ), it may begin with plain+tcp://, plain+ipc://, tls+tcp:// or ucx://."
         ),
     ] = "tcp://127.0.0.1:7777",
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
@@ -278,5 +277,5 @@ def worker(
     if parent_pid is None and not place.rank:
         roles.mention_gpu(machine)
     wire = Link() if place.rank else link  # a peer's host need not have the leader's keys
-    settings = roles.worker_settings(machine, drafting, wire, http, drafter, listen, parent_pid, remembering)
+    settings = roles.worker_settings(machine, drafting, wire, http, drafter, completed(listen), parent_pid, remembering)
     groups.draft(place, machine, link.secret_file, settings)

@@ -24,6 +24,7 @@ from dspark_proto import system
 from dspark_proto.join.fields import shown
 from dspark_proto.join.messages import Status
 from dspark_proto.join.task import AS_GIVEN, AS_HEAD, File, Task
+from dspark_workers.activity import TO_PARENT, Activity
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +42,11 @@ class Duty:
         self._machine, self._cache, self._open, self._is_apart = machine, cache, open_stream, is_apart
         self._worker: LocalWorker | None = None
         self._context = machine.max_context or task.options.max_context
+
+    @property
+    def activity(self) -> Activity | None:
+        """Of a worker that is ready; from any thread."""
+        return worker.activity if (worker := self._worker) else None
 
     def connect(self) -> socket.socket:
         """To the worker, from any thread. Raises OSError."""
@@ -101,7 +107,11 @@ class Duty:
 
     def _run(self, folder: Path) -> Iterator[Status]:
         worker = LocalWorker(
-            self._arguments(folder), restart=False, log=say, scheme=QUICKEST_SCHEME, environment=_NO_HUB
+            self._arguments(folder),
+            restart=False,
+            log=say,
+            scheme=QUICKEST_SCHEME,
+            environment=_NO_HUB | {TO_PARENT: "1"},
         )
         try:
             worker.start()

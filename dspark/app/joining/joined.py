@@ -18,6 +18,7 @@ from dspark.pairing.guest import Away, Event, Guest, Linked
 from dspark.pairing.link import Service
 from dspark.pairing.places import Place
 from dspark.pairing.store import Pairing, Store
+from dspark.process import live_line
 from dspark.process.signals import left_on_signals
 from dspark_proto.join.messages import DRAFTS, Open, Status
 from dspark_proto.join.pairing import Code
@@ -33,8 +34,9 @@ def run(
     """Until a signal. more: beside drafts. Raises UserError if the pairing fails or ends."""
     with left_on_signals(), closing(Joined(store, machine, TaskCache(cache_gib), more)) as joined:
         joined.guest.start(host, typed)
-        while True:
-            joined.turn()
+        with live_line.shown(joined.line):
+            while True:
+                joined.turn()
 
 
 class Joined:
@@ -45,6 +47,7 @@ class Joined:
         self._machine, self._cache, self._is_apart = machine, cache, False
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self._duty: Duty | None = None
+        self._host_name = ""
         self._steps: Iterator[Status] | None = None
         self._stack = ExitStack()
         self.guest = Guest(store, {DRAFTS: self._drafts, **(more or {})}, self._events.put)
@@ -60,6 +63,11 @@ class Joined:
                 self.status, self._told_s = status, time.monotonic()
                 self.guest.tell(status)
 
+    def line(self) -> str:
+        """The terminal's live line; from any thread. Empty while no worker runs, so that a download has the screen."""
+        activity = duty.activity if (duty := self._duty) else None
+        return activity.line(self._host_name) if activity else ""
+
     def close(self) -> None:
         """The worker ends first, so that it can still tell its verifier."""
         with closing(self.guest):
@@ -74,7 +82,7 @@ class Joined:
         if isinstance(event, UserError):
             raise event
         if isinstance(event, Linked):
-            self._is_apart = not event.place.is_local
+            self._is_apart, self._host_name = not event.place.is_local, event.name
             say(*[f"paired with {event.name}: from now on, `dspark join` needs no code"] * event.is_new)
             say(f"joined {event.name} at {event.place.host}")
         elif isinstance(event, Away):

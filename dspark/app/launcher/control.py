@@ -16,12 +16,16 @@ ENDED = ("stopped", "failed")
 SQUEUE_S = 2.0
 
 
+class NoClusterError(UserError):
+    """None was ever launched here."""
+
+
 def find(given: str | None) -> state.Folder:
     """By name or file. Without either: the one that runs, else the last that ran. Raises UserError."""
     files = sorted(state.root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
     folders = [folder for file in files if (folder := state.Folder(file.parent.name)).record()]
     if not folders:
-        raise UserError("no cluster was launched here: run `dspark launch FILE`, or `dspark status URL` for a server")
+        raise NoClusterError("no cluster was launched here: run `dspark launch FILE`")
     known = ", ".join(folder.name for folder in folders)
     if given:
         path = Path(given).resolve()

@@ -61,7 +61,7 @@ class Handshake:
             mismatch = first_mismatch(ours, message, version)
             if mismatch is None:
                 self._offer = negotiate(self._shared.parameters, message, version)
-                return [HelloReceived(None, None, self._offer)]
+                return [HelloReceived(None, None, self._offer, message)]
             code = ErrorCode.INCOMPATIBLE
         except RemoteProtocolError as error:
             code, mismatch = error.code, refusal_values(self._shared.parameters, message, error)

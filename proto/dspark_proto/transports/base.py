@@ -11,6 +11,7 @@ receive the last body of a large frame where that says, see ``placement``. Spec:
 from __future__ import annotations
 
 import errno
+import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, runtime_checkable
@@ -46,6 +47,12 @@ def with_remedy(number: int | None, text: str) -> str:
     """What the system says about an address, and what to do where one thing helps. ``number`` is its ``errno``."""
     if number == errno.EADDRINUSE:
         return f"{text}: end the program that has the port, or give another port"
+    if number in (errno.EADDRNOTAVAIL, errno.ENODEV, socket.EAI_NONAME, socket.EAI_AGAIN):
+        return "this machine has no such address: give one of its own, or 0.0.0.0 for all of them"
+    if number == errno.EACCES:
+        return f"{text}: give a port from 1024 on, or a path that you may write to"
+    if number == errno.EINVAL:
+        return f"{text}: give HOST:PORT, with a port up to 65535"
     return text
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
@@ -24,7 +25,11 @@ TLS_TCP: Final = "tls+tcp"
 UCX: Final = "ucx"
 SCHEMES: Final = (ZEROMQ_TCP, ZEROMQ_IPC, PLAIN_TCP, TLS_TCP, UCX, PLAIN_IPC)
 
+WORKER_PORT: Final = 7777
+
 _PORT_MAX: Final = 2**16 - 1
+_HOST: Final = re.compile(r"\[[^]/]+\]|\*|(?!\d+$)[\w.-]+")
+"""A number alone is meant as a port."""
 _SOCKET_NAME: Final = re.compile(r"@[A-Za-z0-9._-]{1,100}")
 
 
@@ -44,6 +49,21 @@ class Address:
             return f"{self.scheme}://{self.host}"
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{self.scheme}://{host}:{self.port}"
+
+
+def completed(typed: str) -> str:
+    """An address as people type it, with what they may leave out: ``tcp://`` and a worker's usual port.
+
+    What is no host gets no port, so that its user refuses it.
+    """
+    scheme, _, rest = typed.rpartition("://")
+    if scheme in (ZEROMQ_IPC, PLAIN_IPC):
+        return typed
+    with suppress(ValueError):
+        rest = f"[{ipaddress.IPv6Address(rest)}]"
+    if _HOST.fullmatch(rest):
+        rest += f":{WORKER_PORT}"
+    return f"{scheme or ZEROMQ_TCP}://{rest}"
 
 
 def scheme_of(endpoint: str) -> str:

@@ -313,4 +313,6 @@ def explained(endpoint: str) -> Iterator[None]:
     try:
         yield
     except zmq.ZMQError as error:
-        raise TransportError(f"{endpoint}: {with_remedy(error.errno, error.strerror)}") from None
+        raise TransportError(
+            f"{endpoint}: {with_remedy(error.errno, error.strerror.partition(' (addr=')[0])}"
+        ) from None

@@ -19,9 +19,10 @@ LONG_CONTEXT, PAUSE_ROWS, MOST_PAUSES = 512, 128, 16
 """From this length on, a lost slot gets a pause for every so many rows that its worker has to take in again."""
 NS = 1_000_000_000
 
-WorkerState = Literal["connecting", "up", "late", "draining", "quarantined", "away", "ended"]
+WorkerState = Literal["connecting", "up", "late", "draining", "quarantined", "away", "ended", "refused"]
 """late: it is up, but its rounds keep timing out, so that it rests and gets no new leases. away: a paired machine
-without a link. ended: the server has ended its own worker, because another machine drafts."""
+without a link. ended: the server has ended its own worker, because another machine drafts. refused: it
+answers, but does not take this verifier."""
 
 WorkerPlace = Literal["own", "remote"]
 

@@ -14,7 +14,6 @@ It never touches the pool but through `apply`.
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -22,7 +21,7 @@ from pathlib import Path
 
 from dspark.errors import UserError
 from dspark_proto.transports import TransportError
-from dspark_proto.transports.endpoint import check_peer
+from dspark_proto.transports.endpoint import check_peer, completed
 from dspark_proto.transports.text_file import COMMENT_ANYWHERE, TextFileError, entries
 
 PERIOD_S = 1.0
@@ -60,11 +59,6 @@ def read(path: Path) -> bytes:
     return raw
 
 
-def with_scheme(address: str) -> str:
-    """A bare HOST:PORT is where a worker listens by default: on tcp://."""
-    return f"tcp://{address}" if re.fullmatch(r"(\[[^]/]+\]|[\w.-]+):\d+", address) else address
-
-
 def parse(raw: bytes, path: Path) -> tuple[WorkerLine, ...]:
     """The workers of a file, in order. Raises UserError that names the line and the remedy."""
     try:
@@ -74,10 +68,8 @@ def parse(raw: bytes, path: Path) -> tuple[WorkerLine, ...]:
     found: dict[str, WorkerLine] = {}
     for line in lines:
         where = f"--workers-file {line.where}:"
-        address, *directory = line.text.split(maxsplit=1)
-        if "://" not in (address := with_scheme(address)):
-            raise UserError(f"{where} {address!r} is no address: write tcp://HOST:PORT [DRAFTER_DIRECTORY]")
-        if address in found:
+        typed, *directory = line.text.split(maxsplit=1)
+        if (address := completed(typed)) in found:
             raise UserError(f"{where} {address} is there twice: keep one of the lines")
         drafter = path.parent / Path(directory[0]).expanduser() if directory else None
         found[address] = WorkerLine(address, drafter, where)

@@ -110,7 +110,7 @@ class SpeculationStats:
 
     per_step_verified, per_step_accepted: drafts of each of the `rounds`. forced: tokens that the grammar left no choice
     about, and that took no step of their own; they are no drafts. predicted: tokens of the request's prediction that
-    appeared in its answer, and the others.
+    appeared in its answer, and the others. copied: the part of `verified` and of `accepted` that no worker drafted.
     """
 
     lane: str = "none"
@@ -123,6 +123,7 @@ class SpeculationStats:
     per_step_accepted: tuple[int, ...] = ()
     forced: int = 0
     predicted: tuple[int, int] = (0, 0)
+    copied: tuple[int, int] = (0, 0)
 
 
 NO_STATS = SpeculationStats()

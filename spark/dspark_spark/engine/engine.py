@@ -427,7 +427,7 @@ class Engine:
         delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token, outcome.logprobs)
         if proposal is not None:
             delivered = min(accepted, len(sequence.tokens) - before)  # not those behind the end of the text
-            sequence.counters.judged(len(proposal.tokens), delivered)
+            sequence.counters.judged(len(proposal.tokens), delivered, copied=proposal.copied)
             self._tally.judged(len(proposal.tokens), delivered, copied=proposal.copied)
             if not proposal.copied and sequence.lease and sequence.lease.worker:
                 sequence.lease.worker.accepted += delivered

@@ -37,11 +37,16 @@ class SequenceCounters:
     forced: int = 0
     verified: list[int] = field(default_factory=list)
     accepted: list[int] = field(default_factory=list)
+    copied: int = 0
+    accepted_copied: int = 0
 
-    def judged(self, depth: int, accepted: int) -> None:
+    def judged(self, depth: int, accepted: int, *, copied: bool) -> None:
         """A proposal of `depth` drafts was verified."""
         self.verified.append(depth)
         self.accepted.append(accepted)
+        if copied:
+            self.copied += depth
+            self.accepted_copied += accepted
 
 
 @dataclass
@@ -156,6 +161,7 @@ class Sequence:
             tuple(c.accepted),
             c.forced,
             self.prediction.counts() if self.prediction else (0, 0),
+            (c.copied, c.accepted_copied),
         )
 
     def suspend(self) -> None:

@@ -39,6 +39,13 @@ class Usage(msgspec.Struct, kw_only=True):
     completion_tokens_details: CompletionDetails
 
 
+class SourceCounts(msgspec.Struct):
+    """The part of a request's drafts that came from one source."""
+
+    verified: int
+    accepted: int
+
+
 class Speculation(msgspec.Struct, kw_only=True):
     """What speculation did for this request; drafted = verified + discarded."""
 
@@ -49,6 +56,8 @@ class Speculation(msgspec.Struct, kw_only=True):
     accepted: int
     target_only_steps: int
     mean_tokens_per_step: float
+    from_workers: SourceCounts
+    from_copies: SourceCounts
     forced: int | UnsetType = UNSET
 
 

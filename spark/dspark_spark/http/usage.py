@@ -15,6 +15,7 @@ from dspark_spark.http.chunks import (
     CompletionDetails,
     PromptDetails,
     RequestMetrics,
+    SourceCounts,
     Speculation,
     SpeculativeDecoding,
     Usage,
@@ -42,14 +43,18 @@ def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
     """Figures over all choices; the lane is "mixed" when they did not share one."""
     stats = [choice.stats for choice in choices]
     lanes = {item.lane for item in stats}
+    verified, accepted = sum(item.verified for item in stats), sum(item.accepted for item in stats)
+    copies = SourceCounts(sum(item.copied[0] for item in stats), sum(item.copied[1] for item in stats))
     return Speculation(
         lane=lanes.pop() if len(lanes) == 1 else "mixed",
         rounds=sum(item.rounds for item in stats),
         drafted=sum(item.drafted for item in stats),
-        verified=sum(item.verified for item in stats),
-        accepted=sum(item.accepted for item in stats),
+        verified=verified,
+        accepted=accepted,
         target_only_steps=sum(item.target_only_steps for item in stats),
         mean_tokens_per_step=_mean_tokens_per_step(choices),
+        from_workers=SourceCounts(verified - copies.verified, accepted - copies.accepted),
+        from_copies=copies,
         forced=sum(item.forced for item in stats) or UNSET,
     )
 

@@ -170,7 +170,13 @@ class DegradedPool:
             self._well_s = now_s
             self._alarms.set(self.NAME, None)
         elif now_s - self._well_s >= self.PATIENCE_S:
-            self._alarms.set(self.NAME, f"{up} of {len(workers)} workers up: see the last errors of the others")
+            self._alarms.set(self.NAME, self._reason(workers, up))
+
+    @staticmethod
+    def _reason(workers: Sequence[WorkerStatus], up: int) -> str:
+        if len(workers) == 1:
+            return f"the only worker is down: {workers[0].last_error or f'{workers[0].address} does not answer'}"
+        return f"{up} of {len(workers)} workers up" + ": `dspark status` says why" * bool(workers)
 
 
 class AlarmRules:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter as Tally
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
 
@@ -24,6 +24,7 @@ from prometheus_client import (
     disable_created_metrics,
     generate_latest,
 )
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from dspark.process.alarms import Alarms
@@ -95,6 +96,37 @@ class RoundRecord:
     copies: CopyCounts = NO_COPIES
 
 
+class WorkerSeries:
+    """A series for each worker of the pool, made when somebody asks. A figure that is not known has none."""
+
+    _FAMILIES = (
+        (GaugeMetricFamily, "leases", "Requests that a worker drafts for", "leases", 1),
+        (CounterMetricFamily, "draft_tokens", "Draft tokens of a worker", "drafted", 1),
+        (CounterMetricFamily, "accepted_tokens", "Draft tokens of a worker that were accepted", "accepted", 1),
+        (GaugeMetricFamily, "used", "1 while a worker is chosen to draft", "is_used", 1),
+        (GaugeMetricFamily, "round_trip_seconds", "Round trip of the link to a worker", "round_trip_ms", 1000),
+        (GaugeMetricFamily, "gain_ratio", "Speed with a worker over that with the own drafter", "gain", 1),
+        (GaugeMetricFamily, "freed_bytes", "Memory of the own drafter that was ended for a worker", "freed_bytes", 1),
+    )
+    _SUMMED = ("leases", "drafted", "accepted")
+    """Over a worker that leaves and its successor at the same address. Of other figures the later one counts."""
+
+    def __init__(self) -> None:
+        self.workers: Sequence[WorkerStatus] = ()
+
+    def collect(self) -> Iterator[Metric]:
+        workers = self.workers
+        for kind, name, text, figure, divisor in self._FAMILIES:
+            values: dict[str, float] = {}
+            for worker in workers:
+                if (value := getattr(worker, figure)) is not None:
+                    values[worker.address] = value / divisor + values.get(worker.address, 0) * (figure in self._SUMMED)
+            family = kind(f"{_PREFIX}pool_{name}", text, labels=["worker"])
+            for address, value in values.items():
+                family.add_metric([address], value)
+            yield family
+
+
 class Metrics:
     """All series of one process, in a registry of their own."""
 
@@ -104,7 +136,6 @@ class Metrics:
         ProcessCollector(registry=self._registry)
         self.alarms = Alarms(self._registry, AlarmRules.NAMES)
         self.rules = AlarmRules(self.alarms)
-        self._addresses: set[str] = set()
         self._prefixes = PrefixCounts()
         self._make_request_series()
         self._make_speculation_series(num_speculative_tokens)
@@ -175,14 +206,7 @@ class Metrics:
         states = Tally(worker.state for worker in workers)
         for state in get_args(WorkerState):
             self._pool_workers.labels(state).set(states[state])
-        leases: Tally[str] = Tally()
-        for worker in workers:
-            leases[worker.address] += worker.leases
-        for gone in self._addresses - set(leases):
-            self._pool_leases.remove(gone)
-        for address, count in leases.items():
-            self._pool_leases.labels(address).set(count)
-        self._addresses = set(leases)
+        self._by_worker.workers = tuple(workers)
 
     def record_takeover(self, cause: str, count: int = 1) -> None:
         """Leases that went from one worker to another."""
@@ -288,7 +312,8 @@ class Metrics:
         self._pool_workers = self._gauge("pool_workers", "Workers of the pool, by state", "state")
         for state in get_args(WorkerState):
             self._pool_workers.labels(state)
-        self._pool_leases = self._gauge("pool_leases", "Requests that a worker drafts for", "worker")
+        self._by_worker = WorkerSeries()
+        self._registry.register(self._by_worker)
         self._takeovers = self._counter("lease_takeovers", "Leases that went to another worker, by cause", "cause")
         for cause in ("worker_down", "draining", "quarantined", "late", "refused", "chosen"):
             self._takeovers.labels(cause)

@@ -16,6 +16,7 @@ from starlette.routing import Route
 
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.engine.api import AsyncEngine
+from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.round_trace import RoundTrace
 
 _SCRIPTS = ("page.js", "answer.mjs", "markdown.mjs", "markdown-it/markdown-it.esm.min.mjs")
@@ -42,7 +43,8 @@ def routes(engine: AsyncEngine, tokenizer: ChatTokenizer, trace: RoundTrace, *, 
         return _json(trace.as_chrome_trace(), {"content-disposition": 'attachment; filename="dspark-trace.json"'})
 
     def state(request: Request) -> Response:
-        return _json({"model": engine.model_name, "engine": engine.describe(), "rounds": trace.latest(ROUNDS_SHOWN)})
+        facts, rounds = engine.describe(), trace.latest(ROUNDS_SHOWN)
+        return _json({"model": engine.model_name, "engine": facts, "workers": pool_view.views(facts), "rounds": rounds})
 
     @cache
     def lengths() -> list[int]:

@@ -69,10 +69,21 @@ function piecesOf(text, origins) {
 const inSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;
 const rateOf = ({ usage, seconds }) => `${(usage.completion_tokens / seconds).toFixed(1)} tokens/s`;
 
+const hasOnlyCopies = (speculation) => speculation.from_workers?.verified === 0;
+
+// A chat that the browser has kept may be from an earlier release, which did not say.
+function sources(speculation) {
+  const { from_workers: workers, from_copies: copies } = speculation;
+  if (!workers) return "";
+  if (hasOnlyCopies(speculation)) return ", all copied from the text";
+  if (!copies.verified) return ", all from workers";
+  return ` (workers ${workers.accepted} of ${workers.verified}, copies ${copies.accepted} of ${copies.verified})`;
+}
+
 function counts({ usage, speculation, seconds, isCut }) {
   const parts = [`${usage.completion_tokens} tokens in ${inSeconds(seconds)}${isCut ? ", cut at the limit" : ""}`];
   if (speculation?.verified) {
-    parts.push(`${speculation.accepted} of ${speculation.verified} drafts accepted`);
+    parts.push(`${speculation.accepted} of ${speculation.verified} drafts accepted${sources(speculation)}`);
     parts.push(`${speculation.mean_tokens_per_step.toFixed(2)} tokens per step`);
   } else parts.push("no drafts");
   return parts.join(" · ");
@@ -278,8 +289,9 @@ function verdictOn([first, second], [alone, drafted]) {
   const same = element("span", "same", "✓ The text is the same");
   if (!drafted.speculation?.verified) return [element("b", "", "No drafts were used: the server's log says why"), same];
   const gain = alone.seconds / drafted.seconds;
-  if (gain > EVEN) return [element("b", "good", `${gain.toFixed(2)} times as fast with drafts`), same];
-  return [element("b", "", gain < 1 / EVEN ? "Slower with drafts this time" : "About as fast with drafts"), same];
+  const what = hasOnlyCopies(drafted.speculation) ? "with copies alone" : "with drafts";
+  if (gain > EVEN) return [element("b", "good", `${gain.toFixed(2)} times as fast ${what}`), same];
+  return [element("b", "", gain < 1 / EVEN ? `Slower ${what} this time` : `About as fast ${what}`), same];
 }
 
 // The answers without and with drafts side by side, above their times.
@@ -321,10 +333,19 @@ class Comparison {
 
 // The server's state.
 
-function workerRow(worker) {
-  const terms = worker.slots ? `${worker.leases} of ${worker.slots} slots, wire ${worker.wire_version}` : "";
-  const state = element("b", worker.state === "up" ? "good" : "bad", worker.state);
-  return element("div", "worker", worker.address, state, element("span", "quiet", worker.last_error ?? terms));
+const MEANINGS = {
+  accepted: "Its draft tokens that became text, since the server started",
+  gain: "The speed with it over the speed with the server's own drafter",
+  freed: "The memory of the server's own drafter, which was ended",
+};
+
+function workerRow({ name, state, is_down, is_drafting, figures, why }) {
+  const cells = Object.entries(figures).filter(([, value]) => value).map(([title, value]) => {
+    const cell = element("div", "", element("dt", "quiet", title), element("dd", "", value));
+    return Object.assign(cell, { title: MEANINGS[title] ?? "" });
+  });
+  const standing = element("b", is_down ? "bad" : is_drafting ? "good" : "", state);
+  return element("div", "worker", name, standing, element("dl", "", ...cells), element("p", "quiet", why));
 }
 
 const milliseconds = (microseconds) => `${(microseconds / 1000).toFixed(1)} ms`;
@@ -360,7 +381,7 @@ async function refresh() {
     fill("model", [`${model} · ${engine.dtype} on ${engine.device}`]);
     fill("alarms", alarms.map(([name, reason]) => element("p", "", element("b", "bad", name), ` ${reason}`)));
     $("raised").hidden = !alarms.length;
-    fill("workers", (engine.workers ?? []).map(workerRow));
+    fill("workers", state.workers.map(workerRow));
     fill("rounds", rounds.map((round) => roundRow(round, longest)));
     fill("trouble", []);
   } catch (error) {

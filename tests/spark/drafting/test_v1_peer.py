@@ -120,7 +120,7 @@ def test_version_of_a_link(parts: Parts, spark: Any, worker: Any, agreed: WireVe
     assert (terms.version if terms is not None else None) is agreed
     if agreed is None:
         assert not rig.link.up
-        assert rig.link.last_error.endswith("--allow-v1 (bad_version)")
+        assert rig.link.last_error.endswith("--allow-v1")
         assert MessageType.OPEN not in rig.wire.sent
 
 
@@ -154,9 +154,9 @@ def test_drafts_come_over_a_link_whose_ends_share_a_secret(parts: Parts) -> None
 @pytest.mark.parametrize(
     ("spark", "worker", "said"),
     [
-        (SECRET, OTHER, "auth_failed"),
-        (None, SECRET, "auth_required"),
-        (SECRET, None, "auth_unsupported"),
+        (SECRET, OTHER, "the secret differs"),
+        (None, SECRET, "only the worker has a secret"),
+        (SECRET, None, "only one end has a secret"),
     ],
 )
 def test_without_the_same_secret_the_target_answers_alone(
@@ -170,7 +170,7 @@ def test_without_the_same_secret_the_target_answers_alone(
     assert {hello.wire_versions for hello in hellos} == {(0x0200,)}
     assert reader.ids == rig.answer(PROMPT, speculate=False).ids
     assert not rig.link.up
-    assert rig.link.last_error.endswith(f"({said})")
+    assert (rig.link.state, said in rig.link.last_error) == ("refused", True)
     assert MessageType.OPEN not in rig.wire.sent
     assert rig.wire.worker.free_slots == 4
     rig.check_idle()
@@ -260,7 +260,7 @@ def test_a_rank_without_the_secret_is_told_so(tiny_pair: TinyPair, served: str) 
     assert link is not None
     assert link._connection.parameters.versions == (V2,)
     pump(link)
-    assert link.last_error.endswith("copy its --secret-file to the verifier (auth_required)")
+    assert link.last_error.endswith("copy its --secret-file to the verifier")
     link.close()
 
 

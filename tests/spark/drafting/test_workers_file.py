@@ -37,8 +37,8 @@ def test_lines_comments_and_directories() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (b"tcp://a:1\nlocalhost\n", ["line 2", "'localhost' is no address", "tcp://HOST:PORT"]),
-        (b"# x\ntcp://a\n", ["line 2", "tcp://a", "port"]),
+        (b"tcp://a:1\ncheckpoints/v2\n", ["line 2", "checkpoints/v2: give tcp://host:port"]),
+        (b"# x\ntcp://a:0\n", ["line 2", "tcp://a", "port"]),
         (b"tcp://:7777\n", ["line 1", "tcp://host:port"]),
         (b"tcp://a:70000\n", ["line 1", "65535"]),
         (b"http://a:1\n", ["line 1", "http://a:1", "plain+tcp://"]),
@@ -116,7 +116,7 @@ def test_a_file_that_is_being_written_is_left_alone(told: Told, tmp_path: Path) 
 
 def test_a_file_that_makes_no_sense_changes_nothing_and_is_reported_once(told: Told, tmp_path: Path) -> None:
     path = tmp_path / "workers"
-    path.write_text("tcp://a:1\nrubbish\n")
+    path.write_text("tcp://a:1\nrubbish!\n")
     for _ in range(3):
         told.watch.look()
     assert told.applied == []
@@ -222,7 +222,7 @@ def test_an_edit_reaches_the_pool_and_a_bad_one_is_shown(tiny_pair: TinyPair, tm
     assert after("tcp://127.0.0.1:10\n") == ["tcp://127.0.0.1:10"]
     assert pool._workers == [kept]
     for text, words in [
-        ("tcp://127.0.0.1:10\nx\n", "line 2"),
+        ("tcp://127.0.0.1:10\nx!\n", "line 2"),
         ("tcp://127.0.0.1:10\ntls+tcp://127.0.0.1:11\n", "TLS certificates"),
         ("tcp://127.0.0.1:10 /nonexistent\n", "config.json"),
     ]:

@@ -76,6 +76,13 @@ def test_one_worker_of_eight_is_an_alarm_and_a_restart_is_none() -> None:
         assert value(metrics, "pool_degraded") == expected
 
 
+def test_the_alarm_of_a_lone_worker_gives_its_error() -> None:
+    metrics = Metrics(4)
+    for second in 0, 100:
+        metrics.rules.tick([WorkerStatus("a", "refused", 0, "why")], second)
+    assert metrics.alarms.raised == {"pool_degraded": "the only worker is down: why"}
+
+
 def test_workers_that_are_not_chosen_raise_no_alarm() -> None:
     metrics = Metrics(4)
     ended = WorkerStatus("a", "ended", 0, None, place="own", is_used=False)

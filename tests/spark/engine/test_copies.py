@@ -252,7 +252,9 @@ def test_a_prediction_takes_rounds_from_a_drafter_that_reads_taps_and_gives_them
     alone = rig.answer(PROMPT, speculate=False, max_tokens=90)
     reader = rig.answer(PROMPT, max_tokens=90, prediction=tuple(alone.ids[:50]))
     assert reader.ids == alone.ids
-    assert rig.total("spec_decode_num_accepted_copied_tokens_total") > 25
+    copied = tuple(rig.total(f"spec_decode_num_{which}copied_tokens_total") for which in ("", "accepted_"))
+    assert reader.last.stats.copied == copied
+    assert 25 < copied[1] <= copied[0] < reader.last.stats.verified
     assert rig.wire.worker.counters.rounds > 3
     assert (rig.labelled("proposal_discards_total"), rig.labelled("wire_drops_total")) == ({}, {})
     rig.check_idle()

@@ -129,13 +129,22 @@ def test_the_pool_is_shown_as_it_is_now() -> None:
     metrics.set_pool([a, b, WorkerStatus("tcp://a:1", "draining", 2, None)])
     seen = samples(metrics)
     states = {state: seen[f"dspark:pool_workers{{state={state}}}"] for state in get_args(WorkerState)}
-    assert states == {"connecting": 0, "up": 1, "late": 1, "draining": 1, "quarantined": 0, "away": 0, "ended": 0}
+    assert states == dict.fromkeys(states, 0) | {"up": 1, "late": 1, "draining": 1}
     assert seen["dspark:pool_leases{worker=tcp://a:1}"] == 5  # one leaves, its successor listens at the same address
     assert seen["dspark:pool_leases{worker=tcp://b:2}"] == 1
     metrics.set_pool([b])
     seen = samples(metrics)
     assert "dspark:pool_leases{worker=tcp://a:1}" not in seen
     assert seen["dspark:pool_workers{state=up}"] == 0
+
+
+def test_what_a_worker_gives_has_series_once_it_is_known() -> None:
+    metrics = Metrics(1)
+    gives = {"round_trip_ms": 2.0, "drafted": 9, "accepted": 4, "gain": 1.1, "freed_bytes": 7}
+    metrics.set_pool([WorkerStatus("a", "up", 0, None, **gives), WorkerStatus("b", "up", 0, None, is_used=False)])
+    names = "round_trip_seconds", "draft_tokens_total", "accepted_tokens_total", "gain_ratio", "freed_bytes", "used"
+    a, b = ([samples(metrics).get(f"dspark:pool_{name}{{worker={one}}}") for name in names] for one in "ab")
+    assert (a, b) == ([0.002, 9, 4, 1.1, 7, 1], [None, 0, 0, None, None, 0])
 
 
 def test_takeovers_and_recoveries_are_published_once() -> None:

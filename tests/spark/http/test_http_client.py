@@ -64,7 +64,7 @@ def test_stream_has_one_identity_one_role_and_one_finish(endpoint: Any, client: 
 
 def test_usage_chunk_comes_last_and_only_when_asked(endpoint: Any, client: Any) -> None:
     endpoint.engine.script = [b"abc", b"de", (EOS,)]
-    endpoint.engine.stats = SpeculationStats("ratio", 2, 9, 6, 3, 1)
+    endpoint.engine.stats = SpeculationStats("ratio", 2, 9, 6, 3, 1, copied=(4, 1))
     plain = list(client.chat.completions.create(model="toy", messages=USER, stream=True))
     assert all(chunk.usage is None and chunk.choices for chunk in plain)
     asked = list(
@@ -81,6 +81,8 @@ def test_usage_chunk_comes_last_and_only_when_asked(endpoint: Any, client: Any) 
         "accepted": 3,
         "target_only_steps": 1,
         "mean_tokens_per_step": 2.0,
+        "from_workers": {"verified": 2, "accepted": 2},
+        "from_copies": {"verified": 4, "accepted": 1},
     }
 
 

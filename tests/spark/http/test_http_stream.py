@@ -40,7 +40,8 @@ data: {"id":"chatcmpl-ID","object":"chat.completion.chunk","created":0,"model":"
 "total_tokens":24,"prompt_tokens_details":{"cached_tokens":0,"audio_tokens":0},\
 "completion_tokens_details":{"reasoning_tokens":0,"accepted_prediction_tokens":0,\
 "rejected_prediction_tokens":0,"audio_tokens":0}},"speculation":{"lane":"none","rounds":0,"drafted":0,\
-"verified":0,"accepted":0,"target_only_steps":0,"mean_tokens_per_step":0.0}}
+"verified":0,"accepted":0,"target_only_steps":0,"mean_tokens_per_step":0.0,\
+"from_workers":{"verified":0,"accepted":0},"from_copies":{"verified":0,"accepted":0}}}
 
 data: [DONE]
 

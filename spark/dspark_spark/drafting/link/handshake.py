@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction
+from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction, is_about_keys
 from dspark_proto import (
     ErrorCode,
     Rejected,
@@ -40,7 +40,7 @@ class Handshake:
         self.answered = True  # whether the worker has answered a round since its ACCEPT
         self._version = 0
         self._hellos_unanswered = self._fruitless = self._quarantines = self._silent_hellos = 0
-        self._was_up = self._has_left = self._last_sent = self._introducing = False
+        self._was_up = self._has_left = self._last_sent = self._introducing = self._is_refused = False
 
     @property
     def state(self) -> WorkerState:
@@ -49,7 +49,9 @@ class Handshake:
             return "up" if self.leaves_ns is None else "draining"
         if self._has_left and self._channel.now_ns() < self.next_hello_ns:
             return "draining"
-        return "quarantined" if self._channel.epoch() in self.quarantine else "connecting"
+        if self._channel.epoch() in self.quarantine:
+            return "quarantined"
+        return "refused" if self._is_refused else "connecting"
 
     def say_hello(self, now: int) -> None:
         """Send HELLO and plan the next one, after a pause: each HELLO makes the answer to the one before it stale."""
@@ -68,6 +70,7 @@ class Handshake:
         if self._silent_hellos > SILENT_HELLOS:
             trouble = trouble or (NO_ANSWER if sent else NO_CONNECTION)
         if trouble is not None:
+            self._is_refused = is_about_keys(trouble)
             self._channel.last_error = f"no connection to {self._channel.address}: {trouble}"
             self._channel.journal.unreachable(trouble)
 
@@ -88,7 +91,7 @@ class Handshake:
             self._version, self.next_hello_ns = following, 0
         else:
             self._introduce(event)
-            self._version = 0
+            self._version, self._is_refused = 0, event.code is not ErrorCode.DRAINING
             self._channel.journal.refused(event.code.counter, reason)
 
     def _introduce(self, event: Rejected) -> None:
@@ -102,6 +105,7 @@ class Handshake:
     def accepted(self) -> bool:
         """Bring the channel up; False, and it stays down, when the worker process is in quarantine."""
         self._version = self._silent_hellos = 0
+        self._is_refused = False
         if self._channel.epoch() in self.quarantine:
             return False
         self._channel.up, self._channel.last_error = True, None

@@ -1,0 +1,34 @@
+"""`dspark status --watch`: look once a second, until Ctrl-C."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+
+PERIOD_S = 1.0
+
+
+def watch(look: Callable[[], str], *, in_place: bool) -> None:
+    """Show each new text: on a terminal in place of the last one, if that is wanted, and elsewhere below it."""
+    console = Console(highlight=False)
+    with suppress(KeyboardInterrupt):
+        if in_place and console.is_interactive:
+            with Live(console=console, auto_refresh=False) as screen:
+                for text in _changes(look):
+                    screen.update(Text(text), refresh=True)
+        else:
+            for text in _changes(look):
+                print(text + "\n" * in_place, flush=True)
+
+
+def _changes(look: Callable[[], str]) -> Iterator[str]:
+    last = None
+    while True:
+        if (text := look()) != last:
+            yield (last := text)
+        time.sleep(PERIOD_S)

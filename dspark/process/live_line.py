@@ -1,0 +1,93 @@
+"""One line at the foot of a terminal that is rewritten in place, below everything else that the process prints."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
+from typing import Any, TextIO
+
+from dspark.process import logs
+from dspark_proto import system
+
+PERIOD_S = 1.0
+
+
+class Line:
+    """It needs only a carriage return, which every terminal knows."""
+
+    def __init__(self, terminal: TextIO) -> None:
+        self._terminal = terminal
+        self._lock = threading.RLock()
+        self._shown = ""
+        self._is_free = True  # no other line is half written
+
+    def draw(self, text: str) -> None:
+        """A line that wrapped could not be rewritten, so it is cut."""
+        text = "".join(one if " " <= one <= "~" else "?" for one in text)[: shutil.get_terminal_size().columns - 1]
+        with self._lock, suppress(OSError, ValueError):  # the terminal has closed
+            # A job in the background would write over what the user is typing.
+            if text != self._shown and self._is_free and system.is_in_foreground(self._terminal.fileno()):
+                self._terminal.write(f"\r{' ' * len(self._shown)}\r{text}")
+                self._terminal.flush()
+                self._shown = text
+
+    def write_above(self, stream: TextIO, text: str) -> int:
+        """stream: one that goes to the same terminal."""
+        with self._lock:
+            shown = self._shown
+            self.draw("")
+            written = stream.write(text)
+            stream.flush()
+            self._shown, self._is_free = "", text.endswith("\n") if text else self._is_free
+            self.draw(shown)
+            return written
+
+
+class _Above:
+    """Stands for a stream while the line is shown."""
+
+    def __init__(self, stream: TextIO, line: Line) -> None:
+        self._stream, self._line = stream, line
+
+    def write(self, text: str) -> int:
+        return self._line.write_above(self._stream, text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+@contextmanager
+def repeated(act: Callable[[], object]) -> Iterator[None]:
+    """Call `act` once a second for the block's duration, in a thread of its own."""
+    over = threading.Event()
+
+    def run() -> None:
+        while not over.wait(PERIOD_S):
+            act()
+
+    thread = threading.Thread(target=run, name="dspark-line", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join(logs.FLUSH_S)  # it may wait for a terminal that is held with Ctrl-S
+
+
+@contextmanager
+def shown(text: Callable[[], str]) -> Iterator[None]:
+    """Keep `text()` on the screen for the block's duration, if standard output is a terminal and the log is text."""
+    if not sys.stdout.isatty() or logs.is_json():
+        yield
+        return
+    line = Line(sys.stdout)
+    with ExitStack() as stack:
+        stack.enter_context(redirect_stdout(_Above(sys.stdout, line)))
+        if sys.stderr.isatty():
+            stack.enter_context(redirect_stderr(_Above(sys.stderr, line)))
+        stack.callback(line.draw, "")
+        stack.enter_context(repeated(lambda: line.draw(text())))
+        yield

@@ -1,0 +1,79 @@
+"""A server's workers in words for people: `dspark status`, `dspark chat` and the page all say the same.
+
+It reads the workers as /ready lists them. A server of an earlier release lists fewer fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+_DOWN = {
+    "connecting": "is down",
+    "refused": "refuses this server",
+    "away": "is away",
+    "late": "answers too late",
+    "draining": "is shutting down",
+    "quarantined": "has sent wrong drafts",
+}
+"""Every state but `up` and `ended`, which is on purpose."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerView:
+    """figures: by their title; one that is not known is empty. why: a sentence on a worker that does not draft."""
+
+    name: str
+    state: str
+    is_own: bool
+    is_down: bool
+    is_drafting: bool
+    figures: dict[str, str]
+    why: str
+
+
+def views(facts: Mapping[str, Any]) -> list[WorkerView]:
+    """facts: of the engine."""
+    workers = facts.get("workers", ())
+    own = [worker["address"] for worker in workers if worker.get("place") == "own"]
+    names = {address: "own drafter" + f" {number}" * (len(own) > 1) for number, address in enumerate(own, 1)}
+    return [_view(printable(names.get(worker["address"], worker["address"])), worker) for worker in workers]
+
+
+def printable(text: str) -> str:
+    """Names and errors come from other machines, which must not steer a terminal."""
+    return "".join(letter if letter.isprintable() else "?" for letter in text)
+
+
+def _view(name: str, worker: Mapping[str, Any]) -> WorkerView:
+    state = worker["state"]
+    is_drafting = state == "up" and worker.get("is_used", True)
+    why = _why(name, worker, is_drafting)
+    shown = "unused" if state == "up" and not is_drafting else state
+    is_own = worker.get("place") == "own"
+    return WorkerView(name, printable(shown), is_own, state in _DOWN, is_drafting, _figures(worker), printable(why))
+
+
+def _why(name: str, worker: Mapping[str, Any], is_drafting: bool) -> str:
+    note, error = worker.get("note") or "", (worker["last_error"] or "").removeprefix("the worker refused: ")
+    error = error.removeprefix(f"no connection to {worker['address']}: ")
+    what = _DOWN.get(worker["state"], "drafts" if is_drafting else "is not used")
+    if error.rstrip(".") not in note:
+        return f"{name} {what}: {error}"
+    if note:  # a whole sentence
+        return name + (note.removeprefix("It") if note.startswith("It ") else f": {note}")
+    return "" if is_drafting else f"{name} {what}."
+
+
+def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
+    slots, trip, gain, freed = map(worker.get, ("slots", "round_trip_ms", "gain", "freed_bytes"))
+    drafted, accepted = worker.get("drafted", 0), worker.get("accepted", 0)
+    return {
+        "requests": f"{worker['leases']} of {slots}" if slots else "",
+        "round trip": "" if trip is None else f"{trip:.{0 if trip >= 10 else 1 if trip >= 1 else 2}f} ms",
+        "accepted": f"{accepted:,} of {drafted:,} ({accepted / drafted:.0%})" if drafted else "",
+        "gain": "" if gain is None else f"{gain:.2f}x",
+        "freed": "" if not freed else f"{freed / 2**20:,.0f} MiB",
+        "wire": printable(worker.get("wire_version") or ""),
+    }

@@ -1,0 +1,94 @@
+"""What a worker is doing now, for the live line of its own terminal or of the process that has started it.
+
+A thread reads the worker's counters once a second, so a round pays nothing for it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from dspark.process import live_line
+from dspark_proto.limits import NANOSECONDS_PER_MS, SILENT_HEARTBEATS
+
+if TYPE_CHECKING:
+    from dspark_workers.worker import Worker
+
+TO_PARENT = "DSPARK_WORKER_TELLS_PARENT"
+"""With this variable a worker prints its activity for a program, in lines that begin with PREFIX."""
+PREFIX = "worker activity "
+READINGS = 4
+"""The speed is that over so many readings, because a slow target has less than one round in a second."""
+
+
+class Activity(NamedTuple):
+    """tokens_per_s: of the answers that it drafts for. accepted, judged: drafts since the start."""
+
+    verifiers: list[str]
+    requests: int
+    tokens_per_s: float
+    accepted: int
+    judged: int
+
+    def line(self, verifier: str | None = None) -> str:
+        """verifier: its name, where the worker sees only the end of a tunnel."""
+        if not self.verifiers:
+            return f"waiting for {verifier or 'a verifier'}"
+        first, *others = [verifier] if verifier else self.verifiers
+        who = first + f" and {len(others)} more" * bool(others)
+        requests = f"{self.requests} request{'s' * (self.requests > 1)}, {self.tokens_per_s:.1f} tokens/s"
+        share = f", {self.accepted / self.judged:.0%} of drafts accepted" if self.judged else ""
+        return f"drafting for {who}: {requests if self.requests else 'idle'}{share}"
+
+    @classmethod
+    def read(cls, line: str) -> Activity | None:
+        """Of a line of a worker's output; None for any other."""
+        with suppress(ValueError, TypeError):  # another thread's words may have got into it
+            return cls(*json.loads(line.removeprefix(PREFIX))) if line.startswith(PREFIX) else None
+        return None
+
+
+class Meter:
+    """Reads a worker from another thread than its own."""
+
+    def __init__(self, worker: Worker, now_ns: Callable[[], int] = time.monotonic_ns) -> None:
+        self._worker, self._now_ns = worker, now_ns
+        self._readings = deque([(now_ns(), worker.counters.answer_tokens)], maxlen=READINGS)
+
+    def read(self) -> Activity:
+        counters, now = self._worker.counters, self._now_ns()
+        # The wire has no farewell, and a worker gives a verifier a minute before it frees its slots.
+        peers = [
+            peer
+            for peer in self._worker.peers.copy().values()
+            if (terms := peer.connection.negotiated) is not None
+            and not peer.is_probe
+            and now - peer.heard_ns <= SILENT_HEARTBEATS * terms.heartbeat_ms * NANOSECONDS_PER_MS
+        ]
+        requests, tokens = sum(len(peer.leases) for peer in peers), counters.answer_tokens
+        then, before = self._readings[0]
+        if not requests:
+            self._readings.clear()  # a pause is no part of the next answer's speed
+        self._readings.append((now, tokens))
+        speed = (tokens - before) * 1e9 / max(1, now - then)
+        hosts = sorted({peer.host for peer in peers})
+        return Activity(hosts, requests, speed, counters.accepted_tokens, counters.judged_tokens)
+
+
+def shown(worker: Worker) -> AbstractContextManager[None]:
+    """For the block's duration."""
+    meter = Meter(worker)
+
+    def tell_parent() -> None:
+        with suppress(OSError):  # it has ended
+            print(f"{PREFIX}{json.dumps(meter.read())}\n", end="", file=sys.stdout, flush=True)
+
+    if os.environ.get(TO_PARENT):
+        return live_line.repeated(tell_parent)
+    return live_line.shown(lambda: meter.read().line())
