@@ -13,8 +13,11 @@ from huggingface_hub import constants
 from dspark.app.joining import duty, fetching, task_cache
 from dspark.app.joining.task_cache import GIB, TaskCache
 from dspark.app.settings import Machine
+from dspark.pairing.guest import Linked
+from dspark.pairing.places import Place
 from tests.proto.join_tasks import CONTENT, file, heard, piece
 
+HOST = Linked("first", Place("127.0.0.1"))
 INDEX = "model.safetensors.index.json"
 
 
@@ -36,7 +39,7 @@ def failure(task, content=CONTENT, gib=1):
             far.sendall(content)
         return own
 
-    with closing(duty.Duty(task, Machine(), TaskCache(gib), open_stream, is_apart=False).steps()) as steps:
+    with closing(duty.Duty(task, Machine(), TaskCache(gib), open_stream, HOST).steps()) as steps:
         return next(status.reason for status in steps if status.phase == "failed"), len(asked)
 
 
@@ -74,3 +77,8 @@ def test_the_longest_unused_models_make_room_but_none_in_use(bound, monkeypatch)
             with cache.folder_for(heard(file(f"{name}.gguf"))) as folders[name]:
                 os.utime(folders[name] / "lock", (0, 2**31 + second))
         assert set(cache.root.iterdir()) == {used, folders["a"], folders["c"]}
+
+
+def test_what_a_worker_quotes_of_the_hosts_files_steers_no_terminal(capsys):
+    duty.Duty(heard(file()), Machine(), TaskCache(1), None, HOST)._relay("[worker] the tensor \x1b]0;a\x07 is empty")
+    assert capsys.readouterr().out == "[worker] the tensor  ]0;a  is empty\n"

@@ -212,7 +212,7 @@ def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(two,
             assert engine.link.wait_up(60)
         finally:
             engine.stop()
-    assert capsys.readouterr().out.count("worker ready") == 1
+    assert capsys.readouterr().out.count("loading the drafter") == 1
 
 
 def test_nothing_is_digested_before_a_guest_is_there_nor_again_after_a_restart(two, workers, packed_pair, monkeypatch):

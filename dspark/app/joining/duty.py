@@ -14,11 +14,12 @@ from dspark.app import binding, interrupts
 from dspark.app.console import say
 from dspark.app.joining.fetching import WAIT_S, Fetch, Opener
 from dspark.app.joining.task_cache import RefusedTaskError, TaskCache
-from dspark.app.local_worker import QUICKEST_SCHEME, LocalWorker, WorkerStartError
+from dspark.app.local_worker import QUICKEST_SCHEME, READY_PREFIX, LocalWorker, WorkerStartError
 from dspark.app.settings import Drafting, Machine, Remembering, WorkAhead
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
 from dspark.hub import download
+from dspark.pairing.guest import Linked
 from dspark.process import logs
 from dspark_proto import system
 from dspark_proto.join.fields import shown
@@ -35,11 +36,11 @@ _NO_HUB = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
 
 
 class Duty:
-    """machine: this one's options. is_apart: the host has cores of its own."""
+    """machine: this one's options."""
 
-    def __init__(self, task: Task, machine: Machine, cache: TaskCache, open_stream: Opener, *, is_apart: bool) -> None:
+    def __init__(self, task: Task, machine: Machine, cache: TaskCache, open_stream: Opener, host: Linked) -> None:
         self.task = task
-        self._machine, self._cache, self._open, self._is_apart = machine, cache, open_stream, is_apart
+        self._machine, self._cache, self._open, self._host = machine, cache, open_stream, host
         self._worker: LocalWorker | None = None
         self._context = machine.max_context or task.options.max_context
 
@@ -109,7 +110,7 @@ class Duty:
         worker = LocalWorker(
             self._arguments(folder),
             restart=False,
-            log=say,
+            log=self._relay,
             scheme=QUICKEST_SCHEME,
             environment=_NO_HUB | {TO_PARENT: "1"},
         )
@@ -130,6 +131,12 @@ class Duty:
             with interrupts.ignored():
                 worker.stop()
 
+    def _relay(self, line: str) -> None:
+        """The worker sees only its end of the link. And its errors may quote the host's files."""
+        if READY_PREFIX not in line:
+            line = line.replace("verifier localhost", f"verifier {self._host.name}")
+            say(line if line.isprintable() else shown(line))
+
     def _arguments(self, folder: Path) -> list[str]:
         task, options = self.task, self.task.options
         target = _location(folder / "target", task.target_files)
@@ -137,7 +144,7 @@ class Duty:
         machine = replace(self._machine, target=str(target), max_context=self._context, slots=options.slots)
         machine = replace(machine, digest_whole_files=options.digest_whole_files)
         # To the worker its verifier seems to be on this machine. On a GPU, insisting would cost its graphs.
-        ahead = WorkAhead.ON if self._is_apart and machine.device == "cpu" else WorkAhead.AUTO
+        ahead = WorkAhead.ON if not self._host.place.is_local and machine.device == "cpu" else WorkAhead.AUTO
         drafting = Drafting(
             copy=not options.no_copy,
             work_ahead=ahead,

@@ -44,10 +44,10 @@ class Joined:
 
     def __init__(self, store: Store, machine: Machine, cache: TaskCache, more: Services | None = None) -> None:
         self.status, self._told_s = Status(), 0.0
-        self._machine, self._cache, self._is_apart = machine, cache, False
+        self._machine, self._cache = machine, cache
+        self._host: Linked | None = None
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self._duty: Duty | None = None
-        self._host_name = ""
         self._steps: Iterator[Status] | None = None
         self._stack = ExitStack()
         self.guest = Guest(store, {DRAFTS: self._drafts, **(more or {})}, self._events.put)
@@ -66,7 +66,7 @@ class Joined:
     def line(self) -> str:
         """The terminal's live line; from any thread. Empty while no worker runs, so that a download has the screen."""
         activity = duty.activity if (duty := self._duty) else None
-        return activity.line(self._host_name) if activity else ""
+        return activity.line(self._host.name) if activity and self._host else ""
 
     def close(self) -> None:
         """The worker ends first, so that it can still tell its verifier."""
@@ -82,12 +82,12 @@ class Joined:
         if isinstance(event, UserError):
             raise event
         if isinstance(event, Linked):
-            self._is_apart, self._host_name = not event.place.is_local, event.name
+            self._host = event
             say(*[f"paired with {event.name}: from now on, `dspark join` needs no code"] * event.is_new)
             say(f"joined {event.name} at {event.place.host}")
         elif isinstance(event, Away):
             say(f"waiting for {event.name}: {event.reason}")
-        elif isinstance(event, Task) and (self._duty is None or self._duty.task != event):
+        elif isinstance(event, Task) and self._host and (self._duty is None or self._duty.task != event):
             self._stack.close()
-            self._duty = Duty(event, self._machine, self._cache, self.guest.open, is_apart=self._is_apart)
+            self._duty = Duty(event, self._machine, self._cache, self.guest.open, self._host)
             self._steps = self._stack.enter_context(closing(self._duty.steps()))
