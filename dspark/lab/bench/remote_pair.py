@@ -36,7 +36,21 @@ def split_cores(cores: Sequence[tuple[int, ...]] | None = None) -> Split:
     return Split(*(tuple(cpu for core in part for cpu in core) for part in (cores[:cut], cores[cut:])))
 
 
-class RemotePair(DsparkServer):
+class ServerOnShare(DsparkServer):
+    """A server that has only the target's cores, for its own drafter too."""
+
+    def __init__(
+        self, name: str, target: str, speculative: str, room: Room, arguments: Sequence[str], cores: Split
+    ) -> None:
+        super().__init__(name, target, speculative, room, [*arguments, "--threads", str(len(cores.target))])
+        self._cores = cores
+
+    def start(self) -> None:
+        with bound_to(self._cores.target):
+            super().start()
+
+
+class RemotePair(ServerOnShare):
     """Both roles as one server. Each takes a thread for every core of its share."""
 
     ROLE = "spark"
@@ -51,8 +65,8 @@ class RemotePair(DsparkServer):
         worker_arguments: Sequence[str],
         cores: Split,
     ) -> None:
-        super().__init__(name, target, speculative, room, [*arguments, "--threads", str(len(cores.target))])
-        self._cores, self._stack = cores, ExitStack()
+        super().__init__(name, target, speculative, room, arguments, cores)
+        self._stack = ExitStack()
         self._metrics_port = ReservedPort()
         self._stack.callback(self._metrics_port.close)
         words = ["worker", "--listen", "plain+tcp://127.0.0.1:0", "--http-port", str(self._metrics_port.number)]
@@ -67,8 +81,8 @@ class RemotePair(DsparkServer):
         # The relay has work only while the target waits, and must not queue behind a worker that works ahead.
         with bound_to(self._cores.target):
             self._link = self._stack.enter_context(DelayedLink(self._worker.url))
-            self.child.command += ["--worker", self._link.endpoint]
-            super().start()
+        self.child.command += ["--worker", self._link.endpoint]
+        super().start()
 
     def delay(self, round_trip_ms: float) -> None:
         """Add this much to a round trip from now on."""

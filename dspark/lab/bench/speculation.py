@@ -2,7 +2,8 @@
 
 The target alone is the same `dspark serve`, asked with `dspark_speculate: false`, so that one thing differs and one
 model is loaded. With delays of a link, remote drafters take turns too: `dspark spark` and `dspark worker` on cores of
-their own, once drafting in turn and once working ahead. The target then has fewer cores, and runs alone on those too.
+their own, once drafting in turn and once working ahead. The target then has fewer cores, and also runs on those
+alone, and with its own drafter.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dspark.app import roles
 from dspark.errors import UserError
 from dspark.lab.bench.cases import QUESTION_TOKENS, TARGET_ONLY, WARM_UP_TOKENS, Case, Prompts
 from dspark.lab.bench.peer_servers import DsparkServer, Room
-from dspark.lab.bench.remote_pair import RemotePair, split_cores
+from dspark.lab.bench.remote_pair import RemotePair, ServerOnShare, split_cores
 from dspark.lab.bench.speculation_report import ALONE, SPECULATIVE, WHOLE_TEXT, result_of
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.training.held_out import PROMPT_SETS
@@ -111,10 +112,15 @@ def _remote_arms(options: BenchOptions) -> list[Arm]:
         return RemotePair(name, options.target, options.speculative, options.room, options.of_verifiers, worker, cores)
 
     in_turn, ahead = pair("off"), pair("on")
-    share = f"alone on {len(cores.target)} of {len(cores.target) + len(cores.worker)} cores"
-    arms = [Arm(share, in_turn, TARGET_ONLY)]
+    share = f"on {len(cores.target)} of {len(cores.target) + len(cores.worker)} cores"
+    alone, local = f"alone {share}", f"local {share}"
+    served = options.target, options.speculative, options.room, options.of_verifiers
+    arms = [
+        Arm(alone, in_turn, TARGET_ONLY),
+        Arm(local, ServerOnShare(f"dspark serve {share}", *served, cores), versus=alone),
+    ]
     for ms in options.delays_ms:
         name = f"remote, {ms:g} ms"
-        arms.append(Arm(name, in_turn, prepare=partial(in_turn.delay, ms), versus=share))
+        arms.append(Arm(name, in_turn, prepare=partial(in_turn.delay, ms), versus=local))
         arms.append(Arm(f"ahead, {ms:g} ms", ahead, prepare=partial(ahead.delay, ms), versus=name))
     return arms

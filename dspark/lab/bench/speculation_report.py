@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dspark.lab.bench.record import Record, Turn, median, pooled, ratios, remarks, shown
+from dspark.lab.bench.record import Record, Turn, median, pooled, pooled_ratio, ratios, remarks, shown
 from dspark.lab.bench.report import three_quartiles
 from dspark.lab.chaos.endpoint_view import Metrics
 
@@ -57,6 +57,7 @@ def _figures(name: str, of_case: Mapping[str, Sequence[Turn]], versus: str | Non
             "arm": versus,
             "speedup_median": median(ratios(turns, of_case[versus], "rate")),
             "decode_speedup": median(ratios(turns, of_case[versus], "decode_rate")),
+            "tokens_per_step": pooled_ratio(*([(t.decoded, t.steps) for t in one] for one in (turns, of_case[versus]))),
         }
     return figures
 
@@ -125,6 +126,8 @@ def _row(name: str, figures: Mapping[str, Any]) -> str:
     if versus := figures.get("versus"):
         whole, behind = shown(versus["speedup_median"]), shown(versus["decode_speedup"])
         notes.append(f"over '{versus['arm']}' {whole}, after the first {behind}")
+        if drafter_ms := figures["round_ms"].get("drafter"):
+            notes.append(f"drafter {drafter_ms:.1f} ms, pass {figures['round_ms']['verify']:.1f} ms")
     if figures["ahead_hit_share"] is not None:
         notes.append(f"{figures['ahead_hit_share']:.0%} hits")
     if figures["sent_bytes"]:

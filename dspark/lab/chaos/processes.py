@@ -42,7 +42,7 @@ class Child:
         """`on_line` gets every line but the ready one; `log` is appended to; `environment` is added to this one's."""
         self.name, self.command = name, list(command)
         self._prefix, self._log, self._on_line = ready_prefix, log, on_line
-        self._environment = {**os.environ, **(environment or {})}
+        self.environment = {**os.environ, **(environment or {})}
         self._ready = threading.Event()
         self._ready_text = ""
         self._tail: list[str] = []
@@ -66,7 +66,7 @@ class Child:
                 stderr=subprocess.STDOUT,
                 text=True,
                 start_new_session=True,
-                env=self._environment,
+                env=self.environment,
             )
         self._reader = threading.Thread(
             target=self._read, args=(self.process,), name=f"{self.name}-output", daemon=True

@@ -77,6 +77,12 @@ _LinkMs = Annotated[
     str,
     typer.Option(help="Also measure remote workers, with and without work ahead, at these round trips in ms: 0,1,5."),
 ]
+_Joined = Annotated[
+    bool,
+    typer.Option(
+        "--joined", help="With --link-ms: instead compare `dspark serve` with and without a machine that has joined."
+    ),
+]
 _Against = Annotated[
     Path | None,
     typer.Option(
@@ -97,6 +103,19 @@ def _delays_ms(text: str) -> list[float]:
     return list(dict.fromkeys(delays))
 
 
+def _check_arms(speculative: str, *, has_delays: bool, joined: bool, against: bool, whole_text: bool) -> None:
+    from dspark.startup.speculative import parse
+
+    if against and has_delays:
+        raise typer.BadParameter("two builds are compared with local drafters: leave it out", param_hint="--link-ms")
+    if joined and (whole_text or not has_delays):
+        raise typer.BadParameter("it needs --link-ms, such as 1,100, and no --whole-text", param_hint="--joined")
+    if whole_text and (against or parse(speculative).copies_only):
+        raise typer.BadParameter("it needs a drafter in a worker, and no --against", param_hint="--whole-text")
+    if not parse(speculative).enabled and not against:
+        raise typer.BadParameter("without a drafter there is nothing to compare")
+
+
 def bench_spec(
     target: Target = "embedded",
     speculative: Speculative = DEFAULT_SPECULATIVE,
@@ -111,6 +130,7 @@ def bench_spec(
         int, typer.Option(min=1, help="How often to measure a case with several requests or a long prompt.")
     ] = 3,
     link_ms: _LinkMs = "",
+    joined: _Joined = False,
     against: _Against = None,
     whole_text: Annotated[
         bool, typer.Option("--whole-text", help="Also measure a server whose drafter reads the whole text.")
@@ -124,17 +144,12 @@ def bench_spec(
 ) -> None:
     """Compare decoding with and without drafts on one server, through HTTP, by default at T = 0 and 1."""
     from dspark.lab.bench import against as two_builds
+    from dspark.lab.bench import joined as two_machines
     from dspark.lab.bench import speculation, speculation_report
     from dspark.lab.bench.cases import named_case
-    from dspark.startup.speculative import parse
 
     cases, delays_ms = [named_case(name) for name in dict.fromkeys(case or ())], _delays_ms(link_ms)
-    if against and delays_ms:
-        raise typer.BadParameter("two builds are compared with local drafters: leave it out", param_hint="--link-ms")
-    if whole_text and (against or parse(speculative).copies_only):
-        raise typer.BadParameter("it needs a drafter in a worker, and no --against", param_hint="--whole-text")
-    if not parse(speculative).enabled and not against:
-        raise typer.BadParameter("without a drafter there is nothing to compare")
+    _check_arms(speculative, has_delays=bool(delays_ms), joined=joined, against=bool(against), whole_text=whole_text)
     every_role = ["--device", device, "--dtype", dtype, "--copy" if copy else "--no-copy"]
     depth = "--adaptive-depth" if adaptive_depth else "--fixed-depth"
     options = speculation.BenchOptions(
@@ -154,6 +169,8 @@ def bench_spec(
     )
     if against:
         result, as_table = two_builds.run(options, two_builds.other_build(against), progress), two_builds.as_table
+    elif joined:
+        result, as_table = two_machines.run(options, progress), two_machines.as_table
     else:
         result, as_table = speculation.run(options, progress), speculation_report.as_table
     typer.echo(json.dumps(result, indent=1) if as_json else as_table(result))

@@ -10,7 +10,7 @@ from itertools import pairwise
 import pytest
 
 from dspark.errors import UserError
-from dspark.lab.bench import speculation, speculation_report
+from dspark.lab.bench import joined, speculation, speculation_report
 from dspark.lab.bench.cases import Case, Prompts, named_case
 from dspark.lab.bench.record import Record, Turn
 from dspark.lab.bench.remote_pair import RemotePair, Split, split_cores
@@ -72,9 +72,10 @@ def test_remote_drafters_have_their_own_cores_and_their_link(packed_pair, monkey
     result = speculation.run(options, lambda line: None)
     assert (placed, os.sched_getaffinity(0)) == ([split_cores()] * 2, before)
     arms = result["arms"]["t1"]
-    _, _, share, *remote = arms
+    _, _, share, local, *remote = arms
     assert remote == ["remote, 0 ms", "ahead, 0 ms", "remote, 40 ms", "ahead, 40 ms"]
-    assert [arms[name]["versus"]["arm"] for name in remote] == [share, remote[0], share, remote[2]]
+    assert [arms[name]["versus"]["arm"] for name in (local, *remote)] == [share, local, remote[0], local, remote[2]]
+    assert arms[local]["accepted"] > 0
     assert [arms[name]["ahead_hit_share"] is None for name in remote] == [True, False, True, False]
     assert (arms[share]["drafted"], min(arms[name]["accepted"] for name in remote) > 0) == (0, True)
     assert arms["remote, 40 ms"]["round_ms"]["link"] > 20, "most passes wait for a whole round trip"
@@ -90,6 +91,18 @@ def test_copies_need_no_worker_and_an_edit_is_sent_with_its_prediction(packed_pa
     assert (result["greedy_texts_compared"], result["text_differences"]) == (3, [])
     with pytest.raises(UserError, match="need no worker"):
         speculation.run(replace(options, delays_ms=[0]), lambda line: None)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs a core for each role")
+def test_a_joined_machine_behind_a_long_link_is_set_aside(sibling_pair) -> None:
+    config = json.dumps({"model": str(sibling_pair.drafter)})
+    options = options_for(sibling_pair, "t0", speculative=config, prompts=4, max_tokens=100, delays_ms=[200])
+    result = joined.run(options, lambda line: None)
+    (row,), memory = result["machines"].values(), result["memory_mib"]
+    assert (row["state"], row["is_used"], result["text_differences"]) == ("up", False, [])
+    assert memory[joined.TARGET] < min(memory[joined.ALONE], memory["joined, 200 ms"])
+    assert "It is not used, because" in joined.as_table(result)
 
 
 def test_the_cores_of_the_two_roles() -> None:

@@ -1,0 +1,127 @@
+"""`dspark bench spec --joined`: `dspark serve` with a machine that has joined, over `dspark serve` alone.
+
+Each server has the target's share of the cores, and chooses its drafter as it does for a user, so the turns include its
+trial. Each delay has a server of its own, since a choice outlasts a turn. Memory is that of a server's whole family of
+processes after its last turn, as the system tells it.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from dspark.app.local_worker import free_port
+from dspark.errors import UserError
+from dspark.lab.bench.against import THIS, compared
+from dspark.lab.bench.peer_servers import NO_DRAFTS, START_TIMEOUT_S, DsparkServer, Room, dspark_child
+from dspark.lab.bench.record import remarks, shown
+from dspark.lab.bench.remote_pair import ServerOnShare, Split, split_cores
+from dspark.lab.bench.speculation import BenchOptions
+from dspark.lab.bench.turns import Arm, Turns
+from dspark.lab.bench.wire_peers import bound_to
+from dspark.lab.chaos.processes import cpu_seconds, family
+from dspark.lab.relay import DelayedLink
+from dspark.pairing.store import FOLDER, Store
+from dspark.reports import tables
+
+ALONE, TARGET, GUEST = "serve alone", "the target alone", "second"
+
+
+class JoinedPair(ServerOnShare):
+    """`dspark serve` and `dspark join`, paired in a temporary folder, with a relay in their link."""
+
+    def __init__(
+        self, target: str, speculative: str, room: Room, arguments: Sequence[str], cores: Split, delay_ms: float
+    ) -> None:
+        self._address, self._delay_ms, self._stack = f"127.0.0.1:{free_port()}", delay_ms, ExitStack()
+        arguments = [*arguments, "--join-listen", self._address]
+        super().__init__(f"joined, {delay_ms:g} ms", target, speculative, room, arguments, cores)
+
+    def start(self) -> None:
+        folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-")))
+        host, guest = Store(folder / "host"), Store(folder / "guest")
+        host.add("guest", guest.keys[0], GUEST)
+        guest.add("host", host.keys[0], "first")
+        self.child.environment[FOLDER] = str(host.folder)
+        super().start()
+        with bound_to(self._cores.target):
+            link = self._stack.enter_context(DelayedLink(f"tcp://{self._address}"))
+        words = ["join", link.endpoint.removeprefix("tcp://"), "--threads", str(len(self._cores.worker))]
+        self._guest = dspark_child(f"the second machine of {self.name}", words, "ready to draft")
+        self._guest.environment |= {FOLDER: str(guest.folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
+        self._stack.callback(self._guest.stop)
+        with bound_to(self._cores.worker):
+            self._guest.start()
+        self._guest.wait_until(self._has_joined, START_TIMEOUT_S)
+        link.delay(self._delay_ms)
+
+    def _has_joined(self) -> bool:
+        self.settle()
+        if error := self.row()["last_error"]:
+            raise UserError(f"{self.name}: the second machine cannot draft: {error}")
+        return bool(self.row()["state"] == "up")
+
+    def row(self) -> dict[str, Any]:
+        """What the server says of the second machine."""
+        return next(row for row in self.facts()["workers"] if row["address"] == GUEST)
+
+    def cpu_seconds(self) -> float:
+        return super().cpu_seconds() + sum(map(cpu_seconds, family(self._guest.pid)))
+
+    def stop(self) -> None:
+        with self._stack:
+            super().stop()
+
+
+def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
+    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
+    target, rest = options.target, (options.room, options.of_verifiers, split_cores())
+    alone, bare = (
+        ServerOnShare(name, target, config, *rest)
+        for name, config in ((ALONE, options.speculative), (TARGET, NO_DRAFTS))
+    )
+    pairs = [JoinedPair(target, options.speculative, *rest, ms) for ms in options.delays_ms]
+    with Turns(log) as turns:
+        turns.start(alone, bare)
+        facts, prompts = alone.facts(), options.prompts_for(alone)
+        if facts["worker"] == "none":
+            raise UserError("--joined: these drafts need no worker: name a drafter in --speculative-config")
+        for case in options.cases:
+            bare.ask([one.body(False) for one in prompts.requests(case, 0)], case.streams)
+        turns.stop(bare)
+        turns.start(*pairs)
+        servers: list[DsparkServer] = [alone, *pairs]
+        for case in options.cases:
+            count = options.prompts if case.one_by_one else options.turns
+            turns.measure(case, [Arm(server.name, server) for server in servers], prompts, count)
+        machines = {pair.name: pair.row() for pair in pairs}
+        for server in servers:
+            turns.stop(server)
+    memory = {name: round(sum(mib), 1) for name, mib in turns.record.memory.items()}
+    cases = {
+        case: {pair.name: compared(arms[pair.name], arms[ALONE]) for pair in pairs}
+        for case, arms in turns.record.turns.items()
+    }
+    measured = {"cases": cases, "memory_mib": memory, "machines": machines}
+    return {**facts, **options.facts, **measured, **turns.record.shared_keys()}
+
+
+def as_table(result: Mapping[str, Any]) -> str:
+    """The same figures for people."""
+    lines = ["{model} ({dtype}), {speculative_config}, answers of up to {max_tokens} tokens".format(**result)]
+    keys = "tok_s", "decode_tok_s", "tokens_per_step"
+    for case, arms in result["cases"].items():
+        rows = [[f"{case}, over '{ALONE}'", "tokens/s", "whole request", "after the first", "tokens a step"]]
+        for name, figures in arms.items():
+            ratios = [f"{shown(figures[key]['ratio'], 3)} +- {shown(figures[key]['error'], 3)}" for key in keys]
+            rows.append([f"  {name}", shown(figures["tok_s"][THIS]), *ratios])
+        lines += ["", tables.as_columns(rows)]
+    memory = result["memory_mib"]
+    rows = [[f"  {name}", shown(mib, 0), shown(mib / memory[TARGET], 3)] for name, mib in memory.items()]
+    lines += ["", tables.as_columns([["memory", "MiB", "ratio"], *rows]), ""]
+    for name, row in result["machines"].items():
+        lines.append(f"{name}: {row['note'] or 'It drafts.'} The server measures a gain of {shown(row['gain'])}.")
+    return "\n".join([*lines, *remarks(result)])
