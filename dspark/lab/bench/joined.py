@@ -8,6 +8,7 @@ processes after its last turn, as the system tells it.
 from __future__ import annotations
 
 import tempfile
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import Any
 from dspark.app.local_worker import free_port
 from dspark.errors import UserError
 from dspark.lab.bench.against import THIS, compared
-from dspark.lab.bench.peer_servers import NO_DRAFTS, START_TIMEOUT_S, DsparkServer, Room, dspark_child
+from dspark.lab.bench.peer_servers import NO_DRAFTS, SETTLE_S, START_TIMEOUT_S, DsparkServer, Room, dspark_child
 from dspark.lab.bench.record import remarks, shown
 from dspark.lab.bench.remote_pair import ServerOnShare, Split, split_cores
 from dspark.lab.bench.speculation import BenchOptions
@@ -55,14 +56,15 @@ class JoinedPair(ServerOnShare):
         self._stack.callback(self._guest.stop)
         with bound_to(self._cores.worker):
             self._guest.start()
-        self._guest.wait_until(self._has_joined, START_TIMEOUT_S)
-        link.delay(self._delay_ms)
+        self._guest.wait_until(lambda: self._is_up(0), START_TIMEOUT_S)
+        link.delay(self._delay_ms)  # only now, or fetching the drafter would take minutes
+        self._guest.wait_until(lambda: self._is_up(0.9 * self._delay_ms), START_TIMEOUT_S)
 
-    def _has_joined(self) -> bool:
-        self.settle()
-        if error := self.row()["last_error"]:
+    def _is_up(self, least_ms: float) -> bool:
+        time.sleep(SETTLE_S)
+        if error := (row := self.row())["last_error"]:
             raise UserError(f"{self.name}: the second machine cannot draft: {error}")
-        return bool(self.row()["state"] == "up")
+        return row["state"] == "up" and (row["round_trip_ms"] or 0) >= least_ms
 
     def row(self) -> dict[str, Any]:
         """What the server says of the second machine."""

@@ -102,7 +102,7 @@ def test_a_joined_machine_behind_a_long_link_is_set_aside(sibling_pair) -> None:
     (row,), memory = result["machines"].values(), result["memory_mib"]
     assert (row["state"], row["is_used"], result["text_differences"]) == ("up", False, [])
     assert memory[joined.TARGET] < min(memory[joined.ALONE], memory["joined, 200 ms"])
-    assert "It is not used, because" in joined.as_table(result)
+    assert "It is not used, because a round trip" in joined.as_table(result)
 
 
 def test_the_cores_of_the_two_roles() -> None:

@@ -74,7 +74,9 @@ def test_a_slower_one_is_tried_rarely_and_explained_once(round_trip_ms, slowness
 
 
 def test_a_long_round_trip_costs_no_round_and_a_short_one_brings_the_machine_in():
-    server = Server().rounds(rules.ROUNDS)
+    server = Server()
+    server.links["far"] = 1
+    server.look()  # the link turns bad before the first request
     server.links["far"] = 120
     server.rounds(500)
     assert "far" not in server.asked
@@ -84,8 +86,10 @@ def test_a_long_round_trip_costs_no_round_and_a_short_one_brings_the_machine_in(
 
 def test_a_machine_that_was_set_aside_is_tried_soon_once_its_link_is_better():
     server = Server()
-    server.links["far"] = 100
+    server.links["far"], server.slowness["far"] = 10, 3
     assert server.seconds(60).rules.standings["far"].verdict == "aside"
+    server.slowness.clear()
+    assert server.seconds(60).rules.used == {OWN}
     server.kept()
 
 

@@ -39,6 +39,8 @@ FRESH_ROUNDS = 64
 """For so many rounds of others a measurement of the own drafter is good enough to set a machine aside."""
 LOST_ROUND = 0.5
 """What a round without an answer costs beyond its wait, in passes of the target: the drafts that would have held."""
+FAR_MS = 20.0
+"""Behind a longer round trip the own drafter is measured first, since that may spare the trial."""
 AWAY_S = 5.0
 STAY_S, LONGEST_STAY_S = 30.0, 3600.0
 """How long the own drafter stays after a further start."""
@@ -114,8 +116,8 @@ class Rules:
                 standing.verdict = "kept"
             elif standing.verdict == "aside" and _is_due(standing, now_s, up[name]):
                 standing.verdict = "untried"
-        if self.trial not in others:
-            self.trial = next((name for name, one in others.items() if self._begins(name, one, up[name])), None)
+        if self.trial not in others or not others[self.trial].waits.seen:
+            self.trial = next((name for name, one in others.items() if self._begins(name, one, up)), None)
         lacks_own = self.trial is not None and self._judge(self.trial, now_s, up)
         kept = frozenset(name for name, standing in others.items() if standing.verdict == "kept")
         self._tend_own(now_s, is_needed=lacks_own, has_others=bool(kept or self.trial), is_spare=bool(kept))
@@ -135,9 +137,11 @@ class Rules:
     def _is_own_fresh(self) -> bool:
         return self._own.is_measured and self._own_age <= FRESH_ROUNDS
 
-    def _begins(self, name: str, standing: Standing, round_trip_ms: float | None) -> bool:
+    def _begins(self, name: str, standing: Standing, up: Mapping[str, float | None]) -> bool:
         """Whether its trial does. No round is spent on a machine whose round trip alone makes it clearly slower."""
         if standing.verdict != "untried":
+            return False
+        if ((round_trip_ms := up[name]) or 0) > FAR_MS and OWN in up and not self._own.is_measured:
             return False
         if round_trip_ms is not None and self._is_own_fresh:
             wait_ms, target_ms = 1e3 * self._target_s * mean_share(self._own.seen), 1e3 * self._target_s
