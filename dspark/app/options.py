@@ -187,8 +187,8 @@ Speculative = Annotated[
     typer.Option(
         "--speculative-config",
         callback=json_text,
-        help="JSON as vLLM takes it, or its file, with `method` (dspark, dflash, draft_model, ngram or suffix), "
-        "`model` and `num_speculative_tokens` (0 serves the target alone). By default dspark chooses.",
+        help="JSON as vLLM takes it, or its file, with `method` (dspark, dflash, eagle3, mtp, draft_model, ngram or "
+        "suffix), `model` and `num_speculative_tokens` (0 serves the target alone). By default dspark chooses.",
     ),
 ]
 MaxContext = Annotated[

@@ -23,6 +23,7 @@ from dspark.native import step_library
 from dspark.process import logs, packages
 from dspark.process.device_health import check_device
 from dspark.startup.capacity import VERIFIER_SLOTS
+from dspark_proto.transports.inproc import IN_PROCESS
 
 if TYPE_CHECKING:
     from dspark.app.placement import Place
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from dspark.startup.plan import Wishes
     from dspark.startup.speculative import ResolvedDrafter
     from dspark_spark.build import Spark
+    from dspark_workers.in_process import InProcessWorker
     from dspark_workers.server import WorkerSettings
 
 
@@ -85,15 +87,16 @@ def start(
     workers: int = 0,
     has_workers: bool | None = None,
     has_others: bool = False,
+    shortlist: int | None = None,
 ) -> tuple[Machine, Pair]:
     """Choose, fit and download. workers: how many will run the drafter on the same device, with the same context.
 
-    has_others: other machines can draft, where those have no room.
+    has_others: other machines can draft, where those have no room. shortlist: theirs, which llama.cpp could not heed.
     """
     from dspark.startup import steps
     from dspark.startup.speculative import parse
 
-    pair = steps.choose(target, parse(speculative), say, has_workers=has_workers)
+    pair = steps.choose(target, parse(speculative), say, has_workers=has_workers, local=workers * (shortlist is None))
     machine, pair = fit(machine, replace(pair, has_others=has_others), place, workers)
     return machine, steps.download(pair, say)
 
@@ -208,15 +211,16 @@ def local_workers(
     scheme: str = "plain+tcp",
     remembering: Remembering | None = None,
 ) -> Iterator[list[local_worker.LocalWorker]]:
-    """`count` worker processes for the block's duration; none when speculation is off or has no drafter.
+    """`count` worker processes for the block's duration; none without a drafter, or with one for `own_worker`.
 
     scheme: TCP by default, so that a benchmark can put a relay in between.
     """
     from dspark.drafters.draft_model import ModelSpec
+    from dspark.drafters.on_llama_cpp.kind import GraphSpec
     from dspark.drafters.register import kind_of
 
     check_device(machine.device)
-    if (resolved := pair.drafter) is None or not (count and pair.drafts_here):
+    if (resolved := pair.drafter) is None or not (count and pair.drafts_here) or pair.in_process:
         if not pair.speculative.enabled:
             log("speculation is off (num_speculative_tokens 0): no drafter is loaded")
         elif pair.speculative.copies_only:
@@ -226,7 +230,7 @@ def local_workers(
     # Both raise for a drafter that no worker of ours can load.
     if isinstance(resolved.config, ModelSpec):
         resolved.config.engine(worker_options(machine))
-    else:
+    elif not isinstance(resolved.config, GraphSpec):
         kind_of(str(resolved.directory)).sizes(resolved.directory)
     drafting = drafting_for(pair, drafting or Drafting())
     own = llama_options.of_local_worker(machine)
@@ -254,6 +258,18 @@ def drafting_for(pair: Pair, drafting: Drafting) -> Drafting:
     if resolved and not resolved.in_passes and resolved.depth > resolved.config.usual_depth:
         return replace(drafting, draft_block_size=drafting.draft_block_size or resolved.depth)
     return drafting
+
+
+def own_worker(machine: Machine, pair: Pair, drafting: Drafting, remembering: Remembering) -> InProcessWorker | None:
+    """For a drafter that runs in the target's process. It belongs to one `load_spark`, which loads it."""
+    if (spec := pair.in_process) is None:
+        return None
+    from dspark_workers.in_process import InProcessWorker
+
+    say(f"llama.cpp computes the {spec.graph.form.value} beside the target, in this process")
+    own = llama_options.of_local_worker(machine)
+    settings = worker_settings(own, drafting, Link(), WorkerHttp(), spec.location, IN_PROCESS, None, remembering)
+    return InProcessWorker(settings, pair.outline, spec)
 
 
 def worker_settings(

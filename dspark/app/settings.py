@@ -235,8 +235,8 @@ class Shorthands:
     drafter: Annotated[
         str | None,
         Option(
-            help="A DSpark checkpoint, a small draft model, or mtp:MODEL for a model's MTP head. It is short for "
-            "`model` in --speculative-config."
+            help="A DSpark checkpoint, a drafter's GGUF, a small draft model, or mtp:MODEL for a model's MTP head. It "
+            "is short for `model` in --speculative-config."
         ),
     ] = None
     num_speculative_tokens: Annotated[

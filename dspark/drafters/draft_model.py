@@ -113,15 +113,23 @@ class ModelSpec:
             return _engine(self.source, options)
 
 
+def names_gguf(where: str) -> bool:
+    if is_gguf(path) if (path := hub.on_disk(where)) else where.endswith(".gguf") or ":" in where:
+        return True
+    try:
+        described(where)
+    except ModelConfigError as error:
+        return isinstance(error, OnlyGgufError)
+    return False
+
+
 def claims(where: str) -> bool:
-    if where == EMBEDDED or (
-        is_gguf(path) if (path := hub.on_disk(where)) else where.endswith(".gguf") or ":" in where
-    ):
+    if where == EMBEDDED or names_gguf(where):
         return True
     try:
         raw = described(where)
-    except ModelConfigError as error:
-        return isinstance(error, OnlyGgufError)
+    except ModelConfigError:
+        return False
     # A model of a known family is claimed even where every engine refuses it, so that `read` gives their reasons.
     for check in (families.of_directory, register.check_config):
         with suppress(ModelConfigError):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,7 @@ from dspark.models.config import DecoderConfig, TargetSizes
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Shareable
-from dspark.models.segments import FINAL_NORM, Logits, Taps
+from dspark.models.segments import FINAL_NORM, Logits, Taps, Target
 from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Lane
 
@@ -108,8 +108,11 @@ class Portable(Protocol):
 
 
 def drafts_in_passes(spec: DrafterSpec) -> bool:
-    """Whether each draft takes a pass of its own, as with a draft model or an MTP head; else a pass gives a block."""
-    return not spec.tap_width or FINAL_NORM in spec.target_layer_ids
+    """Whether each draft takes a pass of its own, as with a draft model or an MTP head; else a pass gives a block.
+
+    A spec whose taps do not tell says `in_passes`.
+    """
+    return not spec.tap_width or FINAL_NORM in spec.target_layer_ids or getattr(spec, "in_passes", False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,6 +289,17 @@ class DeviceDrafter(DrafterSlots, Protocol):
 Drafter: TypeAlias = HostDrafter | DeviceDrafter
 
 
+class Beside(NamedTuple):
+    """The target in whose process and thread a drafter runs, and the cache of its requests.
+
+    place: for a slot of the drafter's whose request waits for drafts, its slot of that cache and its committed rows.
+    """
+
+    target: Target
+    cache: Any
+    place: Callable[[int], tuple[int, int] | None]
+
+
 @dataclass(frozen=True, slots=True)
 class Loading:
     """How a worker wants its drafter. length: of a context. copy: favour what a text has said before.
@@ -311,6 +325,7 @@ class Loading:
     shortlist: int | None = None
     pool: int | None = None
     """For a drafter whose footprint `pools`: the contexts of all slots together have no more positions."""
+    beside: Beside | None = None
 
     @property
     def options(self) -> Options:

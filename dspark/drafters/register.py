@@ -7,9 +7,13 @@ from dspark.drafters.blocks import dflash, dspark_checkpoint
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.kind import Kind
 from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.on_llama_cpp import eagle3
+from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 
 KINDS: tuple[Kind, ...] = (
     foreign,
+    on_llama_cpp,
+    eagle3,
     mtp,
     deepseek_v4,
     draft_model,

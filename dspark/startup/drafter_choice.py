@@ -1,5 +1,6 @@
 """What drafts for a target when nobody says: the DSpark drafter that it brings or that ships for it, else its MTP head,
-else a small sibling, else a small model with other tokens, else copies from the text.
+else what only llama.cpp runs beside it, else a small sibling, else a small model with other tokens, else copies
+from the text.
 
 `serve`, `spark`, `worker` and the vLLM plugin all ask here, so that they agree.
 """
@@ -14,9 +15,13 @@ from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import NoHeadError
+from dspark.drafters.on_llama_cpp import finding
+from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
+from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.hub import hub
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
+from dspark.models.engines.engine import ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.startup.siblings import Sibling, sibling_of, small_models
 from dspark.startup.speculative import SHIPPED, SUFFIX, TRAINING, NoDrafterError, SpeculativeConfig, model_mark
@@ -54,6 +59,7 @@ def _usual(
     *,
     is_needed: bool,
     only_sibling: bool = False,
+    beside: ModelEngine | None = None,
 ) -> tuple[str, DrafterSpec | None]:
     """Its name, and its spec where the choice had to read it. is_needed: the hub is asked though it has refused."""
     if (own := deepseek_v4.inside(target_name, revision, outline)) is not None:
@@ -66,6 +72,9 @@ def _usual(
     if (head := _own_head(target_name, target, say, revision, is_needed=is_needed)) is not None:
         say(f"drafts come from the MTP head in the target's {head.place}; choose otherwise with {option}")
         return str(head.location), head
+    if not only_sibling and (graph := _own_graph(target_name, target, say, revision, beside)) is not None:
+        say(f"drafts come from the {graph.words}; choose otherwise with {option}")
+        return str(graph.location), graph
     models = [model for model in small_models(target) if model == sibling_of(target) or not only_sibling]
     if not models:
         reason = "a draft model needs a --worker" if small_models(target) else _TOO_SMALL
@@ -93,6 +102,26 @@ def _own_head(
         say("the target's MTP head is not used, because its engine does not give the hidden state that the head reads")
         return None
     return head
+
+
+def _own_graph(
+    target_name: str,
+    target: TargetOutline,
+    say: Callable[[str], None],
+    revision: str | None,
+    beside: ModelEngine | None,
+) -> GraphSpec | None:
+    """What the target brings for llama.cpp. A worker does not know its verifier's engine, so it takes only a head."""
+    for method in finding.METHODS if beside else finding.METHODS[:1]:
+        try:
+            if finding.may_bring(method, target, apart=beside is None):
+                spec = on_llama_cpp.inside(method, target_name, target, revision)
+                return spec.put_beside(beside) if beside else spec
+        except NoHeadError:
+            continue
+        except ModelConfigError as error:
+            say(f"warning: the target's own {method} drafter is not used, because {error}")
+    return None
 
 
 def _small_model(
@@ -151,23 +180,29 @@ def choose(
     *,
     has_workers: bool | None = None,
     outline: TargetOutline | None = None,
+    beside: ModelEngine | None = None,
 ) -> tuple[SpeculativeConfig, DrafterSpec | None]:
     """The config with a model or a method filled in, and the model's spec where the choice had to read it.
 
     A config that names either, or is off, stays as it is.
 
     has_workers: the user has started a drafter somewhere, so not knowing which is an error: NoDrafterError. None: the
-    caller starts the workers that it needs.
+    caller starts the workers that it needs. beside: the target on llama.cpp, if the drafter may run in its process.
     """
     if wanted.method == mtp.METHOD and wanted.enabled and not wanted.model:
-        head = mtp.inside(target_name, outline or open_outline(target_name))
+        target = outline or open_outline(target_name)
+        if finding.may_bring(mtp.METHOD, target):
+            graph = on_llama_cpp.inside(mtp.METHOD, target_name, target)
+            say(f"drafts come from the {graph.words}")
+            return wanted, graph
+        head = mtp.inside(target_name, target)
         say(f"drafts come from the MTP head in the target's {head.place}")
         return wanted, head
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted, None
     try:
         how = {"is_needed": bool(has_workers), "only_sibling": has_workers is False}
-        model, spec = _usual(target_name, _OTHERWISE, say, None, outline, **how)
+        model, spec = _usual(target_name, _OTHERWISE, say, None, outline, beside=beside, **how)
         return wanted.model_copy(update={"model": model}), spec
     except NoSiblingError as error:
         say(f"warning: drafts are copied from each request's own text instead, because {error}")

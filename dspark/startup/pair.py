@@ -5,8 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from dspark.drafters.kind import DrafterSpec
+from dspark.drafters.mtp.kind import MtpSpec
+from dspark.drafters.mtp.stored import NoHeadError
+from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
+from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.engine import ModelEngine
+from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
@@ -40,6 +45,7 @@ class Pair:
 
     is_named: the user has named the drafter, so copies cannot take its place. plan: once it is fitted.
     has_others: other machines can run the drafter. drafts_here: False if they alone have room for it.
+    local: see `find_pair`.
     """
 
     target: Described
@@ -49,6 +55,7 @@ class Pair:
     plan: Plan | None = None
     has_others: bool = False
     drafts_here: bool = True
+    local: int = 0
 
     @property
     def engine(self) -> ModelEngine:
@@ -57,6 +64,12 @@ class Pair:
     @property
     def outline(self) -> SourceOutline:
         return self.target.outline
+
+    @property
+    def in_process(self) -> GraphSpec | None:
+        """The drafter, if it runs in the target's process."""
+        spec = self.drafter and self.drafter.config
+        return spec if isinstance(spec, GraphSpec) and spec.beside and self.drafts_here else None
 
     def with_copies(self, because: str, say: Callable[[str], None]) -> Pair:
         """In place of a drafter that dspark has chosen and cannot use."""
@@ -74,19 +87,27 @@ class Pair:
 
 
 def find_pair(
-    target: Described, wanted: SpeculativeConfig, say: Callable[[str], None], *, has_workers: bool | None
+    target: Described,
+    wanted: SpeculativeConfig,
+    say: Callable[[str], None],
+    *,
+    has_workers: bool | None,
+    local: int = 0,
 ) -> Pair:
     """Raises ModelConfigError.
 
     has_workers: the user has started a drafter somewhere, so there is no falling back to copies or to no drafts.
-    None: the caller starts the workers that it needs.
+    None: the caller starts the workers that it needs. local: how many, if it can run one in its own process too.
     """
     target_name, engine, outline, deepest = target.located.name, target.engine, target.outline, _deepest(target.engine)
     if wanted.enabled and deepest < (wanted.num_speculative_tokens or 1):
         say(f"a round has at most {deepest} drafts, since the engine {engine.name} can take back no more")
     if not deepest:
         return Pair(target, SpeculativeConfig(num_speculative_tokens=0), None)
-    chosen, spec = drafter_choice.choose(wanted, target_name, say, has_workers=has_workers, outline=outline)
+    beside = engine if engine.name == LLAMA and local == 1 and not has_workers else None  # which would choose otherwise
+    chosen, spec = drafter_choice.choose(
+        wanted, target_name, say, has_workers=has_workers, outline=outline, beside=beside
+    )
     try:
         drafter = read_drafter(chosen, target_name, engine.description, outline=outline, spec=spec)
     except NoDrafterError as error:
@@ -97,14 +118,35 @@ def find_pair(
     if drafter is None:
         return Pair(target, chosen, None)
     missing = [layer for layer in drafter.config.target_layer_ids if layer not in engine.description.tap_layers]
-    pair = Pair(target, chosen, replace(drafter, depth=min(drafter.depth, deepest)), is_named=chosen == wanted)
+    drafter = replace(drafter, depth=min(drafter.depth, deepest))
+    pair = Pair(target, chosen, drafter, is_named=chosen == wanted, local=local)
+    if FINAL_NORM in drafter.config.target_layer_ids and engine.description.head_width > engine.description.hidden_size:
+        missing += [FINAL_NORM] * (drafter.config.tap_width != engine.description.head_width)
     if not missing:
-        return pair
+        return replace(pair, drafter=replace(drafter, config=_placed(drafter.config, engine, local, say)))
     read = "the hidden state behind the last norm" if FINAL_NORM in missing else f"layers {missing}"
     reason = f"the drafter {drafter.directory} reads {read}, of which the engine {engine.name} gives no taps"
     if has_workers or pair.is_named:
         raise ModelConfigError(f'{reason}: name a draft model instead, or use {{"method": "{SUFFIX}"}}')
     return pair.with_copies(reason, say)
+
+
+def _placed(spec: DrafterSpec, engine: ModelEngine, local: int, say: Callable[[str], None]) -> DrafterSpec:
+    """Where llama.cpp computes the target, it computes a local drafter too if it can. Raises ModelConfigError."""
+    is_on_llama = engine.name == LLAMA and local > 0
+    if isinstance(spec, GraphSpec):
+        if is_on_llama and local == 1:
+            return spec if spec.beside else spec.put_beside(engine)
+        spec.check_apart()
+    elif is_on_llama and isinstance(spec, MtpSpec):
+        try:
+            own = replace(on_llama_cpp.read(str(spec.location), engine.description), reach=spec.reach)
+            return own.put_beside(engine) if local == 1 else own
+        except NoHeadError:
+            return spec  # it is a checkpoint's
+        except ModelConfigError as error:
+            say(f"warning: the MTP head runs in a worker of its own, because {error}")
+    return spec
 
 
 def _deepest(engine: ModelEngine) -> int:

@@ -278,7 +278,7 @@ def _with_layers(models: _Models, least: Load, wanted: Load) -> _Models:
         if not (offload := model.offload) or offload.layers is not None:
             return model
         every = [replace(model, offload=replace(offload, layers=n)) for n in range(len(offload.parts))]
-        room = _room(offload) + _margin(every[-1]) - taken(others, load)
+        room = _room(offload) + MARGIN * len(offload.gpus) - taken(others, load)
         return _last(every, lambda one: taken([one] * count, load) <= room)
 
     given = [one for one in drafters if not one.offload or one.offload.layers is not None]
@@ -367,9 +367,10 @@ def _total(uses: Sequence[_Use]) -> _Use:
     return _Use(*map(sum, zip(*uses, strict=True)))
 
 
-def _margin(model: Footprint) -> int:
+def _margin(model: Footprint) -> float:
     """What its process takes of the GPUs beside weights and cache."""
-    return MARGIN * (len(model.offload.gpus) if model.offload else 1) if _part(model).weight_bytes else 0
+    gpus = len(model.offload.gpus) if model.offload else 1
+    return model.margins * MARGIN * gpus if _part(model).weight_bytes else 0
 
 
 def _room(offload: Offload) -> float:

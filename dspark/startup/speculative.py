@@ -53,7 +53,7 @@ def _instead_of(method: str | None) -> str:
     if "mtp" in (method or "").lower():
         return mtp.OTHER_LAYOUT
     if any(name in (method or "").lower() for name in ("eagle", "medusa", "mlp_speculator")):
-        return f"dspark runs no such heads; its like is a DSpark drafter, published or made by `dspark train`: {use}"
+        return f"dspark runs no such heads but EAGLE-3's GGUFs; `dspark train` makes a DSpark drafter: {use}"
     return use
 
 

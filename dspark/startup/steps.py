@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from dspark.drafters.mtp import companion
 from dspark.drafters.reach import cached_taps, held_taps
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, Options
+from dspark.models.segments import FINAL_NORM
 from dspark.startup import admission, memory
 from dspark.startup.pair import Described, Pair, find_pair
 from dspark.startup.plan import GIB, Memory, Wishes, make_plan
@@ -37,10 +39,12 @@ def describe(located: LocatedTarget, options: Options) -> Described:
     return Described(located, engine, outline)
 
 
-def choose(target: Described, wanted: SpeculativeConfig, say: Say, *, has_workers: bool | None = None) -> Pair:
+def choose(
+    target: Described, wanted: SpeculativeConfig, say: Say, *, has_workers: bool | None = None, local: int = 0
+) -> Pair:
     """What drafts for it. See `find_pair`."""
     with target.located.files.named():
-        return find_pair(target, wanted, say, has_workers=has_workers)
+        return find_pair(target, wanted, say, has_workers=has_workers, local=local)
 
 
 def fit(
@@ -72,8 +76,9 @@ def fit(
             held = held_taps(drafter.config, own.max_context)
             cached = cached_taps(drafter.config, own.max_context, described.saves_states) if caches else held
             wishes = replace(wishes, tap_context=(held + cached) // 2)
-        # The DSpark drafters that dspark chooses are tiny beside their targets.
-        wishes = replace(wishes, tap_bytes=tap_bytes, drafter_may_go=not pair.is_named and drafter.in_passes)
+        # The DSpark drafters that ship are tiny beside their targets, and so is a head that shares its matrices.
+        is_large = not pair.in_process.is_inside if pair.in_process else drafter.in_passes
+        wishes = replace(wishes, tap_bytes=tap_bytes, drafter_may_go=not pair.is_named and is_large)
     free = free or memory.memory_for([own, *drafters], pair.engine.options.device, memories)
     plan = make_plan(own, free, wishes, drafters)
     is_alone = pair.engine.options.ranks == 1  # ranks on other nodes would not hear of another cache
@@ -88,7 +93,7 @@ def fit(
         return fit(replace(pair, drafts_here=False), wishes, say, workers, 0, memories, free)
     if plan.drops_drafter:
         assert drafter is not None
-        name = "mtp" if drafter.config.tap_width else drafter.directory
+        name = "mtp" if FINAL_NORM in drafter.config.target_layer_ids else drafter.directory
         pair = pair.with_copies(
             f"the drafter ({count * drafters[0].weight_bytes / GIB:.1f} GiB and its cache) would take memory from the "
             f"target's layers or context: run `dspark worker` elsewhere, or insist with --drafter {name}",
@@ -124,8 +129,11 @@ def download(pair: Pair, say: Say) -> Pair:
         pair = pair.with_copies(str(error), say)
     if (target := download_target(pair.target)) is not pair.target:
         # The choice stands. But a drafter that lies in the target's files was read from their headers.
-        drafter = pair.drafter and find_pair(target, pair.speculative, lambda line: None, has_workers=True).drafter
+        again = partial(find_pair, target, pair.speculative, lambda line: None, has_workers=True, local=pair.local)
+        drafter = pair.drafter and again().drafter
         pair = replace(pair, target=target, drafter=drafter)
     if pair.plan and pair.plan.layers is not None:
         pair.engine.options = replace(pair.engine.options, n_gpu_layers=pair.plan.layers)
+    if pair.in_process and pair.in_process.is_inside:
+        pair.engine.options = replace(pair.engine.options, with_head=True)
     return pair

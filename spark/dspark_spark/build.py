@@ -24,7 +24,7 @@ from dspark_spark.drafting.choice.machines import Joined, Machines, OwnDrafter
 from dspark_spark.drafting.connect import open_beside_own, open_links
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
-from dspark_spark.drafting.member_maker import MemberMaker
+from dspark_spark.drafting.member_maker import MemberMaker, OwnWorker
 from dspark_spark.drafting.workers_file import WorkersWatch
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.copies.earlier_answers import EarlierAnswers
@@ -101,6 +101,8 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
         model = group_target.lead(group, target.source.config, settings.tp_sampler, target.load, length)
     metrics = Metrics(depth)
     core = Engine(model, tokenizer, settings.engine, drafter, drafts, copies=copies, answers=answers, files=files)
+    if isinstance(settings.own, OwnWorker):
+        settings.own.load(model, core.cache.rows, core.scheduler.place_of)
     engine = EngineRunner(core, metrics)
     facts: dict[str, object] = {
         "target_identity": target.source.identity(),
@@ -157,6 +159,7 @@ def _drafts(
         settings.engine.slots,
         settings.draft_deadline_ms,
         settings.allow_v1,
+        settings.own if isinstance(settings.own, OwnWorker) else None,
     )
     if settings.own or settings.joined:
         return open_beside_own(maker, settings.own, settings.workers, settings.joined)

@@ -130,7 +130,7 @@ def test_shorthands_join_the_json_and_never_overrule_it():
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('{"method": "eagle3", "model": "m"}', "`dspark train`: use .*dspark, .*ngram"),
+        ('{"method": "eagle", "model": "m"}', "`dspark train` makes a DSpark drafter: use .*dspark, .*ngram"),
         ('{"draft_tensor_parallel_size": 1}', "use method, model, num_speculative_tokens, "),
     ],
 )

@@ -38,7 +38,7 @@ def test_a_model_without_a_method_is_recognised(tiny_pair):
 @pytest.mark.parametrize(
     ("config", "message"),
     [
-        ({"method": "eagle3"}, "method: 'eagle3' is unknown: .* use dflash, draft_model, dspark, mtp, ngram, suffix"),
+        ({"method": "medusa"}, "method: 'medusa' is unknown: .* use dflash, draft_model, dspark, eagle3, mtp, ngram"),
         ({"method": "draft_model"}, 'needs a "model"'),
         ({"method": "draft_model", "model": "nowhere"}, "^the draft model 'nowhere': neither"),
         ({"method": "draft_model", "model": str(EMBEDDED_DRAFTER)}, "^the draft model .*Qwen3DSparkModel"),

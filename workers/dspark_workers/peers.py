@@ -22,6 +22,7 @@ class Lease:
     policy: DraftPolicy
     seed: int
     choice: int
+    session: int = 0
     state_slot: int | None = None
     drafted: tuple[int, list[int]] = (0, [])
     drawn: int = 0  # of those drafts; the others are fillers

@@ -19,8 +19,10 @@ from pathlib import Path
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.drafters.draft_model import ModelSpec
-from dspark.drafters.kind import DrafterSpec, Kind, Loading, drafts_in_passes
+from dspark.drafters.kind import Beside, DrafterSpec, Kind, Loading, drafts_in_passes
 from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
+from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.reach import LEAST_REACH, window_of, with_reach
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
@@ -54,6 +56,9 @@ FAREWELL_MS = 250
 MAX_SUPPORT = 256
 STEP_TOKENS = 256
 PORT_MAX = 65535
+
+AtExit = Callable[[Callable[[], None]], object]
+NO_SHORTLIST = "is no MTP head that dspark computes itself, and only those have one: leave it out"
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,13 +104,21 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
     where = str(settings.drafter or usual_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target))
     where = mtp.name_of(settings.target) if where == mtp.METHOD else where
     kind = kind_of(where)
+    if kind is mtp and settings.draft_shortlist is None and on_llama_cpp.takes_over(where, settings.engine_options):
+        kind = on_llama_cpp
     if 0 < (settings.draft_reach or 0) < LEAST_REACH:
         raise UserError(f"--draft-reach {settings.draft_reach}: give at least {LEAST_REACH}, or 0 for the whole text")
     spec = with_reach(kind.read(where, target.config), settings.draft_reach)
     if settings.draft_shortlist is not None and kind is not mtp:
-        raise UserError(f"--draft-shortlist: {spec.location} is no MTP head, and only those have one: leave it out")
+        raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
+    if isinstance(spec, GraphSpec):
+        spec.check_apart()
+    return target, kind, spec, _loading(settings, spec)
+
+
+def _loading(settings: WorkerSettings, spec: DrafterSpec) -> Loading:
     length = min(settings.length, spec.max_context, spec.reach or spec.max_context)
-    loading = Loading(
+    return Loading(
         settings.device,
         settings.dtype,
         settings.slots,
@@ -121,7 +134,6 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
         shortlist=settings.draft_shortlist,
         pool=settings.kv_cache_tokens,
     )
-    return target, kind, spec, loading
 
 
 def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
@@ -130,6 +142,7 @@ def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
         return None if drafts_in_passes(spec) else spec.usual_depth
     if drafts_in_passes(spec):
         what = "an MTP head" if spec.tap_width else "a draft model"
+        what = f"llama.cpp's {spec.graph.form.value}" if isinstance(spec, GraphSpec) else what
         raise UserError(f"--draft-block-size {wanted}: {spec.location} is {what}, which has no block: leave it out")
     if not spec.usual_depth <= wanted <= spec.max_depth:
         sizes = " to ".join(map(str, sorted({spec.usual_depth, spec.max_depth})))
@@ -157,11 +170,12 @@ def follow(settings: WorkerSettings) -> None:
         kind.follow(spec.location, target, loading)
 
 
-def build(settings: WorkerSettings, at_exit: Callable[[Callable[[], None]], object] = lambda close: None) -> Worker:
+def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Worker:
     """Load the drafter. at_exit: takes what to call when the worker ends. Raises UserError before anything listens."""
     target, kind, spec, loading = find_drafter(settings)
-    if not isinstance(spec, ModelSpec) and (option := replace(loading.options, role="draft model").needs_llama):
-        logger.warning("%s has no effect: llama.cpp computes draft models only, and %s is none", option, spec.location)
+    option = replace(loading.options, role="draft model").needs_llama
+    if option and not isinstance(spec, ModelSpec | GraphSpec):
+        logger.warning("%s has no effect: llama.cpp computes GGUFs only, and not %s", option, spec.location)
     plan = plan_drafter(spec, loading)
     # A verifier with the same pool may exceed it by one step of each request.
     pool = plan.pool + loading.slots * STEP_TOKENS if plan.pool and spec.footprint(loading.options).pools else None
@@ -169,10 +183,27 @@ def build(settings: WorkerSettings, at_exit: Callable[[Callable[[], None]], obje
     if plan.layers is not None:
         loading = replace(loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.layers))
     spec.download()
-    compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
     if settings.parent_pid is None:  # `serve` has said it
         read = f"its reach is {spec.reach:,} tokens (--draft-reach)" if context.tokens == spec.reach else str(context)
         logger.info("drafting for the target %s; %s", target.name, read.replace("the model", "the drafter"))
+    return _worker(settings, target, kind, spec, loading, at_exit)
+
+
+def build_beside(
+    settings: WorkerSettings, target: TargetOutline, spec: DrafterSpec, beside: Beside, at_exit: AtExit
+) -> Worker:
+    """`build` in the process of a verifier, which has planned the memory and downloaded the files."""
+    if settings.draft_shortlist is not None:
+        raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
+    loading = replace(_loading(settings, spec), beside=beside)
+    loading = replace(loading, pool=loading.pool and loading.pool + loading.slots * STEP_TOKENS)
+    return _worker(settings, target, on_llama_cpp, spec, loading, at_exit)
+
+
+def _worker(
+    settings: WorkerSettings, target: TargetOutline, kind: Kind, spec: DrafterSpec, loading: Loading, at_exit: AtExit
+) -> Worker:
+    compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
     parameters = HelloParameters(
         compatibility,
         epoch=secrets.randbits(64),
@@ -185,7 +216,7 @@ def build(settings: WorkerSettings, at_exit: Callable[[Callable[[], None]], obje
         # The verifier's deadline counts: a bound of ours would shorten it without anybody asking.
         step_deadline_ms=DEADLINE_MS_MAX,
         versions=spoken_versions(compatibility, drafter=True, allow_v1=settings.allow_v1),
-        authentication=_authentication(settings),
+        authentication=None if loading.beside else _authentication(settings),
     )
     answers = AnswerMemory() if settings.remember_answers or settings.answers_folder else None
     if settings.answers_folder:

@@ -264,7 +264,7 @@ class Worker:
             case SlotOpened():
                 self._leases.release(peer, event.slot)
                 policy = DraftPolicy(event.draft_temperature_micro / MICRO, int(event.support), event.lane)
-                lease = peer.leases[event.slot] = Lease(policy, event.seed, event.choice)
+                lease = peer.leases[event.slot] = Lease(policy, event.seed, event.choice, event.session)
                 if self._recall and (scope := on_wire.scope_of(event)) is not None:
                     lease.answer = self._recall.new_answer(scope)
                 self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)

@@ -131,7 +131,7 @@ def serve(
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
     machine, target = borrowing.describe(_with_open_slots(context, machine), place, host, joining)
     start = partial(roles.start, workers=workers, has_workers=bool(worker) or None, has_others=bool(worker or host))
-    machine, pair = start(machine, target, decoding.speculative, place)
+    machine, pair = start(machine, target, decoding.speculative, place, shortlist=drafting.draft_shortlist)
     roles.mention_gpu(machine, pair.engine)
     run = partial(endpoints.serve_endpoint, defaults=_defaults(pair, http), tls=security.tls)
     if not decoding.adaptive_depth and drafting.stop_below is None:
@@ -142,12 +142,17 @@ def serve(
         roles.announce_loading(machine, pair.engine)
         given: dict[str, Any] = {"security": security, "copy": drafting.copy, "chat_template": endpoint.chat_template}
         load = partial(roles.load_spark, machine, decoding, link, pair, **given, **asdict(remembering))
-        with_drafters = _with_drafters(load, started, _addresses(worker, pair), host)
+        inside = partial(roles.own_worker, machine, pair, drafting, remembering)
+        with_drafters = _with_drafters(load, started, inside, _addresses(worker, pair), host)
         groups.serve(place, machine, pair.engine, link.secret_file, endpoint, with_drafters, run)
 
 
 def _with_drafters(
-    load: Callable[..., Spark], started: list[LocalWorker], addresses: list[str], host: Host | None
+    load: Callable[..., Spark],
+    started: list[LocalWorker],
+    inside: Callable[[], object],
+    addresses: list[str],
+    host: Host | None,
 ) -> Callable[..., Spark]:
     starting, own, joined = list(started), OwnWorkers(started) if started else None, None
     if host is not None:
@@ -156,7 +161,7 @@ def _with_drafters(
         joined = DraftingGuests(host)
 
     def load_and_wait(**others: Any) -> Spark:
-        spark = load(worker=addresses, own=own, joined=joined, **others)
+        spark = load(worker=addresses, own=own or inside(), joined=joined, **others)
         while starting:  # a group that restarts does not wait for workers again
             starting.pop().wait_ready()
         return spark
@@ -254,8 +259,8 @@ def worker(
     drafter: Annotated[
         Path | None,
         typer.Option(
-            help="A DSpark or DFlash checkpoint, a small model with any tokenizer, or mtp:MODEL for a model's MTP "
-            "head. By default dspark chooses."
+            help="A DSpark or DFlash checkpoint, a drafter's GGUF, a small model with any tokenizer, or mtp:MODEL for "
+            "a model's MTP head. By default dspark chooses."
         ),
     ] = None,
     listen: Annotated[

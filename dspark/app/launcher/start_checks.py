@@ -125,6 +125,7 @@ class Demands:
         """Raises UserError."""
         from dspark.drafters.draft_model import ModelSpec
         from dspark.drafters.mtp import kind as mtp
+        from dspark.drafters.on_llama_cpp.kind import GraphSpec
         from dspark.drafters.register import METHODS, kind_of
         from dspark.models.engines.shares import check_ranks
         from dspark.startup.speculative import SpeculativeConfig, resolve
@@ -142,6 +143,8 @@ class Demands:
                 found.config.engine(self.engine_options())
             elif self.kind == WORKER and isinstance(found.config, mtp.MtpSpec) and self.ranks > 1:
                 raise UserError(mtp.ONE_RANK)
+            elif isinstance(found.config, GraphSpec) and (self.kind != WORKER or self.ranks == 1):
+                found.config.check_apart()
             elif self.kind == WORKER:
                 check_ranks(kind_of(str(found.directory)).sizes(found.directory), self.ranks)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
@@ -22,7 +22,7 @@ from dspark.models.files.weight_files import GGUF_PART, gguf_files
 from dspark.process import shared_files
 from dspark.targets.outline import SourceOutline
 
-_MARK = "mtp-"
+_MTP = "mtp"
 _HEADS = "[Mm][Tt][Pp]/*.gguf"
 _NORM = frozenset({"model.norm.weight"})
 _TAG = re.compile(r"[-.]([A-Z0-9_]+)(-MTP)?\.GGUF$")
@@ -38,24 +38,28 @@ def is_one(file: GgufFile) -> bool:
     return has_head(file) and not any(name.startswith("blk.0.") for name in file.container.tensors)
 
 
-def of(model: SourceOutline) -> GgufFile | None:
-    """It is downloaded if the model is. Raises ModelConfigError."""
+def of(model: SourceOutline, method: str = _MTP, belongs: Callable[[GgufFile], bool] | None = None) -> GgufFile | None:
+    """It is downloaded if the model is. Raises ModelConfigError.
+
+    method: with which its name begins. belongs: whether a file on disk is this model's, if that is not `is_head_of`.
+    """
     if model.awaited and (listed := model.awaited.listed):
-        headers = (model.awaited.headers(name) for name in ranked(listed.files, model.awaited.weights[0]))
+        headers = (model.awaited.headers(name) for name in ranked(listed.files, model.awaited.weights[0], method))
         return next((GgufFile(path) for path in headers if path), None)
     if hub.NAME.fullmatch(model.name) and not hub.on_disk(model.name):
-        found = _on_hub(model.name.partition(":")[0], model.path)
+        found = _on_hub(model.name.partition(":")[0], model.path, method)
         return GgufFile(found) if found else None
     folder = model.path.absolute().parent  # the parts of a large model have a folder of their own, beside `MTP/`
     near = [*folder.glob("*.gguf"), *(file for one in (folder, folder.parent) for file in one.glob(_HEADS))]
-    for name in ranked(map(str, near), str(folder / model.path.name)):
+    for name in ranked(map(str, near), str(folder / model.path.name), method):
         with suppress(ModelConfigError):  # any file may lie there, also one that is still being written
-            if _belongs(file := GgufFile(Path(name)), model):
+            file = GgufFile(Path(name))
+            if belongs(file) if belongs else is_head_of(model, file):
                 return file
     return None
 
 
-def ranked(names: Iterable[str], model: str) -> list[str]:
+def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
     """Those in the model's folder or above it, or in an `MTP/` there: the nearest first, then by how like the model's
     their format is."""
     folders: list[PurePosixPath | None] = list(PurePosixPath(model).parents)
@@ -63,7 +67,9 @@ def ranked(names: Iterable[str], model: str) -> list[str]:
 
     def place(name: str) -> PurePosixPath | None:
         path = PurePosixPath(name)
-        return path.parent.parent if gguf_names.in_head_folder(name) else path.parent if _MARK in path.name else None
+        if method == _MTP and gguf_names.in_head_folder(name):
+            return path.parent.parent
+        return path.parent if f"{method}-" in path.name else None
 
     def rank(name: str) -> tuple[int, bool, int, str]:
         own_tag, own_bits = _format(name)
@@ -79,28 +85,36 @@ def _format(name: str) -> tuple[str, int]:
     return tag, int(bits[0]) if (bits := re.search(r"\d{1,4}", tag)) else 0
 
 
-def _belongs(file: GgufFile, model: SourceOutline) -> bool:
+def stem(name: str) -> str:
+    """Of a file, in lower case and without its format."""
+    return _TAG.sub("", GGUF_PART.sub("", name).upper()).lower().removesuffix(".gguf").removesuffix("-ud")
+
+
+def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
     own, wanted = (
         [as_floats(norm) for _, norm in found] for found in (file.outside_layers(_NORM), model.stored(_NORM))
     )
+    if not (own and wanted):  # such a model has no last norm, or keeps it from its head's file
+        return has_head(file) and stem(file.path.name) == f"{_MTP}-{stem(model.path.name)}"
     return has_head(file) and np.array_equal(own, wanted)
 
 
-def _on_hub(repository: str, model: Path) -> Path | None:
+def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
     """model: within a folder that is named after its commit. Once it is known, the hub is not asked again."""
     at = len(model.parts) - model.parts[::-1].index("snapshots")
     commit, name = model.parts[at], "/".join(model.parts[at + 1 :])
     snapshot = hub_api.folder_of(repository) / "snapshots" / commit
     cached = (file.relative_to(snapshot).as_posix() for file in snapshot.rglob("*.gguf"))
     # Notes that begin with `mtp-` are of releases that did not look into `MTP/`.
-    note = hub_api.folder_of(repository) / "dspark-chosen" / f"head-{commit}-{name.replace('/', '--')}"
+    kind = "head" if method == _MTP else method
+    note = hub_api.folder_of(repository) / "dspark-chosen" / f"{kind}-{commit}-{name.replace('/', '--')}"
     try:
         chosen = note.read_text("utf-8")
     except (OSError, ValueError):
         if (listed := _listing(repository, commit, note.with_name("mtp-silence"))) is None:
-            whole = (one for one in ranked(cached, name) if hub_cache.is_whole(snapshot, one))
+            whole = (one for one in ranked(cached, name, method) if hub_cache.is_whole(snapshot, one))
             return next((snapshot / one for one in whole), None)
-        chosen = next(iter(ranked(listed.files, name)), "")
+        chosen = next(iter(ranked(listed.files, name, method)), "")
         with suppress(OSError):  # a cache may be read-only
             shared_files.put_bytes(note, chosen.encode())
     if not chosen:

@@ -14,17 +14,16 @@ Rows that come without taps are those that the verifier expects it to have kept 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from dspark.drafters.kind import Chain, ContextError, Outlook
-from dspark.drafters.mtp.network import Hidden, MtpNetwork
+from dspark.drafters.mtp.network import HeadRows, HeadSizes, Hidden, MtpNetwork, widened
 from dspark.drafters.mtp.shortlist import RECENT, Shortlist, Shortlists
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelSlots, belief
-from dspark.models.config import DecoderConfig
 from dspark.models.segments import ForwardResult, Logits, Segment, Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
 
@@ -68,7 +67,7 @@ class _Joined:
         return self._network.new_cache(slots, length)
 
     def free_slot(self, cache: Any, slot: int, keep: int = 0) -> None:
-        """Only the packed network is given a pool."""
+        """The network on torch is given no pool."""
         cast("PackedMtp", self._network).free_slot(cache, slot, keep)
 
     def copy_rows(self, cache: Any, source: int, slot: int, count: int) -> None:
@@ -79,8 +78,7 @@ class _Joined:
     ) -> ForwardResult:
         pairs = list(zip(self.requests, segments, strict=True))
         before = np.concatenate([self._before(*pair) for pair in pairs])
-        plain = [replace(one, tokens=[~one.tokens[0]]) if one.tokens[0] < 0 else one for one in segments]
-        hidden = self._network.forward(cache, plain, before, logit_rows or ())
+        hidden = self._network.forward(cache, [_plain(*pair) for pair in pairs], before, logit_rows or ())
         for index, (request, segment) in enumerate(pairs):
             request.hidden = hidden[index : index + 1].copy()
             # The last row is computed again if its round is asked for twice.
@@ -95,8 +93,13 @@ class _Joined:
             return request.hidden
         size, rows = 2 * self._width, len(segment.tokens)
         start = (segment.start - request.first) * size
-        bits = np.frombuffer(request.taps[start : start + rows * size], np.uint16).reshape(rows, self._width)
-        return (bits.astype(np.uint32) << 16).view(np.float32)
+        return widened(np.frombuffer(request.taps[start : start + rows * size], np.uint16).reshape(rows, self._width))
+
+
+def _plain(request: _Request, segment: Segment) -> HeadRows:
+    is_draft = segment.tokens[0] < 0
+    tokens, draft = ([~segment.tokens[0]], segment.start - request.told + 1) if is_draft else (segment.tokens, 0)
+    return HeadRows(segment.slot, segment.start, tokens, segment.firm, draft, request.token)
 
 
 class _Contexts(ModelContexts):
@@ -124,7 +127,7 @@ class MtpDrafter(ModelSlots[None]):
     def __init__(
         self,
         network: MtpNetwork,
-        config: DecoderConfig,
+        config: HeadSizes,
         slots: int,
         room: int,
         stop_below: float,

@@ -31,7 +31,7 @@ METHOD = "mtp"
 PREFIX = f"{METHOD}:"
 SPELLINGS = ("qwen3_5_mtp", "qwen3_next_mtp")
 """vLLM's names for this method."""
-OTHER_LAYOUT = f"{KNOWN}, and not those of DeepSeek, GLM or other families: for Qwen's use {METHOD}"
+OTHER_LAYOUT = f"{KNOWN}: for all of them use {METHOD}"
 MAX_DEPTH = 16
 STOP_BELOW = 0.3
 """Less than a draft model's, since a pass of one layer costs less."""

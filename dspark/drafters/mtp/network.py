@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 import numpy as np
@@ -19,12 +19,37 @@ from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.packed import native_support
 from dspark.models.files.stored_tensor import StoredTensor
-from dspark.models.segments import Logits, Segment
+from dspark.models.segments import Logits, Segment, Taps
 from dspark.models.shapes import HEAD, mtp_shapes
 
 Hidden = NDArray[np.float32]
 _CODE_BYTES = 34 / 32
 """Of a weight in 8 bits, with its share of a scale."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeadRows(Segment):
+    """draft: how many drafts its chain has; with none its rows bring taps. opening: the token before row 0."""
+
+    draft: int = 0
+    opening: int = 0
+
+
+class HeadSizes(Protocol):
+    """What a drafter knows of its network. hidden_size: of a row of taps. experts: None for a dense one."""
+
+    @property
+    def hidden_size(self) -> int: ...
+
+    @property
+    def vocab_size(self) -> int: ...
+
+    @property
+    def experts(self) -> object: ...
+
+
+def widened(taps: Taps) -> Hidden:
+    return (taps.astype(np.uint32) << 16).view(np.float32)
 
 
 class MtpNetwork(Protocol):
@@ -34,7 +59,7 @@ class MtpNetwork(Protocol):
 
     def copy_rows(self, cache: Any, source: int, slot: int, count: int) -> None: ...
 
-    def forward(self, cache: Any, segments: Sequence[Segment], before: Hidden, wanted: Sequence[int]) -> Hidden:
+    def forward(self, cache: Any, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
         """One pass. before [all rows, d]: what goes with each token. Returns the hidden states of the wanted rows."""
 
     def logits(self, ids: Sequence[range]) -> Logits:

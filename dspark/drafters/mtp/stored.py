@@ -29,7 +29,7 @@ from dspark.targets.outline import (
 )
 
 EMBEDDING = "model.embed_tokens.weight"
-KNOWN = "dspark runs the heads of Qwen3.5 and its successors"
+KNOWN = "dspark runs the heads of Qwen3.5 and its successors, and from a GGUF those that llama.cpp has a graph for"
 _LAYER_COUNTS = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
 _QUANTISED = re.compile(r"scale|qweight|weight_packed")
 

@@ -65,4 +65,6 @@ class Footprint:
     """How many saved states it keeps on the host by itself. A verifier's count as saved prefixes instead."""
     on_gpu: bool = False
     """All of it lies on the GPU that `--device` names."""
+    margins: float = 1
+    """Its share of what a process takes of each GPU beside weights and cache."""
     offload: Offload | None = None

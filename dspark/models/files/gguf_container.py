@@ -222,6 +222,10 @@ class GgufContainer:
         except UnicodeDecodeError:
             raise ModelConfigError(f"{self.path}: {key} is not in UTF-8: fetch it again") from None
 
+    def types_of(self, key: str) -> list[_Type]:
+        """That of a value, and of a list also that of its items."""
+        return self._reader.fields[key].types
+
     def keys_under(self, prefix: str) -> list[str]:
         return [key for key in self._reader.fields if key.startswith(prefix)]
 

@@ -1,4 +1,4 @@
-"""In-process transport: two queues, no sockets; for tests, demonstrations and the simulator.
+"""In-process transport: two queues, no sockets; for a worker in its verifier's process, tests and the simulator.
 
 It keeps the contract of ``base`` (whole frames, order, copies on send) and is single-threaded: ``poll`` never
 waits.
@@ -15,6 +15,8 @@ from ..placement import Place
 from .base import PeerFrame
 
 QUEUE_FRAMES: Final = 1024
+IN_PROCESS: Final = "inproc://drafter"
+"""The address of a worker in its verifier's process. No transport can be opened by it."""
 
 
 class InprocServer:

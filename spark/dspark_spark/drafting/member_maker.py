@@ -7,14 +7,16 @@ that checkpoint was trained on. Invariant: no member is made of a checkpoint tha
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any, Protocol, runtime_checkable
 
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
+from dspark.models.segments import Target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup.speculative import ResolvedDrafter
 from dspark.targets.identity import tokenizer_hash
@@ -23,9 +25,21 @@ from dspark_proto import HelloParameters, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import IN_FLIGHT_MIN
 from dspark_proto.transports import Security, TransportError, open_client
+from dspark_proto.transports.base import ClientTransport
+from dspark_proto.transports.inproc import IN_PROCESS
 from dspark_proto.transports.security import check_fits
 from dspark_spark.drafting.pool_members import Member
 from dspark_spark.drafting.workers_file import WorkerLine
+
+
+@runtime_checkable
+class OwnWorker(Protocol):
+    """An `OwnDrafter` in this process, which takes its turn whenever its transport is polled."""
+
+    def connect(self) -> ClientTransport: ...
+
+    def load(self, target: Target, cache: Any, place_of: Callable[[int], tuple[int, int] | None]) -> None:
+        """Before the engine starts. place_of: see `Scheduler`. Raises UserError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,13 +53,15 @@ class MemberMaker:
     slots: int
     deadline_ms: int
     allow_v1: bool
+    own: OwnWorker | None = None
 
     def make(self, lines: Sequence[WorkerLine]) -> list[Member]:
         """A member for each line. Raises UserError for a secret, an address or a checkpoint that cannot be used."""
         return [self._member(line) for line in lines]
 
     def _member(self, line: WorkerLine) -> Member:
-        config = self._checked_config(line)
+        own = self.own if line.address == IN_PROCESS else None
+        config = self.drafter.config if own else self._checked_config(line)
         compatibility = config.compatibility(self.source, tokenizer_hash(self.tokenizer))
         parameters = HelloParameters(
             compatibility,
@@ -58,9 +74,9 @@ class MemberMaker:
             dense_rows=self.drafter.dense,
             bare_tokens=True,
             versions=spoken_versions(compatibility, drafter=False, allow_v1=self.allow_v1),
-            authentication=self._authentication(line.address),
+            authentication=None if own else self._authentication(line.address),
         )
-        connect = partial(open_client, line.address, self.security)
+        connect = own.connect if own else partial(open_client, line.address, self.security)
         return Member(line.address, parameters, self.deadline_ms, connect, str(config.location), self.source.name)
 
     def _checked_config(self, line: WorkerLine) -> DrafterSpec:

@@ -22,6 +22,7 @@ from pathlib import Path
 from dspark.errors import UserError
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.endpoint import check_peer, completed
+from dspark_proto.transports.inproc import IN_PROCESS
 from dspark_proto.transports.text_file import COMMENT_ANYWHERE, TextFileError, entries
 
 PERIOD_S = 1.0
@@ -42,7 +43,8 @@ class WorkerLine:
 
     def __post_init__(self) -> None:
         try:
-            check_peer(self.address)
+            if self.address != IN_PROCESS:  # a verifier without such a worker refuses it when it makes the member
+                check_peer(self.address)
         except TransportError as error:
             raise UserError(f"{self.where} {error}") from None
 

@@ -50,6 +50,11 @@ class Scheduler:
     def sequences(self) -> list[Sequence]:
         return [sequence for sequence, _ in self.running.values()]
 
+    def place_of(self, session: int) -> tuple[int, int] | None:
+        """Slot and committed rows of the decoding request with this lease, for a drafter that reads the cache."""
+        leased = (one for one, _ in self.running.values() if one.lease is not None and one.lease.session == session)
+        return next(((one.slot, one.computed) for one in leased if one.decoding), None)
+
     def ready(self) -> list[Sequence]:
         """The running requests that do not wait for the prefix cache."""
         waits = self._cache.moves.waits

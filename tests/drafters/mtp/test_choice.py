@@ -111,7 +111,7 @@ def test_other_layouts_are_refused_by_name(tmp_path, architecture):
     (tmp_path / "config.json").write_text(json.dumps({"architectures": [architecture], **sizes}))
     with pytest.raises(ModelConfigError, match=f"an MTP head in the layout of {architecture}, and dspark runs"):
         chosen(tmp_path, '{"method": "mtp"}')
-    with pytest.raises(ModelConfigError, match=r"'glm4_moe_mtp' is unknown: .* not those of DeepSeek, GLM"):
+    with pytest.raises(ModelConfigError, match=r"'glm4_moe_mtp' is unknown: .* for all of them use mtp"):
         parse('{"method": "glm4_moe_mtp"}')
 
 

@@ -56,7 +56,7 @@ class LlamaCppEngine(ModelEngine):
         file, sizes = gguf.file.container, gguf.file.sizes()
         facts = probe.facts_of(self._parts[0], file_digest(self._parts), Setup.of(options))
         architecture, template = file.required("general.architecture"), file.optional("tokenizer.chat_template", "")
-        self.gpus, self._snapshots = [*_remote(options), *_gpus(options)], _snapshots(facts, options)
+        self.gpus, self._snapshots = [*_remote(options), *gpus_of(options)], _snapshots(facts, options)
         self.kernels = "; ".join([library.version(), library.instructions(), *(gpu.description for gpu in self.gpus)])
         self.layout = f"keys {options.cache_type_k}, values {options.cache_type_v}, flash {options.flash_attn}"
         trained = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
@@ -178,7 +178,7 @@ def _remote(options: Options) -> list[Device]:
     return [device for name in servers.names(options.rpc) for device in servers.conduit(name).devices]
 
 
-def _gpus(options: Options) -> list[Device]:
+def gpus_of(options: Options) -> list[Device]:
     """`--device cuda:N` names one; ROCm's build has the same numbers."""
     if options.gpus is not None:
         return list(options.gpus)

@@ -5,6 +5,7 @@ Structures are passed by value and change between releases, so that another one 
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import faulthandler
 import importlib.util
@@ -14,6 +15,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from ctypes import POINTER, c_bool, c_char_p, c_int, c_int32, c_size_t, c_uint8, c_uint32, c_void_p
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -239,7 +241,7 @@ class Model:
         layers = "|".join(map(str, range(min(setup.cpu_experts, 1024))))
         experts = ctypes.create_string_buffer(rf"blk\.({layers})\.ffn_(up|down|gate|gate_up)_(ch|)exps".encode())
         overrides = (c_void_p * 4)(ctypes.addressof(experts), _unbound("ggml_backend_cpu_buffer_type", c_void_p)())
-        self._kept = handles, shares, experts, overrides
+        self._kept: object = handles, shares, experts, overrides
         with servers.loading(self._conduits) if self._conduits else nullcontext() as show:
             self.handle = _load(
                 path,
@@ -273,6 +275,12 @@ class Model:
         """Raises GroupBrokenError once an RPC server is lost: what llama.cpp gets from then on is blank."""
         for conduit in self._conduits:
             conduit.check()
+
+    def with_cache_of(self, other: Setup) -> Model:
+        """The same weights, for a context with other types of keys and values."""
+        twin = copy.copy(self)
+        twin.setup, twin._kept = replace(self.setup, key_type=other.key_type, value_type=other.value_type), self
+        return twin
 
     def ends(self) -> list[tuple[int, str]]:
         """See `Vocabulary.ends`."""
@@ -457,9 +465,9 @@ class _Floats(ctypes.Structure):
 
 
 class DraftContext(Context):
-    """Of a drafter, whose rows bring hidden states. It has at most `RING_ROWS` in a pass.
+    """Of a drafter, whose rows bring hidden states. target: whose embedding, last matrix or cache it may read.
 
-    is_head: for the MTP head of a model, or an assistant. target: whose embedding, last matrix or cache it may read.
+    is_head: for the MTP head of a model, or an assistant, which give logits for only one row of a sequence.
     """
 
     def __init__(
@@ -468,13 +476,13 @@ class DraftContext(Context):
         sequences: int,
         cells: int,
         *,
-        outputs: int,
-        is_head: bool,
+        rows: int = RING_ROWS,
+        is_head: bool = False,
         is_causal: bool = True,
         target: Context | None = None,
     ) -> None:
-        fields = {"ctx_type": int(is_head), "ctx_other": target._handle if target else None}
-        super().__init__(model, sequences, cells, rows=RING_ROWS, outputs=outputs, snapshots=0, **fields)
+        fields: dict[str, Any] = {"ctx_type": int(is_head), "ctx_other": target._handle if target else None}
+        super().__init__(model, sequences, cells, rows=rows, outputs=sequences if is_head else rows, **fields)
         self._target = target  # which has to outlive this
         _api().llama_set_embeddings_nextn(self._handle, True, True)
         _api().llama_set_causal_attn(self._handle, is_causal)
@@ -504,6 +512,13 @@ class DraftContext(Context):
             for wanted in outputs:
                 output(batch, row - len(tokens) + wanted, True)
         self._process(_api().LLAMA_PROCESS_TYPE_ENCODE if encodes else _api().LLAMA_PROCESS_TYPE_DECODE)
+
+    def take_in(self, parts: Sequence[Rows], states: NDArray[np.float32]) -> None:
+        """`run_with` for any number of rows, and without outputs."""
+        rows = [(part.sequence, *row) for part in parts for row in enumerate(part.tokens, part.start)]
+        for at in range(0, len(rows), self.rows):
+            some = [Rows(sequence, position, (token,)) for sequence, position, token in rows[at : at + self.rows]]
+            self.run_with(some, states[at : at + self.rows])
 
     def states(self, outputs: int) -> NDArray[np.float32]:
         """What the last pass gives beside its logits, in the library's memory."""

@@ -64,6 +64,14 @@ def check_vocabulary(path: Path, identity: str) -> None:
     _answer(path, identity, ["vocabulary"], {"tokens"})
 
 
+def check_drafter(target: Path, drafter: Path, identity: str, *, is_head: bool) -> None:
+    """Raises ModelConfigError unless the drafter loads beside the target, and has a graph. identity: of both."""
+    try:
+        _answer(drafter, identity, ["head" if is_head else "drafter", str(target)], {"cells"})
+    except ModelConfigError as error:
+        raise ModelConfigError(str(error).replace("cannot be served", "cannot draft")) from None
+
+
 def _answer(path: Path, identity: str, question: list[str], fields: set[str]) -> dict[str, Any]:
     with path.open("rb") as file:  # the identity covers less than a header with a large vocabulary
         header = hashlib.sha256(file.read(1 << 24)).hexdigest()
@@ -142,9 +150,21 @@ def _examine_model(path: Path, setup: Setup) -> None:
     context.run([library.Rows(0, 0, [0], [0])])
 
 
+def _examine_drafter(path: Path, target: Path, *, is_head: bool) -> None:
+    model = library.Model(path, Setup(with_head=True), hollow=True)
+    own = model if path == target else library.Model(target, Setup(), hollow=True)
+    try:
+        lent = library.Context(own, 1, 256, rows=32, outputs=32)
+        _say({"cells": library.DraftContext(model, 1, 256, rows=32, is_head=is_head, target=lent).cells})
+    except ModelConfigError as error:
+        raise ModelConfigError(f"llama.cpp cannot run the drafter in {path} ({error})") from None
+
+
 def _main(path: str, question: str, *cache: str) -> None:
     try:
-        if question == "vocabulary":
+        if question in ("head", "drafter"):
+            _examine_drafter(Path(path), Path(cache[0]), is_head=question == "head")
+        elif question == "vocabulary":
             vocabulary = library.Vocabulary(Path(path))
             vocabulary.cut(_EVERY_BYTE)
             _say({"tokens": len(vocabulary.pieces())})

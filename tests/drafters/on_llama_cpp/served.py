@@ -1,0 +1,114 @@
+"""What `dspark serve` puts together, in the test's process, with the drafts of every round."""
+
+import json
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from itertools import count
+from unittest.mock import patch
+
+import numpy as np
+
+from dspark.app import roles
+from dspark.app.settings import Decoding, Drafting, Link, Machine, Remembering, WorkerHttp
+from dspark_spark.engine.api import GenerateRequest, SamplingParams
+from dspark_spark.engine.sequence import Sequence
+from dspark_workers import server
+from tests.drafters.on_llama_cpp.tiny import LETTERS
+from tests.processes import wait_until
+from tests.worker_thread import serving
+
+TOKENS = 48
+UNROUNDED = {"cache_type_k": "f32", "cache_type_v": "f32", "flash_attn": "off"}
+_NUMBERS = count()
+
+
+def letters(seed, length):
+    return np.random.default_rng(seed).choice(LETTERS, length).tolist()
+
+
+@dataclass
+class Answer:
+    """rounds: the drafts, by the length of the text before them."""
+
+    tokens: list = field(default_factory=list)
+    rounds: dict = field(default_factory=dict)
+    last: object = None
+
+    def take(self, delta):
+        self.tokens += delta.token_ids
+        self.last = delta
+
+
+@dataclass
+class Served:
+    spark: object
+    pair: object
+
+    def answers(self, *prompts, speculate=True, tokens=TOKENS, salt="", lane="auto", **sampling):
+        """All at once."""
+        runner, commit, answers = self.spark.engine, Sequence.commit, {f"r{next(_NUMBERS)}": Answer() for _ in prompts}
+
+        def spy(sequence, drafted, *others):
+            if drafted:
+                answers[sequence.request.request_id].rounds[len(sequence.tokens)] = list(drafted)
+            return commit(sequence, drafted, *others)
+
+        params = SamplingParams(**{"temperature": 0, "max_tokens": tokens, "ignore_eos": True} | sampling)
+        for (name, answer), prompt in zip(answers.items(), prompts, strict=True):
+            runner.submit(GenerateRequest(name, tuple(prompt), params, speculate, lane, cache_salt=salt), answer.take)
+        with patch.object(Sequence, "commit", spy):
+            while not all(one.last and one.last.finish_reason for one in answers.values()):
+                runner.turn()
+        assert [one.last.error for one in answers.values()] == [None] * len(answers)
+        return list(answers.values())
+
+
+def machine_of(target, **options):
+    drafts = {"cache_type_k_draft": "f32", "cache_type_v_draft": "f32"}
+    usual = {"engine": "llama.cpp", "dtype": "packed", "threads": 1, "slots": 3, "max_context": 1024}
+    return Machine(str(target), **usual | UNROUNDED | drafts | options)
+
+
+def started(target, config=None, workers=1, **options):
+    machine = machine_of(target, **options)
+    return roles.start(machine, roles.describe(machine), json.dumps(config or {}), workers=workers)
+
+
+def worker_of(target, drafter, **options):
+    machine, drafting = machine_of(target, **options), Drafting(stop_below=0.0)
+    settings = roles.worker_settings(machine, drafting, Link(), WorkerHttp(), drafter, "tcp://127.0.0.1:0", 1)
+    return server.build(settings)
+
+
+@contextmanager
+def served(target, config=None, *, apart=False, worker=None, decoding=None, stop_below=0.0, **options):
+    """At a fixed depth. apart: the drafter is a worker's, which loads its own weights. worker: this one drafts."""
+    machine, pair = started(target, config, workers=0 if apart else 1, **options)
+    decoding = decoding or Decoding(draft_deadline_ms=60_000, adaptive_depth=False)
+    worker = worker_of(target, pair.drafter.directory) if apart else worker
+    with ExitStack() as stack:
+        own = None if worker else roles.own_worker(machine, pair, Drafting(stop_below=stop_below), Remembering())
+        address = worker and stack.enter_context(serving(worker))
+        spark = roles.load_spark(machine, decoding, pair=pair, worker=address, own=own)
+        stack.callback(spark.engine.link.close)
+        wait_until(lambda: spark.engine.link.pump() or spark.engine.link.up)
+        yield Served(spark, pair)
+
+
+def conversation(server):
+    """Two requests at once, of which one takes several passes, and then a hit in the cache: prompts and answers."""
+    prompts = [letters(1, 9), letters(2, 300)]
+    answers = server.answers(*prompts)
+    prompts.append(prompts[1] + answers[1].tokens + letters(3, 7))
+    answers += server.answers(prompts[2])
+    assert answers[2].last.cached_tokens > 256
+    return prompts, answers
+
+
+def agreement(ours, theirs):
+    """Of the rounds that both have at one place of a text: how many have the same drafts, and how many there are.
+
+    Taps travel in bf16, so a near tie may fall the other way. The rounds behind it meet again at a rejection.
+    """
+    pairs = [(own[at], other[at]) for own, other in zip(ours, theirs, strict=True) for at in own.keys() & other.keys()]
+    return sum(own[: len(other)] == other[: len(own)] for own, other in pairs), len(pairs)
