@@ -189,6 +189,17 @@ def test_a_comparison_claims_only_what_happened(page, second, said):
     assert [body["dspark_speculate"] for body in asked] == [False, True]
 
 
+def test_the_gain_of_copies_is_called_so(page):
+    counts = {"from_workers": {"verified": 0, "accepted": 0}, "from_copies": {"verified": 4, "accepted": 3}}
+    speculation = {"verified": 4, "accepted": 3, "mean_tokens_per_step": 2, **counts}
+    last = {"choices": [], "usage": {"completion_tokens": 3}, "speculation": speculation}
+    page.route("**/completions", lambda route: route.fulfill(body=f"data: {json.dumps(last)}\n\ndata: [DONE]\n\n"))
+    page.fill("#prompt", "hello")
+    page.click("#compare")
+    assert "with copies alone" in page.inner_text(".verdict b")
+    assert "3 of 4 drafts accepted, all copied from the text" in page.inner_text(".note")
+
+
 def test_a_sampled_answer_is_the_same_without_and_with_drafts(page):
     page.fill("#temperature", "1")
     assert "tokens/s" in send(page, "hello", 40)
@@ -209,6 +220,7 @@ def test_chat_rounds_trace_and_a_lost_worker(page, deployment):
         page.click("#trace")
     assert "verify" in {one["name"] for one in json.loads(download.value.path().read_text())["traceEvents"]}
     assert page.inner_text("#workers b") == "up"
+    page.wait_for_selector("#workers dt:text('accepted') + dd:text('%')")
     assert not page.is_visible("#raised")
     deployment.worker.process.kill()
     page.wait_for_selector("#workers :text('nobody listens')")

@@ -196,7 +196,9 @@ def test_identities_of_whole_files_match_too(two, workers, packed_pair):
     assert_matches(two, workers[0])
 
 
-def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(two, packed_pair, monkeypatch, capsys):
+def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(
+    two, machines, packed_pair, monkeypatch, capsys
+):
     monkeypatch.setattr(task_files, "END_BYTES", END_BYTES)  # as the child has them
     monkeypatch.setattr("dspark.models.files.weight_digests.END_BYTES", END_BYTES)
     for _ in range(2):
@@ -210,6 +212,7 @@ def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(two,
         engine.start()
         try:
             assert engine.link.wait_up(60)
+            two.until(lambda: two.guest.line() == f"drafting for {machines.second.pairings()[0].name}: idle")
         finally:
             engine.stop()
     assert capsys.readouterr().out.count("loading the drafter") == 1

@@ -37,6 +37,7 @@ def test_the_line_follows_a_request(parts):  # noqa: F811
     spark = spark_of(parts, worker)
     assert line_at(0) == "drafting for local: idle"
     spark.open(0)
+    assert line_at(0) == "drafting for local: 1 request, no drafts asked for"
     worker.counters.answer_tokens, worker.counters.accepted_tokens, worker.counters.judged_tokens = 4, 3, 4
     assert line_at(2) == "drafting for local: 1 request, 2.0 tokens/s, 75% of drafts accepted"
     assert line_at(30) == "waiting for a verifier"

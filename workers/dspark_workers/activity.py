@@ -42,7 +42,9 @@ class Activity(NamedTuple):
             return f"waiting for {verifier or 'a verifier'}"
         first, *others = [verifier] if verifier else self.verifiers
         who = first + f" and {len(others)} more" * bool(others)
-        requests = f"{self.requests} request{'s' * (self.requests > 1)}, {self.tokens_per_s:.1f} tokens/s"
+        # During a prompt, and while drafting rests, an answer grows without this worker.
+        speed = f"{self.tokens_per_s:.1f} tokens/s" if self.tokens_per_s else "no drafts asked for"
+        requests = f"{self.requests} request{'s' * (self.requests > 1)}, {speed}"
         share = f", {self.accepted / self.judged:.0%} of drafts accepted" if self.judged else ""
         return f"drafting for {who}: {requests if self.requests else 'idle'}{share}"
 
