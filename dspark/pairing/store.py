@@ -1,6 +1,7 @@
 """This machine's CURVE key and its pairings, in a folder that only its user can change.
 
-A pairing is one small file, so processes need no lock: to revoke is to delete, and a running one sees that.
+A pairing is one small file, so processes need no lock: to revoke is to delete, and a running one sees that. What
+changes later lies in a note beside it, since to write the pairing again could undo a revoking.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from dspark_proto.join.fields import Name
 logger = logging.getLogger(__name__)
 
 FOLDER = "DSPARK_PAIRINGS"
+_NOTE, _NOTED = ".note", {"typed", "reached", "offers"}
 Role = Literal["host", "guest"]
 
 
@@ -73,6 +75,12 @@ def _is_gone(path: Path) -> bool:
     return False
 
 
+def _with_note(pairing: Pairing, file: Path) -> Pairing:
+    with suppress(OSError, ValidationError):
+        return pairing.model_copy(update=Pairing.model_validate_json(file.read_bytes()).model_dump(include=_NOTED))
+    return pairing
+
+
 class Store:
     """Reading makes nothing on the disk. Every method raises UserError for a folder that cannot be used."""
 
@@ -114,14 +122,15 @@ class Store:
         names = itertools.chain([name], (f"{name[:56]}-{number}" for number in itertools.count(2)))
         pairing = Pairing(role=role, name=next(n for n in names if n not in taken), key=key.hex(), since=date.today())
         with self._private():
-            self._write(self._file(pairing), pairing.model_dump_json(indent=2).encode())
+            self._file(pairing).with_suffix(_NOTE).unlink(missing_ok=True)
+            self._write(self._file(pairing), pairing.model_dump_json(indent=2, exclude=_NOTED).encode())
         return pairing
 
     def update(self, pairing: Pairing) -> None:
         """Unless it is revoked."""
         with self._private():
             if self.has(pairing):
-                self._write(self._file(pairing), pairing.model_dump_json(indent=2).encode())
+                self._write(self._file(pairing).with_suffix(_NOTE), pairing.model_dump_json(indent=2).encode())
 
     def has(self, pairing: Pairing) -> bool:
         return not _is_gone(self._file(pairing))
@@ -129,6 +138,7 @@ class Store:
     def revoke(self, pairing: Pairing) -> None:
         with self._private():
             self._file(pairing).unlink(missing_ok=True)
+            self._file(pairing).with_suffix(_NOTE).unlink(missing_ok=True)
 
     def _file(self, pairing: Pairing) -> Path:
         return self.folder / f"{pairing.role}-{fingerprint(pairing.public_key)}.json"
@@ -138,7 +148,7 @@ class Store:
             with suppress(ValidationError):
                 # A copy under another name would outlive its revoking.
                 if self._file(pairing := Pairing.model_validate_json(file.read_bytes())) == file:
-                    return pairing
+                    return _with_note(pairing, file.with_suffix(_NOTE))
             if file not in self._damaged:
                 self._damaged.add(file)
                 logger.warning("%s is no pairing: delete it, and pair that machine again", file)
@@ -148,8 +158,9 @@ class Store:
         new = self.folder / f"new.{secrets.token_hex(4)}"
         with open(new, "xb", opener=system.open_private) as opened:
             opened.write(content)
-            opened.flush()
-            os.fsync(opened.fileno())
+            if file.suffix != _NOTE:  # a note may be lost, and is written in the thread that carries rounds
+                opened.flush()
+                os.fsync(opened.fileno())
         if not replaces:  # another process may have been quicker, and use what it wrote
             with suppress(OSError):
                 os.link(new, file)

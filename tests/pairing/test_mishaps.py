@@ -255,6 +255,18 @@ def test_a_disk_that_fails_for_a_moment_revokes_nobody(machines, monkeypatch):
     assert (is_kept, listed) == (True, None)
 
 
+def test_a_guest_that_makes_its_host_take_notes_does_not_outlive_its_revoking(machines, monkeypatch):
+    store, write = machines.first, Store._write
+    known = store.add("guest", b"1" * 32, "laptop")
+    store.update(noted := known.model_copy(update={"offers": ("memory",)}))
+    assert store.pairings() == [noted]
+    monkeypatch.setattr(Store, "_write", lambda *given: (store.revoke(known), write(*given)))
+    store.update(noted)
+    assert store.pairings() == []
+    monkeypatch.undo()
+    assert [store.add("guest", b"1" * 32, "laptop")] == store.pairings()
+
+
 def test_two_first_starts_at_once_get_one_key(machines, monkeypatch):
     make, theirs = zmq.curve_keypair, []
 
