@@ -2,6 +2,7 @@
 
 import json
 import os
+from pathlib import Path
 
 import pytest
 import typer
@@ -45,6 +46,12 @@ def parsed(command):
     ("text", "said"),
     [
         ("", "nothing to start"),
+        ("groups: {g: {lenders: 1}}", "groups.g.lenders: their link needs a secret"),
+        ("groups: {g: {lenders: 1, ranks: 2, secret_file: s}}", "lenders: they serve a group of one rank"),
+        ("groups: {g: {lenders: 1, engine: packed, secret_file: s}}", "g.engine: .*only llama.cpp spreads"),
+        ("groups: {g: {lenders: 1, secret_file: s}, g-lender: {}}", "g-lender: a group's lenders have this name"),
+        ("backend: kubernetes\nkubernetes: {image: i}\ngroups: {g: {lenders: 1}}", "no pods for lenders"),
+        ("groups: {g: {rpc: nowhere}}", "groups.g.rpc: .*give HOST:PORT"),
         ("grops: {}", "line 2: grops: .*did you mean groups"),
         (ONE + ONE, "line 3: groups: line 2 has it too"),
         ("groups:\n  g:\n    slots: many", "line 4: groups.g.slots"),
@@ -287,3 +294,14 @@ def test_every_replica_remembers_answers_in_a_folder_of_its_own(cluster):
     assert len(folders) == 3
     assert {os.path.dirname(folder) for folder in folders} == {"/home/u/answers"}
     assert sum(one["remember_answers"] for one in options) == 1
+
+
+def test_lenders_dial_their_group_with_its_secret(cluster):
+    text = "threads: 3\nlend_cache_gib: 9\nsecrets: {secret_file: ~/s}\n"
+    found = commands(cluster(text + "groups: {g: {ranks: [a], lenders: [b, c], master_port: 4000, slots: 2}}"))
+    group, *lenders = map(parsed, found.values())
+    assert list(found) == ["g", "g-lender-0", "g-lender-1"]
+    assert (group["lenders"], group["join_listen"]) == (2, "[fd00::1]:4000")
+    for number, one in enumerate(lenders):
+        given = [one[name] for name in ("lend", "lender_number", "threads", "lend_cache_gib", "secret_file")]
+        assert (list(one["words"]), given) == (["[fd00::1]:4000"], [True, number, 3, 9, Path("/home/u/s")])

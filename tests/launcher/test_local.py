@@ -14,6 +14,7 @@ from safetensors.torch import load, save_file
 
 from dspark.app.launcher import probes
 from dspark.errors import UserError
+from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
 
@@ -42,6 +43,25 @@ def test_a_detached_cluster_from_launch_to_stop(user):
     assert user.run("stop").exit_code == 0
     assert gone(ours)
     assert user.run("status", user.home / "test.yaml").exit_code == 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_a_lender_is_started_again_while_its_group_keeps_running(user):
+    target, secrets = write_gguf(user.home / "target.gguf", "lfm2"), {"secret_file": str(user.secret)}
+    groups = {"main": {"port": 0, "lenders": 1, "n_gpu_layers": 3, "served_model_name": "target"}}
+    launcher = user.launch(target=target, groups=groups, secrets=secrets)
+    url, group = user.replica()["address"], user.process("main")
+    text = complete(url)
+    assert "3 of 5 layers are on lender-0" in user.run("logs", "main").stdout
+    user.process("main-lender-0").kill()
+    user.await_restart(1, "main-lender-0")
+    until(lambda: user.run("logs", "main").stdout.count("ready: ") == 2)
+    assert (complete(url), user.process("main")) == (text, group)
+    until(lambda: user.run("status").exit_code == 0)
+    ours = launcher.children(recursive=True)
+    assert user.run("stop").exit_code == 0
+    until(lambda: gone(ours))
 
 
 def test_preflight_names_everything_that_is_wrong_and_starts_nothing(user):

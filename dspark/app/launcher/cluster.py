@@ -11,7 +11,7 @@ from typing import Any
 from dspark.app.launcher.gpus import VISIBLE
 
 BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
-SPARK, VLLM, WORKER = "spark", "vllm", "worker"
+SPARK, VLLM, WORKER, LENDER = "spark", "vllm", "worker", "join"
 PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
 PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
 """Of a speculative config: those that vLLM does not know, and hands to the plugin as its options."""
@@ -48,6 +48,7 @@ class Service:
 
     ports: those that the file gives for the first replica on a host, by key. args: further words for `vllm serve`.
     ranks_per_process: so many neighbours of dspark's ranks are started by the first of them.
+    lenders: how many a group has. lends_to: the group whose lenders these are.
     """
 
     name: str
@@ -60,9 +61,20 @@ class Service:
     transport: str = "tcp"
     args: tuple[str, ...] = ()
     ranks_per_process: int = 1
+    lenders: int = 0
+    lends_to: str = ""
 
     def option(self, flag: str) -> str | None:
         return next(iter(self.options.get(flag, ())), None)
+
+    @property
+    def is_group(self) -> bool:
+        return self.kind in (SPARK, VLLM)
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether other machines hold layers of its model."""
+        return bool(self.lenders or self.option("--rpc"))
 
     @property
     def speculative(self) -> dict[str, Any]:
@@ -111,7 +123,7 @@ class Replica:
 
     @property
     def name(self) -> str:
-        alone = self.service.kind != WORKER and len(self.service.placements) == 1
+        alone = self.service.is_group and len(self.service.placements) == 1
         return self.service.name if alone else f"{self.service.name}-{self.index}"
 
     @property
@@ -129,7 +141,8 @@ class Replica:
     @property
     def ports(self) -> dict[str, int]:
         """What it listens on at its first host, 0 for any free port. Replicas on one host count up."""
-        keys = ["port", *["http_port"] * (self.service.kind == WORKER), *["master_port"] * (len(self.roles) > 1)]
+        keys = {WORKER: ["port", "http_port"], LENDER: []}.get(self.service.kind, ["port"])
+        keys += ["master_port"] * (len(self.roles) > 1 or self.service.lenders > 0)
         before = sum(ranks[0] == self.ranks[0] for ranks in self.service.placements[: self.index])
         return {key: (first := self.service.ports.get(key, 0)) and first + before for key in keys}
 
@@ -211,6 +224,9 @@ class Cluster:
 
     def workers_of(self, group: Service) -> list[Replica]:
         return [replica for pool in group.pools for replica in self.services[pool].replicas]
+
+    def borrower(self, lenders: Service) -> Replica:
+        return self.services[lenders.lends_to].replicas[0]
 
     def target(self, service: Service, host: str) -> str:
         return self.hosts[host].target or service.options["--target"][0]

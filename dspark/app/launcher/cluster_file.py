@@ -20,6 +20,7 @@ from dspark.app.launcher import packing, role_options, start_checks
 from dspark.app.launcher.cluster import (
     BACKENDS,
     KEY_FILES,
+    LENDER,
     SPARK,
     VLLM,
     WORKER,
@@ -38,7 +39,7 @@ from dspark.models.engines.engine import AUTO
 from dspark.models.engines.register import ENGINES
 
 TRANSPORTS = ("tcp", "plain+tcp", "tls+tcp", "ucx")
-MOST_RANKS, MOST_REPLICAS, MOST_WORKERS = 64, 1024, 64
+MOST_RANKS, MOST_REPLICAS, MOST_WORKERS, MOST_LENDERS = 64, 1024, 64, 15
 
 
 def read(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
@@ -52,6 +53,8 @@ def check(context: typer.Context, path: Path, backend: str | None = None) -> tup
     cluster, elsewhere = reader.cluster(), []
     # Pools first: what is wrong with a drafter stands there, and not in the groups that read it too.
     for service in sorted(cluster.services.values(), key=lambda service: service.kind != WORKER):
+        if service.kind == LENDER:
+            continue
         with reader.at_its_line(service):
             elsewhere += start_checks.check_here(cluster, service)
     return cluster, list(dict.fromkeys(elsewhere))
@@ -64,7 +67,7 @@ class _Reader:
         top.choice("version", ["1"])
         in_file = top.choice("backend", BACKENDS)
         self._backend = backend or in_file
-        self._options = {kind: RoleOptions(context, kind) for kind in (SPARK, VLLM, WORKER)}
+        self._options = {kind: RoleOptions(context, kind) for kind in (SPARK, VLLM, WORKER, LENDER)}
         elsewhere = self._backend in ("ssh", "kubernetes")
         self._python = top.text("python") or ("python3" if elsewhere else sys.executable)
         self._directory = top.text("directory") or ("~" if elsewhere else str(self._path.parent))
@@ -75,6 +78,7 @@ class _Reader:
         self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
         self._pods: dict[str, dict[str, Any]] = {}
         self._places: dict[str, dict[str, config_file.Value]] = {}
+        self._lenders: dict[str, Service] = {}
 
     @contextmanager
     def at_its_line(self, service: Service) -> Iterator[None]:
@@ -101,13 +105,16 @@ class _Reader:
         network, slurm, kubernetes = self._network(), self._slurm(), self._kubernetes()
         deadlines, ray = top.section("deadlines").fill(Deadlines()), top.section("ray").fill(Ray())
         restart = top.section("restart").fill(Restart(), low=0)
-        top.finish([*self._options[SPARK].by_key, *self._options[WORKER].by_key], role_options.hint)
+        top.finish([key for kind in (SPARK, WORKER, LENDER) for key in self._options[kind].by_key], role_options.hint)
         if not self._groups and not self._pools:
             raise top.error("groups", "nothing to start: add one, as in `groups: {main: {ranks: 1}}`")
         for both in self._groups.keys() & self._pools.keys():
             raise self._pools[both].value.error("a group has this name too: rename one of them")
         services = {name: self._group(name, section) for name, section in self._groups.items()}
         services |= {name: self._pool(name, section) for name, section in self._pools.items()}
+        for both in services.keys() & self._lenders.keys():
+            raise (self._groups | self._pools)[both].value.error("a group's lenders have this name: choose another")
+        services |= self._lenders
         if self._backend == "slurm":
             services = packing.packed(services, packing.gpus_per_node(slurm))
         described = {name: self._host(name, section) for name, section in self._host_sections.items()}
@@ -129,7 +136,7 @@ class _Reader:
         )
         self._check_names_and_ports(cluster)
         self._check_links(cluster)
-        for service in services.values():
+        for service in (one for one in services.values() if one.kind != LENDER):
             with self.at_its_line(service):
                 start_checks.check_options(service)
         return cluster
@@ -194,12 +201,36 @@ class _Reader:
         if any(word.partition("=")[0].replace("_", "-") in ("--api-key", "--hf-token") for word in args):
             raise section.error("args", "every user of a host can read arguments: give secrets as files")
         placements = self._placements(name, section, "ranks", () if counted else listed, size)
-        group = self._service(name, kind, section, placements, {"port": 8000}, args=args)
+        lenders = self._lenders_of(name, section) if kind == SPARK else ()
+        group = self._service(name, kind, section, placements, {"port": 8000}, args=args, lenders=len(lenders))
+        if lenders:
+            self._add_lenders(group, section, lenders)
         if group.copies_only:
             if pools:
                 raise section.error("workers", "copies need no worker: delete this line, or choose another method")
             return group
         return replace(group, pools=tuple(dict.fromkeys(self._pools if pools is None else pools)))
+
+    def _lenders_of(self, name: str, section: Section) -> tuple[str, ...]:
+        """The host of each."""
+        listed = section.texts("lenders") or ()
+        counted = len(listed) == 1 and listed[0].isdecimal()
+        if (size := int(listed[0]) if counted else len(listed)) > MOST_LENDERS:
+            raise section.error("lenders", f"give at most {MOST_LENDERS}")
+        if size and self._backend == "kubernetes":
+            raise section.error("lenders", "the launcher makes no pods for lenders: use another backend, or `ranks`")
+        return (
+            self._placements(f"{name}-lender", section, "lenders", () if counted else listed, size)[0] if size else ()
+        )
+
+    def _add_lenders(self, group: Service, section: Section, hosts: tuple[str, ...]) -> None:
+        if len(group.placements) > 1 or len(group.placements[0]) > 1 or group.option("--rpc"):
+            raise section.error("lenders", "they serve a group of one rank and one replica, and without `rpc`")
+        if not (secret := group.options.get("--secret-file")):
+            raise section.error("lenders", "their link needs a secret: add `secrets: {secret_file: PATH}`")
+        name, options = f"{group.name}-lender", self._options[LENDER].read(self._top.rest, {})[0]
+        options["--secret-file"], placements = secret, tuple((host,) for host in hosts)
+        self._lenders[name] = Service(name, LENDER, placements, options, {}, self._env, lends_to=group.name)
 
     def _pool(self, name: str, section: Section) -> Service:
         size = section.number("ranks_per_worker", 1, high=MOST_RANKS)
@@ -250,7 +281,7 @@ class _Reader:
         owners: dict[tuple[str, int], str] = {}
         for replica in cluster.replicas:
             service = replica.service
-            section = (self._groups | self._pools)[service.name]
+            section = (self._groups | self._pools)[service.lends_to or service.name]
             if service.name == "launcher" or cluster.services.get(replica.name, service) is not service:
                 raise section.value.error(f"the name {replica.name} is taken: choose another")
             host = "this machine" if cluster.backend == "local" else replica.ranks[0]

@@ -22,7 +22,7 @@ import psutil
 from dspark import __version__
 from dspark.app import cores
 from dspark.app.launcher import gpus as host_gpus
-from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
+from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
 from dspark.drafters import draft_model
@@ -76,9 +76,11 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
 
 
 def _service(wanted: Facts, salt: str) -> Facts:
+    keys = {flag: _tried(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()}
+    if wanted["kind"] == LENDER:
+        return {"drafters": {}, "keys": keys, "options": _tried(_can_spread)}
     target = _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"], wanted.get("demands"))
     drafters = _drafters(wanted)
-    keys = {flag: _tried(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()}
     facts = {"target": target, "drafters": drafters, "keys": keys}
     # Earlier launchers make no demands.
     if "demands" in wanted and not any("error" in one for one in (target, *drafters.values())):
@@ -86,6 +88,14 @@ def _service(wanted: Facts, salt: str) -> Facts:
     if "error" not in facts.get("options", {}) and not any("error" in one for one in (target, *keys.values())):
         facts["options"] = _tried(_files, wanted)
     return facts
+
+
+def _can_spread() -> Facts:
+    from dspark.models.engines.llama_cpp import llama_install
+
+    if reason := llama_install.rpc_obstacle():
+        raise UserError(reason)
+    return {}
 
 
 def _files(wanted: Facts) -> Facts:
@@ -102,6 +112,8 @@ def _demands(sent: Facts) -> Demands:
 
 def _options(wanted: Facts, drafters: list[str]) -> Facts:
     demands = _demands(wanted["demands"])
+    if demands.is_spread:
+        _can_spread()
     demands.check_target(wanted["target"])
     demands.check_drafters(wanted["target"], drafters)
     return {}
@@ -142,7 +154,8 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
                 facts["gpu_bytes"] = _bytes_on_gpu(outline.files.directory)
         return facts
     located, options = locate(name, whole), _options_of(demands)
-    if not located.files.is_whole:  # `room` judges the ranks of a host together, after the download
+    # `room` judges the ranks of a host together, after the download.
+    if not located.files.is_whole and not (demands or {}).get("is_spread"):
         host = memory.free_memory("cpu", steady=True)
         card = max((card["total"] or host for card in host_gpus.cards()), default=math.inf)
         admission.admit(steps.describe(located, options), Memory(ranks * host, ranks * card))

@@ -12,7 +12,7 @@ from dataclasses import asdict
 from typing import Any
 
 from dspark.app.launcher import gpus, room
-from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.cluster import KEY_FILES, LENDER, SPARK, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.room import FAIL, OK, WARN
@@ -68,7 +68,8 @@ class Preflight:
                 for package in packages:
                     found = [(h, self._facts[h]["versions"].get(package)) for h in replica.ranks if h in self._facts]
                     self._agree("versions", package, found, "install the same on all ranks")
-            self._compare([service, *(self._cluster.services[pool] for pool in service.pools)])
+            partners = filter(None, (*service.pools, service.lends_to))
+            self._compare([service, *(self._cluster.services[name] for name in partners)])
         releases = [(host, facts["versions"]["dspark"]) for host, facts in sorted(self._facts.items())]
         self._agree("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
 
@@ -112,6 +113,8 @@ class Preflight:
                 self._note(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
 
     def _questions(self, service: Service, host: str) -> dict[str, object]:
+        if service.kind == LENDER:
+            return {"kind": LENDER, "keys": {"--secret-file": service.option("--secret-file")}}
         leads = any(ranks[0] == host for ranks in service.placements)
         keys = [flag for flag in (KEY_FILES if leads else ["--secret-file"]) if flag in service.options]
         config, override = service.option("--generation-config"), service.option("--override-generation-config")
@@ -133,8 +136,9 @@ class Preflight:
         files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
         for service, host in ((service, host) for service in services for host in self._cluster.hosts):
             if found := self._facts.get(host, {}).get("services", {}).get(service.name):
-                target = self._cluster.drafted_target(service, host)
-                files.setdefault(("weights", "target"), []).append((host, target, found["target"]))
+                if service.kind != LENDER:
+                    target = self._cluster.drafted_target(service, host)
+                    files.setdefault(("weights", "target"), []).append((host, target, found["target"]))
                 for path, facts in found["drafters"].items():
                     files.setdefault(("weights", path), []).append((host, path, facts))
                 for flag, facts in found["keys"].items():
@@ -191,6 +195,8 @@ class Preflight:
         for replica in self._cluster.replicas:
             wanted = [(host, replica, "master_port") for host in replica.ranks]
             wanted += [(replica.ranks[0], worker, "port") for worker in self._cluster.workers_of(replica.service)]
+            if replica.service.kind == LENDER:
+                wanted.append((replica.ranks[0], self._cluster.borrower(replica.service), "master_port"))
             for host, server, key in wanted:
                 port = self.layout.ports.get(server.name, {}).get(key)
                 if port and host != server.ranks[0] and host in self.layout.sites:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dspark.app.launcher.cluster import VLLM, WORKER, Replica
+from dspark.app.launcher.cluster import LENDER, VLLM, WORKER, Replica
 from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.role_commands import Layout
 from dspark.app.launcher.state import POLL_S, Folder
@@ -101,7 +101,7 @@ class ReplicaRunner:
     async def _attempt(self) -> None:
         replica, shared = self.replica, self._shared
         self.state, began = "starting", time.monotonic()
-        if replica.service.kind != WORKER:
+        if replica.service.is_group:
             await self.write_workers()
         self._processes = [Process(role, shared.links[host], shared.log) for role, host in replica.roles.items()]
         for role in replica.roles:
@@ -110,10 +110,12 @@ class ReplicaRunner:
         await asyncio.gather(
             *(one.link.start(one, self.layout.command(replica, rank)) for rank, one in enumerate(self._processes))
         )
-        await self._while_alive(self._become_ready())
+        if replica.service.kind != LENDER:  # it has no port; its group is not ready without it
+            await self._while_alive(self._become_ready())
         self.state = "running"
         took, hosts = time.monotonic() - began, ", ".join(replica.ranks)
-        shared.say(f"{self.name} is ready after {took:.1f} s at {self.layout.address(replica)} (on {hosts})")
+        what = f"is ready after {took:.1f} s at {address}" if (address := self.layout.address(replica)) else "runs"
+        shared.say(f"{self.name} {what} (on {hosts})")
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
         """Raises UserError, with the last lines of the rank at fault, as soon as any rank ends."""
@@ -158,6 +160,8 @@ class ReplicaRunner:
     async def _watch(self) -> None:
         """Nobody else notices a lone process that hangs, and its clients would wait for ever."""
         health_s = self.layout.cluster.deadlines.health_s
+        if self.replica.service.kind == LENDER:
+            await asyncio.Event().wait()
         routes = ["/health"] if self.replica.service.kind == VLLM else ["/ready", "/health"]
         while True:
             until = time.monotonic() + health_s

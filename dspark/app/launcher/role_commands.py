@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from dspark.app.launcher import gpus
-from dspark.app.launcher.cluster import KEY_FILES, PLUGIN_FIELDS, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, VLLM, WORKER, Cluster, Replica, Service
 from dspark.errors import UserError
 from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.transports.endpoint import Address
@@ -55,7 +55,7 @@ class Layout:
     ports: dict[str, dict[str, int]] = field(default_factory=dict)
 
     def address(self, replica: Replica) -> str:
-        """Where its clients connect."""
+        """Where its clients connect. A lender has none."""
         if replica.service.kind != WORKER:
             return self.url(replica)
         host = self.sites[replica.ranks[0]].address
@@ -63,6 +63,8 @@ class Layout:
 
     def url(self, replica: Replica) -> str:
         """Of its HTTP routes."""
+        if replica.service.kind == LENDER:
+            return ""
         host = replica.service.option("--host") or ""
         if host in ("", "0.0.0.0", "::"):
             host = self.sites[replica.ranks[0]].address
@@ -80,6 +82,13 @@ class Layout:
         """instead: values of the launcher's own flags that the backend knows better."""
         service, host = replica.service, self.cluster.hosts[list(replica.roles.values())[rank]]
         site = self.sites[host.name]
+        # -P: a folder named dspark in the working directory must not hide the installed package.
+        python = [site.expanded(host.python), "-P", "-m"]
+        env = {"PYTHONUNBUFFERED": "1"}
+        if service.kind == LENDER:
+            given = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
+            words = [self._join_place(self.cluster.borrower(service)), "--lend", "--lender-number", str(replica.index)]
+            return Command([*python, "dspark.cli", LENDER, *words, *_words(given)], {**env, **service.env, **host.env})
         own = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
         own |= {flag: value for flag, value in (instead or {}).items() if flag in own}
         own["--target"] = self.cluster.target(service, host.name)
@@ -87,9 +96,6 @@ class Layout:
             own["--answers-folder"] = posixpath.join(folder, replica.name)
         options = {**service.options, **{flag: (str(value),) for flag, value in own.items()}}
         options = {flag: tuple(map(site.expanded, values)) for flag, values in options.items()}
-        # -P: a folder named dspark in the working directory must not hide the installed package.
-        python = [site.expanded(host.python), "-P", "-m"]
-        env = {"PYTHONUNBUFFERED": "1"}
         if site.interface and len(replica.ranks) > 1:
             env |= dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), site.interface)
         if service.kind == VLLM:
@@ -113,7 +119,14 @@ class Layout:
             return {"--listen": self.address(replica), "--http-host": address, "--http-port": ports["http_port"]}
         host = replica.service.option("--host") or address
         workers = {} if replica.service.copies_only else {"--workers-file": self.workers_file(replica)}
-        return {"--host": host, "--port": ports["port"], **workers}
+        count = replica.service.lenders
+        lenders = {"--lenders": count, "--join-listen": self._join_place(replica)} if count else {}
+        return {"--host": host, "--port": ports["port"], **workers, **lenders}
+
+    def _join_place(self, group: Replica) -> str:
+        """Where its lenders dial."""
+        address = Address("tcp", self.sites[group.ranks[0]].address, self.ports[group.name]["master_port"])
+        return str(address).removeprefix("tcp://")
 
     def _ranks(self, replica: Replica, rank: int) -> dict[str, object]:
         flags: dict[str, object] = {"--tensor-parallel-size": len(replica.ranks)} if len(replica.ranks) > 1 else {}

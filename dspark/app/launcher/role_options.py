@@ -10,7 +10,7 @@ import typer
 
 from dspark.app import command_line, familiar_words
 from dspark.app.config_file import Value
-from dspark.app.launcher.cluster import KEY_FILES, PLUGIN_FIELDS, SPARK, VLLM, WORKER, is_copying
+from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, SPARK, VLLM, WORKER, is_copying
 from dspark.app.launcher.file_section import written
 
 SET_BY_LAUNCHER = {
@@ -19,6 +19,8 @@ SET_BY_LAUNCHER = {
     **dict.fromkeys(("join_deadline_s", "load_deadline_s", "step_deadline_s"), "`deadlines`"),
     **dict.fromkeys(("port", "http_port", "master_port"), "the same key of a group or a pool"),
     **dict.fromkeys(("worker", "workers_file"), "`workers`"),
+    "lenders": "the same key of a group, with their hosts",
+    "join_listen": "a group's `master_port`",
     "listen": "`transport` and `port`",
 }
 _OF_VLLM = (
@@ -30,6 +32,7 @@ _OF_VLLM = (
     "--digest-whole-files",
     *KEY_FILES,
 )
+_OF_LENDERS = ("--secret-file", "--threads", "--lend-cache-gib", "--log-level", "--log-format")
 Options = dict[str, tuple[str, ...]]
 _SHORTHANDS = {"--drafter": "model", "--num-speculative-tokens": "num_speculative_tokens"}
 
@@ -60,6 +63,7 @@ class RoleOptions:
             if (key := familiar_words.as_key(flag)) not in (*SET_BY_LAUNCHER, "api_key")
             and not (option.is_eager or option.hidden)
             and (kind != VLLM or flag in (*_OF_VLLM, *_SHORTHANDS))
+            and (kind != LENDER or flag in _OF_LENDERS)
         }
 
     def hint(self, key: str) -> str | None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from dspark.app.launcher import gpus
-from dspark.app.launcher.cluster import WORKER, Cluster, Replica
+from dspark.app.launcher.cluster import LENDER, WORKER, Cluster, Replica
 from dspark_proto.transports.memlock import REMEDY
 
 OK, WARN, FAIL = "ok", "warn", "FAIL"
@@ -52,6 +52,8 @@ def findings(cluster: Cluster, host: str, facts: Facts) -> Iterator[Finding]:
 def _weights(replica: Replica, found: Facts) -> float:
     """Of one rank."""
     service = replica.service
+    if service.kind == LENDER or service.is_spread:  # the division is made at the start
+        return 0
     if service.original or any(word == "-q" or "quantization" in word or "offload" in word for word in service.args):
         return 0  # vLLM keeps less on the GPU than the files that were looked at hold
     files = found["drafters"].values() if service.kind == WORKER else [found["target"]]

@@ -15,7 +15,7 @@ from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster,
 from dspark.app.settings import Link, Machine
 from dspark.errors import UserError
 from dspark.models.engines import register
-from dspark.models.engines.engine import PACKED, Options
+from dspark.models.engines.engine import AUTO, LLAMA, PACKED, Options
 from dspark.process.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
@@ -49,6 +49,10 @@ def _engine_options(service: Service) -> Options:
         if one.name in _FOR_ENGINES and (flag := f"--{one.name.replace('_', '-')}") in service.options:
             text = service.option(flag)
             given[one.name] = True if one.default is False else int(text or 0) if one.name[:2] == "n_" else text
+    if service.is_spread:
+        if given.setdefault("engine", AUTO) not in (AUTO, LLAMA):
+            raise UserError(f"--engine {given['engine']}: only {LLAMA} spreads a model over machines: leave it out")
+        given["engine"] = LLAMA
     machine = llama_options.of_server(Machine(**given), "device" in given, is_worker=service.kind == WORKER)
     if machine.dtype == "auto":
         machine = replace(machine, dtype="bf16" if service.on_gpu else "fp32" if machine.engine == "torch" else PACKED)
@@ -97,13 +101,16 @@ class Demands:
     method: str | None
     packed_for: str | None
     options: dict[str, Any] | None = None
+    is_spread: bool = False
 
     @classmethod
     def of(cls, service: Service) -> Demands:
         depth, method = service.speculative.get("num_speculative_tokens"), service.method
         options = _engine_options(service)
+        given = asdict(replace(options, rpc=""))  # a check must not take a server, which has one client at a time
+        packed_for = options.needs_packed
         return cls(
-            service.kind, options.ranks, service.max_context, depth, method, options.needs_packed, asdict(options)
+            service.kind, options.ranks, service.max_context, depth, method, packed_for, given, service.is_spread
         )
 
     def engine_options(self) -> Options:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from dspark.app.launcher import rolling, state
 from dspark.app.launcher.backends import Backend
-from dspark.app.launcher.cluster import WORKER, Cluster
+from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
@@ -94,7 +94,7 @@ class Supervisor:
         finally:
             for start in starts:
                 start.cancel()
-        serving = [runner for runner in runners.values() if runner.replica.service.kind != WORKER]
+        serving = [runner for runner in runners.values() if runner.replica.service.is_group]
         await self._serve(serving or list(runners.values()))
 
     async def _serve(self, serving: list[ReplicaRunner]) -> None:
@@ -117,12 +117,12 @@ class Supervisor:
         raise UserError("nothing is left that serves")
 
     async def _stop(self) -> None:
-        """Groups first: their last requests still get drafts."""
+        """Groups first: their last requests still need lenders, and get drafts."""
         runners, errors = self._shared.runners.values(), []
         if any(runner.state == "running" for runner in runners):
             self._say(f"stopping: requests have {self._cluster.deadlines.stop_s} s to end")
-        for workers in (False, True):
-            stops = (one.stop() for one in runners if (one.replica.service.kind == WORKER) == workers)
+        for groups in (True, False):
+            stops = (one.stop() for one in runners if one.replica.service.is_group == groups)
             errors += [str(error) for error in await asyncio.gather(*stops, return_exceptions=True) if error]
         if errors:
             raise UserError("; ".join(errors))

@@ -10,7 +10,7 @@ import re
 from dataclasses import replace
 
 from dspark.app.launcher import gpus
-from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, VLLM, WORKER, Cluster, Host, Replica
+from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, VLLM, Cluster, Host, Replica
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.errors import UserError
 
@@ -57,7 +57,7 @@ def files(cluster: Cluster) -> dict[str, str]:
             found[f"{host}/{UNITS}/{unit}.service"] = _SERVICE.format(
                 cluster=cluster, role=role, directory=sites[host].directory.replace("%", "%%"), lines=lines
             )
-        if replica.service.kind != WORKER:
+        if replica.service.is_group:
             workers = layout.workers_text(replica, cluster.workers_of(replica.service))
             found[replica.ranks[0] + layout.workers_file(replica)] = workers
     for host, names in units.items():
