@@ -11,9 +11,10 @@ import sys
 import time
 import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from dspark.errors import UserError
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
@@ -78,17 +79,28 @@ class Server:
         return {}
 
 
+class Far(Protocol):
+    """What holds some of a server's layers: `far_side.FarSide`."""
+
+    def started(self, near: Child) -> AbstractContextManager[None]: ...
+    def counters(self) -> dict[str, float]: ...
+    def cpu_seconds(self) -> float: ...
+    def stop(self) -> None: ...
+
+
 class ChildServer(Server):
     """One server process with its descendants."""
 
     def __init__(self, name: str, child: Child) -> None:
         super().__init__(name)
         self.child = child
+        self.far: Far | None = None
 
     def start(self) -> None:
         """Start, and wait until it answers. Raises UserError."""
         try:
-            self.child.start()
+            with self.far.started(self.child) if self.far else nullcontext():
+                self.child.start()
         except OSError as error:
             raise UserError(f"{self.name} cannot be started: {error}") from None
         self._wait()
@@ -112,11 +124,16 @@ class ChildServer(Server):
 
     def cpu_seconds(self) -> float:
         """Processor time used so far, descendants included."""
-        return sum(cpu_seconds(pid) for pid in family(self.child.pid))
+        return sum(cpu_seconds(pid) for pid in family(self.child.pid)) + (self.far.cpu_seconds() if self.far else 0)
+
+    def counters(self) -> dict[str, float]:
+        return self.far.counters() if self.far else {}
 
     def stop(self) -> None:
         """End it, whatever state it is in."""
         self.child.stop()
+        if self.far:
+            self.far.stop()
 
 
 class DsparkServer(ChildServer):
@@ -146,7 +163,7 @@ class DsparkServer(ChildServer):
                 return
 
     def counters(self) -> dict[str, float]:
-        return counters_at(self.url)
+        return counters_at(self.url) | super().counters()
 
     def facts(self) -> dict[str, Any]:
         """Its version and model, and what it really computes in: without its compiled pass, it falls back to fp32."""

@@ -14,9 +14,10 @@ from dspark import __version__
 from dspark.app import cores
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, named_case
+from dspark.lab.bench.far_side import FarSide, Spreading
 from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer
-from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, Room, Server
-from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_PREDICTED, result_of
+from dspark.lab.bench.peer_servers import NO_DRAFTS, ChildServer, DsparkServer, Room, Server
+from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_LENT, OWN_PREDICTED, result_of
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
@@ -92,10 +93,13 @@ class PeersOptions:
     cases: Sequence[Case] = CASES
     serve_arguments: Sequence[str] = ()
     starts: int = 0
+    spreading: Spreading | None = None
 
     def __post_init__(self) -> None:
         if not self.peers:
             raise UserError(f"name a server to compare with: give {LLAMA.option}, {IK.option} or both")
+        if self.spreading and any(peer.kind is IK for peer in self.peers):
+            raise UserError(f"--rpc-server is llama.cpp's, which {IK.engine} cannot use: leave out {IK.option}")
         if self.starts > self.turns:
             raise UserError(f"--starts {self.starts}: each start needs a turn: give at most --turns, {self.turns}")
 
@@ -114,6 +118,7 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
         for alone, name, speculative in ((False, OWN, options.speculative), (True, OWN_ALONE, NO_DRAFTS))
     }
     plan = {case: _arms(case, own[case.alone], peers) for case in sorted(options.cases, key=lambda case: case.alone)}
+    lent = _spread(options, [*own.values(), *peers], plan)
     first, peers = own[next(iter(plan)).alone], [peer for peer in peers if _cases_of(peer, plan)]
     with Turns(log) as turns:
         turns.start(*([] if options.starts else peers), first)
@@ -125,17 +130,33 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
         else:
             for server in own.values():
                 if cases := _cases_of(server, plan):
-                    turns.start(server)
+                    turns.start(server, *(one for one in lent if server is own[True]))
                     for case in cases:
                         turns.measure(case, plan[case], prompts, options.turns)
                     turns.stop(server)
-            for peer in peers:
-                turns.stop(peer)
+            for other in (*peers, *lent):
+                turns.stop(other)
     files = {peer.name: peer.model for peer in peers}
     if not Path(options.target).is_dir():
         files |= dict.fromkeys((OWN, OWN_ALONE), peer_files(options.target, ())[0])
     file_mib = {name: sum(part.stat().st_size for part in gguf_paths(file)) / 2**20 for name, file in files.items()}
     return {**_facts(options, peers), "dtype": dtype, **result_of(turns.record, file_mib)}
+
+
+class _Borrower(DsparkServer):
+    ROLE = "spark"
+
+
+def _spread(options: PeersOptions, servers: Sequence[ChildServer], plan: Mapping[Case, list[Arm]]) -> list[ChildServer]:
+    """Gives each server a far side. Cases without drafts also get an arm with a lender, whose server is returned."""
+    if options.spreading is None:
+        return []
+    lent = _Borrower(OWN_LENT, options.target, NO_DRAFTS, options.room, options.serve_arguments)
+    for server in (*servers, lent):
+        server.far = FarSide(options.spreading, is_lender=server is lent)
+    for case, arms in plan.items():
+        arms += [Arm(OWN_LENT, lent)] * case.alone
+    return [lent] if _cases_of(lent, plan) else []
 
 
 def _arms(case: Case, own: DsparkServer, peers: Sequence[LlamaServer]) -> list[Arm]:
@@ -159,7 +180,7 @@ def _facts(options: PeersOptions, servers: Sequence[LlamaServer]) -> dict[str, o
         "peer_version": versions[first.kind.engine],
         "peer_options": {server.name: server.tuning for server in servers},
         "peer_models": [model.name for model in options.peer_models],
-        "peer_threads": options.peer_threads,
+        "peer_threads": len(options.spreading.cores.target) if options.spreading else options.peer_threads,
         "peer_arguments": list(first.arguments),
         "peer_modes": list(first.modes),
         "speculative_config": options.speculative,
@@ -173,4 +194,4 @@ def _facts(options: PeersOptions, servers: Sequence[LlamaServer]) -> dict[str, o
         "max_tokens": options.max_tokens,
         "turns": options.turns,
         "starts": options.starts,
-    }
+    } | ({"rpc_layers": options.spreading.layers, "link_ms": options.spreading.link_ms} if options.spreading else {})

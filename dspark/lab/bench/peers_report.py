@@ -6,10 +6,11 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dspark.lab.bench.record import Record, Turn, median, ratios, remarks, shown
+from dspark.lab.bench.record import Record, Turn, median, pooled, ratios, remarks, shown
 from dspark.lab.bench.report import spread
 
 OWN, OWN_ALONE, OWN_PREDICTED = "dspark", "dspark, target alone", "dspark with prediction"
+OWN_LENT, ROUND_TRIPS = "dspark, target alone, with a lender", "round_trips"
 _LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
 
@@ -23,7 +24,7 @@ def result_of(record: Record, file_mib: Mapping[str, float] | None = None) -> di
     if prefills:
         result["ratio_prefill"] = min(prefills)  # type: ignore[type-var]
     own = [sum(sizes) for name, sizes in record.memory.items() if name in (OWN, OWN_ALONE)]
-    peers = [sum(sizes) for name, sizes in record.memory.items() if name not in (OWN, OWN_ALONE)]
+    peers = [sum(sizes) for name, sizes in record.memory.items() if name not in (OWN, OWN_ALONE, OWN_LENT)]
     return {
         **result,
         "ratio_memory": round(own[0] / min(peers), 3),
@@ -42,7 +43,7 @@ def _add_case(
     result: dict[str, Any], quartiles: dict[str, list[float]], case: str, turns: Mapping[str, Sequence[Turn]]
 ) -> None:
     """Our median and that of the fastest peer, and the median of the ratios inside the turns; the same of every arm."""
-    own, *peers = (name for name in turns if name != OWN_PREDICTED)
+    own, *peers = (name for name in turns if name not in (OWN_PREDICTED, OWN_LENT))
     best = max(peers, key=lambda name: _median(turns[name], "rate"))
     best_decoding = max(peers, key=lambda name: _median(turns[name], "decode_rate"))
     arms = result.setdefault("arms", {})[case] = {
@@ -52,6 +53,7 @@ def _add_case(
             "decode_tok_s": round(_median(found, "decode_rate"), 2) or None,
             "decode_ratio": median(ratios(found, turns[best_decoding], "decode_rate")),
             "ttft_ms": round(1000 * _median(found, "first_s"), 1),
+            **_round_trips(found),
         }
         for name, found in turns.items()
     }
@@ -60,6 +62,21 @@ def _add_case(
     for prefix, name in (("", own), ("peer_", best)):
         result |= {f"{prefix}{key}_{case}": arms[name][key] for key in ("tok_s", "ttft_ms")}
     result[f"peer_{case}"] = best
+    if OWN_LENT in turns:
+        result["ratio_lender"] = median(ratios(turns[OWN_LENT], turns[own], "rate"))
+        quartiles["ratio_lender"] = spread(ratios(turns[OWN_LENT], turns[own], "rate"))
+
+
+def _round_trips(turns: Sequence[Turn]) -> dict[str, float | None]:
+    """As the relay counted them. Only our answers tell their passes; without drafts there is one for each token."""
+    if ROUND_TRIPS not in turns[0].counts:
+        return {}
+    found = {
+        "round_trips_a_token": pooled([(one.counts[ROUND_TRIPS], one.decoded + len(one.answers)) for one in turns])
+    }
+    if turns[0].answers[0].speculation:
+        found["round_trips_a_pass"] = pooled([(one.counts[ROUND_TRIPS], one.steps + len(one.answers)) for one in turns])
+    return found
 
 
 def _median(turns: Sequence[Turn], figure: str) -> float:
@@ -88,7 +105,12 @@ def as_table(result: Mapping[str, Any]) -> str:
         for name, arm in arms.items():
             whole = shown(arm["tok_s"], 1), shown(arm["ratio"])
             behind = shown(arm["decode_tok_s"], 1), shown(arm["decode_ratio"])
-            lines.append(_LINE(*whole, *behind, shown(arm["ttft_ms"], 0), name))
+            trips = [f"{shown(arm[key])} {key.replace('_', ' ')}" for key in arm if key.startswith(ROUND_TRIPS)]
+            lines.append(_LINE(*whole, *behind, shown(arm["ttft_ms"], 0), "; ".join([name, *trips])))
+    if "link_ms" in result:
+        lines.append(f"{result['rpc_layers']} layers lay on half of the cores, {result['link_ms']:g} ms away")
+    if "ratio_lender" in result:
+        lines.append(f"a lender's encrypted link over the bare port: {result['ratio_lender']:.2f}")
     lines += ["", f"resident memory, ratio {result['ratio_memory']:.2f}:"]
     for name, sizes in result["memory_mib"].items():
         over = result["memory_over_file"].get(name)

@@ -25,14 +25,14 @@ class Split:
     worker: tuple[int, ...]
 
 
-def split_cores(cores: Sequence[tuple[int, ...]] | None = None) -> Split:
+def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WORKER_SHARE) -> Split:
     """Share out this process's cores; siblings stay together, unless there is one core alone. Raises UserError."""
     cores = [core.cpus for core in topology.fastest(topology.cores())] if cores is None else cores
     if len(cores) == 1:
         cores = [(cpu,) for cpu in cores[0]]
     if len(cores) < 2:
         raise UserError("--link-ms needs a core for each role, and this process may run on one alone")
-    cut = len(cores) - max(1, len(cores) // WORKER_SHARE)
+    cut = len(cores) - max(1, len(cores) // share)
     return Split(*(tuple(cpu for core in part for cpu in core) for part in (cores[:cut], cores[cut:])))
 
 

@@ -40,6 +40,15 @@ _Starts = Annotated[
         "With 0, all run side by side.",
     ),
 ]
+_Context = Annotated[
+    int, typer.Option(min=16, help="The most tokens of a prompt and its answer together, on both sides.")
+]
+_RpcServer = Annotated[
+    str | None,
+    typer.Option(help="llama.cpp's ggml-rpc-server. Each server then gets one on half of the cores, for --rpc-layers."),
+]
+_RpcLayers = Annotated[int, typer.Option(min=0, help="How many layers go to the RPC server, as -ngl counts them.")]
+_LinkMs = Annotated[float, typer.Option(min=0, help="The milliseconds that each round trip to it takes in addition.")]
 
 
 def peers(
@@ -55,9 +64,7 @@ def peers(
     starts: _Starts = 0,
     max_tokens: Annotated[int, typer.Option(min=2, help="The tokens of each answer.")] = 128,
     slots: Annotated[int, typer.Option(min=1, max=256, help="How many requests decode at once, on both sides.")] = 16,
-    max_context: Annotated[
-        int, typer.Option(min=16, help="The most tokens of a prompt and its answer together, on both sides.")
-    ] = 2048,
+    max_context: _Context = 2048,
     prompt_set: Prompts = PromptSet.SELF,
     case: Cases = None,
     peer_threads: Annotated[
@@ -66,12 +73,16 @@ def peers(
     peer_args: Annotated[str, typer.Option(help="More options for llama.cpp, in one string.")] = "",
     ik_args: Annotated[str, typer.Option(help="More options for ik_llama.cpp, in one string.")] = "",
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve`, in one string.")] = "",
+    rpc_server: _RpcServer = None,
+    rpc_layers: _RpcLayers = 0,
+    link_ms: _LinkMs = 0.0,
     plot: Annotated[Path | None, typer.Option(help="Also draw the result into this .svg or .png file.")] = None,
     as_json: Json = False,
 ) -> None:
     """Compare `dspark serve` with llama.cpp and ik_llama.cpp, on the same model and prompts, through HTTP."""
     from dspark.lab.bench import peers as peers_benchmark
     from dspark.lab.bench import peers_plot, peers_report
+    from dspark.lab.bench.far_side import Spreading
     from dspark.lab.bench.llama_servers import IK, LLAMA, Peer
     from dspark.lab.bench.peer_servers import Room
     from dspark.process.topology import usual_threads
@@ -93,6 +104,7 @@ def peers(
         cases=peers_benchmark.chosen_cases(case or ()),
         serve_arguments=shlex.split(serve_args),
         starts=starts,
+        spreading=Spreading.of(rpc_server, rpc_layers, link_ms),
     )
     result = peers_benchmark.run(options, progress)
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))

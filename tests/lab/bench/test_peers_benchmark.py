@@ -9,6 +9,7 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -16,6 +17,7 @@ import pytest
 from dspark.errors import UserError
 from dspark.lab.bench import peers as peers_benchmark
 from dspark.lab.bench import peers_report
+from dspark.lab.bench.far_side import Spreading
 from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer, peer_modes
 from dspark.lab.bench.peer_servers import Room
 from dspark.lab.bench.peers import CASES, PeersOptions, chosen_cases, peer_files
@@ -164,6 +166,21 @@ def test_our_prediction_is_no_peer_and_each_rate_has_its_own_fastest() -> None:
     result = peers_report.result_of(Record({"t0": turns}, memory={"dspark": [1], "alone": [1]}))
     assert (result["peer_t0"], result["ratio_t0"], result["decode_ratio_t0"]) == ("alone", 2, 3)
     assert result["arms"]["t0"]["dspark with prediction"]["decode_ratio"] == 5
+
+
+def test_a_lender_is_no_peer_and_round_trips_count_for_each_pass() -> None:
+    def turn(rate: float, trips: int | None = None, **speculation: int) -> list[Turn]:
+        answer = SimpleNamespace(completion_tokens=10, speculation=speculation)
+        return [Turn(rate, 0.1, rate, 1.0, [answer], {} if trips is None else {peers_report.ROUND_TRIPS: trips})]
+
+    turns = {"dspark": turn(10, 6, rounds=3, target_only_steps=1), "peer": turn(8, 10), peers_report.OWN_LENT: turn(9)}
+    result = peers_report.result_of(Record({"case": turns}, memory={"dspark": [2], "peer": [1]}))
+    ours, theirs, lent = result["arms"]["case"].values()
+    assert (result["ratio_case"], result["ratio_lender"]) == (1.25, 0.9)
+    assert (ours["round_trips_a_pass"], ours["round_trips_a_token"], theirs["round_trips_a_token"]) == (1.2, 0.6, 1)
+    assert [key for key in (*theirs, *lent) if key.startswith("round_trips")] == ["round_trips_a_token"]
+    with pytest.raises(UserError, match=r"give both --rpc-server, .* and --rpc-layers"):
+        Spreading.of(None, 0, 2.0)
 
 
 def test_the_peer_s_ways_to_speculate(gguf: Path) -> None:

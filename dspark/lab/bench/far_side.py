@@ -1,0 +1,92 @@
+"""A second machine on this one: an RPC server or a lender on half of the cores, behind a relay that counts."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import socket
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark.app.local_worker import ReservedPort
+from dspark.errors import UserError
+from dspark.lab.bench.llama_servers import NEVER
+from dspark.lab.bench.peer_servers import START_TIMEOUT_S, dspark_child
+from dspark.lab.bench.peers_report import ROUND_TRIPS
+from dspark.lab.bench.remote_pair import Split, split_cores
+from dspark.lab.bench.wire_peers import bound_to
+from dspark.lab.chaos.processes import Child, cpu_seconds, family
+from dspark.lab.relay import DelayedLink
+from dspark_proto import system
+
+
+@dataclass(frozen=True, slots=True)
+class Spreading:
+    """program: llama.cpp's RPC server. layers: as `-ngl` counts them. link_ms: is added to each round trip."""
+
+    program: str
+    layers: int
+    link_ms: float
+    cores: Split
+
+    @staticmethod
+    def of(name: str | None, layers: int, link_ms: float) -> Spreading | None:
+        """Raises UserError."""
+        if name is None and not (layers or link_ms):
+            return None
+        if not layers or (program := shutil.which(name or "")) is None:
+            raise UserError("give both --rpc-server, the path of llama.cpp's ggml-rpc-server, and --rpc-layers")
+        return Spreading(program, layers, link_ms, split_cores(share=2))
+
+
+class FarSide:
+    """Of one server, since an RPC server takes one client. is_lender: `dspark join --lend`, for a `dspark spark`."""
+
+    def __init__(self, spreading: Spreading, *, is_lender: bool = False) -> None:
+        self._spreading, self._is_lender, self._stack = spreading, is_lender, ExitStack()
+
+    @contextmanager
+    def started(self, near: Child) -> Iterator[None]:
+        """The block starts the near side, which then has the options and the cores for this."""
+        own, enter = self._spreading, self._stack.enter_context
+        port = enter(closing(ReservedPort())).number
+        self._link = enter(DelayedLink(f"tcp://127.0.0.1:{port}"))
+        self._link.delay(own.link_ms)
+        delayed, threads = self._link.endpoint.removeprefix("tcp://"), ["--threads", str(len(own.cores.worker))]
+        if self._is_lender:
+            secret = ["--secret-file", str(Path(enter(tempfile.TemporaryDirectory()), "secret"))]
+            with open(secret[1], "x", encoding="ascii", opener=system.open_private) as file:
+                file.write(secrets.token_hex(32))
+            words = ["join", delayed, "--lend", "--lend-cache-gib", "0", "--device", "cpu", *threads, *secret]
+            self._child = dspark_child("the lender", words, NEVER)
+            near.command += ["--lenders", "1", "--join-listen", f"127.0.0.1:{port}", *secret]
+        else:
+            command = [own.program, "--host", "127.0.0.1", "--port", str(port), *threads]
+            as_a_lender = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+            self._child = Child("the RPC server", command, NEVER, Path(os.devnull), environment=as_a_lender)
+            near.command += ["--rpc", delayed]
+        near.command += ["-ngl", str(own.layers), "--threads", str(len(own.cores.target))]
+        self._stack.callback(self._child.stop)
+        with bound_to(own.cores.worker):
+            self._child.start()
+        self._child.wait_until(lambda: self._is_lender or self._listens(port), START_TIMEOUT_S)
+        with bound_to(own.cores.target):
+            yield
+
+    def _listens(self, port: int) -> bool:
+        with socket.socket() as probe:
+            return self._child.ended(0.05) is None and not probe.connect_ex(("127.0.0.1", port))
+
+    def counters(self) -> dict[str, float]:
+        """A lender's link has heartbeats too, which a relay cannot tell from requests."""
+        return {} if self._is_lender else {ROUND_TRIPS: self._link.delay(self._spreading.link_ms)}
+
+    def cpu_seconds(self) -> float:
+        return sum(map(cpu_seconds, family(self._child.pid)))
+
+    def stop(self) -> None:
+        self._stack.close()
