@@ -142,6 +142,8 @@ class Conduit:
     def _reply(self, command: int, body: bytes) -> Buffer:
         if command == Command.HELLO:
             return self._greeting + wire.NO_RDMA
+        if command == Command.NEEDED_BYTES and self._greeting[3] & wire.IS_RAM:
+            return wire.blank_reply(command, body)  # it is asked for each new shape, and a CPU pads no tensor
         is_get = command == Command.GET
         reply = self._safely(self._get, body) if is_get else self._safely(self._server.ask, command, body)
         return wire.blank_reply(command, body) if reply is None else reply
