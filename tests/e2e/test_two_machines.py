@@ -1,156 +1,195 @@
-"""The guide to two machines, pasted into two network namespaces, or run on loopback where none are allowed.
+"""The guide to two machines, and their whole life, in network namespaces with empty homes and no hub.
 
-The embedded model stands in for the guide's download, `cp` for `scp`, and this environment for the set-up.
+A third host stands by as impostor and relay. Tiny models stand in for the guide's download.
 """
 
-from __future__ import annotations
-
 import re
-import shutil
+import shlex
+import signal
+import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass
-from pathlib import Path
+from contextlib import ExitStack, closing
 
+import httpx
 import pytest
 
-from dspark.app.local_worker import free_port
-from tests.conftest import TinyPair
-from tests.launcher.hosts import Host
-from tests.processes import Child
+from dspark.pairing.places import PORT
+from dspark.pairing.store import Store, fingerprint
+from tests.launcher.hosts import Network
+from tests.manual.blocks import commands_in
+from tests.pairing.relays import spoil_pairing
+from tests.processes import ROOT, Child, wait_until
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs" / "guides" / "two-machines.md"
-TARGET = "HuggingFaceTB/SmolLM2-360M-Instruct"
-UNHURRIED = {
-    "dspark worker": "--threads 1 --max-context 512",
-    "dspark spark": "--threads 1 --max-context 512 --fixed-depth --draft-deadline-ms 600000 --port 8000",
-    "dspark chat": "--max-tokens 24 --url http://127.0.0.1:8000",
-    "dspark check": "--timeout 60",
-}
-"""Added to the guide's commands: no deadline and no measured time may decide whether the worker's drafts are taken."""
+PAGE = (ROOT / "docs/guides/two-machines.md").read_text("utf-8")
+SERVE, JOIN, CHAT, STATUS, PAIRINGS, REVOKE = commands_in(PAGE)
+CODE = JOIN.split()[-1]
+UNHURRIED = """
+from dspark.pairing import guest
+from dspark_proto.join import session
+from dspark_spark.drafting.choice import rules
+guest.SEARCH_S, session.SILENCE_S = 60, 4
+rules.TRIED_BELOW = rules.KEPT_BELOW = 0
+"""
+"""No measured time may decide who drafts, or whether a machine is found. A lost one is missed sooner."""
+IMPOSTOR = """
+import sys, time
+from dspark.pairing import codes, host, places, store
+codes.new_code = lambda: codes.Code(int(sys.argv[1]), ("no", "guess"))
+host.fingerprint = lambda key: sys.argv[2]
+held = host.Host(store.Store(), places.Place("10.77.0.3", 7000), {}, invite=True)
+print("announcing", flush=True)
+time.sleep(600)
+"""
+QUESTION = {"prompt": list(range(5, 25)), "max_tokens": 24, "ignore_eos": True, "dspark_token_origins": True}
+GREEDY, SEEDED = {"temperature": 0}, {"temperature": 1, "seed": 3}
 
 
-def steps() -> dict[str, tuple[str, str]]:
-    """Each line of the `sh` blocks by its program, with the machine that the text before it names."""
-    found = {}
-    for machine, block in re.findall(
-        r"(?i)\*\*on (?:the )?(\w+)[^*]*\*\*:?\s+```sh\n([^`]*)```", PAGE.read_text("utf-8")
-    ):
-        for line in block.splitlines():
-            found[" ".join(line.split()[: 1 + line.startswith("dspark")])] = machine, line
-    return found
-
-
-@dataclass
 class Machines:
-    """prefixes: what runs a program on each machine. changes: of the guide's words."""
+    def __init__(self, home, stack):
+        self.network = stack.enter_context(closing(Network(home)))
+        self.desktop, self.laptop, self.third = map(self.network.add, ("desktop", "laptop", "third"))
+        self._home, self._stack = home, stack
+        (home / "sitecustomize.py").write_text(UNHURRIED)
 
-    home: Path
-    prefixes: dict[str, list[str]]
-    changes: dict[str, str]
-    stack: ExitStack
-
-    def here(self, text: str) -> str:
-        for old, new in self.changes.items():
-            text = text.replace(old, new)
-        return text
-
-    def start(self, program: str, target: str = TARGET) -> Child:
-        machine, line = steps()[program]
-        line = self.here(f"{line.replace(TARGET, target)} {UNHURRIED.get(program, '')}")
-        line = re.sub("^dspark", f"exec {sys.executable} -m dspark.cli", line)
-        (home := self.home / machine).mkdir(exist_ok=True)
-        command = [*self.prefixes[machine], "env", f"HOME={home}", f"PYTHONPATH={ROOT}", "sh", "-c", line]
-        child = Child(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
-        self.stack.enter_context(child.process)
-        self.stack.callback(child.process.kill)
+    def python(self, host, *words):
+        variables = {"HOME": str(self._home / host.name), "PYTHONPATH": f"{self._home}:{ROOT}", "HF_HUB_OFFLINE": "1"}
+        command = [*host.prefix, sys.executable, "-P", *words]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        child = Child(subprocess.Popen(command, env=variables | {"PATH": "/usr/bin:/bin"}, **pipes))
+        child.reader = threading.Thread(target=child.read, daemon=True)
+        child.reader.start()
+        for step in (child.process.stdout.close, child.reader.join, child.process.wait, child.process.kill):
+            self._stack.callback(step)
         return child
 
-    def serve(self, program: str) -> Child:
-        child = self.start(program)
-        reader = threading.Thread(target=child.read, daemon=True)
-        reader.start()
-        self.stack.callback(reader.join)
-        self.stack.callback(child.process.kill)
-        return child
+    def start(self, host, command):
+        return self.python(host, "-m", "dspark.cli", *shlex.split(command)[1:])
 
-    def run(self, program: str, target: str = TARGET, status: int = 0) -> str:
-        process = self.start(program, target).process
-        output, _ = process.communicate(timeout=120)
-        assert process.returncode == status, output
-        return output
+    def run(self, host, command, status=0):
+        return ended(self.start(host, command), status)
+
+    def serve(self, command, pair):
+        options = "--threads 1 --max-context 256 --fixed-depth --draft-deadline-ms 600000"
+        server = self.start(self.desktop, f"{command} {pair.target} --drafter {pair.drafter} {options}")
+        server.wait_for("(ready:)")
+        return server
+
+    def store(self, host):
+        return Store(self._home / host.name / ".config/dspark/pairings")
+
+    def ask(self, route, body=None):
+        method, url = "POST" if body else "GET", f"http://127.0.0.1:8000{route}"
+        asking = self.desktop.submit(lambda: httpx.request(method, url, json=body, timeout=120, trust_env=False))
+        return asking.result().json()
+
+    def laptop_row(self):
+        return next(row for row in self.ask("/ready")["engine"]["workers"] if row["address"] == "laptop")
+
+    def texts(self, **fields):
+        answers = (self.ask("/v1/completions", QUESTION | lane | fields) for lane in (GREEDY, SEEDED))
+        return [answer["choices"][0]["text"] for answer in answers]
+
+    def the_laptop_drafts(self):
+        """Every answer meanwhile is the target's own, whoever has drafted for it."""
+        wait_until(lambda: self.laptop_row()["state"] == "up", 120)
+        alone, before = self.texts(dspark_speculate=False), self.laptop_row()["accepted"] or 0
+
+        def is_accepted():
+            assert self.texts() == alone
+            return (self.laptop_row()["accepted"] or 0) > before
+
+        wait_until(is_accepted, 120)
+
+    def the_laptop_is_away(self):
+        wait_until(lambda: self.laptop_row()["state"] == "away")
+        assert self.texts() == self.texts(dspark_speculate=False)
+
+    def open_ports(self, host):
+        """TCP's and UDP's, on any address but loopback."""
+        return set(re.findall(r"(?:0\.0\.0\.0|10\.[\d.]+):(\d+) ", host.sh("ss -Hlntu")))
 
 
-def joined_namespaces(home: Path, stack: ExitStack) -> dict[str, list[str]] | None:
-    if all(map(shutil.which, ("unshare", "nsenter", "ip"))):
-        with suppress(pytest.skip.Exception):
-            verifier = Host("verifier", home)
-            stack.callback(verifier.close)
-            worker = Host("worker", home)
-            stack.callback(worker.close)
-            verifier.sh(f"ip link add lan up type veth peer name lan netns {worker.holder.pid}")
-            verifier.sh("ip addr add 10.0.0.6/24 dev lan")
-            worker.sh("ip addr add 10.0.0.7/24 dev lan; ip link set lan up")
-            return {"verifier": verifier.prefix, "worker": worker.prefix}
-    return None
+def ended(child, status):
+    child.process.wait(120)
+    child.reader.join()
+    output = "\n".join(child.lines)
+    assert (child.process.returncode, "Traceback" in output) == (status, False), output
+    return output
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[Machines]:
-    if not shutil.which("openssl"):
-        pytest.skip("needs openssl")
-    (tmp_path / "worker").mkdir()
-    changes = {TARGET: "embedded", "scp -p ~/link.secret 10.0.0.7:": f"cp -p ~/link.secret {tmp_path}/worker"}
+def machines(tmp_path):
     with ExitStack() as stack:
-        if not (prefixes := joined_namespaces(tmp_path, stack)):
-            prefixes = {"verifier": [], "worker": []}
-            changes |= {"8000": str(free_port()), "10.0.0.7:7777": f"127.0.0.1:{free_port()}"}
-        yield Machines(tmp_path, prefixes, changes, stack)
+        yield Machines(tmp_path, stack)
 
 
-def test_the_guide_has_no_step_that_is_not_run() -> None:
-    lines = "".join(re.findall(r"```sh\n(.*?)```", PAGE.read_text("utf-8"), re.S)).splitlines()
-    assert [line for _, line in steps().values()] == lines
-    assert list(steps())[2:] == [
-        "(umask",
-        "scp",
-        "dspark worker",
-        "dspark spark",
-        "dspark chat",
-        "dspark status",
-        "dspark check",
-    ]
-    # The set-up is the one that `make serve` does.
-    make = ["make", "--dry-run", "--always-make", ".venv/.servable"]
-    assert lines[0] in subprocess.check_output(make, text=True, cwd=ROOT).replace('"', "")
-    assert lines[1] == ". .venv/bin/activate"
+def nobody_else_pairs(machines, code):
+    """Two of the code's three tries go to this."""
+    number, first, second = code.split("-")
+    key = fingerprint(machines.store(machines.desktop).keys[0])
+    machines.python(machines.third, "-c", IMPOSTOR, number, key).wait_for("(announcing)")
+    machines.network.plug("desktop", False)
+    assert "10.77.0.3 has another code" in machines.run(machines.laptop, f"dspark join {code}", 2)
+    machines.network.plug("desktop", True)
+
+    wrong = f"{number}-{first}-{'wolf' if second == 'zebra' else 'zebra'}"
+    assert "tries left: 2" in machines.run(machines.laptop, f"dspark join 10.77.0.1 {wrong}", 2)
+
+    listener = machines.third.submit(socket.create_server, ("10.77.0.3", PORT + 1)).result()
+    relay = machines.third.submit(spoil_pairing, listener, ("10.77.0.1", PORT + 1), 2)
+    assert "something on the way changes" in machines.run(machines.laptop, f"dspark join 10.77.0.3 {code}", 2)
+    relay.result()
+    assert [machines.store(host).pairings() for host in (machines.desktop, machines.laptop, machines.third)] == [[]] * 3
 
 
-def test_the_guide_leads_to_drafts_and_quotes_its_mistakes(machines: Machines, packed_pair: TinyPair) -> None:
-    worker_says, verifier_says, status, targets, unreachable, secrets = (
-        block.splitlines() for block in re.findall(r"```text\n(.*?)```", PAGE.read_text("utf-8"), re.S)
-    )
-    machines.run("(umask")
-    machines.run("scp")
-    assert unreachable[0] in machines.run("dspark check", status=1)
+def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):
+    desktop, laptop = machines.desktop, machines.laptop
+    invites, paired, ready = re.findall(r"^(?:On the|paired with|ready to).*", PAGE, re.M)
+    server = machines.serve(SERVE, sibling_pair)
+    code = server.wait_for(invites.replace(CODE, r"(\S+)$"))
+    nobody_else_pairs(machines, code)
 
-    worker = machines.serve("dspark worker")
-    worker.wait_for(f"({re.escape(machines.here(worker_says[0]))})")
-    verifier = machines.serve("dspark spark")
-    for line in verifier_says:
-        verifier.wait_for(f"({re.escape(machines.here(line))})")
-    # With --fixed-depth the verifier makes no copies, so these drafts are the worker's.
-    assert re.search(r"\b[1-9]\d* of \d+ draft tokens accepted", machines.run("dspark chat"))
-    assert machines.here(status[-1]).split()[:2] in [
-        line.split()[:2] for line in machines.run("dspark status").splitlines()
-    ]
-    assert machines.run("dspark check").splitlines()[0].endswith(": ok")
+    joined = machines.start(laptop, f"{JOIN.replace(CODE, code)} --threads 1")
+    joined.wait_for(f"({paired})")
+    joined.wait_for(f"({ready.rpartition(' ')[0]})")
+    machines.the_laptop_drafts()
+    assert machines.open_ports(laptop) == set()
+    assert "no open invitation" in machines.run(machines.third, f"dspark join 10.77.0.1 {code}", 2)
+    assert "draft tokens accepted" in machines.run(desktop, f"{CHAT} --max-tokens 12")
+    assert re.search(r"ROUND TRIP +ACCEPTED(.|\n)*\nlaptop .* ms +\d+ of \d+", machines.run(desktop, STATUS))
 
-    other = machines.run("dspark check", f"{packed_pair.target} --drafter {packed_pair.drafter}", status=1)
-    assert targets[0].replace(TARGET, packed_pair.target.name) in other
-    machines.run("(umask")  # a second secret, which is not copied
-    assert secrets[0] in machines.run("dspark check", status=1)
+    # A sleep, in which both get new addresses. The impostor still announces the desktop's key.
+    joined.process.send_signal(signal.SIGSTOP)
+    machines.the_laptop_is_away()
+    for number, host in enumerate((desktop, laptop), 1):
+        host.sh(f"ip addr del 10.77.0.{number}/24 dev lan{number}; ip addr add 10.77.0.1{number}/24 dev lan{number}")
+    joined.process.send_signal(signal.SIGCONT)
+    joined.wait_for(r"joined desktop at (10\.77\.0\.11)")
+    machines.the_laptop_drafts()
+
+    # The second machine starts again, as its unit would start it.
+    joined.process.kill()
+    machines.the_laptop_is_away()
+    joined = machines.start(laptop, re.search(r"ExecStart=\S*/(dspark .*)", PAGE)[1] + " --threads 1")
+    machines.the_laptop_drafts()
+
+    # The first one does, with another model and drafter.
+    server.process.terminate()
+    ended(server, 0)
+    joined.wait_for("(waiting for desktop)")
+    server = machines.serve(SERVE.removesuffix(" --invite"), another_model(stranger_pair))
+    machines.the_laptop_drafts()
+
+    assert re.fullmatch(r"laptop +joins this machine.*", machines.run(desktop, PAIRINGS))
+    assert str(PORT) in machines.open_ports(desktop)
+    machines.run(desktop, REVOKE)
+    assert "has revoked the pairing" in ended(joined, int(re.search(r"RestartPreventExitStatus=(\d+)", PAGE)[1]))
+    wait_until(lambda: not machines.open_ports(desktop))
+    assert machines.texts() == machines.texts(dspark_speculate=False)
+
+
+def another_model(pair):
+    """The stranger becomes the target, and drafts for itself."""
+    return type(pair)(pair.drafter, pair.drafter)

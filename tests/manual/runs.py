@@ -26,9 +26,7 @@ NOT_RUN = {
     r"cp tests/|mv requirements|python -m dspark_proto.(standard|conformance.case_list)": "it rewrites the checkout",
     r"make (ci|installed)|\.venv/bin/pytest": "it runs the tests, of which this is one",
     r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/drafters/test_new_kind.py serves with it",
-    r"\(umask 077; .*~/link.secret|dspark (check|worker|spark) .*HuggingFaceTB/SmolLM2-360M.*10\.0\.0\.7"
-    r"|dspark check .*SmolLM2-360M": "tests/e2e/test_two_machines.py runs it in the order of its guide",
-    r"dspark worker .*-GGUF": "the check of the verifier that joins it runs it first",
+    r"dspark (serve --invite|join [0-9]|pairings)": "tests/e2e/test_two_machines.py runs it in the order of its guide",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
     r"dspark chaos --judge": "it needs the record of a run of hours",
     r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",
@@ -152,16 +150,6 @@ def make_serves_a_gguf(terminal, command):
 def serves_a_gguf(terminal, command):
     a_gguf_for_llama_cpp(terminal)
     accepts_drafts_on_llama_cpp(terminal.start(command, "--threads 1 --port 0"))
-
-
-def joins_with_a_gguf(terminal, command):
-    a_gguf_for_llama_cpp(terminal)
-    terminal.write("link.secret", "a secret of sixteen bytes or more")
-    (worker,) = (one for one in printed() if re.match(r"dspark worker .*-GGUF", one))
-    terminal.start(worker, "--threads 1 --drafter tiny.gguf").wait_for("(worker ready)")
-    verifier = terminal.start(command, "--threads 1 --drafter tiny.gguf --port 0")
-    assert verifier.wait_for(r"worker (\S+) joined") == terminal.here("tcp://127.0.0.1:7777")
-    accepts_drafts_on_llama_cpp(verifier)
 
 
 def listens(terminal, command):
@@ -303,7 +291,6 @@ def make_tests(terminal, command):
 SERVING = {
     r"make serve .*-GGUF": make_serves_a_gguf,
     r"dspark serve .*-GGUF": serves_a_gguf,
-    r"dspark spark .*-GGUF": joins_with_a_gguf,
     r"make serve": make_serves,
     r"make test$": make_tests,
     r"dspark doctor qwen.gguf": plans_for_a_card,

@@ -19,6 +19,7 @@ from dspark.pairing.store import FOLDER, Store
 from dspark_proto.join import pairing
 from dspark_proto.join.pairing import Code
 from tests.pairing.conftest import free_place, until
+from tests.pairing.relays import spoil_pairing
 
 
 def listens(host, port):
@@ -91,24 +92,14 @@ def test_an_old_code_is_refused_and_the_ports_close(machines, monkeypatch):
     assert machines.are_unpaired()
 
 
-def relay(listener, to, changed):
-    """Passes the four frames of one pairing on, with a bit changed in one of them."""
-    with listener, listener.accept()[0] as guest, socket.create_connection(to) as first, suppress(OSError):
-        for number, (source, sink) in enumerate([(guest, first), (first, guest)] * 2):
-            head = source.recv(2, socket.MSG_WAITALL)
-            frame = bytearray(source.recv(int.from_bytes(head, "little"), socket.MSG_WAITALL))
-            if not frame:
-                return
-            frame[len(frame) // 2] ^= number == changed
-            sink.sendall(head + frame)
-
-
 @pytest.mark.parametrize("changed", range(4))
 def test_a_relay_that_changes_a_bit_ends_without_a_pairing(machines, monkeypatch, changed):
     monkeypatch.setattr(host, "ARRIVAL_S", 0.0)
     first, middle = machines.host(invite=True), free_place()
     listener = socket.create_server((middle.host, middle.invitation_port))
-    passing = threading.Thread(target=relay, args=(listener, (middle.host, machines.place.invitation_port), changed))
+    passing = threading.Thread(
+        target=spoil_pairing, args=(listener, (middle.host, machines.place.invitation_port), changed)
+    )
     passing.start()
     assert (
         "dspark serve --invite" in (said := str(machines.join(first.code, middle).next(UserError))) or "tries" in said
