@@ -69,7 +69,7 @@ typedef struct {
     const matrix *m;
     const uint8_t *rows, *grid;
     size_t row_bytes;
-    int stored, columns, weaves;
+    int stored, columns, weaves, raises;
 } packing;
 
 /* Numbers of so many bytes. A word is one float, or a group of two in bf16. */
@@ -113,6 +113,7 @@ INLINE void pack_blocks(const int S, const int bytes, const int F, const packing
     const int columns = p->columns, narrow = (int)p->m->narrow;
     const int halves = (super_bytes(F) ? super_bytes(F) : scale_bytes(F)) / 2;
     const int small = super_bytes(F) || !halves ? scale_bytes(F) : 0;
+    const uint64_t signs = narrow && p->raises ? 0x8080808080808080 : 0;
     if (is_woven(F, narrow, p->weaves)) {
         pack_woven(S, bytes, F, p, row, to, c);
         return;
@@ -127,6 +128,9 @@ INLINE void pack_blocks(const int S, const int bytes, const int F, const packing
         }
         for (int i = 0; i < small; i++)
             to[i * columns + c] = (char)u.small[i];
+        if (F == FORMAT_Q8)
+            EACH_WORD
+                u.codes[i] ^= signs;
         uint32_t *words = (uint32_t *)(to + scale_bytes(F) * columns) + c;
         narrow ? pack_codes(F, 1, &u, words, columns) : pack_codes(F, 0, &u, words, columns);
     }
@@ -180,5 +184,6 @@ EXPORT void dspark_step_pack(int instructions, matrix *m, int stored, const uint
     m->format = packers[stored].format;
     m->narrow = m->narrow && !is_float(m->format);
     m->column_bytes = column_bytes(layout_of(m->format), m->inputs);
-    dspark_team_run(pack_work, &(packing){m, rows, grid, row_bytes, stored, code->columns, code->weaves}, threads);
+    dspark_team_run(pack_work, &(packing){m, rows, grid, row_bytes, stored, code->columns, code->weaves, code->raises},
+                    threads);
 }

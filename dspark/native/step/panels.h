@@ -9,6 +9,8 @@
  * 16-bit numbers in a wide one. Each byte or half of a word holds that member of as many groups as fit, lowest bits
  * first, so a shift and a mask give a group. Floats lie input by input; bf16 in groups of two.
  *
+ * Where products of bytes take weights without a sign, narrow Q8 lies raised by 128, so that no product has to do that.
+ *
  * Codes that are places in a table lie in bytes in a wide matrix too, where the even bytes of four are one group and
  * the odd ones the next. Places of 3 bits fill three words: bits 0 to 5 of their bytes hold two places each, bits 6 and
  * 7 of the first two words the low bits of the last two places, and those of the third word their high bits.

@@ -402,5 +402,5 @@ static size_t run_product(const product *p, int threads)
     return 0;
 }
 
-const step_code CODE = {run_pass,    run_product,   read_column, run_stored_product,
-                        run_experts, only_multiply, COLUMNS,     WEAVES};
+const step_code CODE = {run_pass,      run_product, read_column, run_stored_product,  run_experts,
+                        only_multiply, COLUMNS,     WEAVES,      RAISED(FORMAT_Q8, 1)};

@@ -104,9 +104,7 @@ INLINE ints operand(const int F, const int N, ints table, const char *block, uns
 {
     const ints codes = decode(F, N, table, block, g, h);
     const int32_t signs = (int32_t)0x80808080;
-    if (RAISED(F, N))
-        return F == FORMAT_Q8 ? codes ^ signs : codes;
-    if (F != FORMAT_Q6K)
+    if (RAISED(F, N) || F != FORMAT_Q6K)
         return codes;
     return N ? (ints)((shorts)codes + 0x0101 * (128 - 32)) ^ signs : (ints)((shorts)codes - 32);
 }
@@ -482,6 +480,7 @@ static void read_column(const matrix *m, int64_t column, float *out)
     }
 #endif
     const ints table = table_of(F, 0, m->format);
+    const int32_t signs = F == FORMAT_Q8 && RAISED(F, N) ? (int32_t)0x80808080 : 0;
     const float unit =
         (has_table(F) ? value_tables[m->format].unit : 1) * (m->factors ? m->factors[column / BLOCK] : 1);
     for (int64_t b = 0; b < m->inputs / BLOCK; b++, panel += block_bytes(F) * COLUMNS) {
@@ -491,7 +490,7 @@ static void read_column(const matrix *m, int64_t column, float *out)
         }
         for (int g = 0; g < BLOCK / group_size(N); g++) {
             floats scale, minimum;
-            const int32_t codes = decode(F, N, table, panel, g, h)[lane];
+            const int32_t codes = decode(F, N, table, panel, g, h)[lane] ^ signs;
             scales(F, super, panel, g * group_size(N) / 16, h, &scale, &minimum);
             for (int i = 0; i < group_size(N); i++) {
                 const int code = N ? (int8_t)(codes >> 8 * i) : (int16_t)(codes >> 16 * i);

@@ -259,6 +259,7 @@ typedef struct {
     void (*only_multiply)(void *count, int number, int members);
     int columns; /* of a panel */
     int weaves;  /* see `is_woven` in panels.h */
+    int raises;  /* 1: narrow Q8 lies in panels without its sign */
 } step_code;
 
 /* By the numbers of step_library.INSTRUCTIONS. */
