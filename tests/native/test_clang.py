@@ -63,3 +63,24 @@ def test_the_clones_of_rows_are_chosen_by_what_linux_reports(tmp_path):
     (tmp_path / "ask.c").write_text(f"int main(void) {{ __builtin_cpu_init(); return {answers}; }}")
     subprocess.run(["clang", tmp_path / "ask.c", *package_sources(), "-lm", "-o", program], check=True)
     assert subprocess.run([program]).returncode == ("avx2" in cpu_flags()) + 2 * ("avx512vl" in cpu_flags())
+
+
+SIX_ROWS = """
+#define LANES 8
+#define TILE 6
+#define INSTRUCTIONS "simd_x86.h"
+#include "products.h"
+void six(const char *panel, const float *x, int64_t stride, int64_t inputs, tile_sums y)
+{
+    float_rows(TILE, FORMAT_F16, 0, panel, x, stride, inputs, y);
+}
+"""
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="needs x86-64")
+def test_the_sums_of_attention_stay_in_registers():
+    """On the stack they give the same bits, in more than twice the time."""
+    command = ["clang", "-O2", "-march=haswell", "-w", f"-I{NATIVE / 'step'}", "-S", "-o", "-", "-xc", "-"]
+    lines = subprocess.check_output(command, input=SIX_ROWS, text=True).splitlines()
+    assert sum("vfmadd" in line for line in lines) >= 12
+    assert [line for line in lines if "32-byte Spill" in line] == []
