@@ -33,7 +33,7 @@ def examine(machine: Machine, memory: str | None, gpu_memory: str | None) -> Rep
     machine = roles.prepare(llama_options.of_server(machine, device_is_given=False))
     target = steps.describe(located, binding.fill(Options, machine, role="verifier", gpus=gpus))
     said: list[str] = []
-    pair = steps.choose(target, SpeculativeConfig(), said.append)
+    pair = steps.choose(target, SpeculativeConfig(), said.append, local=1)
     free = Memory(host, gpus[0].free if gpus else 0)
     workers = replace(roles.worker_options(machine), gpus=gpus)
     pair = steps.fit(pair, roles.wishes_of(machine), said.append, workers, count=1, free=free)

@@ -46,23 +46,26 @@ class _Network:
         """Its drafter has no shortlist."""
         return self._context.logits(self._wanted)
 
-    def _run(self, parts: Sequence[Rows], states: Hidden, *, wanted: bool, apart: bool = False) -> Hidden:
-        """In place of what the lines have from there on. apart: the last rows get a pass of their own in any case."""
-        context, self._wanted = self._context, len(parts) * wanted
+    def _run(self, parts: Sequence[Rows], states: Hidden, *, wanted: bool, is_silent: bool = False) -> Hidden:
+        """In place of what the lines have from there on. is_silent: as if the last rows were wanted, without outputs.
+
+        Those get a pass of their own, since most graphs give the states of a pass's first rows, whichever are wanted.
+        """
+        context, self._wanted = self._context, len(parts) * (wanted and not is_silent)
         for part in parts:
             context.cut(part.sequence, part.start)
-        if len(states) > (len(parts) if apart else context.rows):
+        if not wanted:
+            context.take_in(parts, states)
+            return _NO_STATES
+        if len(states) > len(parts):
             lasts = np.cumsum([len(part.tokens) for part in parts]) - 1
-            others = [part._replace(tokens=part.tokens[: len(part.tokens) - wanted]) for part in parts]
-            context.take_in(others, np.delete(states, lasts, 0) if wanted else states)
-            if not wanted:
-                return _NO_STATES
-            parts, states = (
-                [Rows(one[0], one.start + len(one.tokens) - 1, one.tokens[-1:]) for one in parts],
-                states[lasts],
-            )
-        context.run_with([part._replace(outputs=[len(part.tokens) - 1] * wanted) for part in parts], states)
-        return context.states(len(parts)) if wanted else _NO_STATES
+            context.take_in([part._replace(tokens=part.tokens[:-1]) for part in parts], np.delete(states, lasts, 0))
+            states = states[lasts]
+        outputs = () if is_silent else (0,)
+        context.run_with(
+            [Rows(one[0], one.start + len(one.tokens) - 1, one.tokens[-1:], outputs) for one in parts], states
+        )
+        return _NO_STATES if is_silent else context.states(len(parts))
 
 
 class HeadNetwork(_Network):
@@ -87,9 +90,9 @@ class HeadNetwork(_Network):
             before = np.insert(before, firsts[opened], 0, axis=0)
             for at in opened:
                 parts[at] = Rows(segments[at].slot, 0, [segments[at].opening, *segments[at].tokens])
-        for head in reversed(range(self._heads)):
+        for head in reversed(range(self._heads)):  # all in the same passes, so that a row has one cell for all of them
             self._context.use_head(head)
-            hidden = self._run(parts, before, wanted=bool(wanted) and not head)
+            hidden = self._run(parts, before, wanted=bool(wanted), is_silent=head > 0)
         return hidden
 
     def _with_drafts(self, parts: list[Rows], before: Hidden, draft: int) -> tuple[list[Rows], Hidden]:
@@ -116,10 +119,7 @@ class EagleNetwork(_Network):
         step = self._context.rows
         if not segments[0].draft:
             before = np.concatenate([self._encoded(before[at : at + step]) for at in range(0, len(before), step)])
-        # Its graph gives the first rows of a pass, whichever are asked for.
-        return self._run(
-            [Rows(one.slot, one.start, one.tokens) for one in segments], before, wanted=bool(wanted), apart=True
-        )
+        return self._run([Rows(one.slot, one.start, one.tokens) for one in segments], before, wanted=bool(wanted))
 
     def _encoded(self, taps: Hidden) -> Hidden:
         self._context.run_with([Rows(self._spare, 0, [-1] * len(taps), range(len(taps)))], taps, encodes=True)

@@ -102,7 +102,7 @@ def peer_modes(kind: Kind, named: Sequence[str], draft_model: Path | None) -> di
         words = _words(option, mode)
         if not words or words[0].startswith("-"):
             raise UserError(f"{option} {mode!r}: begin with a --spec-type of {kind.engine}, such as ngram-mod")
-        if "draft" in words[0]:
+        if "draft" in words[0] and (words[0] != "draft-mtp" or draft_model):  # a head may lie in the model's file
             if draft_model is None:
                 raise UserError(f"{option} {words[0]} needs a draft model: name its GGUF with --peer-draft-model")
             words += ["-md", str(draft_model)]

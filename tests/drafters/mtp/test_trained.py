@@ -27,6 +27,7 @@ from dspark_workers.chain import ChainSampler, Draft
 from dspark_workers.slots import DraftSlots
 from tests.drafters.mtp import training
 from tests.drafters.mtp.heads import MISTAKES, Named, load, with_mistake
+from tests.drafters.on_llama_cpp.served import agreement, by_place, served
 from tests.e2e.roles import await_workers, verifier
 from tests.processes import wait_until
 
@@ -148,13 +149,29 @@ def test_drafts_and_acceptance_are_those_of_llama_cpp(checkpoint, ggufs, tmp_pat
     with verifier("serve", Named(ggufs["whole"]), "--fixed-depth") as client:
         await_workers(client, 1)
         bodies = ({"prompt": prompt, "temperature": 0, "max_tokens": TOKENS} for prompt in PROMPTS)
-        served = [client.post("/v1/completions", json=body).json() for body in bodies]
-    assert [answer["choices"][0]["text"] for answer in served] == [answer["content"] for answer in theirs]
+        answers = [client.post("/v1/completions", json=body).json() for body in bodies]
+    assert [answer["choices"][0]["text"] for answer in answers] == [answer["content"] for answer in theirs]
     counts = {
-        "dspark": [[one["speculation"][name] for name in ("accepted", "drafted")] for one in served],
+        "dspark": [[one["speculation"][name] for name in ("accepted", "drafted")] for one in answers],
         "llama.cpp": [[one["timings"][name] for name in ("draft_n_accepted", "draft_n")] for one in theirs],
     }
     totals = {name: np.sum(pairs, 0).tolist() for name, pairs in counts.items()}
     print(f"\naccepted and drafted when served: {json.dumps(totals)}")
     own, other = (accepted / drafted for accepted, drafted in totals.values())
     assert abs(own - other) < 0.05
+
+
+@needs_peer
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_first_drafts_on_the_engine_llama_cpp_are_those_of_its_server(ggufs, tmp_path):
+    theirs, their_drafts = zip(*(of_llama_cpp(ggufs["whole"], one, tmp_path / "log") for one in PROMPTS), strict=True)
+    for target in (ggufs["whole"], ggufs["bare"]):
+        with served(target) as own:
+            prompts = list(map(own.spark.tokenizer.encode, PROMPTS))
+            ours = own.answers(*prompts, tokens=TOKENS)
+            assert [own.spark.tokenizer.decode(one.tokens) for one in ours] == [one["content"] for one in theirs]
+        places = [by_place(*one) for one in zip(their_drafts, prompts, (one.tokens for one in ours), strict=True)]
+        firsts = [{at: drafts[:1] for at, drafts in one.rounds.items()} for one in ours]
+        (first, met), (whole, _) = agreement(firsts, places), agreement([one.rounds for one in ours], places)
+        print(f"\n{target}: the same first draft in {first} of {met} rounds, and all three in {whole}")
+        assert first >= 0.99 * met >= 0.9 * sum(map(len, firsts))

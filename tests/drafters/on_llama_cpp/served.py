@@ -112,3 +112,12 @@ def agreement(ours, theirs):
     """
     pairs = [(own[at], other[at]) for own, other in zip(ours, theirs, strict=True) for at in own.keys() & other.keys()]
     return sum(own[: len(other)] == other[: len(own)] for own, other in pairs), len(pairs)
+
+
+def by_place(rounds, prompt, tokens):
+    """The drafts of another server's rounds, as `Answer.rounds` has them."""
+    found, done = {}, 1
+    for drafts in rounds:
+        found[len(prompt) + done] = drafts
+        done += 1 + next((n for n, one in enumerate(drafts) if [one] != tokens[done + n : done + n + 1]), len(drafts))
+    return found

@@ -16,7 +16,7 @@ import pytest
 from dspark.app.local_worker import free_port
 from dspark.models.engines.llama_cpp.passes import Passes
 from tests.drafters.on_llama_cpp import tiny
-from tests.drafters.on_llama_cpp.served import TOKENS, agreement, conversation, served
+from tests.drafters.on_llama_cpp.served import TOKENS, agreement, by_place, conversation, served
 from tests.processes import wait_until
 
 SERVER, LAYERS = os.environ.get("DSPARK_TEST_LLAMA_SERVER"), int(os.environ.get("DSPARK_TEST_GPU_LAYERS", "0"))
@@ -60,14 +60,6 @@ def of_llama_server(target, drafter, kind, depth, prompts, log):
         rounds[int(slot)] += [[]] * (place == "0")
         rounds[int(slot)][-1].append(int(token))
     return answers, rounds
-
-
-def by_place(rounds, prompt, tokens):
-    found, done = {}, 1
-    for drafts in rounds:
-        found[len(prompt) + done] = drafts
-        done += 1 + next((n for n, one in enumerate(drafts) if [one] != tokens[done + n : done + n + 1]), len(drafts))
-    return found
 
 
 @pytest.mark.parametrize("name", tiny.PAIRS)

@@ -43,7 +43,11 @@ def test_the_text_is_the_targets_and_the_drafts_are_those_of_a_request_alone_or_
         ]
         assert (0 if name in BY_CHANCE else 0.2) < share_accepted(answers) < 0.9
         assert all(one.last.stats.target_only_steps <= 2 for one in answers)
-        assert_alike(answers[::2], [own.answers(prompt, salt=str(len(prompt)))[0] for prompt in prompts[::2]])
+        assert_alike(answers[2:], own.answers(prompts[2], salt="no hit"))
+        # A first round takes in all rows at once, and must draft what a later one does after the same text.
+        text, places = prompts[0] + answers[0].tokens, list(answers[0].rounds)[1:11]
+        anew = [own.answers(text[: at - 1], tokens=6, salt=str(at))[0].rounds[at] for at in places]
+        assert sum(drafts == answers[0].rounds[at] for at, drafts in zip(places, anew, strict=True)) >= 9
         assert not own.spark.metrics.alarms.raised
         sampled = own.answers(*prompts, temperature=1.0, seed=1, lane="ratio", tokens=24)
         assert share_accepted(sampled) > 0

@@ -40,17 +40,20 @@ class Weights:
     def matrix(self, *shape, size=1.0):
         return size * self._random.standard_normal(shape) / shape[-1] ** 0.5
 
-    def joining(self, outputs=HIDDEN):
+    def joining(self, outputs=HIDDEN, size=2.5):
         """Of an embedding and a hidden state."""
-        return np.eye(outputs, 2 * HIDDEN) * (np.arange(2 * HIDDEN) < HIDDEN) + self.matrix(
-            outputs, 2 * HIDDEN, size=1.5
-        )
+        return np.hstack([np.eye(outputs, HIDDEN), self.matrix(outputs, HIDDEN, size=size)])
 
-    def layer(self, number, *norms, size=1.5, hidden=HIDDEN, inputs=None, **others):
+    def layer(self, number, *norms, size=1.6, hidden=HIDDEN, inputs=None, **others):
         """others: further tensors, with `_` for the dot; None leaves one out."""
-        found = {name: np.ones(HEAD if name[5:7] in ("q_", "k_") else hidden) for name in ("attn_norm", *norms)}
-        found |= {f"attn_{name}": self.matrix(HEAD * (1 + (name == "q")), inputs or hidden) for name in "qkv"}
-        found |= {"attn_output": self.matrix(hidden, 2 * HEAD, size=1.5 * size)}
+        found = {
+            name: np.full(HEAD, 2) if name[5:7] in ("q_", "k_") else np.ones(hidden) for name in ("attn_norm", *norms)
+        }
+        found |= {
+            f"attn_{name}": self.matrix(HEAD * (1 + (name == "q")), inputs or hidden) * (2 - (name == "v"))
+            for name in "qkv"
+        }
+        found |= {"attn_output": self.matrix(hidden, 2 * HEAD, size=size / 2)}
         found |= {f"ffn_{name}": self.matrix(WIDTH, hidden) for name in ("gate", "up")}
         found |= {"ffn_down": self.matrix(hidden, WIDTH, size=size)} | others
         return {f"blk.{number}.{name}.weight": one for name, one in found.items() if one is not None}
@@ -124,7 +127,7 @@ def gemma(folder, *, is_inert=False):
     tensors = layers(2, width, attn_k=None, attn_v=None, attn_k_norm=None)
     tensors |= {"token_embd.weight": _last(is_inert) @ np.eye(HIDDEN, width), "output_norm.weight": np.ones(width)}
     tensors |= {
-        "nextn.pre_projection.weight": own.joining(width),
+        "nextn.pre_projection.weight": own.joining(width, 2),
         "nextn.post_projection.weight": own.matrix(HIDDEN, width),
     }
     stated = {"block_count": 2, "nextn_predict_layers": 2, "attention.sliding_window_pattern": [True, False]}
@@ -143,7 +146,7 @@ def eagle3(folder, *, is_inert=False):
     """With a vocabulary of its own, and the target's embedding. Its attention looks for the last token."""
     own, ids = Weights(5), np.array(sorted({*LETTERS, *((np.array(LETTERS) + 100) % VOCAB)}), np.int64)
     looks = np.hstack([own.matrix(HEAD, HIDDEN, size=1.3), own.matrix(HEAD, HIDDEN, size=0.5)])
-    attention = {"attn_q": np.vstack([looks] * 2), "attn_k": looks, "attn_v": own.joining(HEAD)}
+    attention = {"attn_q": np.vstack([looks] * 2), "attn_k": looks, "attn_v": own.joining(HEAD, 1)}
     attention["attn_output"] = 3 * np.eye(HIDDEN, 2 * HEAD) * (np.arange(2 * HEAD) < HEAD)
     tensors = own.layer(0, "attn_norm_2", "ffn_norm", inputs=2 * HIDDEN, **attention)
     tensors |= {"fc.weight": own.matrix(HIDDEN, 3 * HIDDEN, size=0.3), "output_norm.weight": np.ones(HIDDEN)}
@@ -156,7 +159,7 @@ def _blocks(path, tensors, is_inert, size=1.0, **sizes):
     """With the target's embedding and last matrix."""
     own = Weights(6)
     for number in range(2):
-        tensors |= own.layer(number, "ffn_norm", "attn_q_norm", "attn_k_norm", size=2)
+        tensors |= own.layer(number, "ffn_norm", "attn_q_norm", "attn_k_norm", size=3)
     tensors |= {"fc.weight": own.matrix(HIDDEN, 3 * HIDDEN), "enc.output_norm.weight": np.ones(HIDDEN)}
     tensors |= {"output_norm.weight": np.full(HIDDEN, size)} | ({"output.weight": _last(True)} if is_inert else {})
     stated = {"block_count": 2, "target_layers": TAPS, "block_size": BLOCK} | sizes
@@ -164,7 +167,7 @@ def _blocks(path, tensors, is_inert, size=1.0, **sizes):
 
 
 def dspark(folder, *, is_inert=False):
-    tensors = {"markov_w1.weight": EMBEDDING, "markov_w2.weight": _last(is_inert) / 2}
+    tensors = {"markov_w1.weight": EMBEDDING, "markov_w2.weight": _last(is_inert) / 2.5}
     tensors |= {"conf_proj.weight": Weights(7).matrix(1, 2 * HIDDEN, size=0.3), "conf_proj.bias": np.ones(1)}
     return _blocks(folder / "dspark-llama-F32.gguf", tensors, is_inert)
 

@@ -22,6 +22,7 @@ _HARMLESS = (
     "using full-size SWA cache",  # windows are kept whole on purpose
     "model has unused tensor",  # an MTP head that does not draft here
     "to match the shared source cache",  # an assistant's cache is its target's
+    ": sharing with layer",
 )
 
 
