@@ -110,7 +110,7 @@ class Machines:
             self._is_ended, self._choice.freed_bytes = True, (freed := own.stop())
             frees = f", which frees {freed / 2**20:.0f} MiB" if freed else ""
             logger.info("the own drafter is ended%s", frees, extra=logs.event("own_ended"))
-        note = "It is starting." if is_wanted else "It is ended to free its memory, since another machine drafts."
+        note = "It is starting." if is_wanted else "It is ended, since another machine drafts."
         row = WorkerStatus("", "connecting" if is_wanted else "ended", 0, None, place="own", note=note)
         return [Joined(replace(row, address=one), one if is_wanted and own.is_ready else None) for one in own.endpoints]
 
