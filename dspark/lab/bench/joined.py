@@ -68,7 +68,7 @@ class JoinedPair(ServerOnShare):
 
     def row(self) -> dict[str, Any]:
         """What the server says of the second machine."""
-        return next(row for row in self.facts()["workers"] if row["address"] == GUEST)
+        return next(dict(row) for row in self.facts()["workers"] if row["address"] == GUEST)
 
     def cpu_seconds(self) -> float:
         return super().cpu_seconds() + sum(map(cpu_seconds, family(self._guest.pid)))
