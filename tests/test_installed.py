@@ -1,6 +1,6 @@
 """dspark as its users install it, each time in an environment of its own, outside the checkout, doing its job.
 
-Two minutes with a package registry, so `make installed` runs it and `make test` does not. One installation is the wheel
+Minutes with a package registry, so `make installed` runs it and `make test` does not. One installation is the wheel
 that comes out of the source archive, which shows that both are whole; the other comes from a repository. pip makes a
 wheel of either first, whatever it is asked to install. Only the first resolves its dependencies, as a user's does:
 the newest releases that are allowed, without the dev extra.
@@ -77,16 +77,6 @@ def archive_wheel(sources: Path, place: Path) -> Path:
     return wheel_of(place / name, place)
 
 
-def repository_wheel(sources: Path, place: Path) -> Path:
-    """The wheel that is made from a repository on this machine."""
-    repository = place / "repository"
-    shutil.copytree(sources, repository, symlinks=True)
-    call("git", "init", "--quiet", cwd=repository)
-    call("git", "add", "--all", cwd=repository)
-    call("git", "-c", "user.name=test", "-c", "user.email=test", "commit", "--quiet", "-m", "all", cwd=repository)
-    return wheel_of(f"git+{repository.as_uri()}", place)
-
-
 def wheel_of(package: object, place: Path) -> Path:
     call(sys.executable, "-m", "pip", "--quiet", "wheel", "--no-deps", "-w", place, package, cwd=place)
     (wheel,) = place.glob("*.whl")
@@ -94,15 +84,22 @@ def wheel_of(package: object, place: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Made from the tracked files alone: nothing that was built in the checkout can help."""
+def sources(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A repository of the tracked files alone: nothing that was built in the checkout can help."""
     sources = tmp_path_factory.mktemp("sources")
     for name in call("git", "ls-files", cwd=ROOT).splitlines():
         (sources / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(ROOT / name, sources / name, follow_symlinks=False)
-    repository = tmp_path_factory.mktemp("from_repository")
+    call("git", "init", "--quiet", cwd=sources)
+    call("git", "add", "--all", cwd=sources)
+    call("git", "-c", "user.name=test", "-c", "user.email=test", "commit", "--quiet", "-m", "all", cwd=sources)
+    return sources
+
+
+@pytest.fixture(scope="module")
+def wheels(sources: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     with ThreadPoolExecutor() as pool:
-        from_repository = pool.submit(repository_wheel, sources, repository)
+        from_repository = pool.submit(wheel_of, f"git+{sources.as_uri()}", tmp_path_factory.mktemp("from_repository"))
         from_archive = archive_wheel(sources, tmp_path_factory.mktemp("from_archive"))
         return {"archive": from_archive, "repository": from_repository.result()}
 
@@ -173,6 +170,26 @@ def test_an_installation_does_its_job(environment: Path, tmp_path: Path) -> None
     assert answer["speculation"]["accepted"] > 0
     for library in NATIVE:
         assert f"{packages_of(environment)}/{library}" in loaded
+
+
+def test_dspark_cpu_needs_neither_a_compiler_nor_torch(
+    sources: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its size is counted as `uv tool install` leaves it: without pip and bytecode."""
+    monkeypatch.setenv("CC", "false")
+    call(sys.executable, "-m", "venv", "--without-pip", "env", cwd=tmp_path)
+    python, dspark = tmp_path / "env" / "bin" / "python", tmp_path / "env" / "bin" / "dspark"
+    install = (sys.executable, "-m", "pip", "--python", python, "--quiet", "install", "--no-compile")
+    url = sources.as_uri().replace("///", "//localhost/")  # behind a name, older pips want a host
+    call(*install, f"dspark-cpu @ git+{url}#subdirectory=cpu", cwd=tmp_path)
+    megabytes = sum(file.stat().st_size for file in packages_of(tmp_path / "env").rglob("*")) / 1e6
+    print(f"dspark-cpu takes {megabytes:.0f} MB")
+    assert megabytes < 300
+
+    call(*install, "--no-deps", EMBEDDED_TARGET, cwd=tmp_path)
+    call(python, "-P", ROOT / "tests" / "first_answer.py", dspark, "embedded", cwd=tmp_path)
+    refused = call(dspark, "serve", "embedded", "--dtype", "fp32", "--port", "0", cwd=tmp_path, status=2)
+    assert re.search("needs torch, which is not installed: run `.* install .*torch", refused.splitlines()[-1])
 
 
 @pytest.mark.parametrize("way", ["the extra", "the printed command", "make serve"])

@@ -1,11 +1,13 @@
 """The commands on Windows' Python, by themselves and across a link to Linux's."""
 
 import json
+import re
 import secrets
 
 import httpx
 import pytest
 
+from dspark.app.cores import cpu_name
 from tests.e2e import roles
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.processes import wait_until
@@ -108,6 +110,13 @@ def test_doctor_finds_the_kernels_a_fine_clock_and_working_transports(wine):
     facts = json.loads(said[said.index("{") :])["facts"]
     assert (facts["system"].split()[0], facts["clock_resolution_ns"] <= 1000) == ("Windows", True)
     assert facts["target_pass"] not in ("plain", "torch")
+
+
+def test_the_report_has_the_processor_and_its_figures(wine):
+    wine.run(*DSPARK, "bench", "report", "--seconds", "1", "--output", wine.home / "отчёт.md", HF_HUB_OFFLINE="1")
+    page = (wine.home / "отчёт.md").read_text("utf-8")
+    assert ("| system | Windows AMD64" in page, f"| processor | {cpu_name()} |" in page) == (True, True), page
+    assert len(re.findall(r"^\| [01] \| \d+( \| [\d.]+){4} \|$", page, re.MULTILINE)) == 2
 
 
 def test_the_launcher_and_the_laboratory_refuse_in_one_line(wine):
