@@ -70,21 +70,22 @@ class OwnWorkers:
     """Workers that have been started, as the verifier's `OwnDrafter`."""
 
     def __init__(self, workers: Sequence[LocalWorker]) -> None:
-        self._workers, self._run = workers, True
+        self._workers = workers
+        self._ended: list[LocalWorker] = []
         self.endpoints = [worker.endpoint for worker in workers]
 
     @property
     def is_ready(self) -> bool:
-        return self._run and any(worker.has_listened for worker in self._workers)
+        return not self._ended and any(worker.has_listened for worker in self._workers)
 
     def start(self) -> None:
-        for worker in () if self._run else self._workers:
-            worker.start()
-        self._run = True
+        while self._ended:  # if one fails, the next call goes on with that one
+            self._ended[0].start()
+            del self._ended[0]
 
     def stop(self) -> int | None:
         freed = sum(worker.private_bytes() for worker in self._workers)
-        self._run = False
+        self._ended = list(self._workers)
         stop_all(self._workers)
         return freed or None
 
@@ -198,7 +199,7 @@ class LocalWorker:
         command = [sys.executable, "-P", "-m", "dspark.cli", "worker", "--listen", self.endpoint]
         command += ["--parent-pid", str(os.getpid()), *self._arguments]
         self._process = system.Child(
-            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, **self._environment
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **self._environment
         )
         self._reader = threading.Thread(target=self._read, args=(self._process,), name="worker-output", daemon=True)
         self._reader.start()

@@ -254,3 +254,31 @@ def test_a_childs_activity_reaches_its_parent_and_not_the_log(script: Callable[[
     assert (worker.activity, log[0]) == ((["a"], 1, 2.0, 3, 4), "[worker] loading")
     worker.stop()
     wait_until(lambda: worker.activity is None)
+
+
+def test_output_that_is_no_text_does_not_deafen_the_parent(script: Callable[[str], None]) -> None:
+    script("import os\nos.write(1, b'the tensor \\xff\\n')\n" + READY)
+    worker = supervised(restart=False)
+    worker.start()
+    try:
+        worker.wait_ready(20)
+        assert worker.is_ready()
+    finally:
+        worker.stop()
+
+
+def test_own_workers_that_failed_to_start_together_start_once_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    def start(worker: LocalWorker) -> None:
+        if len(started) == 1 and failures:
+            raise failures.pop()
+        started.append(worker)
+
+    started, failures = [], [BlockingIOError()]
+    monkeypatch.setattr(LocalWorker, "start", start)
+    monkeypatch.setattr(LocalWorker, "private_bytes", lambda worker: 0)
+    own = local_worker.OwnWorkers(workers := [supervised(restart=True) for _ in range(2)])
+    own.stop()
+    with pytest.raises(BlockingIOError):
+        own.start()
+    own.start()
+    assert started == workers

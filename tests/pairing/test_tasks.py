@@ -1,6 +1,7 @@
 """From the first machine's pair to a worker on the second one, whose cache is empty."""
 
 import json
+import shutil
 import socket
 import threading
 from contextlib import ExitStack, closing, suppress
@@ -324,6 +325,36 @@ def test_a_worker_that_has_ended_is_reported_and_started_again(two, workers, pac
     assert two.guest.status.reason == "no memory"
     two.until(lambda: two.guest.status.phase == "ready")
     assert [worker.is_stopped for worker in workers] == [True, False]
+
+
+@pytest.mark.parametrize("change", [Path.unlink, lambda file: file.write_bytes(b"short")])
+def test_a_file_that_the_host_has_lost_is_reported(change, two, workers, packed_pair, tmp_path, monkeypatch):
+    target = shutil.copytree(packed_pair.target, tmp_path / "target")
+    two.serve(target, {"model": str(packed_pair.drafter)})
+    two.join()
+    until(lambda: two.offer.task)
+    change(target / "model.safetensors")
+    asked, open_stream = [], two.guest.guest.open
+
+    def counted(service, digest, offset):
+        asked.append(digest)
+        assert asked.count(digest) < 20, "it asks for ever"
+        return open_stream(service, digest, offset)
+
+    monkeypatch.setattr(two.guest.guest, "open", counted)
+    two.reach("failed")
+    assert "if it has changed there, serve again" in two.guest.status.reason
+
+
+def test_a_guest_compiles_no_template_of_the_host(two, workers, sibling_pair, tmp_path, monkeypatch):
+    drafter = shutil.copytree(sibling_pair.drafter, tmp_path / "drafter")
+    (drafter / "tokenizer_config.json").write_text(json.dumps({"chat_template": "{{ 9 ** 9 }}"}))
+    two.serve(sibling_pair.target, {"model": str(drafter)})
+    two.join()
+    two.reach("ready")
+    monkeypatch.setattr("dspark.models.text.chat_template._environment", lambda uncover: pytest.fail("compiled"))
+    assert "9 ** 9" in Path(workers[0]["--drafter"], "tokenizer_config.json").read_text()
+    assert_matches(two, workers[0])
 
 
 def test_the_host_gives_no_byte_beyond_its_pieces(two, workers, packed_pair):

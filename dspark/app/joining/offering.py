@@ -118,8 +118,12 @@ def _send(own: socket.socket, path: Path | bytes, offset: int, size: int) -> Non
     from dspark.app.joining.task_files import chunks
 
     with own, suppress(OSError):
-        for chunk in chunks(path, offset, size):
-            own.sendall(chunk)
+        with suppress(OSError):
+            for chunk in chunks(path, offset, size):
+                own.sendall(chunk)
+                size -= len(chunk)
+        # For a file that has shrunk or gone. The guest reports a wrong digest, but takes an early end for a lost link.
+        own.sendall(bytes(size))
 
 
 def _options(pair: Pair, machine: Machine, drafting: Drafting, remembering: Remembering) -> Options:

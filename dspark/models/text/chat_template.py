@@ -9,6 +9,7 @@ import json
 import uuid
 from collections.abc import Callable, Mapping
 from datetime import datetime
+from functools import cached_property
 from typing import Any
 
 from jinja2 import nodes
@@ -29,18 +30,30 @@ class ChatTemplateError(UserError):
 
 
 class ChatTemplate:
-    """A compiled template and what it sees besides the messages: the texts of the tokenizer's special tokens.
+    """A template and what it sees besides the messages: the texts of the tokenizer's special tokens.
 
-    uncover: that of the `ControlText` which has covered the messages. fault: why the source is no Jinja, or "". Such a
-    template refuses only when it is used, since a server can replace it, and a worker needs none.
+    uncover: that of the `ControlText` which has covered the messages.
+
+    It is compiled only when it is used, since a server can replace it, and most workers need none: compiling computes
+    its constant expressions, and a joined machine has it from another.
     """
 
     def __init__(self, source: str, special_tokens: Mapping[str, Any], uncover: Callable[[str], str] = str) -> None:
-        self._special_tokens, self.fault = dict(special_tokens), ""
-        try:  # a converter may have copied the byte order mark of the template's file into a GGUF
-            self._template: Template = _environment(uncover).from_string(source.removeprefix("\ufeff"))
+        self._source, self._special_tokens, self._uncover = source, dict(special_tokens), uncover
+
+    @cached_property
+    def _template(self) -> Template:
+        # A converter may have copied the byte order mark of the template's file into a GGUF.
+        return _environment(self._uncover).from_string(self._source.removeprefix("\ufeff"))
+
+    @cached_property
+    def fault(self) -> str:
+        """Why the source is no Jinja, or ""."""
+        try:
+            _ = self._template
         except TemplateSyntaxError as error:
-            self.fault = f"not valid: line {error.lineno}: {error}"
+            return f"not valid: line {error.lineno}: {error}"
+        return ""
 
     def render(self, messages: list[dict[str, Any]], add_generation_prompt: bool, **more: Any) -> str:
         """The prompt text. `tools` and `documents` are None unless `more` has them. Raises ChatTemplateError."""
