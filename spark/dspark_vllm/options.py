@@ -16,11 +16,13 @@ from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.limits import DEADLINE_MS_MAX, POSITION_MAX
 from dspark_proto.transports import CurveFiles, Security, TlsFiles, TransportError
 from dspark_proto.transports.curve import read_public_keys, read_secret_key
+from dspark_proto.transports.endpoint import completed
 from dspark_proto.transports.security import check_fits, read_private, read_secret
 from dspark_spark.drafting import workers_file
 
 File = Annotated[Path, AfterValidator(Path.expanduser)]
 _TOGETHER = (("curve_secret_key", "curve_server_key"), ("tls_ca", "tls_certificate", "tls_key"))
+Address = Annotated[str, AfterValidator(completed)]
 
 
 class Options(BaseModel):
@@ -28,7 +30,7 @@ class Options(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
-    workers: Annotated[list[str], BeforeValidator(lambda value: [value] if isinstance(value, str) else value)] = []
+    workers: Annotated[list[Address], BeforeValidator(lambda value: [value] if isinstance(value, str) else value)] = []
     workers_file: File | None = None
     drafter: str | None = Field(default=None, min_length=1)
     target: str | None = Field(default=None, min_length=1)
@@ -95,7 +97,7 @@ def parse(raw: Mapping[str, Any] | None) -> Options:
             reason = f"unknown: did you mean {near[0]}?" if near else f"unknown: use {', '.join(Options.model_fields)}"
         raise UserError(f"speculator_options.{name}: {reason}") from None
     if bool(options.workers) == bool(options.workers_file):
-        raise UserError('speculator_options: give either "workers": ["tcp://HOST:PORT"] or "workers_file": "PATH"')
+        raise UserError('speculator_options: give either "workers": ["HOST:PORT"] or "workers_file": "PATH"')
     for names in _TOGETHER:
         missing = [name for name in names if getattr(options, name) is None]
         if 0 < len(missing) < len(names):

@@ -172,7 +172,7 @@ def joins(terminal, command):
     terminal.write("workers.txt", "tcp://127.0.0.1:7777\n")
     drafter = "" if names_a_drafter(command) else f" {DRAFTING}"
     verifier = terminal.start(command, f"{TINY} {SMALL} --port 8000{drafter}")
-    assert verifier.wait_for(r"worker (\S+) joined") == terminal.here("tcp://127.0.0.1:7777")
+    assert verifier.wait_for(r"worker (tcp:\S+) joined") == terminal.here("tcp://127.0.0.1:7777")
     assert verifier.wait_for(r"^ready: (\S+)") == terminal.here("http://127.0.0.1:8000")
 
 
@@ -295,6 +295,7 @@ SERVING = {
     r"make test$": make_tests,
     r"dspark doctor qwen.gguf": plans_for_a_card,
     r"dspark doctor": says("threads per role"),
+    r"dspark serve .*--worker ": joins,
     r"dspark serve": serves,
     r"dspark worker": listens,
     r"dspark spark": joins,
