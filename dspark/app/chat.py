@@ -123,7 +123,7 @@ class Conversation:
     console: Console
     messages: Messages = field(default_factory=list)
     clock: Callable[[], float] = time.perf_counter
-    _warned: set[tuple[str, str]] = field(default_factory=set)
+    _warned: set[tuple[str, str, bool]] = field(default_factory=set)
 
     @property
     def client(self) -> Client:
@@ -162,9 +162,9 @@ class Conversation:
             workers = pool_view.views(self.client.engine())
             # The own drafter rests whenever another machine drafts.
             idle = [one for one in workers if one.is_down or not (one.is_drafting or one.is_own)]
-            before, self._warned = self._warned, {(one.name, one.state) for one in idle}
+            before, self._warned = self._warned, {(one.name, one.state, one.is_down) for one in idle}
             for worker in idle:
-                if (worker.name, worker.state) not in before:
+                if (worker.name, worker.state, worker.is_down) not in before:
                     style, head = ("yellow", "warning: ") if worker.is_down else ("dim", "")
                     self.console.print(head + worker.why, style=style, markup=False)
             if before != self._warned and (drafting := [one.name for one in workers if one.is_drafting]):

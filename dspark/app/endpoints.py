@@ -186,7 +186,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         if spark.watch is not None:
             spark.watch.start()
         if spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
-            why = spark.engine.link.last_error or "no worker is listed"
+            why = spark.engine.link.last_error or "none is listed or has joined"
             say(f"serving without a worker until there is one: {why}")
         with certificates.watched(tls, spark.metrics.alarms), garbage.only_new_objects():
             _listen(app, endpoint, name, bridge.is_alive)

@@ -289,7 +289,7 @@ class _Door:
             return
         del self._links[key]
         if state := self._states.get(key):
-            words = {"leaving": "dspark was stopped", "version": "it has another release of dspark"}
+            words = {"leaving": "dspark was stopped there", "version": "it has another release of dspark"}
             why = words.get(reason.reason, "it has lost the link") if isinstance(reason, ByeError) else str(reason)
             self._states[key] = GuestState(state.name, key, trouble=why, offers=state.offers)
             cause = reason.reason if isinstance(reason, ByeError) else "fault"  # `why` may quote the guest

@@ -46,6 +46,7 @@ def test_the_table_shows_what_a_machine_gives():
     [
         (worker(is_used=False, note="It is not used, because so."), "laptop is not used, because so.", True),
         (worker(state="away", is_used=False), "laptop is away.", True),
+        (worker(state="connecting", is_used=False, note="It is fetching."), "laptop is fetching.", True),
         (worker(state="connecting", error="x", note="It cannot draft: x."), "laptop cannot draft: x.", False),
         (worker(state="connecting", error="no connection to laptop: why"), "laptop is down: why", False),
         (worker(state="refused", error="the worker refused: why\x1b[2J"), "laptop refuses this server: why?[2J", False),
@@ -69,6 +70,16 @@ def test_chat_says_once_that_a_worker_is_down_and_once_that_it_is_back(monkeypat
         conversation.ask("hi")
         said.append(shown.getvalue().partition("no drafts\n")[2])
     assert said == ["", "warning: laptop is away.\nDrafting now: own drafter\n", "", "Drafting now: laptop\n"]
+
+
+def test_chat_warns_of_a_machine_that_fails_and_not_while_it_fetches(monkeypatch):
+    fetches = worker(state="connecting", is_used=False, note="It is fetching.")
+    looks = iter((fetches, fetches | {"last_error": "x", "note": "It cannot draft: x."}))
+    monkeypatch.setattr(Client, "engine", lambda self: {"workers": [next(looks)]})
+    conversation = Conversation(ChatOptions("unused", None, None, None, None), Console(file=(shown := io.StringIO())))
+    for _ in range(2):
+        conversation.warn_of_workers()
+    assert shown.getvalue() == "laptop is fetching.\nwarning: laptop cannot draft: x.\n"
 
 
 def serving(monkeypatch, *looks):

@@ -5,7 +5,7 @@ import psutil
 import pytest
 
 from tests.pairing.conftest import free_place
-from tests.processes import child, wait_until
+from tests.processes import child
 
 pytestmark = pytest.mark.system
 
@@ -30,5 +30,6 @@ def test_from_the_code_to_accepted_drafts(sibling_pair, tmp_path, monkeypatch):
         second.process.terminate()
         second.process.wait(60)
         assert not worker.is_running()
-        wait_until(lambda: any("is drained" in line for line in first.lines))
+        first.wait_for("(is away: dspark was stopped there)")
+    assert not [line for line in first.lines if "is lost" in line or "the pool" in line or "is drained" in line]
     assert not [line for line in second.lines if "Traceback" in line or "localhost" in line]

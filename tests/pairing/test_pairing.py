@@ -47,7 +47,7 @@ def test_a_code_leaves_each_other_s_keys_and_later_starts_need_none(machines):
     assert not listens(machines.place.host, machines.place.invitation_port)
 
     joiner.guest.close()
-    until(lambda: first.guests[0].trouble == "dspark was stopped")
+    until(lambda: first.guests[0].trouble == "dspark was stopped there")
     assert machines.join().next(Linked).place == machines.place
 
 

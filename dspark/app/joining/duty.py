@@ -96,14 +96,14 @@ class Duty:
                 "its drafter is of a kind that this release lacks: install the same on both machines"
             )
         with self._cache.folder_for(task) as folder:
-            say(f"getting what drafting for {task.target} needs ({task.size / 1e6:,.1f} MB)")
+            say(f"preparing to draft for {task.target}")
             fetch = Fetch(task, self._cache, folder, self._open)
             with download.bar(task.size) as show, closing(fetch.steps()) as steps:
                 for done in steps:
                     show(done)
                     yield Status(task=task.number, phase="fetching", done=done, total=task.size)
             came = " and ".join(f"{size / 1e6:,.1f} MB {source}" for source, size in fetch.came.items() if size)
-            say(f"{f'fetched {came}' if came else 'all of it is here'}; loading the drafter")
+            say(f"{f'fetched {came}' if came else 'nothing to fetch'}; loading the drafter")
             yield from self._run(folder)
 
     def _run(self, folder: Path) -> Iterator[Status]:

@@ -27,7 +27,7 @@ class Member:
 
     address: names it, also in metrics. parameters: HELLO, for the drafter checkpoint that this worker serves; the same
     address with another `drafter` (a label, such as its directory) is another member. connect: opens the transport.
-    target: the target's name, for messages.
+    target: the target's name, for messages. is_attended: see `Journal`.
     """
 
     address: str
@@ -37,6 +37,7 @@ class Member:
     drafter: str = ""
     target: str = ""
     place: WorkerPlace = "remote"
+    is_attended: bool = False
 
     @property
     def key(self) -> tuple[str, str]:
@@ -54,7 +55,7 @@ class Member:
         link = DraftLink(
             self.address, self.parameters, self.deadline_ms, None, now_ns, quarantine, self.connect, names, counts
         )
-        link.health.totals.place = self.place
+        link.health.totals.place, link.journal.is_attended = self.place, self.is_attended
         return link
 
 

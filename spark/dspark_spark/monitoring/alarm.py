@@ -144,7 +144,8 @@ class RestingDrafts:
 class DegradedPool:
     """Raised when at most half of the workers have been up for longer than a restart takes.
 
-    Also logs, at once, when the last worker goes and when the first one is back.
+    Also logs, at once, when the last worker goes and when the first one is back. If the server's own drafter can take
+    over, that one is given the same time first.
     """
 
     NAME: Final = "pool_degraded"
@@ -154,29 +155,31 @@ class DegradedPool:
         self._alarms = alarms
         self._well_s: float | None = None
         self._any_up: bool | None = None  # None until the first worker joins
+        self._has_spare = False  # while a worker was up last
 
     def seen(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
         """The pool as it is now; call it also while nothing changes."""
+        has_spare = any(worker.place == "own" and not worker.is_used for worker in workers)
         workers = [worker for worker in workers if worker.is_used]
-        up = sum(worker.state in ("up", "late") for worker in workers)
-        if self._any_up and not up:
+        if up := sum(worker.state in ("up", "late") for worker in workers):
+            self._has_spare = has_spare
+        if self._well_s is None or 2 * up > len(workers):
+            self._well_s = now_s
+        is_overdue = now_s - self._well_s >= self.PATIENCE_S
+        if self._any_up and not up and (is_overdue or not self._has_spare):
             logger.error("all workers are gone: requests go on without their drafts", extra=logs.event("all_gone"))
             self._any_up = False
         elif up and not self._any_up:
             if self._any_up is not None:
                 logger.warning("drafts are back: %d of %d workers up", up, len(workers), extra=logs.event("pool_back"))
             self._any_up = True
-        if self._well_s is None or 2 * up > len(workers):
-            self._well_s = now_s
-            self._alarms.set(self.NAME, None)
-        elif now_s - self._well_s >= self.PATIENCE_S:
-            self._alarms.set(self.NAME, self._reason(workers, up))
+        self._alarms.set(self.NAME, self._reason(workers, up) if is_overdue else None)
 
     @staticmethod
     def _reason(workers: Sequence[WorkerStatus], up: int) -> str:
         if len(workers) == 1:
             return f"the only worker is down: {workers[0].last_error or f'{workers[0].address} does not answer'}"
-        return f"{up} of {len(workers)} workers up" + ": `dspark status` says why" * bool(workers)
+        return f"{up} of {len(workers)} workers up: `dspark status` says why" if workers else "no worker drafts"
 
 
 class AlarmRules:

@@ -52,7 +52,10 @@ def _view(name: str, worker: Mapping[str, Any]) -> WorkerView:
     why = _why(name, worker, is_drafting)
     shown = "unused" if state == "up" and not is_drafting else state
     is_own = worker.get("place") == "own"
-    return WorkerView(name, printable(shown), is_own, state in _DOWN, is_drafting, _figures(worker), printable(why))
+    # A machine that has joined and gets ready is missed by nobody.
+    prepares = state == "connecting" and worker.get("note") and not (worker["last_error"] or worker["is_used"])
+    is_down = state in _DOWN and not prepares
+    return WorkerView(name, printable(shown), is_own, is_down, is_drafting, _figures(worker), printable(why))
 
 
 def _why(name: str, worker: Mapping[str, Any], is_drafting: bool) -> str:
@@ -61,8 +64,8 @@ def _why(name: str, worker: Mapping[str, Any], is_drafting: bool) -> str:
     what = _DOWN.get(worker["state"], "drafts" if is_drafting else "is not used")
     if error.rstrip(".") not in note:
         return f"{name} {what}: {error}"
-    if note:  # a whole sentence
-        return name + (note.removeprefix("It") if note.startswith("It ") else f": {note}")
+    if note:  # a whole sentence about "It"
+        return name + note.removeprefix("It")
     return "" if is_drafting else f"{name} {what}."
 
 

@@ -1,5 +1,6 @@
 """A choosing pool under a real engine: the text stays the same, and no round is lost to a change of the drafter."""
 
+import logging
 from dataclasses import replace
 
 import pytest
@@ -104,6 +105,7 @@ def test_there_and_back(parts, alone, groups, monkeypatch):
 def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_own_drafter(parts, alone):
     served = Served(parts, link_ms=200, adaptive_depth=True)
     readers = served.ask()
+    assert served.rows()["own"].note == "It is not used, because another machine drafts."
     served.until(lambda: served.rows()["laptop"].gain is not None)
     own, laptop = served.rows().values()
     assert (served.is_ready, own.is_used, laptop.is_used) == (True, True, False)
@@ -111,3 +113,25 @@ def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_own_drafter(parts, 
     assert laptop.note.startswith("It is not used, because with it answers were only 0.0")
     served.rig.finish(*readers)
     assert [reader.ids for reader in readers] == alone
+
+
+def test_after_a_farewell_the_own_drafter_starts_at_once_and_each_event_has_one_line(parts, monkeypatch, caplog):
+    monkeypatch.setattr(rules, "ROUNDS", 4)
+    monkeypatch.setattr(rules, "AWAY_S", float("inf"))
+    served = Served(parts)
+    readers = served.ask()
+    with caplog.at_level(logging.INFO):
+        caplog.clear()
+        served.until(lambda: not served.is_ready)
+        served.wires["laptop"].worker.drain(60_000)
+        served.until(lambda: served.is_ready)
+        served.is_away = True
+        served.until(lambda: [row.state for row in served.rows().values()] == ["up", "away"])
+        served.rig.finish(*readers)
+    assert [line.partition(":")[0] for line in caplog.messages] == [
+        "laptop drafts from now on",
+        "the own drafter is ended, which frees 0 MiB",
+        "the own drafter starts again, because laptop is leaving",
+        "verifier local joined",  # the worker's line
+        "worker own joined",
+    ]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from torch import Tensor
 
@@ -89,6 +91,28 @@ def test_workers_that_are_not_chosen_raise_no_alarm() -> None:
     for second in 0, 100:
         metrics.rules.tick([ended, WorkerStatus("b", "up", 0, None)], second)
     assert value(metrics, "pool_degraded") == 0
+
+
+@pytest.mark.parametrize(("own_comes", "said"), [(True, []), (False, ["all workers are gone", "alarm"])])
+def test_a_machine_may_leave_if_the_own_drafter_comes(own_comes, said, caplog) -> None:
+    def tick(second, own, other):
+        rows = WorkerStatus("a", own, 0, None, place="own", is_used=own != "ended"), WorkerStatus("b", other, 0, None)
+        metrics.rules.tick([rows[0], replace(rows[1], is_used=own == "ended")], second)
+
+    metrics = Metrics(4)
+    tick(0, "ended", "up")
+    tick(1, "ended", "away")
+    tick(9, "connecting", "away")
+    assert caplog.messages == []
+    tick(40, "up" if own_comes else "connecting", "away")
+    assert [line.partition(":")[0].removesuffix(" pool_degraded") for line in caplog.messages] == said
+
+
+def test_the_loss_of_the_own_drafter_is_said_at_once(caplog) -> None:
+    metrics = Metrics(4)
+    for state in "up", "connecting":
+        metrics.rules.tick([WorkerStatus("a", state, 0, None, place="own")], 0)
+    assert "all workers are gone" in caplog.text
 
 
 def test_the_metric_follows_verified_proposals_only() -> None:

@@ -22,11 +22,13 @@ class DrafterChoice:
 
     def apply(self, workers: Sequence[PoolWorker], now_ns: int) -> bool:
         """Mark the workers that are used; returns whether the choice has changed."""
-        up = {}
+        up, leaving = {}, []
         for worker in workers:
             if worker.state(now_ns) in ("up", "late"):
                 up[_name(worker.link.health.totals)] = self._round_trip_ms(worker)
-        has_changed = self.rules.look(now_ns / NS, up)
+            elif worker.link.state == "draining":
+                leaving.append(worker.member.address)
+        has_changed = self.rules.look(now_ns / NS, up, leaving)
         for worker in workers:
             worker.is_used = _name(worker.link.health.totals) in self.rules.used
         return has_changed
@@ -56,7 +58,8 @@ class DrafterChoice:
         rules = self.rules
         if row.place == "own":
             is_used = OWN in rules.used
-            return replace(row, is_used=is_used, note=row.note or (None if is_used else "Another machine drafts."))
+            note = row.note or (None if is_used else "It is not used, because another machine drafts.")
+            return replace(row, is_used=is_used, note=note)
         standing, is_used, note = rules.standings.get(row.address), row.address in rules.used, row.note
         if note is None and not is_used and row.state in ("up", "late"):
             why = standing and standing.why_not

@@ -89,7 +89,7 @@ class Machines:
         machines = [*self._own_machines(), *self._joined()]
         listed = {
             one.row.address: self._listed.get(one.row.address)
-            or replace(self._member_at(one.endpoint), address=one.row.address, place=one.row.place)
+            or replace(self._member_at(one.endpoint), address=one.row.address, place=one.row.place, is_attended=True)
             for one in machines
             if one.endpoint is not None
         }

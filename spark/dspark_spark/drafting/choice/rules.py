@@ -2,8 +2,8 @@
 
 A machine that comes is *tried*: it drafts alone until it is measured, and then the own drafter does, unless that is
 measured already. It is *kept* unless it is clearly slower, and then *set aside*. A kept one that turns slow is tried
-again. The own drafter is ended while a machine is kept, and started when none has been up for a while, or when a trial
-is about to fail against an old measurement.
+again. The own drafter is ended while a machine is kept, and started when the last one takes its leave, when none has
+been up for a while, or when a trial is about to fail against an old measurement.
 
 Against flapping: a kept machine may be slower than a new one, each further rejection lasts twice as long, and so does
 the time for which the own drafter stays after each further start.
@@ -17,7 +17,7 @@ It reads no clock, starts nothing and never waits. Owned by the engine thread; o
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -105,8 +105,8 @@ class Rules:
             if name != OWN:
                 self._watch(self.standings[name], -LAST_ROUNDS)
 
-    def look(self, now_s: float, up: Mapping[str, float | None]) -> bool:
-        """up: who could draft now, with the round trip in ms. Returns whether `used` has changed."""
+    def look(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
+        """Returns whether `used` has changed. up: who could draft now, with the round trip in ms. leaving: said so."""
         before = self.used, self.trial
         others = {name: self.standings.setdefault(name, Standing()) for name in up if name != OWN}
         for name, standing in self.standings.items():
@@ -120,7 +120,7 @@ class Rules:
             self.trial = next((name for name, one in others.items() if self._begins(name, one, up)), None)
         lacks_own = self.trial is not None and self._judge(self.trial, now_s, up)
         kept = frozenset(name for name, standing in others.items() if standing.verdict == "kept")
-        self._tend_own(now_s, is_needed=lacks_own, has_others=bool(kept or self.trial), is_spare=bool(kept))
+        self._tend_own(now_s, leaving, is_needed=lacks_own, has_others=bool(kept or self.trial), is_spare=bool(kept))
         if self.trial is not None:
             self.used = frozenset([OWN if lacks_own and OWN in up else self.trial])
         elif kept or self.wants_own:  # else those that have just gone are still the choice, and are missed
@@ -181,17 +181,21 @@ class Rules:
             elif not first:
                 standing.gain = round(gain.measured, 3)
 
-    def _tend_own(self, now_s: float, *, is_needed: bool, has_others: bool, is_spare: bool) -> None:
+    def _tend_own(
+        self, now_s: float, leaving: Sequence[str], *, is_needed: bool, has_others: bool, is_spare: bool
+    ) -> None:
         if has_others:
             self._up_s = now_s
+        last = None if has_others else next((name for name in leaving if name in self.used), None)
         if self.wants_own:
             if is_spare and self.trial is None and now_s - self._own_since_s >= self._stay_s:
                 self.wants_own, self._own_since_s = False, now_s
-        elif self._has_own and (is_needed or now_s - self._up_s > AWAY_S):
+        elif self._has_own and (is_needed or last or now_s - self._up_s > AWAY_S):
             was_calm = now_s - self._own_since_s >= LONGEST_STAY_S
             self._stay_s = STAY_S if was_calm else min(LONGEST_STAY_S, max(STAY_S, 2 * self._stay_s))
             self.wants_own, self._own_since_s = True, now_s
             why = f"{self.trial} may be slower" if is_needed else f"no other machine has been of use for {AWAY_S:g} s"
+            why = f"{last} is leaving" if last else why
             logger.info("the own drafter starts again, because %s", why, extra=logs.event("own_started"))
 
 

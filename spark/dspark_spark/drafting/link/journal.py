@@ -29,13 +29,13 @@ LOSSES = {
 
 
 class Journal:
-    """The log of one link."""
+    """The log of one link. is_attended: who has started or paired its worker says when that goes, and knows why."""
 
     def __init__(self, address: str, now_ns: Callable[[], int]) -> None:
         self._address, self._now_ns = address, now_ns
         self._epoch: int | None = None
         self._down_ns = self._said_ns = now_ns()
-        self._obstacle = ""
+        self._obstacle, self.is_attended = "", False
 
     def joined(self, terms: Negotiated) -> None:
         """The worker has accepted."""
@@ -92,5 +92,7 @@ class Journal:
         return (self._now_ns() - self._down_ns) / NS
 
     def _say(self, level: int, event: str, cause: str, text: str) -> None:
+        if self.is_attended and event in ("drained", "unreachable"):
+            level = logging.DEBUG
         fields = logs.event(event, worker=self._address, cause=cause)
         logger.log(level, "worker %s %s", self._address, text, extra=fields)
