@@ -69,6 +69,11 @@ def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
         libc.mallopt(_M_TRIM_THRESHOLD, _KEEP_BYTES)
 
 
+def give_buffers_back() -> None:
+    """Those that glibc has kept. A model that loads again would not fit into their holes."""
+    getattr(system.c_library(), "malloc_trim", int)(0)
+
+
 def cpu_flags() -> frozenset[str]:
     """Feature flags of the first CPU as Linux names them; empty where that is not known."""
     return frozenset(_cpu_info("flags", "Features").split())

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
+from dspark.app import cores
 from dspark.app.endpoints import Endpoint
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.llama_cpp.rpc import servers
@@ -38,6 +39,7 @@ def serve(rpc: str, endpoint: Endpoint, load: Callable[[], Spark], run: Callable
         for _ in range(3):  # as in `groups.serve`
             gc.collect()
         servers.close_all()
+        cores.give_buffers_back()
         time.sleep(AGAIN_S if is_away else AFTER_FAILURE_S)
 
 
