@@ -60,6 +60,8 @@ class Description(TargetSizes):
     """Of a loaded target whose copies can go into a file: all that their bits depend on, beside the weights."""
     cuts_anywhere: bool = False
     """Chunks and cached prefixes may end anywhere: no cut changes a row's bits, or fixed cuts would not keep them."""
+    cold_sizes: bool = False
+    """The first pass over each number of rows is slower than later ones, as behind a link."""
 
     @property
     def ring(self) -> int:

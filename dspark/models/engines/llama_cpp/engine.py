@@ -74,6 +74,7 @@ class LlamaCppEngine(ModelEngine):
                 sizes.gemma,
                 max_context=facts.max_context,
                 even_passes=not file.optional(f"{architecture}.expert_count", 0),
+                cold_sizes=bool(options.rpc),  # llama.cpp asks its servers about each new shape of a tensor
                 position_bytes=facts.position_bytes,
                 slot_bytes=(1 + self._snapshots) * facts.state_bytes,
                 saved_state_bytes=state_bytes + HEADER_BYTES * (facts.window + sizes.layers) if facts.recurrent else 0,

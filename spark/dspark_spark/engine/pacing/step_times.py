@@ -171,8 +171,12 @@ def forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], float]:
     not find its experts in the processor's cache. Where a target `replays`, drafts also cost a pass over half the rows.
     """
     cache, vocab = model.new_cache(1, PROFILED_ROWS), model.description.vocab_size
+    cold = set(range(1, PROFILED_ROWS + 1) if model.description.cold_sizes else ())
 
     def seconds(rows: int) -> float:
+        if rows in cold:  # else its time would keep drafts from being planned until the server has been idle
+            cold.remove(rows)
+            seconds(rows)
         first = sum(_profile_points(rows)[:-1])
         segment = Segment(0, 0, [text[at % len(text)] % vocab for at in range(first, first + rows)])
         started = time.perf_counter()

@@ -8,6 +8,7 @@ import sys
 import threading
 from contextlib import closing, suppress
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ from dspark.models.engines.llama_cpp.rpc import child, conduit, servers, shelf, 
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.targets.source import open_target
+from dspark_spark.engine.pacing import step_times
 from tests.llama_cpp_models import write_qwen
 from tests.processes import wait_until
 from tests.rpc_servers import BarePort, rpc_children
@@ -74,6 +76,15 @@ def test_a_pass_takes_one_round_trip_with_any_taps_and_gives_what_one_machine_do
                 counts.append(link.relay.round_trips)
             assert np.diff(counts[1:]).tolist() == [1, 1, 1]
             assert_same(found, steps(whole, taps))
+
+
+def test_the_planner_times_no_questions_about_new_shapes(file, port, monkeypatch):
+    monkeypatch.setattr(wire, "IS_RAM", 0)  # as a GPU, whose sizes are not known here
+    with closing(RelayThread(port.port)) as link:
+        link.relay.delay_ms = 1
+        timer = step_times.forward_timer(load(file, f"127.0.0.1:{link.port}"), PROMPT)
+        monkeypatch.setattr(step_times, "time", SimpleNamespace(perf_counter=lambda: link.relay.round_trips))
+        assert [timer(rows) for rows in (4, 3, 2, 1)] == [1, 1, 1, 1]
 
 
 def test_a_lost_server_is_an_error_that_names_it_and_the_next_load_sends_no_weights(file, port, monkeypatch):
