@@ -84,7 +84,7 @@ def worker_of(target, drafter, **options):
 def served(target, config=None, *, apart=False, worker=None, decoding=None, stop_below=0.0, **options):
     """At a fixed depth. apart: the drafter is a worker's, which loads its own weights. worker: this one drafts."""
     machine, pair = started(target, config, workers=0 if apart else 1, **options)
-    decoding = decoding or Decoding(draft_deadline_ms=60_000, adaptive_depth=False)
+    decoding = decoding or Decoding(draft_deadline_ms=600_000, adaptive_depth=False)
     worker = worker_of(target, pair.drafter.directory) if apart else worker
     with ExitStack() as stack:
         own = None if worker else roles.own_worker(machine, pair, Drafting(stop_below=stop_below), Remembering())

@@ -25,6 +25,8 @@ pytestmark = [
     pytest.mark.skipif(not SERVER, reason="llama-server is not named"),
     pytest.mark.usefixtures("with_llama_cpp"),
 ]
+PATIENCE_S = 1200
+"""Vulkan's software device compiles each shader for up to a minute."""
 TYPES = {"glm": "mtp", "step": "mtp", "gemma": "mtp", "eagle3": "eagle3", "dspark": "dspark", "dflash": "dflash"}
 
 
@@ -37,7 +39,7 @@ def of_llama_server(target, drafter, kind, depth, prompts, log):
     command = [SERVER, "-m", target, *(["-md", drafter] if drafter else []), *words.split()]
     with (
         log.open("w") as out,
-        httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=600) as client,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=PATIENCE_S) as client,
     ):
 
         def answer(slot):
@@ -46,8 +48,10 @@ def of_llama_server(target, drafter, kind, depth, prompts, log):
 
         server = subprocess.Popen(command, stdout=out, stderr=out)
         try:
-            wait_until(lambda: "listening on" in log.read_text(errors="replace") or server.poll() is not None)
-            wait_until(lambda: client.get("/health").is_success)
+            wait_until(
+                lambda: "listening on" in log.read_text(errors="replace") or server.poll() is not None, PATIENCE_S
+            )
+            wait_until(lambda: client.get("/health").is_success, PATIENCE_S)
             with ThreadPoolExecutor() as threads:
                 answers = list(threads.map(answer, range(len(prompts))))
         finally:
