@@ -76,7 +76,8 @@ def fit(
             held = held_taps(drafter.config, own.max_context)
             cached = cached_taps(drafter.config, own.max_context, described.saves_states) if caches else held
             wishes = replace(wishes, tap_context=(held + cached) // 2)
-        # The DSpark drafters that ship are tiny beside their targets, and so is a head that shares its matrices.
+        # The DSpark drafters that ship are tiny. A head that shares the target's matrices goes only if the plan is
+        # cramped.
         is_large = not pair.in_process.is_inside if pair.in_process else drafter.in_passes
         wishes = replace(wishes, tap_bytes=tap_bytes, drafter_may_go=not pair.is_named and is_large)
     free = free or memory.memory_for([own, *drafters], pair.engine.options.device, memories)
@@ -88,6 +89,9 @@ def fit(
             narrow = describe(pair.target.located, options)
             if (other := make_plan(narrow.engine.footprint(), free, wishes, drafters)).rank > plan.rank:
                 pair, plan = replace(pair, target=narrow), replace(other, narrows_cache=True)
+    if plan.is_cramped and pair.in_process and not pair.is_named:
+        alone = make_plan(pair.engine.footprint(), free, replace(wishes, tap_bytes=0))
+        plan = replace(alone, drops_drafter=True, narrows_cache=plan.narrows_cache) if alone.rank > plan.rank else plan
     if plan.drops_drafter and pair.has_others:
         say("only other machines will draft, because a drafter here would take memory from the target")
         return fit(replace(pair, drafts_here=False), wishes, say, workers, 0, memories, free)

@@ -161,5 +161,6 @@ def test_the_plan_counts_a_head_on_the_gpu_and_leaves_another_drafter_what_remai
     head = sum(one.n_bytes for name, one in tensors.items() if name.startswith(f"blk.{tiny.LAYERS}."))
     cache = 3 * (1024 + 96) * 2 * tiny.HEAD * 4
     assert plan("glm", 2 * MARGIN).takes.gpu - plan("glm", 2 * MARGIN, {"method": "suffix"}).takes.gpu == head + cache
+    assert [plan("glm", free).drops_drafter for free in (2 * MARGIN, 1.1 * MARGIN, MARGIN)] == [False, True, False]
     assert [plan("dspark", free).draft_layers for free in (2 * MARGIN, 1.1 * MARGIN)] == [1, 0]
     assert not plan("dspark", 1.1 * MARGIN).drops_drafter
