@@ -20,7 +20,7 @@ from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
 from dspark.models.engines.footprint import Footprint, Offload, Part
 from dspark.models.engines.llama_cpp import library
-from dspark.models.engines.llama_cpp.engine import gpus_of
+from dspark.models.engines.llama_cpp.engine import WITH_INDEXERS, gpus_of
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.native import step_library
 from dspark.targets.outline import TargetOutline
@@ -34,8 +34,6 @@ _SPARE_CELLS = 96
 """Of each slot, beyond its context: for a block, or for what `ModelContexts` allows a line of drafts."""
 _MARGINS = 0.25
 """In the target's process there is no second driver context, and only the buffers of a few layers."""
-_WITH_ONE_POSITION = ("glm5-next", "qwen4exp")
-"""Their head's cache counts as recurrent, and sequences that share rows there can no longer go back."""
 _EXPERTS = re.compile(r"blk\.(\d+)\.ffn_(up|down|gate|gate_up)_(ch|)exps")
 
 
@@ -108,7 +106,7 @@ def load(graph: Graph, target: TargetOutline, loading: Loading) -> Drafter:
     else:
         context, shares = (
             library.DraftContext(model, slots, cells, is_head=True),
-            graph.architecture not in _WITH_ONE_POSITION,
+            graph.architecture not in WITH_INDEXERS,
         )
         network = HeadNetwork(context, len(graph.blocks), shares=shares)
         drafter = MtpDrafter(network, sizes, slots, room, stop_below, 0, loading.pool)

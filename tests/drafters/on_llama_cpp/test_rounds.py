@@ -4,7 +4,7 @@ import pytest
 
 from dspark.app.settings import Decoding, RequestGroups
 from dspark.drafters.on_llama_cpp import loading
-from dspark.models.engines.llama_cpp import library
+from dspark.models.engines.llama_cpp import engine, library
 from dspark_spark.monitoring.alarm import PROPOSALS, ZeroAcceptance
 from dspark_workers.worker import Worker
 from tests.drafters.mtp.heads import Named
@@ -67,17 +67,21 @@ def test_a_window_moves_in_a_pool_that_holds_one_request_and_a_half(name, files)
     assert all(one.last.stats.target_only_steps <= 8 for one in answers)
 
 
-def test_a_cache_that_cannot_share_rows_copies_them(files, monkeypatch):
+def test_caches_that_cannot_share_rows_are_never_asked_to(files, monkeypatch):
     def drafts():
         with served(files("glm")[0]) as own:
             own.answers(letters(1, 200))
             return own.answers(letters(1, 60) + letters(2, 9), letters(1, 60) + letters(3, 9))
 
     shared, restored, restore = drafts(), [], library.DraftContext.restore
-    monkeypatch.setattr(loading, "_WITH_ONE_POSITION", ("glm4moe",))
+    monkeypatch.setattr(loading, "WITH_INDEXERS", {"glm4moe"})
+    monkeypatch.setattr(library.DraftContext, "share", None)  # it would abort
     monkeypatch.setattr(library.DraftContext, "restore", lambda *words: restored.append(restore(*words)))
     assert_alike(shared, drafts())
     assert restored
+    monkeypatch.setattr(engine, "WITH_INDEXERS", {"glm4moe"})
+    monkeypatch.setattr(library.Context, "share", None)
+    assert_alike(shared, drafts())
 
 
 @pytest.mark.parametrize("name", ["glm", "step", "gemma", "eagle3", "dspark", "dflash2"])

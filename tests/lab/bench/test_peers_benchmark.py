@@ -336,3 +336,7 @@ def test_the_first_token_is_no_keepalive_and_no_half_event() -> None:
     answer = _read(10.0, [(11.0 + at, piece) for at, piece in enumerate(pieces)])
     assert (answer.first_s, answer.total_s, answer.token_ids) == (3.0, 5.0, (97, 98))
     assert (answer.prompt_tokens, answer.completion_tokens, answer.cached_tokens) == (3, 2, 0)
+
+
+def test_a_head_in_the_models_file_needs_no_draft_model():
+    assert peer_modes(LLAMA, ["draft-mtp"], None) == {"draft-mtp": ["--spec-type", "draft-mtp"]}

@@ -37,6 +37,8 @@ WITH_HEADS = frozenset(
 """The architectures that have a graph for their MTP head."""
 _WITH_STATE = WITH_HEADS | {"gemma4", "nemotron_h"}
 """Their tap `FINAL_NORM` is the state that such a head reads, which in a few of them lies before that norm."""
+WITH_INDEXERS = frozenset({"glm5-next", "qwen4exp"})
+"""Their caches, and their heads', abort the library if a sequence is to share only some rows of another."""
 FEWEST_SNAPSHOTS, MOST_SNAPSHOTS, SNAPSHOT_BYTES = 3, 16, 256 << 20
 """Each draft of a round takes a further recurrent state in every slot. Beyond the fewest they get so much memory."""
 WINDOW_ROLLBACK = 32
@@ -56,6 +58,7 @@ class LlamaCppEngine(ModelEngine):
         file, sizes = gguf.file.container, gguf.file.sizes()
         facts = probe.facts_of(self._parts[0], file_digest(self._parts), Setup.of(options))
         architecture, template = file.required("general.architecture"), file.optional("tokenizer.chat_template", "")
+        facts = replace(facts, moves_rows=facts.moves_rows and architecture not in WITH_INDEXERS)
         self.gpus, self._snapshots = [*_remote(options), *gpus_of(options)], _snapshots(facts, options)
         self.kernels = "; ".join([library.version(), library.instructions(), *(gpu.description for gpu in self.gpus)])
         self.layout = f"keys {options.cache_type_k}, values {options.cache_type_v}, flash {options.flash_attn}"

@@ -23,6 +23,7 @@ _HARMLESS = (
     "model has unused tensor",  # an MTP head that does not draft here
     "to match the shared source cache",  # an assistant's cache is its target's
     ": sharing with layer",
+    "dummy tokens",  # a worker's copy of a drafter has no tokenizer
 )
 
 
