@@ -18,6 +18,7 @@ from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContex
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel
 from dspark.drafters.translation.drafter import TranslatingDrafter
+from dspark.drafters.translation.frames import turns_of
 from dspark.drafters.translation.view import Translator
 from dspark.drafters.translation.vocabulary import Vocabulary
 from dspark.hub import hub
@@ -84,7 +85,8 @@ class ModelSpec:
 
     def needs(self, target: TargetOutline) -> Needs:
         self.download()
-        return Needs(self.source.path, lambda name: not name.startswith((DRAFTER_PREFIX, TOWER_PREFIX)))
+        turns = turns_of(register.read_tokenizer(self.source))
+        return Needs(self.source.path, lambda name: not name.startswith((DRAFTER_PREFIX, TOWER_PREFIX)), turns=turns)
 
     def has_tokens_of(self, target: TargetOutline, tokenizer_hash: bytes) -> bool:
         """Otherwise its drafts are translated. Raises ModelConfigError where they cannot be."""
@@ -153,7 +155,7 @@ def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     own, room = engine.description, _room(engine, loading)
     with _as_drafter(location):
         tokenizer = register.read_tokenizer(engine.source)
-    translator = _translator(location, engine, tokenizer, target)
+    translator = _translator(location, engine, tokenizer, target, loading.turns)
     usual = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
     stop_below = usual if loading.stop_below is None else loading.stop_below
     model, drafted = _model(engine, loading), min(own.vocab_size, target.config.vocab_size)
@@ -199,11 +201,15 @@ def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
     ShardedModel(loading.group, _model(engine, loading), engine.description.vocab_size).follow()
 
 
-def _translator(location: Path, engine: ModelEngine, own: ChatTokenizer, target: TargetOutline) -> Translator | None:
+def _translator(
+    location: Path, engine: ModelEngine, own: ChatTokenizer, target: TargetOutline, turns: tuple[str, ...] | None
+) -> Translator | None:
     """None where both have the same tokens."""
     if (theirs := _other_tokens(location, own, target)) is None:
         return None
-    return Translator(Vocabulary(theirs, target.config.vocab_size), Vocabulary(own, engine.description.vocab_size))
+    return Translator(
+        Vocabulary(theirs, target.config.vocab_size), Vocabulary(own, engine.description.vocab_size), turns
+    )
 
 
 def _other_tokens(location: Path, own: ChatTokenizer, target: TargetOutline) -> ChatTokenizer | None:

@@ -91,12 +91,14 @@ class Needs(NamedTuple):
     """The tensors that a worker reads for a drafter, by their names in the files. Headers and tokenizers come anyway.
 
     own: the drafter's folder or GGUF on this disk, which may be the target's. is_head: a worker calls it `mtp:OWN`.
+    turns: what a draft model's chat template writes, so that the other machine need not run it.
     """
 
     own: Path
     of_own: Callable[[str], bool]
     of_target: Callable[[str], bool] = lambda name: False
     is_head: bool = False
+    turns: tuple[str, ...] = ()
 
 
 @runtime_checkable
@@ -326,6 +328,8 @@ class Loading:
     pool: int | None = None
     """For a drafter whose footprint `pools`: the contexts of all slots together have no more positions."""
     beside: Beside | None = None
+    turns: tuple[str, ...] | None = None
+    """`Needs.turns`, on a joined machine. It runs no template then, even if there are none."""
 
     @property
     def options(self) -> Options:

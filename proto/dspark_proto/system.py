@@ -487,6 +487,11 @@ def commit(memory: Memory, start: int, size: int) -> None:
         _allocate(address_of(memory) + start, size, _COMMIT)
 
 
+def trim_heap() -> None:
+    """Return what the C library has kept of freed memory. Only glibc keeps much, and only it has this call."""
+    getattr(c_library(), "malloc_trim", int)(0)
+
+
 def give_back(memory: Memory, start: int, size: int) -> None:
     """The whole pages among these bytes return to the system. In `sparse_memory` they need a new `commit`."""
     start, end = start + -start % PAGE, start + size - (start + size) % PAGE

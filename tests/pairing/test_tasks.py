@@ -143,6 +143,7 @@ def assert_matches(two, worker):
     target, drafter = worker["--target"], worker["--drafter"]
     settings = WorkerSettings("tcp://127.0.0.1:1", target, drafter, length=64, slots=1, digest_whole_files=whole)
     wanted = spec.compatibility(outline, tokenizer_hash(outline.tokenizer()))
+    settings = replace(settings, draft_turns=tuple(json.loads(worker["--draft-turns"])))
     assert build(replace(settings, dtype="packed")).parameters.compatibility == wanted
 
     def read(target, drafter):
@@ -346,14 +347,18 @@ def test_a_file_that_the_host_has_lost_is_reported(change, two, workers, packed_
     assert "if it has changed there, serve again" in two.guest.status.reason
 
 
-def test_a_guest_compiles_no_template_of_the_host(two, workers, sibling_pair, tmp_path, monkeypatch):
-    drafter = shutil.copytree(sibling_pair.drafter, tmp_path / "drafter")
-    (drafter / "tokenizer_config.json").write_text(json.dumps({"chat_template": "{{ 9 ** 9 }}"}))
-    two.serve(sibling_pair.target, {"model": str(drafter)})
+@pytest.mark.parametrize("pair", ["sibling_pair", "stranger_pair"])
+def test_a_guest_compiles_no_template_of_the_host(two, workers, pair, request, tmp_path, monkeypatch):
+    pair, template = request.getfixturevalue(pair), "{% for m in messages %}{{ 9 ** 9 }}{{ m.content }}{% endfor %}"
+    drafter = shutil.copytree(pair.drafter, tmp_path / "drafter")
+    (drafter / "tokenizer_config.json").write_text(json.dumps({"chat_template": template}))
+    (drafter / "chat_template.jinja").write_text(template)
+    two.serve(pair.target, {"model": str(drafter)})
     two.join()
     two.reach("ready")
     monkeypatch.setattr("dspark.models.text.chat_template._environment", lambda uncover: pytest.fail("compiled"))
     assert "9 ** 9" in Path(workers[0]["--drafter"], "tokenizer_config.json").read_text()
+    assert json.loads(workers[0]["--draft-turns"]) == [str(9**9)] * 3 + [""]
     assert_matches(two, workers[0])
 
 

@@ -88,6 +88,7 @@ class WorkerSettings:
     draft_block_size: int | None = None
     draft_shortlist: int | None = None
     draft_reach: int | None = None
+    draft_turns: tuple[str, ...] | None = None
     remember_answers: bool = False
     answers_folder: Path | None = None
     allow_v1: bool = False
@@ -132,6 +133,7 @@ def _loading(settings: WorkerSettings, spec: DrafterSpec) -> Loading:
         engine=settings.engine,
         engine_options=settings.engine_options,
         shortlist=settings.draft_shortlist,
+        turns=settings.draft_turns,
         pool=settings.kv_cache_tokens,
     )
 

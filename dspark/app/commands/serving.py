@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
@@ -271,6 +272,7 @@ def worker(
         ),
     ] = "tcp://127.0.0.1:7777",
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
+    draft_turns: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Run a drafter for one or more verifiers (`dspark spark`).
 
@@ -283,4 +285,5 @@ def worker(
         roles.mention_gpu(machine)
     wire = Link() if place.rank else link  # a peer's host need not have the leader's keys
     settings = roles.worker_settings(machine, drafting, wire, http, drafter, completed(listen), parent_pid, remembering)
-    groups.draft(place, machine, link.secret_file, settings)
+    turns = None if draft_turns is None else tuple(json.loads(draft_turns))
+    groups.draft(place, machine, link.secret_file, replace(settings, draft_turns=turns))

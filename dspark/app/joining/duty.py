@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import socket
 import time
@@ -155,6 +156,7 @@ class Duty:
         )
         groups = machine, drafting, Remembering(options.remember_answers)
         arguments = binding.arguments(*groups, without=Machine.TARGET_ONLY + Machine.DRAFT_ONLY)
+        arguments += ["--draft-turns", json.dumps(task.turns or ())]  # always: a template is code of the host's
         return [*arguments, "--drafter", f"{_PREFIXES[task.form]}{drafter}", *logs.child_arguments()]
 
 

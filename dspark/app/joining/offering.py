@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from dspark.app import roles
 from dspark.app.settings import Drafting, Machine, Remembering
 from dspark.errors import UserError
+from dspark_proto import system
 from dspark_proto.join.fields import PIECE, shown
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ class Offer:
             except Exception as error:  # its guests would otherwise wait for ever, without a word
                 task = task.model_copy(update={"reason": shown(" ".join(str(error).split()) or repr(error))})
                 may_pass = not isinstance(error, _NothingToDraftError)
+            system.trim_heap()  # of headers and a tokenizer, which no other thread's arena could use again
             if stop.is_set():
                 return
             if (task := task.numbered()) != self.task:
@@ -76,7 +78,7 @@ class Offer:
         from dspark.app.joining import task_files
         from dspark.drafters.kind import Portable
         from dspark.targets.outline import open_outline
-        from dspark_proto.join.task import AS_GIVEN, AS_HEAD, Task
+        from dspark_proto.join.task import AS_GIVEN, AS_HEAD, TURN_CHARACTERS, Task
 
         if pair.drafter is None:
             if not pair.speculative.enabled:
@@ -89,8 +91,9 @@ class Offer:
         needs = spec.needs(open_outline(str(path), whole))
         target, drafter = task_files.of_pair(path, needs, whole)
         files = {"target_files": tuple(target), "drafter_files": tuple(drafter)}
+        turns = {"turns": tuple(text[-TURN_CHARACTERS:] for text in needs.turns) or None}
         task = Task.model_validate(
-            dict(task) | files | {"form": AS_HEAD if needs.is_head else AS_GIVEN, "options": options}
+            dict(task) | files | turns | {"form": AS_HEAD if needs.is_head else AS_GIVEN, "options": options}
         )
         self._pieces = {
             piece.digest: (source, piece.offset, piece.size)

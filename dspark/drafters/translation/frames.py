@@ -31,12 +31,17 @@ _CALLS = {
     **dict.fromkeys(("</tool_call>", "<tool_call|>"), b"</tool_call>"),
 }
 _SYSTEM, _USER, _ANSWER, _LATER = "Qsystemq", "Quserq", "Qanswerq", "Qlaterq"
+_PLAIN = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
+"""The turns of a model without a template."""
 
 
 class Frames:
-    """marks: the target's tokens that open a frame, with their texts. start: what the drafter's texts begin with."""
+    """marks: the target's tokens that open a frame, with their texts. start: what the drafter's texts begin with.
 
-    def __init__(self, target: Vocabulary, own: Vocabulary) -> None:
+    turns: where another machine has run the drafter's template, what `turns_of` gave there.
+    """
+
+    def __init__(self, target: Vocabulary, own: Vocabulary, turns: Sequence[str] | None = None) -> None:
         self._target, self._own = target, own
         self.marks = {token: target.controls.get(token, "") for token, piece in enumerate(target.pieces) if not piece}
         self.marks |= {target.ids[text.encode()]: text for text in _THOUGHTS if text.encode() in target.ids}
@@ -44,7 +49,12 @@ class Frames:
         self._thinks = "<think>" in own.tokenizer.template_source
         probe = own.tokenizer.encode("a", add_special=True)
         self.start = tuple(probe[:1]) if probe[0] in own.controls else ()
-        self._turns = {place: self._encoded(text, *place) for place, text in _turns(own.tokenizer).items()}
+        instructs, head, asks, answers = turns_of(own.tokenizer) if turns is None else turns or _PLAIN
+        texts = {
+            **{("system", True): instructs, ("user", True): head, ("assistant", True): head + answers},
+            **{("system", False): asks, ("user", False): asks, ("assistant", False): answers},
+        }
+        self._turns = {place: self._encoded(text, *place) for place, text in texts.items()}
 
     def goes_on(self, frame: Sequence[int], token: int) -> bool:
         """Whether this token belongs to the frame: a mark, white space, or the name of a role or channel."""
@@ -100,20 +110,17 @@ def _role(parts: Sequence[tuple[str, bytes]]) -> str | None:
     return None
 
 
-def _turns(tokenizer: ChatTokenizer) -> dict[tuple[str, bool], str]:
-    """What a template writes before a message, by its role and whether it is the first."""
+def turns_of(tokenizer: ChatTokenizer) -> tuple[str, str, str, str]:
+    """What a template writes before a system's message, the first question, a later one, and an answer."""
     system, user, answer, later = (
         {"role": role, "content": text}
         for role, text in (("system", _SYSTEM), ("user", _USER), ("assistant", _ANSWER), ("user", _LATER))
     )
-    head, asks, answers = "User: ", "\n\nUser: ", "\n\nAssistant:"  # for a model without a template
+    _, head, asks, answers = _PLAIN
     with suppress(ChatTemplateError, ValueError):
         text = tokenizer.apply_chat_template([user, answer, later])
         head, _, asks, answers = re.split(f"{_USER}|{_ANSWER}|{_LATER}", text)
     instructs = head
     with suppress(ChatTemplateError, ValueError):
         instructs, _ = tokenizer.apply_chat_template([system, user]).split(_SYSTEM)
-    return {
-        **{("system", True): instructs, ("user", True): head, ("assistant", True): head + answers},
-        **{("system", False): asks, ("user", False): asks, ("assistant", False): answers},
-    }
+    return instructs, head, asks, answers

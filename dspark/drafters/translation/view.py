@@ -28,8 +28,8 @@ class Word(NamedTuple):
 class Translator:
     """What all slots share."""
 
-    def __init__(self, target: Vocabulary, own: Vocabulary) -> None:
-        self.target, self.own, self.frames = target, own, Frames(target, own)
+    def __init__(self, target: Vocabulary, own: Vocabulary, turns: Sequence[str] | None = None) -> None:
+        self.target, self.own, self.frames = target, own, Frames(target, own, turns)
 
     def words(self, word: Word, tokens: Iterable[int]) -> Iterator[Word]:
         """The words of an unfinished word and the tokens after it. The last is unfinished."""

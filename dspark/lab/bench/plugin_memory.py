@@ -6,7 +6,6 @@ process. That worker's drafter has the taps and the window of V4.1's, and is sma
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import json
 import math
@@ -34,6 +33,7 @@ from dspark.random_models.random_v4 import FLASH_V41
 from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.outline import open_outline
 from dspark.training.export import write_checkpoint
+from dspark_proto import system
 from dspark_spark.drafting.connect import connect
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm.batch_drafter import BatchDrafter
@@ -151,7 +151,7 @@ def _trim() -> None:
     """Else the plugin would fill, uncounted, what the writing of the models has freed."""
     gc.collect()
     if sys.platform == "linux":
-        getattr(ctypes.CDLL(None), "malloc_trim", int)(0)
+        system.trim_heap()
 
 
 def _private_bytes() -> int:

@@ -24,6 +24,7 @@ PIECES_MAX: Final = 8192
 FILES_MAX: Final = 256
 FILE_BYTES_MAX: Final = 1 << 40
 DESCRIPTION_BYTES_MAX: Final = 1 << 26
+TURN_CHARACTERS: Final = 2048
 DESCRIPTIONS: Final = (
     "config.json",
     "generation_config.json",
@@ -94,6 +95,9 @@ def _of_one_model(files: tuple[File, ...]) -> tuple[File, ...]:
 Files = Annotated[tuple[File, ...], Field(max_length=FILES_MAX), AfterValidator(_of_one_model)]
 
 
+Turn = Annotated[str, Field(max_length=TURN_CHARACTERS)]
+
+
 class Options(Part):
     """Each has the name and the meaning of an option of `dspark worker`. None is the drafter's own."""
 
@@ -113,6 +117,7 @@ class Task(Part):
 
     target_files: none if there is nothing to draft, for the `reason`. drafter_files: none if the drafter lies in the
     target's. form: whether those files are the drafter, or a model with an MTP head; a later release may add others.
+    turns: what a draft model's chat template writes, since a guest runs no template.
     """
 
     number: Count
@@ -122,6 +127,7 @@ class Task(Part):
     drafter_files: Files = ()
     form: Name = AS_GIVEN
     options: Options = Options()
+    turns: tuple[Turn, Turn, Turn, Turn] | None = None
 
     @model_validator(mode="after")
     def _has_few_pieces(self) -> Self:
