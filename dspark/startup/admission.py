@@ -42,4 +42,6 @@ def _remedy(engine: ModelEngine, room: float) -> str:
             other = register.choose(engine.source, replace(engine.options, **{name: value}))  # type: ignore[arg-type]
             if (needed := other.weight_bytes()) <= room:
                 return f"give --{name} {value} ({needed / 1e9:,.1f} GB), or take a smaller model"
+    if engine.source.path.is_file() and engine.options.ranks == 1 and not engine.footprint().on_gpu:
+        return "take a smaller model, or borrow another machine's memory with `dspark serve --invite`"
     return "take a smaller model, or spread it over more machines or GPUs with --tensor-parallel-size"
