@@ -44,7 +44,7 @@ def rarely(*row):
         rarely("qwen3.6-35b-a3b", "24G", "24G", 65536),
         rarely("gemma-4-31b", "24G", "24G", 32768),
         rarely("gemma-4-26b-a4b", "24G", "24G", 32768),
-        rarely("qwen3.5-9b", "24G", "8G", 32768),
+        rarely("qwen3.5-9b", "24G", "8G", 24576),
         rarely("qwen3.5-9b", "8G", "shared", 16384),
         rarely("gemma-4-31b", "22G", "shared", 16384),
         rarely("qwen3.8-27b", "22G", "shared", 32768),
