@@ -1,12 +1,13 @@
 """Tests of the usual suite on Windows' Python: those of its path that need neither torch nor a shell."""
 
 import re
+import zipfile
 
 import pytest
 
 from dspark.random_models.tiny_pair import write_target
 from tests.link_keys import make_keys
-from tests.windows.sources import EVERYWHERE
+from tests.windows.sources import EVERYWHERE, ROOT
 
 FILES = {
     "system": ["process/test_system.py", "app/test_ports.py"],
@@ -41,6 +42,18 @@ def test_quick_tests_pass(wine, name):
     chosen = ("-k", " and ".join(f"not {words}" for words in LEFT_OUT))
     said = wine.run("-m", "pytest", *chosen, "--tb=short", "--basetemp", wine.home / "temp", *files, **made)
     assert " passed" in said
+
+
+def test_the_build_asks_for_zig_and_packs_what_that_writes(wine):
+    """zig is a script here: the real one has built for Windows, but never on it."""
+    (folder := wine.home / "build").mkdir()
+    (folder / "ziglang.py").write_text("import sys; open(sys.argv[-1], 'w').write(ascii(sys.argv))")
+    hooks = "import _winapi, backend; del _winapi.CopyFile2; "  # Wine 8 lacks it
+    hooks += "print(backend.get_requires_for_build_wheel()); backend.build_wheel('build')"
+    paths = {"PYTHONPATH": f"{wine.path(folder)};{wine.path(ROOT / 'cpu')}", "PYTHONDONTWRITEBYTECODE": "1"}
+    assert "['ziglang==" in wine.run("-c", hooks, **paths)
+    with zipfile.ZipFile(*folder.glob("dspark_cpu-*-win_amd64.whl")) as wheel:
+        assert b"'x86_64-windows-gnu'" in wheel.read("dspark/native/_step.cp312-win_amd64.pyd")
 
 
 def test_every_module_of_the_path_imports(wine):
