@@ -177,8 +177,9 @@ def serve_rpc(endpoint: str, on: Sequence[Device], threads: int) -> None:
 
 
 def _load(
-    path: Path, *, in_huge_pages: bool = False, show: Callable[[float], None] | None = None, **fields: Any
+    path: Path, *, in_huge_pages: bool = False, show: Callable[[float], bool] | None = None, **fields: Any
 ) -> Any:
+    """show: takes the share that is done, and says whether to go on."""
     params, before = _api().llama_model_default_params(), huge_pages.large_allocations() if in_huge_pages else None
 
     def goes_on(share: float, _: object) -> bool:
@@ -187,9 +188,7 @@ def _load(
         if before is not None:
             huge_pages.prefer(huge_pages.large_allocations() - before)
             before = None
-        if show is not None:
-            show(share)
-        return not interrupted.is_set()
+        return (show is None or show(share)) and not interrupted.is_set()
 
     for name, value in {**fields, "progress_callback": _api().llama_progress_callback(goes_on)}.items():
         setattr(params, name, value)

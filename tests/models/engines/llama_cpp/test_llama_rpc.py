@@ -6,11 +6,12 @@ import socket
 import subprocess
 import sys
 import threading
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
+import psutil
 import pytest
 
 from dspark.errors import GroupBrokenError
@@ -106,6 +107,37 @@ def test_a_lost_server_is_an_error_that_names_it_and_the_next_load_sends_no_weig
     assert (len(heard), servers.conduit(port.address).sent_bytes) == (1, 0)
     assert sent > os.path.getsize(file) / 2
     assert_same(steps(again, ()), expected)
+
+
+def test_a_load_ends_with_its_server_and_reads_no_further_weights(file, port, monkeypatch):
+    shares, loading = [], servers.loading
+
+    @contextmanager
+    def losing(conduits):
+        with loading(conduits) as show:
+            yield lambda share: shares.append(share) or conduits[0].close() or show(share)
+
+    monkeypatch.setattr(servers, "loading", losing)
+    with pytest.raises(GroupBrokenError, match=port.address):
+        load(file, port.address)
+    assert shares == [0]
+
+
+def test_a_new_stream_ends_a_server_that_hangs_in_a_request(port):
+    with connected_to(port.address) as first:
+        client = Channel(first)
+        client.ask(Command.HELLO, bytes(24))
+        (stuck,) = rpc_children()
+        stuck.suspend()
+        try:
+            client.request(Command.DEVICES)
+            client.flush()
+            with connected_to(port.address) as second:
+                assert Channel(second).ask(Command.HELLO, bytes(24))[0] == wire.VERSION[0]
+            assert not stuck.is_running()
+        finally:
+            with suppress(psutil.NoSuchProcess):
+                stuck.kill()
 
 
 class Scripted:

@@ -46,7 +46,8 @@ class Lender:
 
     def __init__(self, lending: Lending) -> None:
         self._lending = lending
-        self._last: tuple[socket.socket, threading.Thread] | None = None
+        self._last: tuple[list[socket.socket], threading.Thread] | None = None
+        """The stream, and then the connection to its server too, which may hang in a pass."""
 
     def connect(self) -> socket.socket:
         """The other end of a new stream, at once."""
@@ -55,8 +56,9 @@ class Lender:
         return near
 
     def take(self, stream: socket.socket) -> None:
-        thread = threading.Thread(target=self._serve, args=(stream, self._hang_up()), name="dspark-lend", daemon=True)
-        self._last = stream, thread
+        ends = [stream]
+        thread = threading.Thread(target=self._serve, args=(ends, self._hang_up()), name="dspark-lend", daemon=True)
+        self._last = ends, thread
         thread.start()
 
     def close(self) -> None:
@@ -67,16 +69,18 @@ class Lender:
     def _hang_up(self) -> threading.Thread | None:
         if self._last is None:
             return None
-        with suppress(OSError):
-            self._last[0].shutdown(socket.SHUT_RDWR)
+        for end in self._last[0]:
+            with suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
         return self._last[1]
 
-    def _serve(self, stream: socket.socket, before: threading.Thread | None) -> None:
-        with stream:
+    def _serve(self, ends: list[socket.socket], before: threading.Thread | None) -> None:
+        with ends[0] as stream:
             if before is not None:  # its memory would count as taken
                 before.join()
             try:
                 with _server(self._lending) as (connected, is_ram):
+                    ends.append(connected)
                     logger.info("lending this machine's %s", "memory" if is_ram else "GPU")
                     _Passage(Channel(stream), Channel(connected), is_ram, self._shelf()).run()
             except OSError as error:
@@ -152,7 +156,7 @@ class _Passage:
         """A server that dies between passes ends the stream at once."""
         while not (ready := wire.readable(self._host.socket, self._server.socket)):
             pass
-        if self._server.socket in ready:
+        if self._host.socket not in ready:
             raise OSError("llama.cpp's RPC server has ended")
         return bool(self._host.socket.recv(1, socket.MSG_PEEK))
 

@@ -76,6 +76,11 @@ def _connect(name: str) -> Conduit:
         ) from None
 
 
+def working() -> list[str]:
+    with _lock:
+        return [name for name, one in _conduits.items() if not one.lost]
+
+
 def close_all(but: Collection[str] = ()) -> None:
     """Also those that are not lost: a server counts its client's graphs, so a new client needs a new connection."""
     with _lock:
@@ -84,8 +89,8 @@ def close_all(but: Collection[str] = ()) -> None:
 
 
 @contextmanager
-def loading(conduits: Sequence[Conduit]) -> Iterator[Callable[[float], None]]:
-    """While a model's weights go to them. It yields what takes the share that is done. Raises GroupBrokenError."""
+def loading(conduits: Sequence[Conduit]) -> Iterator[Callable[[float], bool]]:
+    """While a model's weights go to them. It yields the `show` of a load. Raises GroupBrokenError."""
     from rich import progress
     from rich.console import Console
 
@@ -94,11 +99,16 @@ def loading(conduits: Sequence[Conduit]) -> Iterator[Callable[[float], None]]:
     counts = progress.TaskProgressColumn(), progress.TimeRemainingColumn()
     bar = progress.Progress(*columns, *counts, console=console, transient=True, disable=not console.is_terminal)
     task = bar.add_task(f"weights for {' and '.join(one.name for one in conduits)}", total=1)
+
+    def show(share: float) -> bool:
+        bar.update(task, completed=share)
+        return not any(one.lost for one in conduits)
+
     for one in conduits:
         one.is_loading = True
     try:
         with bar:
-            yield lambda share: bar.update(task, completed=share)
+            yield show
     finally:
         for one in conduits:
             one.is_loading = False
