@@ -26,21 +26,44 @@ AGAIN_S, AFTER_FAILURE_S = 0.5, 15.0
 def serve(rpc: str, endpoint: Endpoint, load: Callable[[], Spark], run: Callable[[Spark, Endpoint], None]) -> None:
     """As `groups.serve`. What ends the first load ends the command; later ones are tried until they succeed."""
     stand_in = StandIn(endpoint.sockets, restarts=True, origins=endpoint.http.allowed_origins or (), what="the model")
+    names = servers.names(rpc)
     while True:
+        _wait_for(names, stand_in)
         try:
-            _serve_epoch(servers.names(rpc), endpoint, load, run, stand_in)
+            _serve_epoch(names, endpoint, load, run, stand_in)
             return
         except (GroupBrokenError, UserError) as error:
             if not stand_in.is_serving:
                 raise
-            is_away = isinstance(error, GroupBrokenError | servers.AwayError)
-            if not isinstance(error, servers.AwayError):  # only its text: a traceback would keep the weights
-                logger.error("%s; answering 503, and trying again", str(error), extra=logs.event("rpc_lost"))
+            pause_s = AGAIN_S if isinstance(error, GroupBrokenError) else AFTER_FAILURE_S
+            _report(str(error), stand_in)  # only its text: a traceback would keep the weights
         for _ in range(3):  # as in `groups.serve`
             gc.collect()
         servers.close_all()
         cores.give_buffers_back()
-        time.sleep(AGAIN_S if is_away else AFTER_FAILURE_S)
+        time.sleep(pause_s)
+
+
+def _wait_for(names: list[str], stand_in: StandIn) -> None:
+    """Also before the first load: a download of hours may lie between the plan and that."""
+    while True:
+        servers.close_all(but=servers.working())
+        try:
+            for name in names:
+                servers.conduit(name)
+            return
+        except servers.AwayError as error:
+            if str(error) != stand_in.reason:
+                _report(str(error), stand_in)
+        time.sleep(AGAIN_S)
+
+
+def _report(reason: str, stand_in: StandIn) -> None:
+    logger.error("%s; answering 503, and trying again", reason, extra=logs.event("rpc_lost"))
+    if stand_in.is_serving:
+        stand_in.reason = reason
+    else:
+        stand_in.start(reason)
 
 
 def _serve_epoch(

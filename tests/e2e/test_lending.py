@@ -123,7 +123,7 @@ def test_a_model_beyond_the_memory_limit_is_spread_and_outlasts_its_lender(hosts
     server.wait_for("(answering 503)")
     refused = hosts.ask(max_tokens=4)
     assert (refused.status_code, hosts.ask("/ready").status_code, hosts.ask("/health").status_code) == (503, 503, 200)
-    assert "the lender second is lost" in refused.json()["error"]["message"]
+    assert "is down: the lender second " in refused.json()["error"]["message"]
 
     hosts.run(hosts.second, "join", "--lend")
     wait_until(lambda: sum(line.startswith("ready: ") for line in server.lines) == 2, 120)

@@ -27,7 +27,7 @@ class StandIn:
         origins: Iterable[str] = (),
         what: str = "the group of ranks",
     ) -> None:
-        self._sockets, self.restarts, self._reason, self._what = sockets, restarts, "", what
+        self._sockets, self.restarts, self.reason, self._what = sockets, restarts, "", what
         self._thread: threading.Thread | None = None
         self.is_serving = False
         self._app: ASGIApp = self._answer
@@ -35,7 +35,7 @@ class StandIn:
             self._app = OriginHeaders(Preflights(self._answer, allowed), allowed)
 
     def start(self, reason: str) -> None:
-        self._reason, self.is_serving = reason, True
+        self.reason, self.is_serving = reason, True
         server = make_server(self._app, "", 0, drain_s=0.1, is_alive=lambda: self.is_serving)
         self._thread = threading.Thread(target=server.run, args=([one.dup() for one in self._sockets],), daemon=True)
         self._thread.start()
@@ -46,7 +46,7 @@ class StandIn:
             self._thread.join()
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        error = unavailable(f"{self._what} is down: {self._reason}", "group_down", 1)
+        error = unavailable(f"{self._what} is down: {self.reason}", "group_down", 1)
         response = error.response()
         if scope["path"] == "/ready":
             facts = {"worker": "down", "worker_error": error.body.error.message}
