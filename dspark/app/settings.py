@@ -474,8 +474,8 @@ class Joining:
         Option(
             min=0,
             max=15,
-            help="Wait for so many machines with `dspark join --lend`, and spread the model over them even if it fits "
-            "here. Those of `dspark spark` have its --secret-file in place of a pairing.",
+            help="Wait for so many machines with `dspark join --lend`, and spread the model over them unless this "
+            "machine's GPUs hold it. Those of `dspark spark` have its --secret-file in place of a pairing.",
         ),
     ] = 0
 

@@ -95,6 +95,10 @@ class Host:
         """For all guests, now and when they come."""
         self._loop.call(self._door.set_task, task)
 
+    def excuse(self, key: bytes, reason: str) -> None:
+        """In place of later tasks, this guest is told why it has nothing to draft."""
+        self._loop.call(self._door.excused.update, {key: reason})
+
     def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]
     ) -> None:
@@ -132,6 +136,7 @@ class _Door:
         self._invitation: Invitation | None = None
         self._arriving: Party | None = None
         self.task: Task | None = None
+        self.excused: dict[bytes, str] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
@@ -278,8 +283,7 @@ class _Door:
                 with suppress(UserError):  # the next start then only does not wait for a lender
                     self._store.update(self._pairings[key].model_copy(update={"offers": message.services}))
             logger.info("%s has joined from %s", name, address, extra=logs.event("guest_joined", guest=name))
-            if self.task is not None:
-                self._links[key][1].session.tell(self.task)
+            self._tell_task(key)
         elif isinstance(message, Status):
             self._states[key] = replace(self._states[key], status=message)
         self._show()
@@ -305,8 +309,14 @@ class _Door:
 
     def set_task(self, task: Task) -> None:
         self.task = task
-        for _, link in self._links.values():
-            link.session.tell(task)
+        for key in self._links:
+            self._tell_task(key)
+
+    def _tell_task(self, key: bytes) -> None:
+        if (task := self.task) is not None:
+            if reason := self.excused.get(key):
+                task = Task(number=0, target=task.target, reason=reason).numbered()
+            self._links[key][1].session.tell(task)
 
     async def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]

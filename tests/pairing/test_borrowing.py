@@ -10,12 +10,13 @@ from dspark.app.joining import borrowing, lending
 from dspark.app.settings import Joining, Lend, Machine, Ranks
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO_LAYERS
-from dspark.models.engines.llama_cpp.rpc import servers
+from dspark.models.engines.llama_cpp.rpc import servers, wire
 from dspark.pairing.guest import Linked
 from dspark.random_models.tiny_gguf import write_gguf
-from dspark.startup import memory
+from dspark.startup import memory, spread
 from dspark.startup.plan import GIB
 from dspark_proto.join.messages import MEMORY
+from dspark_proto.join.task import Task
 from tests.pairing.conftest import until
 
 
@@ -51,6 +52,31 @@ def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
             spread_over = described(host)
             servers.close_all()
             assert (spread_over.rpc, spread_over.n_gpu_layers) == (host.guests[0].name, 5)
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_a_lent_gpu_gets_no_drafter_and_the_first_machine_says_what_it_does(machines, tmp_path, monkeypatch):
+    machine = Machine(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, slots=0, n_gpu_layers=AUTO_LAYERS)
+    said, divisions = [], iter([None, [0], [3]])
+    monkeypatch.setattr(wire, "IS_RAM", 0)  # as a GPU
+    monkeypatch.setattr(servers, "lenders", {})
+    monkeypatch.setattr(spread, "divide", lambda *_: next(divisions))
+    monkeypatch.setattr(borrowing, "say", said.append)
+    monkeypatch.setattr(borrowing, "AGAIN_S", 0)
+    with lending.services(Lend(lend=True), machine) as services:
+        host, lender = machines.paired(guest_services=services)
+        name, arguments = host.guests[0].name, (machine, placement.place(Ranks()), host, Joining(lenders=1))
+        assert borrowing.describe(*arguments)[0].rpc == ""
+        assert borrowing.describe(*arguments)[0].rpc == name
+        servers.close_all()
+        host.set_task(Task(number=5, target="model", form="own"))
+        told = [lender.next(Task)]
+        lender.guest.close()
+        told.append(machines.join(services=services).next(Task))
+    assert [(task.form != "own", "this machine's GPU" in task.reason) for task in told] == [(True, True)] * 2
+    for words in ("`dspark join --lend --device cpu`", "no lender is used", f"{name} can read and change the texts"):
+        assert sum(words in line for line in said) == 1
 
 
 def test_options_of_lending_that_cannot_be_had_name_the_remedy(tmp_path, monkeypatch):
