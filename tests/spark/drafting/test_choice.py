@@ -2,6 +2,7 @@
 
 import logging
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,7 +10,7 @@ from dspark_spark.drafting.choice import rules
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.choice.machines import Joined, Machines
 from dspark_spark.drafting.draft_pool import DraftPool
-from dspark_spark.drafting.leases import WorkerStatus
+from dspark_spark.drafting.leases import WorkerStatus, WorkerTotals
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
@@ -113,6 +114,19 @@ def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_own_drafter(parts, 
     assert laptop.note.startswith("It is not used, because with it answers were only 0.0")
     served.rig.finish(*readers)
     assert [reader.ids for reader in readers] == alone
+
+
+def test_a_trial_ends_although_each_lost_round_shares_its_turn_with_the_own_drafter():
+    choice, up = DrafterChoice(has_own=True, in_passes=False), {rules.OWN: None, "laptop": None}
+    answered = SimpleNamespace(worker=WorkerTotals("own", "own"), steps=2, asked_ns=None)
+    unanswered = SimpleNamespace(worker=WorkerTotals("laptop"), steps=1, asked_ns=1)
+    choice.rules.look(0.0, up)
+    for _ in range(rules.ROUNDS):
+        assert choice.rules.trial == "laptop"
+        choice.timed([answered], 0.001, 0.01, 4, is_lost=False)
+        choice.timed([answered, unanswered], 0.3, 0.01, 4, is_lost=True)
+        choice.rules.look(0.0, up)
+    assert (choice.rules.standings["laptop"].verdict, choice.rules.used) == ("aside", {rules.OWN})
 
 
 def test_after_a_farewell_the_own_drafter_starts_at_once_and_each_event_has_one_line(parts, monkeypatch, caplog):

@@ -40,6 +40,8 @@ class DrafterChoice:
 
     def timed(self, asked: Sequence[DraftLease], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
         """See `Rules.timed`. A request's first round at a worker also waits for its text to be taken in."""
+        if is_lost:  # the wait is theirs alone, or one that the own drafter stands in for would never be measured
+            asked = [lease for lease in asked if lease.asked_ns is not None] or asked
         if is_lost or all(lease.steps > 1 for lease in asked):
             drafters = {_name(lease.worker) for lease in asked if lease.worker is not None}
             self.rules.timed(drafters, wait_s, target_s, depth, is_lost=is_lost)
