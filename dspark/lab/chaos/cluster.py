@@ -14,7 +14,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -110,7 +110,8 @@ def running(
         workers_file = report / "workers.txt"
         _write_workers(workers_file, pair, links)
         say("starting the endpoint")
-        endpoint = _start_endpoint(pair, workers_file, slots, report, stack)
+        listed = {"--workers-file": workers_file} if pair.drafters else {}
+        endpoint = start_endpoint("spark", pair, listed, slots, report, stack)
         for link in links:
             link.worker.wait_ready()
         url = endpoint.wait_ready().split()[0]
@@ -137,38 +138,47 @@ def _worker_command(pair: Pair, address: str, http_port: int, slots: int) -> lis
         "--target": pair.target,
         "--drafter": pair.drafters[0],
         "--slots": slots,
-        **_common(pair),
+        **common_options(pair),
         "--work-ahead": "on",
         "--http-port": http_port,
         "--parent-pid": os.getpid(),
     }
-    return _command("worker", options)
+    return command_of("worker", options)
 
 
-def _start_endpoint(pair: Pair, workers_file: Path, slots: int, report: Path, stack: ExitStack) -> Child:
+def start_endpoint(
+    role: str,
+    pair: Pair,
+    others: Mapping[str, object],
+    slots: int,
+    report: Path,
+    stack: ExitStack,
+    environment: Mapping[str, str] | None = None,
+) -> Child:
+    """others: the options that say where other machines are."""
     model = {"model": str(pair.drafters[0])} if pair.drafters else {}
     options: dict[str, object] = {
-        **({"--workers-file": workers_file} if pair.drafters else {}),
+        **others,
         "--target": pair.target,
         "--port": 0,
         "--slots": slots,
         "--prefix-cache-gib": 0.002,  # a larger memory would fill so slowly that it looked like a leak
-        **_common(pair),
+        **common_options(pair),
         "--draft-deadline-ms": pair.draft_deadline_ms,
         "--speculative-config": json.dumps({"method": pair.method, **model}),
     }
-    command = [*_command("spark", options), *pair.options, *([] if pair.copy else ["--no-copy"])]
-    endpoint = Child("endpoint", command, "ready: ", report / "endpoint.log")
+    command = [*command_of(role, options), *pair.options, *([] if pair.copy else ["--no-copy"])]
+    endpoint = Child("endpoint", command, "ready: ", report / "endpoint.log", environment=environment)
     stack.callback(endpoint.stop)
     endpoint.start()
     return endpoint
 
 
-def _common(pair: Pair) -> dict[str, object]:
+def common_options(pair: Pair) -> dict[str, object]:
     """One thread each: there are more processes than cores. The law of the tokens is computed in this dtype."""
     return {"--dtype": checked_dtype(), "--threads": 1, "--max-context": pair.context}
 
 
-def _command(role: str, options: dict[str, object]) -> list[str]:
-    module = "dspark.lab.chaos.endpoint" if role == "spark" else "dspark.cli"
+def command_of(role: str, options: dict[str, object]) -> list[str]:
+    module = "dspark.lab.chaos.endpoint" if role in ("spark", "serve") else "dspark.cli"
     return [sys.executable, "-P", "-m", module, role, *(str(part) for option in options.items() for part in option)]

@@ -11,6 +11,7 @@ happened before it; nothing is signalled but this run's children.
 from __future__ import annotations
 
 import signal
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -66,6 +67,11 @@ class Fault(ABC):
     def links(self) -> list[Link]:
         """In the order of their numbers, so that two faults never wait for each other."""
         return [self.link]
+
+    @property
+    def locks(self) -> list[threading.Lock]:
+        """Held from before `prepare` until it is healed."""
+        return [link.lock for link in self.links]
 
     def prepare(self) -> None:
         """Note the endpoint's counters for `noticed`; some kinds wait until they can hit something."""
@@ -132,7 +138,7 @@ def _was_killed(child: Child) -> Evidence:
     return {"status": status}
 
 
-def _start_again(child: Child) -> None:
+def start_again(child: Child) -> None:
     """A successor on the same port, when the process has ended."""
     if child.ended(0) is not None:
         child.start()
@@ -151,7 +157,7 @@ class KillWorker(Fault):
         return {**_was_killed(self.link.worker), "state": _leaves_up(self.cluster, self.link)}
 
     def heal(self) -> None:
-        _start_again(self.link.worker)
+        start_again(self.link.worker)
 
 
 class Takeover(KillWorker):
@@ -419,7 +425,7 @@ class Drain(Fault):
         return {"status": status, "state": _leaves_up(self.cluster, self.link)}
 
     def heal(self) -> None:
-        _start_again(self.link.worker)
+        start_again(self.link.worker)
 
 
 class Swap(Fault):
@@ -457,7 +463,7 @@ class Swap(Fault):
 
     def heal(self) -> None:
         for link in self.links:
-            _start_again(link.worker)
+            start_again(link.worker)
         self.cluster.list_workers({link.number for link in self.cluster.links})
 
 

@@ -30,6 +30,8 @@ COPIED = {
 """The part of those drafts that no worker made."""
 GUESSES = {"ahead_hits": "worker_ahead_hits_total", "ahead_misses": "worker_ahead_misses_total"}
 """The same for workers that work ahead. They do so only while they hold few requests, so one of each is enough."""
+CHANGES = ("changes_to_own", "changes_to_joined", "moved_requests", "accepted_from_own", "accepted_from_joined")
+"""Of a run with a joined machine. The faults decide who drafts how long, so here too one of each is enough."""
 ONE_IN = 50
 """A run shows nothing unless each other count has grown by one for so many tokens that were answered."""
 
@@ -177,7 +179,7 @@ def _judge_whole(findings: Findings, verdict: Verdict) -> None:
         verdict.problems.append("nothing that was answered had been drafted: the run shows nothing")
     tokens = sum(len(answer.ids) for answer in findings.answers)
     for name, count in findings.exercised.items():
-        if count == 0 if name in GUESSES else count * ONE_IN < tokens:
+        if count == 0 if name in (*GUESSES, *CHANGES) else count * ONE_IN < tokens:
             verdict.problems.append(
                 f"{name}: only {count} for {tokens} tokens that were answered: the run shows little"
             )

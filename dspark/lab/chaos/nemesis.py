@@ -71,8 +71,8 @@ class Nemesis:
             return
         fault = self._make(planned)
         with ExitStack() as stack:
-            for link in fault.links:
-                stack.enter_context(link.lock)
+            for lock in fault.locks:
+                stack.enter_context(lock)
             if self._over.is_set():
                 return
             record = Injected(planned)

@@ -3,6 +3,7 @@
 ``mixed`` is chaos proper. ``takeover`` kills one worker after another under streams alone and measures how long the
 affected requests go without drafts; ``swap`` replaces every worker by another checkpoint version under load.
 ``endurance`` never ends the first worker, so that it lives as long as the endpoint and a slow leak has time to show.
+``joined`` has other processes (`joined_cluster`), and faults that make the drafter change.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from dspark.lab.chaos.faults import FAULTS, Disconnect, Drain, KillAll, KillWorker, Swap, SwapOne, Takeover
+from dspark.lab.chaos.joined_faults import JOINED_FAULTS
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.schedule import Planned, plan
 
 LEAD_S, APART_S, KILLS = 5.0, 20.0, 3
-ENDURANCE = "endurance"
+ENDURANCE, JOINED = "endurance", "joined"
 
 
 @dataclass(frozen=True)
@@ -64,4 +66,15 @@ def swap(_links: int, _seconds: float, _every_s: float, seed: int) -> Program:
     return Program(faults, Mix(leave=0.0), None)
 
 
-PROGRAMS: Mapping[str, Make] = {"mixed": mixed, "takeover": takeover, "swap": swap, ENDURANCE: endurance}
+def joined(_links: int, seconds: float, every_s: float, seed: int) -> Program:
+    """One fault at a time, since each needs both drafters."""
+    return Program(plan(list(JOINED_FAULTS), 1, seconds, every_s, seed), Mix(), seconds)
+
+
+PROGRAMS: Mapping[str, Make] = {
+    "mixed": mixed,
+    "takeover": takeover,
+    "swap": swap,
+    ENDURANCE: endurance,
+    JOINED: joined,
+}

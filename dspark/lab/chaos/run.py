@@ -29,13 +29,15 @@ from dspark.lab.chaos.cluster import Cluster, Link, running
 from dspark.lab.chaos.faults import FAULTS, Fault
 from dspark.lab.chaos.folder import HISTORY, PLOT, RESULT, plot, with_endurance
 from dspark.lab.chaos.history import History
+from dspark.lab.chaos.joined_cluster import JoinedCluster, running_joined
+from dspark.lab.chaos.joined_faults import JOINED_FAULTS
 from dspark.lab.chaos.judge import GUESSES, Findings, Reference, exercised, judge
 from dspark.lab.chaos.law import Law, exact_law, judge_law
 from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.memory import SHORTEST_S, WARM_UP_S
 from dspark.lab.chaos.nemesis import Injected, Nemesis
 from dspark.lab.chaos.pairs import COPIES, DRAFT_MODEL, DSPARK, PAIRS
-from dspark.lab.chaos.programs import ENDURANCE, LEAD_S, PROGRAMS, Program
+from dspark.lab.chaos.programs import ENDURANCE, JOINED, LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
@@ -48,10 +50,10 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True)
 class Options:
-    """What to run. seconds and fault_every_s hold for mixed and endurance. deadline_s: of one request, from its start.
+    """What to run. seconds and fault_every_s hold for mixed, endurance and joined.
 
     report: directory for history, result and the logs of all processes. method: the source of drafts.
-    pause_s: the mean of a client's pauses between requests.
+    deadline_s: of one request, from its start. pause_s: the mean of a client's pauses between requests.
 
     Raises UserError for a program that needs workers, where the method has none.
     """
@@ -103,6 +105,8 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
     """The result object; it is also in the report directory. Raises UserError when the processes do not come up."""
     if options.method == COPIES:
         options = replace(options, workers=0)
+    elif options.program == JOINED:
+        options = replace(options, workers=1)
     options.report.mkdir(parents=True, exist_ok=True)
     program = PROGRAMS[options.program](options.workers, options.seconds, options.fault_every_s, options.seed)
     for stale in (RESULT, PLOT):  # of an earlier run, they would pass for this one's
@@ -113,7 +117,11 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         pair = replace(PAIRS[options.pair](Path(directory), options.method), copy=program.copies)
         law = exact_law(pair.target)
         slots = min(options.concurrency, MOST_SLOTS)
-        with running(pair, options.workers, slots, options.seed, options.report, say) as cluster:
+        with (
+            running_joined(pair, slots, options.report, say)
+            if options.program == JOINED
+            else running(pair, options.workers, slots, options.seed, options.report, say)
+        ) as cluster:
             values = _Run(options, program, cluster, history, law, say).go(interrupt)
     if options.program == ENDURANCE:
         values = with_endurance(values, options.report)
@@ -170,7 +178,7 @@ class _Run:
         held = leaks(self._cluster)
         sampler.finish()
         after = self._cluster.view.metrics()
-        counts = exercised(before, after, workers=bool(self._cluster.links), copies=self._program.copies)
+        counts = exercised(before, after, workers=bool(self._options.workers), copies=self._program.copies)
         findings = self._findings(load, nemesis, sampler, references, held, counts)
         name = "request_respeculate_seconds"
         count, total = (after.total(f"{name}_{part}") - before.total(f"{name}_{part}") for part in ("count", "sum"))
@@ -189,8 +197,8 @@ class _Run:
 
     def _fault(self, load: Load, planned: Planned) -> Fault:
         links = self._cluster.links
-        link = links[planned.link] if links else cast(Link, None)  # the one fault of a run without links reads none
-        return FAULTS[planned.kind](self._cluster, link, load, Random(planned.draw))
+        link = links[planned.link] if links else cast(Link, None)  # the faults of a run without links read none
+        return (FAULTS | JOINED_FAULTS)[planned.kind](self._cluster, link, load, Random(planned.draw))
 
     def _announce(self, load: Load, fault: Injected) -> None:
         load.hurry(True)
@@ -221,7 +229,9 @@ class _Run:
         held: Sequence[str],
         counts: dict[str, int],
     ) -> Findings:
-        if self._options.method == DRAFT_MODEL:
+        if isinstance(self._cluster, JoinedCluster):  # whose workers have no page of metrics
+            counts |= self._cluster.exercised(counts["accepted_from_workers"])
+        elif self._options.method == DRAFT_MODEL:
             counts |= {key: sum(one[key] for one in sampler.guesses.values()) for key in GUESSES}
         whole = [a for a in load.answers if a.case.lane is Lane.LAW and len(a.ids) == a.case.max_tokens]
         return Findings(

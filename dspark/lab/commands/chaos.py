@@ -41,6 +41,7 @@ class Scenario(StrEnum):
     TAKEOVER = "takeover"
     SWAP = "swap"
     ENDURANCE = "endurance"
+    JOINED = "joined"
 
 
 PairOption = Annotated[
@@ -59,7 +60,8 @@ ScenarioOption = Annotated[
     Scenario,
     typer.Option(
         help="'mixed' injects all kinds of faults, 'takeover' kills workers while answers stream, 'swap' "
-        "replaces them one by one under load, and 'endurance' looks for slow leaks."
+        "replaces them one by one under load, 'endurance' looks for slow leaks, and 'joined' makes `dspark serve` "
+        "change between its own drafter and a joined machine."
     ),
 ]
 JudgeOption = Annotated[

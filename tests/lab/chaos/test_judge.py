@@ -9,7 +9,7 @@ import pytest
 
 from dspark.lab.chaos.catalogue import LAW_PROMPT, LAW_TOKENS, Case, Lane, law_case
 from dspark.lab.chaos.client import Answer
-from dspark.lab.chaos.judge import COUNTS, EXERCISED, Findings, Reference, judge
+from dspark.lab.chaos.judge import CHANGES, COUNTS, EXERCISED, Findings, Reference, judge
 from dspark.lab.chaos.law import LawOutcome, judge_law
 from dspark.lab.chaos.memory import MemoryRow, MemoryTable
 from dspark.lab.chaos.nemesis import Injected
@@ -67,7 +67,7 @@ def test_a_run_without_a_fault_of_ours_is_all_right() -> None:
     assert verdict.counts == dict.fromkeys(COUNTS, 0) | expected
 
 
-@pytest.mark.parametrize("name", EXERCISED)
+@pytest.mark.parametrize("name", [*EXERCISED, *CHANGES])
 def test_a_run_without_drafts_or_cache_hits_fails(name: str) -> None:
     verdict = judge(findings(exercised=dict.fromkeys(EXERCISED, 6) | {name: 0}))
     assert [problem.partition(":")[0] for problem in verdict.problems] == [name]

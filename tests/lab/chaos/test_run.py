@@ -12,7 +12,8 @@ from dspark.errors import UserError
 from dspark.lab.chaos import run as runs
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.folder import judge_again
-from dspark.lab.chaos.judge import COPIED, COUNTS, EXERCISED, exercised
+from dspark.lab.chaos.joined_faults import JOINED_FAULTS
+from dspark.lab.chaos.judge import CHANGES, COPIED, COUNTS, EXERCISED, exercised
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.pairs import PAIRS
 from dspark.lab.chaos.processes import process_state
@@ -88,3 +89,20 @@ def test_a_short_run_on_real_processes(tmp_path, monkeypatch, request, pair, met
     assert all(event["injected"] <= event["verified"] <= event["healed"] <= event["recovered"] for event in faults)
     assert json.loads((tmp_path / runs.RESULT).read_text("utf-8")) == values
     assert {*KINDS, "wrong_tokens", "endpoint"} <= set(as_text(values).split())
+
+
+@pytest.mark.slow
+def test_texts_stay_right_while_the_drafter_changes(tmp_path, monkeypatch) -> None:
+    kinds = ("kill_joined", "kill_own", "delay_joined")
+    assert {fault.kind for fault in PROGRAMS["joined"](1, 60, 5, 1).faults} == set(JOINED_FAULTS)
+    program = Program([Planned(n, 0.0, kind, 0, n) for n, kind in enumerate(kinds)], Mix(), None)
+    monkeypatch.setitem(PROGRAMS, "joined", lambda *_: program)
+    monkeypatch.setattr(runs, "LEAD_S", 0.5)
+    options = runs.Options(30.0, 1, 4, 0.0, "tiny", 2, tmp_path, 120.0, "joined")
+    values = runs.run(options, runs.Interrupt(), lambda text: None)
+    assert (values["ok"], values["problems"]) == (True, [])
+    assert values["changes_to_own"] == values["changes_to_joined"] == values["faults"] == len(kinds)
+    assert min(values[key] for key in CHANGES) > 0
+    assert values["law"]["samples"] > 0
+    assert all(process_state(row["pid"]) == "" for row in values["rss"])
+    assert {*kinds, *CHANGES} <= set(as_text(values).split())

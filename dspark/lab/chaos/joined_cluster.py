@@ -1,0 +1,92 @@
+"""The processes of `--scenario joined`, and who of them drafts, as seen from outside.
+
+    client --> endpoint (dspark serve) --> its own drafter
+                        <-- relay <-- the second machine (dspark join) --> its worker
+
+Invariants: the two are paired in a temporary folder, so the user's pairings are neither read nor changed; all addresses
+are loopback, where nothing is announced or searched.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from dspark.app.local_worker import ReservedPort
+from dspark.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint
+from dspark.lab.chaos.endpoint_view import EndpointView
+from dspark.lab.chaos.pairs import Pair
+from dspark.lab.chaos.processes import Child, family
+from dspark.lab.relay import RelayThread
+from dspark.pairing.store import FOLDER, Store
+
+OWN, JOINED = "own", "joined"
+
+
+@dataclass(eq=False, kw_only=True)
+class JoinedCluster(Cluster):
+    """It has no `links`, since no proxy can read a paired one.
+
+    closed_port: ours, and nobody listens there. changes: how often faults have seen OWN and JOINED take over.
+    """
+
+    second: Child
+    relay: RelayThread
+    closed_port: int
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    changes: Counter[str] = field(default_factory=Counter)
+
+    def children(self) -> list[Child]:
+        return [self.endpoint, self.second]
+
+    def row(self, who: str) -> dict[str, Any]:
+        """What the endpoint says of OWN or JOINED; empty while it says nothing. Raises OSError."""
+        return next((row for row in self.view.workers().values() if (row["place"] == OWN) == (who == OWN)), {})
+
+    def exercised(self, accepted: int) -> dict[str, int]:
+        """The counts of `judge.CHANGES`. accepted: drafts of both, since an ended own drafter's row has no count."""
+        there = self.row(JOINED).get("accepted", 0)
+        return {
+            **{f"changes_to_{who}": self.changes[who] for who in (OWN, JOINED)},
+            "moved_requests": int(self.view.metrics().total("lease_takeovers_total")),
+            "accepted_from_own": accepted - there,
+            "accepted_from_joined": there,
+        }
+
+    def own_pid(self) -> int | None:
+        """Of the own drafter, if the system has such a process."""
+        for pid in family(self.endpoint.pid):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                if b"worker" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
+                    return pid
+        return None
+
+
+@contextmanager
+def running_joined(pair: Pair, slots: int, report: Path, say: Callable[[str], None]) -> Iterator[JoinedCluster]:
+    """All processes up, for the block's duration. `report`: directory for their logs. Raises UserError."""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-chaos-")))
+        host, guest = Store(folder / "host"), Store(folder / "guest")
+        host.add("guest", guest.keys[0], "second")
+        guest.add("host", host.keys[0], "first")
+        port, closed = (stack.enter_context(closing(ReservedPort())).number for _ in range(2))
+        relay = stack.enter_context(closing(RelayThread(port)))
+        say("starting the endpoint and the second machine")
+        listen = {"--join-listen": f"127.0.0.1:{port}"}
+        endpoint = start_endpoint("serve", pair, listen, slots, report, stack, {FOLDER: str(host.folder)})
+        url = endpoint.wait_ready().split()[0]
+        command = [*command_of("join", common_options(pair)), f"127.0.0.1:{relay.port}"]
+        environment = {FOLDER: str(guest.folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
+        second = Child("joined", command, "ready to draft", report / "joined.log", environment=environment)
+        stack.callback(second.stop)
+        second.start()
+        second.wait_ready()
+        view = EndpointView(url)
+        yield JoinedCluster(pair, [], endpoint, view, Path(), set(), second=second, relay=relay, closed_port=closed)
