@@ -6,6 +6,7 @@ set up the process.
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -322,7 +323,7 @@ def load_spark(
 
     pair: where the caller has opened it. others: further fields of `SparkSettings`, such as `worker` or `workers_file`.
     """
-    from dspark_spark.build import SparkSettings, build
+    from dspark_spark.build import OwnDrafterError, SparkSettings, build
     from dspark_spark.engine.engine import EngineSettings
 
     check_device(machine.device)
@@ -331,7 +332,24 @@ def load_spark(
     if not machine.max_context:
         machine, pair = fit(machine, pair)
     others["engine"] = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
-    return build(pair, binding.fill(SparkSettings, machine, decoding, link or Link(), **others))
+    settings = binding.fill(SparkSettings, machine, decoding, link or Link(), **others)
+    try:
+        return build(pair, settings)
+    except OwnDrafterError as error:  # the plan only guesses what the buffers of its passes take
+        if pair.is_named or not pair.in_process:
+            raise
+        reason = f"the {pair.in_process.graph.form.value} does not load beside the target ({error})"
+    for _ in range(3):  # contexts keep their model until they are finalised
+        gc.collect()
+    options = pair.engine.options
+    pair.engine.options = replace(options, with_head=False)
+    try:
+        if settings.workers or settings.joined:
+            say(f"warning: only other machines will draft, because {reason}")
+            return build(pair, replace(settings, own=None))
+        return build(pair.with_copies(reason, say), replace(settings, own=None))
+    finally:
+        pair.engine.options = options  # for a load after a lost RPC server
 
 
 def build_spark(

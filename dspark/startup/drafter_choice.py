@@ -72,7 +72,11 @@ def _usual(
     if (head := _own_head(target_name, target, say, revision, is_needed=is_needed)) is not None:
         say(f"drafts come from the MTP head in the target's {head.place}; choose otherwise with {option}")
         return str(head.location), head
-    if not only_sibling and (graph := _own_graph(target_name, target, say, revision, beside)) is not None:
+    # Two ends that choose apart must agree, although one may be of an earlier release, or lack llama.cpp.
+    if (
+        not (only_sibling or is_needed)
+        and (graph := _own_graph(target_name, target, say, revision, beside)) is not None
+    ):
         say(f"drafts come from the {graph.words}; choose otherwise with {option}")
         return str(graph.location), graph
     models = [model for model in small_models(target) if model == sibling_of(target) or not only_sibling]
@@ -111,7 +115,7 @@ def _own_graph(
     revision: str | None,
     beside: ModelEngine | None,
 ) -> GraphSpec | None:
-    """What the target brings for llama.cpp. A worker does not know its verifier's engine, so it takes only a head."""
+    """What the target brings for llama.cpp. Outside its process, only a head is taken."""
     for method in finding.METHODS if beside else finding.METHODS[:1]:
         try:
             if finding.may_bring(method, target, apart=beside is None):

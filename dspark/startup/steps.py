@@ -134,8 +134,13 @@ def download(pair: Pair, say: Say) -> Pair:
     if (target := download_target(pair.target)) is not pair.target:
         # The choice stands. But a drafter that lies in the target's files was read from their headers.
         again = partial(find_pair, target, pair.speculative, lambda line: None, has_workers=True, local=pair.local)
-        drafter = pair.drafter and again().drafter
-        pair = replace(pair, target=target, drafter=drafter)
+        pair = replace(pair, target=target)
+        try:
+            pair = replace(pair, drafter=pair.drafter and again().drafter)
+        except ModelConfigError as error:  # a companion file is downloaded only now
+            if pair.is_named:
+                raise
+            pair = pair.with_copies(str(error), say)
     if pair.plan and pair.plan.layers is not None:
         pair.engine.options = replace(pair.engine.options, n_gpu_layers=pair.plan.layers)
     if pair.in_process and pair.in_process.is_inside:

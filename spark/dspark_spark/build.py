@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark.drafters.answers.memory import AnswerMemory
+from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import weight_files
@@ -32,6 +33,10 @@ from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.ranks import group_target
+
+
+class OwnDrafterError(ModelConfigError):
+    """The target has loaded, and the drafter in its process has not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +107,12 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     metrics = Metrics(depth)
     core = Engine(model, tokenizer, settings.engine, drafter, drafts, copies=copies, answers=answers, files=files)
     if isinstance(settings.own, OwnWorker):
-        settings.own.load(model, core.cache.rows, core.scheduler.place_of)
+        try:
+            settings.own.load(model, core.cache.rows, core.scheduler.place_of)
+        except ModelConfigError as error:
+            for opened in filter(None, (answers, files, drafts)):
+                opened.close()
+            raise OwnDrafterError(str(error)) from None
     engine = EngineRunner(core, metrics)
     facts: dict[str, object] = {
         "target_identity": target.source.identity(),

@@ -84,12 +84,16 @@ class Graph:
         owned = ((name, one) for name, one in self.file.container.tensors.items() if self.owns(name))
         return {name: int(one.n_bytes) for name, one in owned if not only_blocks or _BLOCK.match(name)}
 
+    @property
+    def heads(self) -> int:
+        return self._largest("attention.head_count", 1)
+
     def position_bytes(self, setup: Setup) -> int:
         """Of its cache. Latent attention takes less, since its values are part of its keys."""
         if self.form is Form.ASSISTANT:
             return 0
-        heads, kv_heads = (self._largest(f"attention.{key}", 1) for key in ("head_count", "head_count_kv"))
-        keys = self._largest("attention.key_length", self._largest("embedding_length", 0) // max(heads, 1))
+        kv_heads = self._largest("attention.head_count_kv", 1)
+        keys = self._largest("attention.key_length", self._largest("embedding_length", 0) // max(self.heads, 1))
         numbers = {setup.key_type: 0, setup.value_type: 0}
         numbers[setup.key_type] += kv_heads * keys + self._largest("attention.indexer.key_length", 0)
         numbers[setup.value_type] += kv_heads * self._largest("attention.value_length", keys)

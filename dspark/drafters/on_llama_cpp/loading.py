@@ -16,6 +16,7 @@ from dspark.drafters.on_llama_cpp.blocks import BlockDrafter, block_rows
 from dspark.drafters.on_llama_cpp.chained import EagleDrafter, EagleNetwork, HeadNetwork
 from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LAST_MATRIX, MOST_PASSES, Form, Graph
 from dspark.drafters.small_model.drafter import GPU_SLICE
+from dspark.models.config import RING_ROWS
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
 from dspark.models.engines.footprint import Footprint, Offload, Part
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 
 _ROWS_WITH_LOGITS = 128
 """Of a pass, where a graph computes the logits of every row: a GPU sets memory aside for them."""
+_ASSISTANT_ROWS = 32
+"""It has one for each request. Masks and scores for more would take memory for every cell of the target's cache."""
 _SPARE_CELLS = 96
 """Of each slot, beyond its context: for a block, or for what `ModelContexts` allows a line of drafts."""
 _MARGINS = 0.25
@@ -57,6 +60,13 @@ def setup_of(options: Options) -> Setup:
     return replace(Setup.of(own, step_library.threads()), gpu_layers=0 if options.n_gpu_layers == 0 else -1)
 
 
+def _rows(graph: Graph) -> int:
+    """The most of one pass."""
+    if not graph.in_passes:
+        return max(_ROWS_WITH_LOGITS, block_rows(graph))
+    return {Form.HEAD: RING_ROWS, Form.ASSISTANT: _ASSISTANT_ROWS}.get(graph.form, _ROWS_WITH_LOGITS)
+
+
 def footprint(graph: Graph, options: Options, beside: ModelEngine | None, ends_bytes: int) -> Footprint:
     """beside: the target, where the drafter shares its process. ends_bytes: of each matrix that the file lacks."""
     inside = beside is not None and is_inside(graph, beside)
@@ -76,6 +86,7 @@ def footprint(graph: Graph, options: Options, beside: ModelEngine | None, ends_b
         slot_bytes=_SPARE_CELLS * position_bytes,
         pools=True,
         cache_is_cleared=True,
+        score_bytes=4 * _rows(graph) * graph.heads * (options.flash_attn == "off"),
         margins=_MARGINS / len(gpus) if beside and gpus else 1,
         offload=Offload(gpus, [Part(), whole], layers) if gpus else None,
     )
@@ -85,30 +96,29 @@ def load(graph: Graph, target: TargetOutline, loading: Loading) -> Drafter:
     """Raises ModelConfigError."""
     model, slots, beside = _model(graph, target, loading), loading.slots, loading.beside
     lent = beside.cache.context if beside else None
-    stop_below = loading.stop_below
+    rows, stop_below = _rows(graph), loading.stop_below
     if stop_below is None:  # only with the final norm's tap does a verifier know the fillers of a chain that has ended
         stop_below = STOP_BELOW if graph.is_head else 0.0
     if graph.form is Form.ASSISTANT:
         assert beside is not None
-        context = library.DraftContext(model, beside.cache.slots, beside.cache.context.cells, is_head=True, target=lent)
+        assert lent is not None
+        context = library.DraftContext(model, beside.cache.slots, lent.cells, rows=rows, is_head=True, target=lent)
+        lent.taps_only_outputs = True  # or a prompt of E2B or E4B would take all layers, and not half of them
         return Assistant(context, beside, graph.vocab_size, stop_below)
     cells = min(slots * loading.length, loading.pool or slots * loading.length) + slots * _SPARE_CELLS
     if not graph.in_passes:
-        rows, is_causal = max(_ROWS_WITH_LOGITS, block_rows(graph)), bool(graph.stated("attention.causal", False))
+        is_causal = bool(graph.stated("attention.causal", False))
         context = library.DraftContext(model, slots, cells, rows=rows, is_causal=is_causal, target=lent)
         return BlockDrafter(context, graph)
     experts = next(filter(_EXPERTS.match, graph.tensor_bytes()), None)
     sizes, room = _Sizes(graph.tap_width, graph.vocab_size, experts), loading.length + MOST_PASSES
     drafter: MtpDrafter
     if graph.form is Form.EAGLE:
-        context = library.DraftContext(model, slots + 1, cells, rows=_ROWS_WITH_LOGITS, target=lent)
+        context = library.DraftContext(model, slots + 1, cells, rows=rows, target=lent)
         drafter = EagleDrafter(EagleNetwork(context, slots), sizes, slots, room, stop_below, 0, loading.pool)
     else:
-        context, shares = (
-            library.DraftContext(model, slots, cells, is_head=True),
-            graph.architecture not in WITH_INDEXERS,
-        )
-        network = HeadNetwork(context, len(graph.blocks), shares=shares)
+        context = library.DraftContext(model, slots, cells, rows=rows, is_head=True)
+        network = HeadNetwork(context, len(graph.blocks), shares=graph.architecture not in WITH_INDEXERS)
         drafter = MtpDrafter(network, sizes, slots, room, stop_below, 0, loading.pool)
     if beside or model.on_gpu:  # beside the target it gets one slice for each of its passes
         drafter.slice_tokens = GPU_SLICE

@@ -6,9 +6,11 @@ llama.cpp loads every layer of a file, and lends a drafter only the matrices of 
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
+import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import gguf
@@ -20,6 +22,8 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
 
+_LEFT_S = 3600
+"""A copy of this age is of a worker that was ended while it loaded."""
 Tensor = tuple[int, tuple[int, ...], np.ndarray]
 """Its format, its shape with the rows first, and its bytes."""
 
@@ -39,6 +43,10 @@ def written(graph: Graph, target: TargetOutline) -> Iterator[Path]:
     folder = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "llama.cpp")
     try:
         folder.mkdir(parents=True, exist_ok=True)
+        for left in folder.glob("drafter-*"):
+            with suppress(OSError):  # another worker may have been quicker
+                if time.time() - left.stat().st_mtime > _LEFT_S:
+                    shutil.rmtree(left)
         with tempfile.TemporaryDirectory(prefix="drafter-", dir=folder) as directory:
             _write(path := Path(directory, graph.file.path.name.replace("-of-", "-")), graph, tensors)
             yield path

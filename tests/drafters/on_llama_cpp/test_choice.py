@@ -3,7 +3,6 @@
 import shutil
 from dataclasses import replace
 
-import numpy as np
 import pytest
 
 from dspark.app.joining import task_files
@@ -20,6 +19,7 @@ from dspark.targets.outline import open_outline
 from dspark_workers import server
 from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import letters, served, started, worker_of
+from tests.drafters.on_llama_cpp.tiny import rewritten
 from tests.hub.local_hub import hub  # noqa: F401
 from tests.llama_cpp_models import write_qwen
 
@@ -29,13 +29,6 @@ pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 @pytest.fixture(scope="module")
 def qwen(tmp_path_factory):
     return write_qwen(tmp_path_factory.mktemp("qwen"))
-
-
-def rewritten(source, path, without=(), **sizes):
-    own = GgufContainer(source)
-    stated = own.required("general.architecture")
-    tensors = {name: np.array(one.data) for name, one in own.tensors.items() if name not in without}
-    return tiny.write(path, stated, own.under(f"{stated}.") | sizes, tensors)
 
 
 @pytest.mark.parametrize(("name", "loads"), [("glm", 1), ("gemma", 2), ("dspark", 2)])
@@ -159,7 +152,7 @@ def test_the_plan_counts_a_head_on_the_gpu_and_leaves_another_drafter_what_remai
 
     tensors = GgufContainer(files("glm")[0]).tensors
     head = sum(one.n_bytes for name, one in tensors.items() if name.startswith(f"blk.{tiny.LAYERS}."))
-    cache = 3 * (1024 + 96) * 2 * tiny.HEAD * 4
+    cache = 3 * (1024 + 96) * 2 * tiny.HEAD * 4 + 3 * 1024 * 512 * 2 * 4  # with the scores of two heads
     assert plan("glm", 2 * MARGIN).takes.gpu - plan("glm", 2 * MARGIN, {"method": "suffix"}).takes.gpu == head + cache
     assert [plan("glm", free).drops_drafter for free in (2 * MARGIN, 1.1 * MARGIN, MARGIN)] == [False, True, False]
     assert [plan("dspark", free).draft_layers for free in (2 * MARGIN, 1.1 * MARGIN)] == [1, 0]

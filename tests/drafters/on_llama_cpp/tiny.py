@@ -7,6 +7,7 @@ text and the taps, overrule that now and then. So drafts are often right, and de
 import numpy as np
 from gguf import TokenType
 
+from dspark.models.files.gguf_container import GgufContainer
 from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
 from dspark.random_models.tiny_gguf import CONTROL, MERGES, TEMPLATE
 
@@ -72,6 +73,13 @@ def write(path, architecture, sizes, tensors):
         for name, values in tensors.items():
             writer.add_tensor(name, values if name == "d2t" else values.astype(np.float32))
     return path
+
+
+def rewritten(source, path, without=(), **sizes):
+    own = GgufContainer(source)
+    stated = own.required("general.architecture")
+    tensors = {name: np.array(one.data) for name, one in own.tensors.items() if name not in without}
+    return write(path, stated, own.under(f"{stated}.") | sizes, tensors)
 
 
 def _last(is_inert):

@@ -37,6 +37,8 @@ WITH_HEADS = frozenset(
 """The architectures that have a graph for their MTP head."""
 _WITH_STATE = WITH_HEADS | {"gemma4", "nemotron_h"}
 """Their tap `FINAL_NORM` is the state that such a head reads, which in a few of them lies before that norm."""
+_WITH_LAST_TAP = frozenset({"deepseek4", "mimo2", "minimax-m3", "mistral-large4", "nemotron_h", "nemotron_h_moe"})
+"""They give the output of their last layer too, which their DSpark and DFlash drafters read."""
 WITH_INDEXERS = frozenset({"glm5-next", "qwen4exp"})
 """Their caches, and their heads', abort the library if a sequence is to share only some rows of another."""
 FEWEST_SNAPSHOTS, MOST_SNAPSHOTS, SNAPSHOT_BYTES = 3, 16, 256 << 20
@@ -67,6 +69,7 @@ class LlamaCppEngine(ModelEngine):
         state_bytes = facts.state_bytes + facts.window * facts.position_bytes
         # A cache has a sequence for moving rows, and a verifier's planner times passes in one of a single short slot.
         spares = 2 if options.role == "verifier" else 1
+        tapped = facts.tapped + (facts.tapped > 0 and architecture in _WITH_LAST_TAP)
         self._facts, self._with_all_rows = (
             facts,
             Description(
@@ -84,7 +87,7 @@ class LlamaCppEngine(ModelEngine):
                 spare_bytes=spares * (1 + self._snapshots) * facts.state_bytes,
                 pools=True,
                 eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
-                tap_layers=(*range(facts.tapped), *[FINAL_NORM] * (architecture in _WITH_STATE)),
+                tap_layers=(*range(tapped), *[FINAL_NORM] * (architecture in _WITH_STATE)),
                 head_width=gguf.file.head_width(),
                 rollback=self._snapshots or REPLAYED_ROWS if facts.recurrent else None,
                 replays=facts.recurrent and not self._snapshots,

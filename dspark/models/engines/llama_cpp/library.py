@@ -343,13 +343,16 @@ class Context:
         self.snapshots: int = api.llama_n_rs_seq(self._handle)
         self.is_causal = bool(self._memory and api.llama_get_causal_attn(self._handle))
         self._taps: tuple[int, ...] = ()
+        self.taps_only_outputs = False
+        """Set before the first `tap`, which must be `FINAL_NORM` alone: only rows with logits have it, and the library
+        may skip layers for the others."""
 
     def tap(self, layers: Iterable[int]) -> None:
         """Passes give these taps from now on. One that the architecture lacks aborts the process."""
         if (wanted := tuple(layers)) != self._taps:
             for layer in set(wanted) ^ set(self._taps):
                 if layer == FINAL_NORM:
-                    _api().llama_set_embeddings_nextn(self._handle, layer in wanted, False)
+                    _api().llama_set_embeddings_nextn(self._handle, layer in wanted, self.taps_only_outputs)
                 else:  # a layer's output is the next one's input
                     _api().llama_set_embeddings_layer_inp(self._handle, layer + 1, layer in wanted)
             self._taps = wanted

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.engines.llama_cpp.library import Context, Rows
-from dspark.models.segments import ForwardResult, Logits, Taps
+from dspark.models.segments import FINAL_NORM, ForwardResult, Logits, Taps
 
 
 class Stretch(NamedTuple):
@@ -81,8 +81,16 @@ class Passes:
         self._context.run(parts)
         if len(self._given) > before:
             self._logits.append(self._context.logits(len(self._given) - before))
-        if self._tap_layers:
+        if self._tap_layers and self._context.taps_only_outputs:
+            self._keep_output_taps(batch, self._given[before:])
+        elif self._tap_layers:
             self._keep_taps(batch)
+
+    def _keep_output_taps(self, batch: list[Stretch], outputs: list[int]) -> None:
+        for stretch in batch:
+            self._taps[stretch.row : stretch.row + len(stretch.tokens) - stretch.replayed] = 0
+        if outputs:
+            self._taps[outputs] = _bf16_bits(self._context.tapped(FINAL_NORM, len(outputs)))
 
     def _keep_taps(self, batch: list[Stretch]) -> None:
         rows, first = sum(len(stretch.tokens) for stretch in batch), 0

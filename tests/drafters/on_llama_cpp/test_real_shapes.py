@@ -1,0 +1,125 @@
+"""What published models and real machines have, and the tiny pairs lack."""
+
+import os
+import weakref
+
+import numpy as np
+import pytest
+
+from dspark.app import roles
+from dspark.app.settings import Decoding, Drafting, Remembering
+from dspark.drafters.mtp import companion
+from dspark.drafters.mtp.network import widened
+from dspark.errors import UserError
+from dspark.models.config import ModelConfigError
+from dspark.models.engines.llama_cpp import library
+from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.segments import FINAL_NORM, Segment
+from dspark.startup import drafter_choice
+from dspark.startup.siblings import Sibling
+from dspark.startup.speculative import parse
+from tests.drafters.on_llama_cpp import tiny
+from tests.drafters.on_llama_cpp.served import Served, letters, machine_of, served, started, worker_of
+from tests.drafters.on_llama_cpp.tiny import rewritten
+from tests.hub.local_hub import hub  # noqa: F401
+
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp", "unprobed")]
+
+
+def test_a_drafter_may_read_the_last_layer_where_llama_cpp_gives_it(files, tmp_path):
+    """As those of DeepSeek-V4 and Nemotron do."""
+    own = GgufContainer(files("dspark")[0])
+    sizes = own.under("llama.") | {"expert_feed_forward_length": 32, "attention.sliding_window": 4096}
+    tensors = {name: np.array(one.data) for name, one in own.tensors.items()}
+    sizes["attention.sliding_window_pattern"] = [True, False] * 2
+    target = tiny.write(tmp_path / "mimo-F32.gguf", "mimo2", sizes, tensors)
+    rewritten(files("dspark")[1], tmp_path / "dspark-mimo-F32.gguf", target_layers=[2, 3, tiny.LAYERS])
+    with served(target) as server:
+        assert server.pair.in_process.target_layer_ids[-1] == tiny.LAYERS - 1
+        assert server.answers(letters(1, 9))[0].last.stats.accepted
+        model = server.spark.engine.core.model
+    got = model.forward(model.new_cache(1, 32), [Segment(0, 0, letters(1, 9))], tap_layers=[3], logit_rows=[8])
+    state = widened(got.taps)[8]
+    np.testing.assert_allclose(tiny.LAST @ state / np.mean(state**2) ** 0.5, got.logits[0], atol=0.05)
+
+
+def test_beside_an_assistant_a_prompt_skips_the_layers_without_a_cache(files, tmp_path):
+    """Half of the layers of Gemma 4 E2B and E4B are such, and llama.cpp skips them only for rows without a tap."""
+    target = rewritten(files("gemma")[0], tmp_path / "gemma-F32.gguf", **{"attention.shared_kv_layers": 2})
+    parts = [Segment(1, 0, letters(1, 40)), Segment(0, 0, letters(2, 9))]
+    with served(target, {"model": str(files("gemma")[1])}) as server:
+        assert server.answers(letters(1, 300))[0].last.stats.accepted
+        core = server.spark.engine.core
+    few, every = (
+        widened(core.model.forward(cache, parts, tap_layers=[FINAL_NORM], logit_rows=[39, 47, 48]).taps)
+        for cache in (core.cache.rows, core.model.new_cache(2, 64))
+    )
+    assert np.flatnonzero(few.any(1)).tolist() == [39, 47, 48]
+    np.testing.assert_allclose(few[[39, 47, 48]], every[[39, 47, 48]], atol=0.03)
+
+
+def test_a_drafter_whose_context_finds_no_memory_is_dropped_unless_it_is_named(files, monkeypatch, capsys):
+    def refuse(*_, **__):
+        raise ModelConfigError("failed to allocate compute pp buffers")
+
+    def load(config):
+        machine, pair = started(files("glm")[0], config)
+        own = roles.own_worker(machine, pair, Drafting(), Remembering())
+        return roles.load_spark(machine, Decoding(adaptive_depth=False), pair=pair, own=own)
+
+    def model(*words, make=library.Model, **how):
+        assert not any(one() for one in models)  # the card has no room for two
+        models.append(weakref.ref(made := make(*words, **how)))
+        return made
+
+    models = []
+    monkeypatch.setattr(library, "DraftContext", refuse)
+    monkeypatch.setattr(library, "Model", model)
+    spark = load(None)
+    assert "copied from each request's own text instead, because the MTP head does not load" in capsys.readouterr().out
+    assert not models[-1]().setup.with_head
+    assert Served(spark, None).answers(letters(1, 9) * 3)[0].last.stats.verified
+    models.clear()
+    with pytest.raises(UserError, match="failed to allocate"):
+        load({"method": "mtp"})
+
+
+def test_a_companion_that_does_not_arrive_leaves_the_target_served(files, hub, monkeypatch):  # noqa: F811
+    def refuse(*_):
+        raise ModelConfigError("the disk is full")
+
+    hub.files = {file.name: file.read_bytes() for file in files("gemma")}
+    monkeypatch.setattr(companion, "_on_hub", refuse)
+    pair = started("org/Tiny:F32")[1]
+    assert (pair.speculative.copies_only, pair.drafter, pair.target.located.files.is_whole) == (True, None, True)
+
+
+def test_verifier_and_worker_that_choose_apart_choose_as_earlier_releases_do(files, monkeypatch):
+    """Either may be of 0.4.0, and the worker may lack llama.cpp."""
+    target, small = (str(files(name)[0]) for name in ("glm", "dspark"))
+    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
+    monkeypatch.setattr(drafter_choice, "_small_model", lambda model, *_: (model.name, None))
+
+    def of_verifier(has_workers):
+        return drafter_choice.choose(parse("{}"), target, print, has_workers=has_workers)[0].model
+
+    assert drafter_choice.usual_drafter(target, "--drafter") == of_verifier(True) == small
+    assert of_verifier(None) == f"mtp:{target}"
+
+
+@pytest.mark.parametrize(("name", "rows"), [("glm", 512), ("gemma", 32), ("eagle3", 128), ("dspark", 128)])
+def test_the_plan_counts_the_scores_of_a_drafter_without_flash_attention(name, rows, files):
+    spec, heads = started(files(name)[0])[1].in_process, 2
+    for flash, floats in (("off", heads * rows), ("auto", 0)):
+        assert spec.footprint(roles.worker_options(machine_of("", flash_attn=flash))).score_bytes == 4 * floats
+
+
+def test_the_copy_that_a_killed_worker_has_left_is_removed(files, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    left, loading_now = (tmp_path / "dspark" / "llama.cpp" / f"drafter-{name}" for name in ("old", "new"))
+    for folder in (left, loading_now):
+        folder.mkdir(parents=True)
+        (folder / "head.gguf").write_bytes(b"weights")
+    os.utime(left, (0, 0))
+    worker_of(files("glm")[0], "mtp")
+    assert list(left.parent.glob("drafter-*")) == [loading_now]
