@@ -93,6 +93,7 @@ class OwnWorkers:
 class LocalWorker:
     """A supervised `dspark worker`. `arguments` are its command-line options without `--listen`; `name` begins the
     lines that it logs. `activity` is what it did in the last second, if its `environment` has TO_PARENT.
+    gives_way: it runs mostly while this process waits.
     """
 
     def __init__(
@@ -104,8 +105,9 @@ class LocalWorker:
         name: str = "worker",
         scheme: str = "tcp",
         environment: Mapping[str, str] | None = None,
+        gives_way: bool = False,
     ) -> None:
-        self._arguments = list(arguments)
+        self._arguments, self._gives_way = list(arguments), gives_way
         self._environment = {"env": {**os.environ, **environment}} if environment else {}
         self._restart = restart
         self._say = log
@@ -201,6 +203,8 @@ class LocalWorker:
         self._process = system.Child(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **self._environment
         )
+        if self._gives_way:
+            system.give_way(self._process.pid)
         self._reader = threading.Thread(target=self._read, args=(self._process,), name="worker-output", daemon=True)
         self._reader.start()
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker, other_side
 from dspark.app.console import say
-from dspark.app.settings import Decoding, Drafting, Link, Machine, Remembering, WorkerHttp
+from dspark.app.settings import Decoding, Drafting, Link, Machine, Remembering, WorkAhead, WorkerHttp
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, ModelEngine, Options
@@ -234,6 +234,9 @@ def local_workers(
     elif not isinstance(resolved.config, GraphSpec):
         kind_of(str(resolved.directory)).sizes(resolved.directory)
     drafting = drafting_for(pair, drafting or Drafting())
+    # This machine idles while other machines compute their layers, and the drafter can have that time for nothing.
+    if (is_spread := bool(machine.rpc)) and drafting.work_ahead is WorkAhead.AUTO:
+        drafting = replace(drafting, work_ahead=WorkAhead.ON)
     own = llama_options.of_local_worker(machine)
     arguments = binding.arguments(
         own, drafting, remembering or Remembering(), without=Machine.TARGET_ONLY + Machine.DRAFT_ONLY
@@ -241,7 +244,8 @@ def local_workers(
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     workers = [
-        local_worker.LocalWorker(arguments, restart=restart, log=log, name=name, scheme=scheme) for name in names
+        local_worker.LocalWorker(arguments, restart=restart, log=log, name=name, scheme=scheme, gives_way=is_spread)
+        for name in names
     ]
     log("starting the drafter worker" + (" in its own process" if count == 1 else f"s, {count} processes"))
     try:

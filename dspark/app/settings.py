@@ -280,7 +280,7 @@ class Drafting:
         WorkAhead,
         Option(
             help="A draft model prepares the next round while the target verifies this one. 'auto' does so for "
-            "verifiers on other machines."
+            "verifiers on other machines, and for a target that is spread over several."
         ),
     ] = WorkAhead.AUTO
     stop_below: Annotated[

@@ -134,6 +134,17 @@ class Child(subprocess.Popen[Any]):
             _kernel.SetEvent(self._end)
 
 
+def give_way(pid: int) -> None:
+    """A `Child` that has just started gets a tenth of a core that another process wants, if the system allows it."""
+    with suppress(OSError):
+        if sys.platform == "win32":
+            _kernel.SetPriorityClass(handle := c_void_p(_kernel.OpenProcess(0x200, False, pid)), 0x4000)  # BELOW_NORMAL
+            _kernel.CloseHandle(handle)
+        else:
+            os.setpriority(os.PRIO_PROCESS, pid, max(10, os.getpriority(os.PRIO_PROCESS, pid)))
+            Path(f"/proc/{pid}/autogroup").write_text("10")  # Linux shares a core among sessions first
+
+
 def parent_lives(pid: int) -> bool:
     """pid: of the process that started this one."""
     if sys.platform == "win32":  # there it stays the parent's id after that has ended

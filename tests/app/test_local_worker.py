@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
@@ -9,8 +10,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
 from dspark.app import local_worker, roles
@@ -282,3 +285,17 @@ def test_own_workers_that_failed_to_start_together_start_once_each(monkeypatch: 
         own.start()
     own.start()
     assert started == workers
+
+
+def test_the_drafter_of_a_spread_target_works_ahead_and_gives_way(sibling_pair):
+    machine = roles.Machine(str(sibling_pair.target), dtype="packed", threads=1, max_context=64)
+    pair = roles.open_pair(machine, json.dumps({"model": str(sibling_pair.drafter)}), print)
+
+    def started(rpc):
+        with roles.local_workers(replace(machine, rpc=rpc), pair, 1, restart=False) as (worker,):
+            wait_until(lambda: "--work-ahead" in psutil.Process(worker.pid).cmdline())
+            words = psutil.Process(worker.pid).cmdline()
+            return words[words.index("--work-ahead") + 1], psutil.Process(worker.pid).nice()
+
+    usual = psutil.Process().nice()
+    assert (started(machine.rpc), started("127.0.0.1:9")) == (("auto", usual), ("on", max(usual, 10)))

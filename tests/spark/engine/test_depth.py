@@ -103,6 +103,18 @@ def test_a_block_drafter_is_asked_for_more_than_pays_on_average(lane, in_passes,
     assert made.plan({0: (lane, 8)}, 1) == {0: asked}
 
 
+@pytest.mark.parametrize(
+    ("lane", "draft_s", "asked"), [(Lane.GREEDY, 0.0002, 5), (Lane.GREEDY, 0.002, 2), (Lane.RATIO, 0.0002, 2)]
+)
+def test_so_is_a_draft_model_whose_greedy_drafts_are_cheap_beside_rows(lane, draft_s, asked) -> None:
+    made = DepthPlanner(8, 9, lambda rows: 0.010 + 0.002 * rows, in_passes=True)
+    for _ in range(200):
+        made.judged(0, lane, 8, 2)
+    for _ in range(8):
+        made.timed(TurnTimes(3, 3, 0.016, 0.0, draft_s, depth=2))
+    assert made.plan({0: (lane, 8)}, 1) == {0: asked}
+
+
 def test_the_budget_goes_to_the_requests_whose_drafts_survive() -> None:
     def measure(rows: int) -> float:
         return 0.010 + 0.004 * rows

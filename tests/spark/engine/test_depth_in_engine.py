@@ -166,7 +166,7 @@ def test_depth_falls_with_acceptance_in_the_middle_of_a_request(parts: Parts, mo
         return 0.010 + 0.003 * rows
 
     rig = adaptive(parts, measure, monkeypatch)
-    monkeypatch.setattr(DepthPlanner, "_with_spares", lambda _self, _lane, paid: paid)
+    monkeypatch.setattr(DepthPlanner, "_with_spares", lambda _self, _lane, paid, _cheap: paid)
     asked: list[int] = []
     step = rig.link.step
 

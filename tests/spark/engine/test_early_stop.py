@@ -53,9 +53,11 @@ def proposal(*confidences: float) -> Proposal:
     return Proposal(tokens, [greedy_row(token) for token in tokens], confidences)
 
 
-def batch_of(*seeds: int, prefilling: int = 0) -> Batch:
+def batch_of(*seeds: int, prefilling: int = 0, lane: Lane = Lane.RATIO) -> Batch:
     """Requests in slots 0, 1, .. with these seeds; `prefilling`: rows of a prompt in the same step."""
-    decoding = [(cast(Request, SimpleNamespace(slot=slot, seed=seed)), None) for slot, seed in enumerate(seeds)]
+    decoding = [
+        (cast(Request, SimpleNamespace(slot=slot, seed=seed, lane=lane)), None) for slot, seed in enumerate(seeds)
+    ]
     return Batch(list(decoding), [(cast(Request, SimpleNamespace()), prefilling)] if prefilling else [])
 
 
@@ -122,6 +124,13 @@ def test_proposals_are_cut_to_their_first_drafts() -> None:
     assert cut[0].rows == made[0].rows[:2]
     assert cut[0].confidences == (0.9, 0.9)
     assert made[0].tokens == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("lane", "kept"), [(Lane.GREEDY, 3), (Lane.MATCH, 3), (Lane.RATIO, 1)])
+def test_only_the_ratio_lane_must_stop_at_a_dear_row(lane: Lane, kept: int) -> None:
+    tiles = StepCurve({1: 0.21, 2: 0.29, 3: 0.43, 4: 0.44, 8: 0.76})
+    assert depths(cut_whole(tiles, batch_of(1, lane=lane), {0: proposal(1.0, 0.8, 0.95, 0.1)})) == {0: kept}
+    assert depths(cut_whole(tiles, batch_of(1, lane=lane), {0: proposal(0.1, 0.1)})) == {0: 0}
 
 
 def test_prefill_rows_are_no_load(monkeypatch: pytest.MonkeyPatch) -> None:

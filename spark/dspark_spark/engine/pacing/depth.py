@@ -53,6 +53,8 @@ STANDING_PLANS = 2
 """One for each of the request groups that take turns."""
 DEAR_ROW = 0.3
 """Where a further row costs more than this share of a token's time, only long copies pay."""
+CHEAP_DRAFTS = 0.25
+"""A draft model's drafts are cheap if they take less than this share of the rows that verify them."""
 
 
 @dataclass
@@ -232,14 +234,17 @@ class DepthPlanner:
         budget = best_budget([survivals(r) for r in rates], load, curve, toll_s, costs.drafting.each_s)
         self._kind.account.planned(budget)
         depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
-        return {slot: min(limit, self._with_spares(lane, paid)) for (slot, (lane, limit)), paid in depths}
+        rows_s = float(costs.target.seconds(load.rows + budget) - costs.target.seconds(load.rows))
+        is_cheap = load.requests == 1 and 0 < costs.drafting.seconds(budget) < CHEAP_DRAFTS * rows_s
+        return {slot: min(limit, self._with_spares(lane, paid, is_cheap)) for (slot, (lane, limit)), paid in depths}
 
-    def _with_spares(self, lane: Lane, paid: int) -> int:
+    def _with_spares(self, lane: Lane, paid: int, is_cheap: bool) -> int:
         """A block's drafts cost the worker little, greedy ones least, and confidences tell good rounds from bad ones.
 
-        So more are asked for than pay on average, and the early stop spends rows only on those that will hold.
+        So more are asked for than pay on average, and the early stop spends rows only on those that will hold. The same
+        goes for a draft model's greedy chain, which ends by itself in doubt, where its passes are cheap beside rows.
         """
-        if self._in_passes or not paid:
+        if not paid or (self._in_passes and not (is_cheap and lane is Lane.GREEDY)):
             return paid
         return 2 * paid + 1 if lane is Lane.GREEDY else paid + 1
 

@@ -23,7 +23,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from dspark.sampling.grammar import GrammarError
-from dspark.sampling.stopping_rules import EarlyStop, Load, StepCurve, admit
+from dspark.sampling.stopping_rules import EarlyStop, Load, StepCurve, admit, best_budget, survivals
+from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch, width
 from dspark_spark.engine.sequence import Sequence as Request
@@ -49,6 +50,10 @@ def cut_proposals(
         else:
             seeds.add(sequence.seed)
             chosen[sequence.slot] = proposal.confidences
+    if len(batch.decoding) == 1 and chosen and sequence.lane is not Lane.RATIO:
+        # These lanes may look past a dear row. In llama.cpp's tiles on a CPU, three rows cost as much as four.
+        depth = best_budget([survivals(chosen[sequence.slot])], Load(1, rows), curve)
+        return {sequence.slot: proposals[sequence.slot].cut(depth)}
     cut = dict(proposals)
     for slot, depth in worth_verifying(curve, chosen, Load(len(batch.decoding), rows)).items():
         cut[slot] = proposals[slot].cut(depth)
