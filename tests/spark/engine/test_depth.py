@@ -110,7 +110,7 @@ def test_so_is_a_draft_model_whose_greedy_drafts_are_cheap_beside_rows(lane, dra
     made = DepthPlanner(8, 9, lambda rows: 0.010 + 0.002 * rows, in_passes=True)
     for _ in range(200):
         made.judged(0, lane, 8, 2)
-    for _ in range(8):
+    for _ in range(40):
         made.timed(TurnTimes(3, 3, 0.016, 0.0, draft_s, depth=2))
     assert made.plan({0: (lane, 8)}, 1) == {0: asked}
 
