@@ -148,7 +148,7 @@ Engine = Annotated[
     str,
     typer.Option(
         callback=_engine,
-        help=f"What computes the target and a draft model: {' or '.join(map(repr, ENGINES))}. 'auto' takes the first "
+        help=f"What computes the target and its drafter: {' or '.join(map(repr, ENGINES))}. 'auto' takes the first "
         "of them that can, or llama.cpp where only that can use the GPU.",
     ),
 ]

@@ -468,7 +468,7 @@ class Joining:
             help="Where paired machines reach this one; an invitation takes the next port too. Without either, nothing "
             "listens there. 'off' serves without them.",
         ),
-    ] = "0.0.0.0:7778"
+    ] = "0.0.0.0:7780"
     lenders: Annotated[
         int,
         Option(

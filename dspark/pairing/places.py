@@ -9,7 +9,7 @@ from typing import NamedTuple
 from dspark.errors import UserError
 from dspark_proto.transports.endpoint import is_local
 
-PORT = 7778
+PORT = 7780
 EVERYWHERE = "0.0.0.0"
 _PLACE = re.compile(
     r"(?:tcp://)?(?:\[([0-9A-Fa-f:.]+(?:%\w+)?)\]|([A-Za-z0-9][\w.-]{0,252}))(?::([0-9]{1,5}))?", re.ASCII

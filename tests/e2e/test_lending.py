@@ -105,8 +105,8 @@ def test_a_model_beyond_the_memory_limit_is_spread_and_outlasts_its_lender(hosts
         reached(hosts.third, "10.77.0.1", server),
         reached(hosts.third, "10.77.0.2", lender),
     )
-    assert {7778} <= open_here <= {7778, 7779}
-    assert here - {7778, 7779, 8000}
+    assert {7780} <= open_here <= {7780, 7781}
+    assert here - {7780, 7781, 8000}
     assert (open_there, bool(there)) == (set(), True)
 
     def interrupted():

@@ -67,6 +67,7 @@ def parsed(command):
         ("groups: {g: {engine: vllm, speculative_config: {method: eagle}}}", "'eagle' is unknown"),
         ("groups: {g: {speculative_config: {method: draft_model, model: m}}}", "runs in a worker"),
         ("groups: {g: {speculative_config: {method: dflash, model: m}}}", "dflash runs in a worker"),
+        ("groups: {g: {speculative_config: {method: eagle3, model: m}}}", "eagle3 runs in a worker"),
         ("groups: {g: {speculative_config: {method: draft_model}}}\nworkers: {p: {}}", "give its pool a `drafter`"),
         ("groups: {g: {workers: [p], speculative_config: {method: ngram}}}\nworkers: {p: {}}", "need no worker"),
         ("groups: {g: {engine: vllm, args: [--api-key=hush]}}", "secrets as files"),

@@ -118,15 +118,18 @@ def test_the_tap_has_no_other_version(versions):
 @pytest.mark.parametrize("other", OTHERS)
 def test_a_verifier_with_the_tap_meets_another_drafter(other):
     at_verifier, at_drafter = in_words(HEAD, OTHERS[other])
-    assert "small has an MTP head, which needs wire 2.2, and the worker does not speak it" in at_verifier
-    assert at_drafter == "its drafter is an MTP head and small is none: give both the same drafter (bad_version)"
+    assert "small is an MTP head, and the worker expects another kind of drafter" in at_verifier
+    assert ("give both the same --drafter" in at_drafter, "bad_version" in at_drafter) == (True, False)
 
 
-@pytest.mark.parametrize(("other", "version"), [("taps", "2.0"), ("tokens", "2.1")])
-def test_another_verifier_meets_a_drafter_with_the_tap(other, version):
+@pytest.mark.parametrize(
+    ("other", "said"), [("taps", "its drafter is an MTP head"), ("tokens", "small is a draft model")]
+)
+def test_another_verifier_meets_a_drafter_with_the_tap(other, said):
     at_verifier, at_drafter = in_words(OTHERS[other], HEAD)
-    assert at_verifier == "its drafter is an MTP head and small is none: give both the same drafter (bad_version)"
-    assert f"needs wire 2.2, and the verifier asked for {version}: upgrade the verifier" in at_drafter
+    assert at_verifier.startswith(said)
+    assert at_drafter.startswith("small is an MTP head, and the verifier expects another kind of drafter")
+    assert at_drafter.endswith("upgrade the verifier")
 
 
 def test_every_row_comes_with_its_token_also_after_rounds_without_drafts():

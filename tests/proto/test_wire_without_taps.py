@@ -155,7 +155,7 @@ def test_a_drafter_of_2_0_meets_a_verifier_without_taps():
     rejected, received = refusals(side(100, drafter=False), parameters(200))
     assert rejected.code is ErrorCode.BAD_VERSION
     said, _ = in_words(rejected, received)
-    assert "small reads no taps, which needs wire 2.1" in said
+    assert "small is a draft model, and the worker expects another kind" in said
     assert "upgrade the worker" in said
 
 
@@ -164,8 +164,8 @@ def test_a_verifier_of_2_0_meets_a_drafter_without_taps():
     assert (rejected.code, rejected.local) == (ErrorCode.BAD_VERSION, "2.0")
     assert "upgrade the verifier" in rejected.peer
     at_verifier, at_drafter = in_words(rejected, received)
-    assert "its drafter reads no taps and small does: give both the same drafter" in at_verifier
-    assert "the verifier asked for 2.0: upgrade the verifier" in at_drafter
+    assert "its drafter is a draft model, and small is of another kind: give both the same --drafter" in at_verifier
+    assert "if they have it, upgrade the verifier" in at_drafter
 
 
 def test_a_drafter_with_taps_names_the_field_to_a_verifier_without():

@@ -274,7 +274,7 @@ def worker(
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
     draft_turns: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
-    """Run a drafter for one or more verifiers (`dspark spark`).
+    """Run a drafter for one or more verifiers (`dspark serve --worker`, or `dspark spark`).
 
     Give it the same --target as the verifiers.
     """

@@ -305,7 +305,7 @@ class _Reader:
             if method == "mtp" and not group.pools:
                 own = ", or give vLLM its own --speculative-config in `args`" if group.kind == VLLM else ""
                 raise section.value.error(f"mtp runs in a worker: add `workers: {{pool: {{drafter: mtp}}}}`{own}")
-            if method in ("draft_model", "dflash"):
+            if method in ("draft_model", "dflash", "eagle3"):
                 if not group.pools:
                     raise section.value.error(f"{method} runs in a worker: add `workers: {{pool: {{drafter: MODEL}}}}`")
                 if not cluster.drafters(group):

@@ -31,6 +31,7 @@ from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.kind import DrafterSpec, Kind
 from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.register import METHODS, kind_of
 from dspark.errors import UserError
 from dspark.hub import hub
@@ -213,10 +214,11 @@ def _drafter(name: str, wanted: Facts) -> Facts:
     name = mtp.name_of(wanted["target"]) if name == mtp.METHOD else name
     kind, method = kind_of(name), wanted.get("method")
     looks: dict[Kind, _Look] = {mtp: _mtp_head, deepseek_v4: _inside_a_model, draft_model: _draft_model}
+    looks[on_llama_cpp] = _on_llama_cpp
     spec, facts = looks.get(kind, _checkpoint)(name, wanted)
     if wanted["kind"] == WORKER:
         facts |= _held(spec.footprint, wanted.get("demands"))
-    if method in METHODS and method != kind.METHOD:
+    if method in METHODS and kind.METHOD not in (method, None):
         facts["error"] = f"its method is {kind.METHOD}, and speculative_config says {method}: leave `method` out"
     return facts
 
@@ -234,6 +236,15 @@ def _mtp_head(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
     spec = mtp.read(name, target.config)
     if wanted["kind"] == WORKER and wanted["ranks"] > 1:
         raise UserError(mtp.ONE_RANK)
+    return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
+
+
+def _on_llama_cpp(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
+    target = open_outline(wanted["target"], wanted["whole"], in_parts=wanted["kind"] == WORKER)
+    spec = on_llama_cpp.read(name, target.config)
+    spec.check_apart()
+    if wanted["kind"] == WORKER and wanted["ranks"] > 1:
+        on_llama_cpp.sizes(spec.location)  # which refuses
     return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
 
 

@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 
 from dspark.app import roles
+from dspark.app.launcher import inspection
+from dspark.app.launcher.cluster import WORKER
 from dspark.app.settings import Decoding, Drafting, Remembering
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp.network import widened
@@ -123,3 +125,14 @@ def test_the_copy_that_a_killed_worker_has_left_is_removed(files, tmp_path, monk
     os.utime(left, (0, 0))
     worker_of(files("glm")[0], "mtp")
     assert list(left.parent.glob("drafter-*")) == [loading_now]
+
+
+def test_a_cluster_s_preflight_knows_these_drafters(files):
+    def facts(pair, ranks=1):
+        target, drafter = map(str, files(pair))
+        wanted = {"target": target, "drafters": [drafter], "whole": False, "kind": WORKER, "ranks": ranks}
+        return inspection._drafters(wanted | {"method": pair})[drafter]
+
+    assert [sorted(facts(pair).keys() & {"digest", "error"}) for pair in ("dspark", "eagle3")] == [["digest"]] * 2
+    assert "on one rank" in facts("dspark", ranks=2)["error"]
+    assert "no worker can run it" in facts("gemma")["error"]
