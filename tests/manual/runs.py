@@ -26,7 +26,7 @@ NOT_RUN = {
     r"cp tests/|mv requirements|python -m dspark_proto.(standard|conformance.case_list)": "it rewrites the checkout",
     r"make (ci|installed)|\.venv/bin/pytest": "it runs the tests, of which this is one",
     r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/drafters/test_new_kind.py serves with it",
-    r"dspark (serve --invite|join [0-9]|pairings)": "tests/e2e/test_two_machines.py runs it in the order of its guide",
+    r"dspark (serve --invite|join [0-9]|pairings|status$)": "tests/e2e/test_two_machines.py runs it, as its guide has it",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
     r"dspark chaos --judge": "it needs the record of a run of hours",
     r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",

@@ -468,7 +468,7 @@ def test_dspark_check_learns_a_drafter_without_taps_from_its_facts_file(tmp_path
     finally:
         end(process)
     assert (learnt.problem, learnt.facts["wire_version"], learnt.facts["tap_layers"]) == (None, "2.1", [])
-    assert "its drafter reads no taps and small does" in refused.problem
+    assert "its drafter is a draft model, and small is of another kind" in refused.problem
 
 
 def test_it_listens_on_loopback_only() -> None:

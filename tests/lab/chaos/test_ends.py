@@ -97,7 +97,7 @@ def test_a_start_that_fails_leaves_no_process_behind(tmp_path: Path, monkeypatch
         return [sys.executable, "-c", sleeper if role == "worker" else "print('no such target'); raise SystemExit(2)"]
 
     monkeypatch.setattr(clusters.Child, "start", start_and_note)
-    monkeypatch.setattr(clusters, "_command", straw)
+    monkeypatch.setattr(clusters, "command_of", straw)
     pair = Pair("t", (tmp_path / "a", tmp_path / "b"), 8, 64, 100)
     with (
         pytest.raises(StartError, match="no such target"),
