@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from dspark.app.local_worker import LocalWorker
+    from dspark.app.serving.local_worker import LocalWorker
 
 pytest_plugins = ["tests.required", "tests.shared_costs", "tests.ucx", "tests.llama_cpp_models"]
 # Where llama.cpp is installed it would serve what tests expect to be refused. `with_llama_cpp` switches it on.
@@ -167,7 +167,7 @@ def worker_arguments(pair: TinyPair, **options: object) -> list[str]:
 @pytest.fixture(scope="session")
 def tiny_worker(packed_pair: TinyPair) -> Iterator[LocalWorker]:
     """One worker process, of `packed_pair`, for every test that does not hurt it."""
-    from dspark.app.local_worker import LocalWorker
+    from dspark.app.serving.local_worker import LocalWorker
 
     worker = LocalWorker(worker_arguments(packed_pair), restart=False, log=lambda line: None)
     worker.start()
@@ -191,11 +191,11 @@ def tiny_endpoint(packed_pair: TinyPair, tiny_worker: LocalWorker) -> Iterator[R
 
 
 def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterator[RunningEndpoint]:
-    from dspark.app import roles
+    from dspark.app.serving import roles
     from dspark_spark.engine.async_engine import EngineBridge
     from dspark_spark.http import EndpointSettings, build_app, make_server
 
-    machine = roles.Machine(str(pair.target), "cpu", "fp32", 1, 4, 256)
+    machine = roles.ModelOptions(str(pair.target), "cpu", "fp32", 1, 4, 256)
     spark = roles.build_spark(machine, speculative, worker, 60_000)
     bridge = EngineBridge(spark.engine, spark.model_name, spark.facts)
     listening = threading.Event()

@@ -5,11 +5,11 @@ import re
 import pytest
 import typer.main
 
+from dspark import system
 from dspark.app import cli, systems
-from dspark.app.placement import place
-from dspark.app.settings import Ranks
+from dspark.app.options.settings import Ranks
+from dspark.app.serving.placement import place
 from dspark.errors import UserError
-from dspark_proto import system
 from tests.windows.sources import EVERYWHERE, ROOT
 
 OF_ONE_SYSTEM = re.compile(

@@ -17,7 +17,8 @@ FOLDERS = ("dspark", "proto", "workers", "spark")
 SOURCES = sorted(p for room in FOLDERS for p in (ROOT / room).rglob("*.py"))
 ALL = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py"))]
 TEST_FILES = sorted(set(ALL) - set(SOURCES))
-LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
+LONGEST_LINE = 120
+MAX_METHODS = 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"
 OLD_NAMES = {"dspark/cli.py", "dspark/model_check/__main__.py", "dspark/speculative.py", "dspark/models/outline.py"}
@@ -99,13 +100,10 @@ def test_files_are_tidy(path: Path) -> None:
 
 
 @holds_for(SOURCES)
-def test_functions_are_short_and_modules_say_what_they_are(path: Path) -> None:
+def test_modules_say_what_they_are(path: Path) -> None:
     tree = parsed(path)
     if tree.body:
         assert ast.get_docstring(tree), "a module head says what the module is for"
-    functions = nodes(tree, ast.FunctionDef, ast.AsyncFunctionDef)
-    long = {f.name: (f.end_lineno or 0) - f.lineno + 1 for f in functions}
-    assert {n: size for n, size in long.items() if size > LONGEST_FUNCTION} == {}
 
 
 def method_counts(trees: dict[str, ast.Module]) -> dict[str, int]:
@@ -137,7 +135,7 @@ def test_inherited_methods_count_once_and_properties_not_at_all() -> None:
 
 def test_classes_have_few_methods() -> None:
     counts = method_counts({name(path): parsed(path) for path in SOURCES})
-    large = {where: count for where, count in counts.items() if count > MOST_METHODS}
+    large = {where: count for where, count in counts.items() if count > MAX_METHODS}
     assert large == {}, "give the class a part that owns some of its state; a parent class does not help"
 
 

@@ -16,13 +16,13 @@ from typing import Annotated, Any
 
 import typer
 
-from dspark import __version__
-from dspark.app import help_pages, interrupts
+from dspark import __version__, system
+from dspark.app import interrupts
 from dspark.app.commands import check, cluster, outline, pairing, plan, serving, training
-from dspark.app.options import DEFAULT_URL, Engine, Json, known_device
+from dspark.app.options import help_pages
+from dspark.app.options.common import DEFAULT_URL, Engine, Json, known_device
 from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
 from dspark.process import garbage, logs, packages
-from dspark_proto import system
 
 LABORATORY = "dspark.lab.commands.register:app"
 TORCH_SETUP = "DSPARK_ADDS_TORCH_TO"
@@ -101,7 +101,7 @@ def chat(
     ] = False,
 ) -> None:
     """Chat in the terminal; accepted draft tokens are shown in green."""
-    from dspark.app import chat as terminal
+    from dspark.app.chat import session as terminal
     from dspark.process.api_keys import key_to_send
 
     if compare and prompt is None:
@@ -161,11 +161,11 @@ def doctor(
 
     if memory is not None or gpu_memory is not None:
         from dspark.app.doctor import model_doctor, planning
-        from dspark.app.settings import Machine
+        from dspark.app.options.settings import ModelOptions
 
         if model is None:
             raise typer.BadParameter("name the model to plan for, as in `dspark doctor MODEL --memory 24G`")
-        report = planning.examine(Machine(model, device, slots=0, engine=engine), memory, gpu_memory)
+        report = planning.examine(ModelOptions(model, device, slots=0, engine=engine), memory, gpu_memory)
         as_text = model_doctor.as_text
     elif model is None:
         report, as_text = checks.examine(device, engine), checks.as_text

@@ -14,7 +14,8 @@ from typing import Any, Literal, get_args, get_origin
 
 import typer
 
-from dspark.app import cli, command_line, familiar_words, help_pages
+from dspark.app import cli
+from dspark.app.options import aliases, command_line, help_pages
 
 _HEAD = """\
 # Commands and options
@@ -103,7 +104,7 @@ def _entries(command: Any) -> Iterator[Entry]:
         flag, *own_names = one.opts
         kind, option = get_args(declared[one.name].annotation)
         meaning = _marked(one.help) + _bounds(option.min, option.max)
-        if others := [*own_names, *familiar_words.other_names(flag, offered)]:
+        if others := [*own_names, *aliases.other_names(flag, offered)]:
             meaning += f" Also {', '.join(f'`{other}`' for other in others)}."
         if one.envvar:
             meaning += f" The variable `{one.envvar}` sets it too."

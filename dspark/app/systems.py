@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from dspark import system
 from dspark.errors import UserError
-from dspark_proto import system
 
 EVERYWHERE = frozenset(
     {"serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor", "status", "plan", "train", "export"}

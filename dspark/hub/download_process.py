@@ -19,9 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
+from dspark import system
 from dspark.hub import cache_digests, hub_api
 from dspark.hub.hub_api import HubFile
-from dspark_proto import system
 
 PARTIAL = "*.*.incomplete"
 """Files that nobody can go on with, because only their writer knows the name."""

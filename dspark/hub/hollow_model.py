@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from dspark import system
 from dspark.hub import hub_api
 from dspark.hub.hub_api import Listing, NoRangesError
 from dspark.models.config import ModelConfigError
@@ -22,7 +23,6 @@ from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_config import ROPE_TENSORS
 from dspark.models.files.gguf_container import places_in_header
 from dspark.models.files.weight_digests import END_BYTES
-from dspark_proto import system
 
 FIRST_BYTES = 1 << 18
 """Enough for a header without a vocabulary. A GGUF does not say how long its header is, so each request takes more."""
@@ -102,7 +102,7 @@ class _Hollow:
     def fill(self, start: int, count: int) -> bytes:
         self.size, part = hub_api.part_of(self._listed.repository, self._listed.commit, self._name, start, count)
         with _on_disk(), self.path.open("r+b") as file:
-            system.lengthen(file.fileno(), self.size)
+            system.extend_sparse_file(file.fileno(), self.size)
             file.seek(start)
             file.write(part)
         return part

@@ -426,7 +426,8 @@ def _cuda_functions(gpu: FakeCuda) -> dict[str, Any]:
 
 def main() -> None:
     """Runs the dspark command of `sys.argv` on a machine with eight cards."""
-    from dspark.app import cli, cores
+    from dspark.app import cli
+    from dspark.app.serving import cores
 
     spawn = subprocess.Popen.__init__
 

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark_proto.system import anonymous_memory
+from dspark.system import anonymous_memory
 
 Bytes: TypeAlias = NDArray[np.uint8]
 Saved: TypeAlias = list[Bytes]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 from pathlib import Path
 
-from dspark_proto import system
+from dspark import system
 
 CPUS = Path("/sys/devices/system/cpu")
 

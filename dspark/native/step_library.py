@@ -227,7 +227,7 @@ def padded(count: int) -> int:
 
 
 def threads() -> int:
-    """How many threads a pass takes: what this process was set up for (`dspark.app.cores`), else the usual number."""
+    """How many threads a pass takes: what this process was set up for (`dspark.app.serving.cores`), else the usual number."""
     wished = os.environ.get("OMP_NUM_THREADS", "")
     return int(wished) if wished.isdigit() and int(wished) else topology.usual_threads()
 

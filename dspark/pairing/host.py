@@ -19,6 +19,7 @@ from functools import partial
 
 import zmq
 
+from dspark import system
 from dspark.errors import UserError
 from dspark.pairing import codes, discovery, invitation
 from dspark.pairing.link import Link, Service
@@ -26,7 +27,6 @@ from dspark.pairing.places import Place
 from dspark.pairing.sockets import Line, Loop, link_socket
 from dspark.pairing.store import Pairing, Store, fingerprint, own_name
 from dspark.process import logs
-from dspark_proto import system
 from dspark_proto.join.fields import JoinError, Part
 from dspark_proto.join.messages import Bye, Hello, Status
 from dspark_proto.join.pairing import Code, Invitation, Party

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import zmq
 
-from dspark_proto import system
+from dspark import system
 from dspark_proto.join.messages import FRAME_BYTES_MAX
 
 Result = TypeVar("Result")
@@ -76,7 +76,7 @@ class Line:
     def __init__(self, socket: zmq.Socket[bytes], on_message: Callable[[list[zmq.Frame]], None]) -> None:
         self.socket, self._on_message = socket, on_message
         self._loop = asyncio.get_running_loop()
-        self._unwatch = system.when_readable(self._loop, socket.fileno(), self._drain)
+        self._unwatch = system.watch_readable(self._loop, socket.fileno(), self._drain)
         self._loop.call_soon(self._drain)
 
     def send(self, *parts: bytes) -> bool:

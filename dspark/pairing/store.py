@@ -23,8 +23,8 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from dspark import system
 from dspark.errors import UserError
-from dspark_proto import system
 from dspark_proto.join.fields import Name
 
 logger = logging.getLogger(__name__)

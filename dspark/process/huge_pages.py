@@ -6,7 +6,7 @@ import ctypes
 from collections.abc import Iterable
 from pathlib import Path
 
-from dspark_proto import system
+from dspark import system
 
 SIZE = 2 << 20
 SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")

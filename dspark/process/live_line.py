@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from typing import Any, TextIO
 
+from dspark import system
 from dspark.process import logs
-from dspark_proto import system
 
 PERIOD_S = 1.0
 

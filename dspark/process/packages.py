@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib import metadata
 
+from dspark import system
 from dspark.errors import UserError
-from dspark_proto import system
 
 TORCH = "torch>=2.13,<2.15"
 TORCH_INDEX = "https://download.pytorch.org/whl"

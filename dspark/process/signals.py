@@ -7,19 +7,19 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dspark_proto.system import ending_signals
+from dspark.system import termination_signals
 
 
 @contextmanager
 def left_on_signals() -> Iterator[None]:
-    """The `ending_signals` leave the block as an interrupt does, so that its owner can stop the children."""
+    """The `termination_signals` leave the block as an interrupt does, so that its owner can stop the children."""
 
     def leave(number: int, frame: object) -> None:
         for one in numbers:  # a terminal and its shell each send one, and the second must not cut the stopping short
             signal.signal(one, signal.SIG_IGN)
         raise SystemExit(128 + number)
 
-    numbers = ending_signals() if threading.current_thread() is threading.main_thread() else []
+    numbers = termination_signals() if threading.current_thread() is threading.main_thread() else []
     before = {number: signal.signal(number, leave) for number in numbers}
     try:
         yield

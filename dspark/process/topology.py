@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from dspark import system
 from dspark.process.control_groups import own_groups
-from dspark_proto import system
 
 SAME_KIND = 0.8
 """Cores of one kind differ by a tenth in their clocks, and efficiency cores by a quarter or more."""

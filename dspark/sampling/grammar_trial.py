@@ -22,10 +22,11 @@ from pathlib import Path
 
 from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
 
+import dspark_proto
+from dspark import system
 from dspark.sampling.schemas.rules import schema_rules
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import MOST_PROPERTIES
-from dspark_proto import system
 
 CPU_SECONDS = 2.0
 _SCHEMAS_IN_A_SHARE = 200
@@ -89,7 +90,7 @@ class GrammarTrial:
         question, child = json.dumps([kind, source, list(map(astuple, schemas)), seconds]) + "\n", self._child
         if child is None or child.poll() is not None:
             # The child must find these very packages, however the server found them.
-            own = (Path(__file__).parents[2], Path(system.__file__).parents[1])
+            own = (Path(__file__).parents[2], Path(dspark_proto.__file__).parents[1])
             roots = filter(None, [*map(str, own), os.environ.get("PYTHONPATH")])
             # Ctrl-C in the server's terminal is not meant for it.
             child = self._child = system.Child(
@@ -149,7 +150,7 @@ def _answer_all() -> None:
     tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(list(map(bytes.fromhex, pieces)), eos)))
     for line in sys.stdin:
         kind, source, schemas, seconds = json.loads(line)
-        system.end_after(seconds)
+        system.limit_cpu_time(seconds)
         try:
             definition, unenforced = translated(kind, source, [Schema(*one) for one in schemas])
             _walk(new_matcher(tokenizer, definition, bool(schemas)))
@@ -158,11 +159,11 @@ def _answer_all() -> None:
             answer = [None, None, str(error)]
         except RecursionError:
             answer = [None, None, "it is nested too deeply: flatten it"]
-        system.end_after(0)
+        system.limit_cpu_time(0)
         print(json.dumps(answer), flush=True)
 
 
 if __name__ == "__main__":
-    system.crash_quietly()
+    system.disable_crash_reports()
     threading.stack_size(_STACK_BYTES)
     threading.Thread(target=_answer_all).start()

@@ -134,7 +134,7 @@ class Child(subprocess.Popen[Any]):
             _kernel.SetEvent(self._end)
 
 
-def give_way(pid: int) -> None:
+def lower_priority(pid: int) -> None:
     """A `Child` that has just started gets a tenth of a core that another process wants, if the system allows it."""
     with suppress(OSError):
         if sys.platform == "win32":
@@ -145,7 +145,7 @@ def give_way(pid: int) -> None:
             Path(f"/proc/{pid}/autogroup").write_text("10")  # Linux shares a core among sessions first
 
 
-def parent_lives(pid: int) -> bool:
+def is_parent_alive(pid: int) -> bool:
     """pid: of the process that started this one."""
     if sys.platform == "win32":  # there it stays the parent's id after that has ended
         return bool(_kernel.WaitForSingleObject(_process(pid), 0) == 0x102)  # WAIT_TIMEOUT
@@ -164,7 +164,7 @@ def is_in_foreground(terminal: int) -> bool:
             return True
 
 
-def ending_signals() -> list[signal.Signals]:
+def termination_signals() -> list[signal.Signals]:
     """Those of `kill` and of a terminal that closes, unless they are ignored, as under `nohup`."""
     if sys.platform == "win32":
         numbers = (signal.SIGTERM, signal.SIGBREAK)
@@ -182,7 +182,7 @@ def wait_for_end_of_input() -> None:
         sys.stdin.read()
 
 
-def crash_quietly() -> None:
+def disable_crash_reports() -> None:
     """For a process that tries what may crash it: no core file, and no dialog."""
     if sys.platform == "win32":
         _kernel.SetErrorMode(0x3)  # SEM_FAILCRITICALERRORS, SEM_NOGPFAULTERRORBOX
@@ -190,7 +190,7 @@ def crash_quietly() -> None:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
-def end_after(seconds: float) -> None:
+def limit_cpu_time(seconds: float) -> None:
     """End this process with the status `OUT_OF_TIME` after so much processor time; 0: never.
 
     Windows has no timer for that, so there the clock counts, and a busy machine gets three times as long.
@@ -216,7 +216,7 @@ else:
     OUT_OF_STACK: Final[tuple[int, ...]] = (-signal.SIGSEGV, -signal.SIGBUS, -signal.SIGABRT)
 
 
-def crash_of(status: int) -> str | None:
+def describe_crash(status: int) -> str | None:
     """What has ended a process with this status; None if it ended by itself."""
     if sys.platform == "win32":
         return "Aborted" if status == 3 else f"exception {status:#x}" if status >= 0x80000000 else None
@@ -224,7 +224,7 @@ def crash_of(status: int) -> str | None:
         return (signal.strsignal(-status) or "signal") if status < 0 else None
 
 
-def most_open_files() -> int | None:
+def max_open_files() -> int | None:
     """Sockets count too. None without a limit."""
     if sys.platform == "win32":
         return None
@@ -233,7 +233,7 @@ def most_open_files() -> int | None:
         return None if limit == resource.RLIM_INFINITY else limit
 
 
-def most_locked_bytes() -> int | None:
+def max_locked_bytes() -> int | None:
     """None without a limit."""
     if sys.platform == "win32":
         return None
@@ -380,7 +380,7 @@ def allow_rebinding(one: socket.socket) -> None:
         one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 
 
-def offer_tcp_option(one: socket.socket, option: int, value: int) -> bool:
+def try_set_tcp_option(one: socket.socket, option: int, value: int) -> bool:
     """False where the system has a name for the option and does not know it, as Wine. Raises OSError."""
     try:
         one.setsockopt(socket.IPPROTO_TCP, option, value)
@@ -397,7 +397,7 @@ def limits_retransmissions() -> bool:
     if IS_POSIX:
         return True
     with socket.socket() as probe:
-        return offer_tcp_option(probe, 5, 5)
+        return try_set_tcp_option(probe, 5, 5)
 
 
 def socket_error(number: int) -> OSError:
@@ -408,13 +408,13 @@ def socket_error(number: int) -> OSError:
         return OSError(number, os.strerror(number))
 
 
-def when_readable(loop: asyncio.AbstractEventLoop, descriptor: int, call: Callable[[], None]) -> Callable[[], bool]:
+def watch_readable(loop: asyncio.AbstractEventLoop, descriptor: int, call: Callable[[], None]) -> Callable[[], bool]:
     """Returns what ends the watching. On Windows only a SelectorEventLoop can do it."""
     loop.add_reader(descriptor, call)
     return lambda: loop.remove_reader(descriptor)
 
 
-def hear_ctrl_c(reader: Any, connected: socket.socket) -> None:
+def make_interruptible(reader: Any, connected: socket.socket) -> None:
     """Let Ctrl-C end the waits of a reader that `connected.makefile` has made."""
     if sys.platform == "win32":
         read, pending = reader.raw.readinto, getattr(connected, "pending", int)
@@ -503,7 +503,7 @@ def trim_heap() -> None:
     getattr(c_library(), "malloc_trim", int)(0)
 
 
-def give_back(memory: Memory, start: int, size: int) -> None:
+def decommit(memory: Memory, start: int, size: int) -> None:
     """The whole pages among these bytes return to the system. In `sparse_memory` they need a new `commit`."""
     start, end = start + -start % PAGE, start + size - (start + size) % PAGE
     if start >= end:
@@ -597,7 +597,7 @@ def open_private(path: str | Path, flags: int, dir_fd: int | None = None) -> int
         return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=dir_fd)
 
 
-def exposure(path: Path, facts: os.stat_result) -> str | None:
+def describe_exposure(path: Path, facts: os.stat_result) -> str | None:
     """Why a file is not its owner's alone, and the command that mends it. Administrators count as root does."""
     if sys.platform == "win32":
         if others := " ".join(f"*{one}" for one in _access(path, _ANY_USE)[1]):
@@ -607,7 +607,7 @@ def exposure(path: Path, facts: os.stat_result) -> str | None:
     return None
 
 
-def is_own(path: Path, facts: os.stat_result) -> bool:
+def is_owned_by_user(path: Path, facts: os.stat_result) -> bool:
     """Whether this user owns it."""
     if sys.platform == "win32":
         return _access(path, 0)[0] in (_user(), _ADMINISTRATORS)
@@ -646,7 +646,7 @@ class PrivateFolder:
             if not os.listdir(path):
                 path.chmod(0o700)
             is_shared = bool(path.stat().st_mode & 0o022)
-        if is_shared or not is_own(path, path.stat()):
+        if is_shared or not is_owned_by_user(path, path.stat()):
             raise OSError(errno.EPERM, "others can write to it")
         if sys.platform == "win32":
             whole = os.path.join(path.resolve(), "")  # with a prefix, a path may have more than 260 characters
@@ -680,7 +680,7 @@ class PrivateFolder:
         os.close(self.lock)
 
 
-def lengthen(descriptor: int, size: int) -> None:
+def extend_sparse_file(descriptor: int, size: int) -> None:
     """Give an open file this size, with a hole for what is new. Raises OSError, also where it would take the room."""
     if sys.platform == "win32":  # `truncate` would write all the zeros
         file = _handle(descriptor)
@@ -690,9 +690,9 @@ def lengthen(descriptor: int, size: int) -> None:
         os.ftruncate(descriptor, size)
 
 
-def makes_holes(descriptor: int) -> bool:
-    """Whether `lengthen` takes no room on the disk of this empty file. Raises as that does."""
-    lengthen(descriptor, 1 << 25)
+def supports_sparse_files(descriptor: int) -> bool:
+    """Whether `extend_sparse_file` takes no room on the disk of this empty file. Raises as that does."""
+    extend_sparse_file(descriptor, 1 << 25)
     if sys.platform == "win32":
         return True
     else:
@@ -707,7 +707,7 @@ def c_library() -> ctypes.CDLL | None:
     return ctypes.CDLL(None) if IS_POSIX else None
 
 
-def exporter(library: ctypes.CDLL, name: str) -> ctypes.CDLL:
+def find_exporting_library(library: ctypes.CDLL, name: str) -> ctypes.CDLL:
     """Where to find a function that may be in one of the library's dependencies, which Windows does not search.
 
     Those are taken to lie beside it.

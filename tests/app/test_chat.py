@@ -17,12 +17,12 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from dspark.app import chat
-from dspark.app.chat import Answer, ChatOptions, Conversation, verdict
-from dspark.app.chat_client import Client
+from dspark.app.chat import session
+from dspark.app.chat.client import Client
+from dspark.app.chat.session import Answer, ChatOptions, Conversation, verdict
 from dspark.app.cli import app
-from dspark.app.endpoints import ready_lines
-from dspark.app.settings import Http
+from dspark.app.options.settings import Http
+from dspark.app.serving.endpoints import ready_lines
 from tests.conftest import RunningEndpoint
 
 
@@ -34,7 +34,7 @@ def options(url: str, prompt: str | None = "hi", **changes: object) -> ChatOptio
 def test_one_question_prints_the_answer_and_the_acceptance(
     tiny_endpoint: RunningEndpoint, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert chat.run(options(tiny_endpoint.url)) == 0
+    assert session.run(options(tiny_endpoint.url)) == 0
     lines = capsys.readouterr().out.strip().splitlines()
     assert len(lines) >= 2
     assert re.search(r"\d tokens/s\n\d+ of \d+ draft tokens accepted \(.* tokens per step", "\n".join(lines))
@@ -99,7 +99,7 @@ def test_copies_are_not_passed_off_as_a_workers_drafts(workers, copies, said, co
 
 
 def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
-    assert chat.run(options(tiny_endpoint.url, temperature=1.0, compare=True)) == 0
+    assert session.run(options(tiny_endpoint.url, temperature=1.0, compare=True)) == 0
     shown = " ".join(capsys.readouterr().out.split())
     assert re.search("Without drafts: .* no drafts.* With drafts: .* accepted .* The text is the same.$", shown)
 
@@ -177,7 +177,7 @@ def test_refusals_are_one_line_and_status_1(
     words: str,
 ) -> None:
     canned.models, canned.reply = models, reply  # type: ignore[attr-defined]
-    assert chat.run(options(f"http://127.0.0.1:{canned.server_port}")) == 1
+    assert session.run(options(f"http://127.0.0.1:{canned.server_port}")) == 1
     shown = " ".join(capsys.readouterr().out.split())
     assert words in shown
     assert "Traceback" not in shown
@@ -192,7 +192,7 @@ def test_refusals_are_one_line_and_status_1(
     ],
 )
 def test_an_endpoint_that_is_not_there(capsys: pytest.CaptureFixture[str], url: str, words: str) -> None:
-    assert chat.run(options(url)) == 1
+    assert session.run(options(url)) == 1
     assert words in " ".join(capsys.readouterr().out.split())
 
 
@@ -264,7 +264,7 @@ def test_the_ready_lines_name_the_page_and_the_chat_first(monkeypatch):
 def test_the_server_is_asked_before_the_user(canned, monkeypatch, capsys):
     canned.models = (503, b"loading")
     monkeypatch.setattr("builtins.input", lambda *_: pytest.fail("the user typed a question in vain"))
-    assert chat.run(options(f"http://127.0.0.1:{canned.server_port}", prompt=None)) == 1
+    assert session.run(options(f"http://127.0.0.1:{canned.server_port}", prompt=None)) == 1
     assert "503: loading" in capsys.readouterr().out
 
 
@@ -274,7 +274,7 @@ def test_an_interrupted_answer_says_nothing_about_drafts(monkeypatch, capsys):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Client, "stream", interrupted)
-    assert chat.run(options("unused")) == 0
+    assert session.run(options("unused")) == 0
     assert capsys.readouterr().out == "half an ans\n[stopped]\n"
 
 

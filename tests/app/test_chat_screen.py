@@ -8,10 +8,10 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
-from dspark.app import chat_screen
-from dspark.app.chat import ChatOptions, Conversation
-from dspark.app.chat_client import Client
-from dspark.app.chat_markdown import Layout
+from dspark.app.chat import screen
+from dspark.app.chat.client import Client
+from dspark.app.chat.markdown import Layout
+from dspark.app.chat.session import ChatOptions, Conversation
 from tests.markdown_texts import BARE_CODE, DEEP, HOSTILE, TOUR, letters, random_text
 
 
@@ -62,7 +62,7 @@ GREEN, BOLD, DIM = "32", "1", "2"
 def clock(monkeypatch):
     """A drawing costs nothing, so each piece is drawn."""
     clock = SimpleNamespace(now=0, monotonic=lambda: clock.now, process_time=lambda: clock.now)
-    monkeypatch.setattr(chat_screen, "time", clock)
+    monkeypatch.setattr(screen, "time", clock)
     return clock
 
 
@@ -126,7 +126,7 @@ def test_every_kind_of_block(shown):
 def test_a_stream_ends_as_the_whole_text_would_with_every_letter_in_its_colour(shown, monkeypatch, seed):
     text = random_text(seed)
     streamed = shown(text, 36, 6)
-    monkeypatch.setattr(chat_screen, "time", SimpleNamespace(monotonic=lambda: -1))  # only the last drawing is made
+    monkeypatch.setattr(screen, "time", SimpleNamespace(monotonic=lambda: -1))  # only the last drawing is made
     assert streamed.rows == shown(text, 36, 6).rows
     assert sorted(letters("".join(streamed.lines))) == sorted(letters(text))
     assert sorted(letters(streamed.having(GREEN))) == sorted(filter(str.isupper, letters(text)))
@@ -219,7 +219,7 @@ def test_the_work_grows_no_faster_than_the_answer(monkeypatch, clock, form):
             yield piece
 
     work = []
-    monkeypatch.setattr(chat_screen, "Layout", layout)
+    monkeypatch.setattr(screen, "Layout", layout)
     answered(Terminal(), deltas(), monkeypatch)
     assert sum(work) < 4 * 150 * len(piece)
 
@@ -227,6 +227,6 @@ def test_the_work_grows_no_faster_than_the_answer(monkeypatch, clock, form):
 @pytest.mark.parametrize("piece", ["- item\n", "A line.\n\n"])
 def test_finished_blocks_are_not_laid_out_again(shown, monkeypatch, piece):
     lengths = []
-    monkeypatch.setattr(chat_screen, "Layout", lambda text, *rest: lengths.append(len(text)) or Layout(text, *rest))
+    monkeypatch.setattr(screen, "Layout", lambda text, *rest: lengths.append(len(text)) or Layout(text, *rest))
     shown([piece] * 30)
     assert max(lengths) <= 3 * len(piece)

@@ -17,10 +17,11 @@ import typer
 from typer.testing import CliRunner
 
 from dspark import __version__
-from dspark.app import cli, cores, roles
+from dspark.app import cli
 from dspark.app.doctor import machine as doctor
 from dspark.app.doctor import transport_check
 from dspark.app.doctor.machine import Report
+from dspark.app.serving import cores, roles
 from dspark.models.engines.engine import Options
 from dspark_spark.build import SparkSettings
 from tests.app.offered import walk
@@ -47,7 +48,7 @@ COMMANDS = [
 SCRIPT = """
 import contextlib, io, json, sys
 from dspark.app import cli
-from dspark.app import cores
+from dspark.app.serving import cores
 if sys.argv[1] == "no-prepare":
     cores.prepare = lambda chosen: None  # torch stays imported from one command line to the next
 for arguments in json.loads(sys.argv[2]):

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from dspark.app import cores
+from dspark.app.serving import cores
 from dspark.process import topology
 
 CORES = len(os.sched_getaffinity(0))
@@ -52,7 +52,7 @@ def test_prepare_after_torch_is_refused() -> None:
 
 def test_prepare_reaches_torch() -> None:
     code = (
-        "from dspark.app import cores; cores.prepare(cores.Placement(1, (0,)));"
+        "from dspark.app.serving import cores; cores.prepare(cores.Placement(1, (0,)));"
         "import torch; print(torch.get_num_threads())"
     )
     environment = {**os.environ, "OMP_NUM_THREADS": "2"}

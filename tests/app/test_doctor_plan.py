@@ -6,7 +6,8 @@ from functools import cache
 import pytest
 from typer.testing import CliRunner
 
-from dspark.app import cli, cores
+from dspark.app import cli
+from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.random_models import random_gguf
 

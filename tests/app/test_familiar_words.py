@@ -7,8 +7,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cli, command_line, endpoints, familiar_words
-from dspark.app.settings import Http, Shorthands
+from dspark.app import cli
+from dspark.app.options import aliases, command_line
+from dspark.app.options.settings import Http, Shorthands
+from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.startup import speculative
 from tests.app.offered import walk
@@ -88,13 +90,11 @@ def test_what_has_no_meaning_here_gets_a_sentence(words, said):
 
 def test_sentences_name_options_that_exist_and_hide_none():
     offered = {flag for name in command_line.ROLES for flag in command_line.options_of(ROOT.commands[name])}
-    named = {
-        flag for text in familiar_words.INSTEAD.values() for flag in re.findall(r"--[a-z-]+", re.sub("`.*?`", "", text))
-    }
+    named = {flag for text in aliases.INSTEAD.values() for flag in re.findall(r"--[a-z-]+", re.sub("`.*?`", "", text))}
     assert named - offered == set()
-    assert [flag for flag in familiar_words.INSTEAD if familiar_words.own_name(flag, offered)] == []
+    assert [flag for flag in aliases.INSTEAD if aliases.own_name(flag, offered)] == []
     everywhere = {flag for _, command in walk(ROOT) for flag in command_line.options_of(command)}
-    assert familiar_words.OTHER_NAMES.keys() - everywhere == set()
+    assert aliases.OTHER_NAMES.keys() - everywhere == set()
 
 
 @pytest.mark.parametrize("path", [(), ("serve",), ("bench", "spec"), ("launch",)])

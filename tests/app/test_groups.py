@@ -4,7 +4,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cli, cores, groups
+from dspark.app import cli
+from dspark.app.serving import cores, groups
 
 
 @pytest.fixture

@@ -4,8 +4,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import binding, cli, cores, default_pair, endpoints, groups, llama_options, roles
-from dspark.app.settings import Http, Machine
+from dspark.app import cli
+from dspark.app.options import binding, llama_options
+from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.serving import cores, default_pair, endpoints, groups, roles
 from dspark.errors import UserError
 from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import library
@@ -76,7 +78,7 @@ def test_the_gpu_is_taken_unless_something_else_was_asked_for(machine_of, words,
 )
 def test_a_local_worker_gets_the_draft_models_values_and_not_the_targets(machine_of, words, wanted):
     own = llama_options.of_local_worker(machine_of("serve", *words.split()))
-    arguments = binding.arguments(own, without=(*Machine.TARGET_ONLY, *Machine.DRAFT_ONLY, "target"))
+    arguments = binding.arguments(own, without=(*ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY, "target"))
     assert setup_of(machine_of("worker", *arguments)) == wanted
 
 
@@ -112,11 +114,11 @@ def test_no_other_engine_ignores_them(monkeypatch, options, said):
     monkeypatch.setattr(library, "obstacle", lambda: "llama-cpp-python is not installed")
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
     with pytest.raises(UserError, match=f"^{said}"):
-        roles.prepare(Machine("no such target", **options))
-    roles.prepare(Machine("no such target", n_gpu_layers=0, flash_attn="on"))
+        roles.prepare(ModelOptions("no such target", **options))
+    roles.prepare(ModelOptions("no such target", n_gpu_layers=0, flash_attn="on"))
 
 
 @pytest.mark.parametrize("options", [{"engine": "llama.cpp"}, {"n_gpu_layers": 99}])
 def test_without_a_target_it_gets_the_default_that_is_a_gguf(options):
-    machine, _ = default_pair.choose(Machine(default_pair.TARGET, **options), Http(), "{}", lambda name: False)
-    assert machine == Machine("embedded", **options)
+    machine, _ = default_pair.choose(ModelOptions(default_pair.TARGET, **options), Http(), "{}", lambda name: False)
+    assert machine == ModelOptions("embedded", **options)

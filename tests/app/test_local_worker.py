@@ -16,8 +16,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dspark.app import local_worker, roles
-from dspark.app.local_worker import LocalWorker, WorkerStartError
+from dspark.app.serving import local_worker, roles
+from dspark.app.serving.local_worker import LocalWorker, WorkerStartError
 from dspark.lab.chaos.processes import process_state
 from dspark_workers.activity import TO_PARENT
 from tests.conftest import TinyPair
@@ -178,7 +178,7 @@ def end(*_):
 """
     script(slow + "signal.signal(signal.SIGTERM, end)\n" + READY)
     log: list[str] = []
-    machine = roles.Machine(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
+    machine = roles.ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
     pair = roles.open_pair(machine, tiny_pair.speculative())
     with roles.local_workers(machine, pair, 3, restart=True, log=log.append) as workers:
         for worker in workers:
@@ -203,7 +203,7 @@ def test_a_worker_imports_nothing_from_the_working_directory(tmp_path, monkeypat
 
 
 def test_without_speculation_there_are_no_workers(tiny_pair: TinyPair) -> None:
-    machine = roles.Machine(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
+    machine = roles.ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
     log: list[str] = []
     with roles.local_workers(
         machine, roles.open_pair(machine, tiny_pair.speculative(0)), 2, restart=True, log=log.append
@@ -227,7 +227,7 @@ def test_copying_is_passed_to_the_worker(monkeypatch: pytest.MonkeyPatch, tiny_p
         def stop(self) -> None: ...
 
     monkeypatch.setattr(local_worker, "LocalWorker", Recorded)
-    machine = roles.Machine(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
+    machine = roles.ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
     with roles.one_local_worker(machine, tiny_pair.speculative(), restart=False, log=lambda text: None, copy=copy):
         pass
     assert ("--no-copy" in started[0]) is not copy
@@ -288,7 +288,7 @@ def test_own_workers_that_failed_to_start_together_start_once_each(monkeypatch: 
 
 
 def test_the_drafter_of_a_spread_target_works_ahead_and_gives_way(sibling_pair):
-    machine = roles.Machine(str(sibling_pair.target), dtype="packed", threads=1, max_context=64)
+    machine = roles.ModelOptions(str(sibling_pair.target), dtype="packed", threads=1, max_context=64)
     pair = roles.open_pair(machine, json.dumps({"model": str(sibling_pair.drafter)}), print)
 
     def started(rpc):

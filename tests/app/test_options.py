@@ -8,8 +8,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import binding, cli, roles
-from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, RequestGroups
+from dspark.app import cli
+from dspark.app.options import binding
+from dspark.app.options.settings import Decoding, Drafting, Http, Link, ModelOptions, RequestGroups
+from dspark.app.serving import roles
 from dspark.errors import UserError
 from dspark_spark.engine.engine import EngineSettings
 from tests.app.offered import offered, walk
@@ -18,7 +20,7 @@ from tests.app.offered import offered, walk
 def parsed(*words):
     seen = []
 
-    def serve(machine: Machine, http: Http, decoding: Decoding, drafting: Drafting, link: Link):
+    def serve(machine: ModelOptions, http: Http, decoding: Decoding, drafting: Drafting, link: Link):
         seen.extend((machine, http, decoding, drafting, link))
 
     app = typer.Typer()
@@ -49,7 +51,7 @@ def test_every_released_command_and_option_is_still_taken():
 
 def test_settings_reach_a_child_process_unchanged():
     settings = [
-        Machine("a b", "cuda", "bf16", 3, 2, 64, "int8"),
+        ModelOptions("a b", "cuda", "bf16", 3, 2, 64, "int8"),
         Http(port=0, served_model_name=["a", "b"]),
         Decoding("{}", 5, 0.5, False, RequestGroups.TWO),
         Drafting(copy=False),
@@ -69,7 +71,7 @@ def test_settings_reach_a_child_process_unchanged():
     ],
 )
 def test_files_as_people_save_them(config, content):
-    assert parsed(config(content))[0] == Machine(slots=3, max_context=99)
+    assert parsed(config(content))[0] == ModelOptions(slots=3, max_context=99)
 
 
 def test_a_file_of_comments_changes_nothing(config):
@@ -79,7 +81,7 @@ def test_a_file_of_comments_changes_nothing(config):
 def test_the_command_line_wins_wherever_it_stands(config):
     file = config("slots: 3\nthreads: 5\ndtype: bf16\ncopy: no")
     machine, _, _, drafting, _ = parsed("--slots=8", file, "--threads=1", "--copy")
-    assert (machine, drafting.copy) == (replace(Machine(), threads=1, dtype="bf16"), True)
+    assert (machine, drafting.copy) == (replace(ModelOptions(), threads=1, dtype="bf16"), True)
 
 
 def test_every_kind_of_value(config):
@@ -122,9 +124,9 @@ def test_mistakes_name_file_line_and_field(config, content, message):
 def test_a_bare_model_is_the_target(config, monkeypatch):
     seen = []
     monkeypatch.setattr(roles, "prepare", lambda machine: machine)
-    monkeypatch.setattr("dspark.app.groups.draft", lambda _place, machine, *_: seen.append(machine))
+    monkeypatch.setattr("dspark.app.serving.groups.draft", lambda _place, machine, *_: seen.append(machine))
     CliRunner().invoke(cli.app, ["worker", "org/name", config("target: other")], catch_exceptions=False)
-    assert seen == [Machine("org/name", slots=16, n_gpu_layers=-1)]
+    assert seen == [ModelOptions("org/name", slots=16, n_gpu_layers=-1)]
     assert CliRunner().invoke(cli.app, ["worker", "org/name", "--target", "other"]).exit_code == 2
 
 
@@ -142,6 +144,6 @@ def test_a_bare_dspark_shows_its_commands_by_topic():
 
 
 def test_the_engine_has_the_defaults_that_are_served():
-    machine, decoding = Machine(max_context=EngineSettings().max_context), Decoding()  # else it follows the model
+    machine, decoding = ModelOptions(max_context=EngineSettings().max_context), Decoding()  # else it follows the model
     served = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
     assert served == EngineSettings()

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dspark.app.placement import place
-from dspark.app.settings import Machine, Ranks
+from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.serving.placement import place
 from dspark.errors import UserError
 
 TORCHRUN = {"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
@@ -14,7 +14,7 @@ def test_flags_and_variables_name_the_same_rank_and_gpu():
     environment = dict(TORCHRUN)
     for found in place(Ranks(4, 2, 1, "[fd00::1]", local_rank=1), {}), place(Ranks(), environment):
         assert (found.rank, found.size, found.address, found.port) == (3, 4, "fd00::1", 29500)
-        assert found.share_of(Machine(device="cuda:2")).device == "cuda:3"
+        assert found.share_of(ModelOptions(device="cuda:2")).device == "cuda:3"
     assert place(Ranks(), environment).size == 1, "a child would take itself for a rank"
 
 

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from dspark.app import ports
+from dspark.app.serving import ports
 from dspark.errors import UserError
 
 

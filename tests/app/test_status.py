@@ -9,12 +9,12 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from dspark.app import pool_table, status_watch
-from dspark.app.chat import ChatOptions, Conversation
-from dspark.app.chat_client import Client
+from dspark.app.chat.client import Client
+from dspark.app.chat.session import ChatOptions, Conversation
 from dspark.app.cli import app
+from dspark.app.diagnostics import pool_table, status_watch
 from dspark.app.launcher import control
-from dspark.app.options import DEFAULT_URL
+from dspark.app.options.common import DEFAULT_URL
 from dspark.errors import UserError
 from dspark_spark.drafting.leases import WorkerStatus
 

@@ -8,8 +8,9 @@ import httpx
 import pytest
 import typer
 
-from dspark.app import endpoints, options
-from dspark.app.settings import Http
+from dspark.app.options import common
+from dspark.app.options.settings import Http
+from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.models.config import read_json
 from dspark.models.engines.register import read_tokenizer
@@ -63,10 +64,10 @@ def test_the_mark_may_be_a_token(tmp_path):
 def test_an_option_for_json_takes_its_file_and_a_mark(tmp_path):
     text, file = '{"method": "ngram"}', tmp_path / "speculative.json"
     file.write_bytes(on_windows(text))
-    assert [options.json_text(given) for given in (text, "\ufeff" + text, str(file))] == [text] * 3
+    assert [common.json_text(given) for given in (text, "\ufeff" + text, str(file))] == [text] * 3
     file.write_bytes(on_windows(text, "utf-16"))
     with pytest.raises(typer.BadParameter, match="save it as UTF-8"):
-        options.json_text(str(file))
+        common.json_text(str(file))
 
 
 def test_a_worker_needs_no_scheme(tmp_path):

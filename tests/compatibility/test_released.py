@@ -10,7 +10,7 @@ import httpx
 import pytest
 import zmq
 
-from dspark.app.local_worker import LocalWorker
+from dspark.app.serving.local_worker import LocalWorker
 from dspark.process.api_keys import read_key_digests
 from dspark_proto.capture import OwnDrafter, read_frames, replay
 from dspark_proto.codec_pipe.runner import run_vectors

@@ -7,8 +7,8 @@ from dataclasses import asdict, replace
 import httpx
 import pytest
 
-from dspark.app.default_pair import TARGET
-from dspark.app.worker_check import check
+from dspark.app.diagnostics.worker_check import check
+from dspark.app.serving.default_pair import TARGET
 from dspark.drafters.blocks import drafter_config
 from dspark.process.refusals import ModelNames
 from dspark.sampling.audit import AuditPlan

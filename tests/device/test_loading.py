@@ -9,8 +9,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.app import roles
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import roles
 from dspark.drafters import draft_model
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
@@ -78,5 +78,8 @@ def test_whoever_loads_for_a_gpu_turns_cudnn_off_and_refuses_packed_weights(gpu,
 @pytest.mark.parametrize("option", [{"dtype": "packed16"}, {"quantization": "int8"}, {"kv_cache_dtype": "int8"}])
 def test_a_role_refuses_what_needs_a_cpu_before_it_starts_anything(option):
     name = next(iter(option)).replace("_", "-")
-    with patch("dspark.app.cores.prepare"), pytest.raises(ModelConfigError, match=f"^--{name} .* --device cuda:1"):
-        roles.prepare(replace(Machine(device="cuda:1"), **option))
+    with (
+        patch("dspark.app.serving.cores.prepare"),
+        pytest.raises(ModelConfigError, match=f"^--{name} .* --device cuda:1"),
+    ):
+        roles.prepare(replace(ModelOptions(device="cuda:1"), **option))

@@ -6,9 +6,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cli, console, endpoints, roles
-from dspark.app.default_pair import EARLIER_NAME, TARGET, choose
-from dspark.app.settings import Http, Machine
+from dspark.app import cli, console
+from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.serving import endpoints, roles
+from dspark.app.serving.default_pair import EARLIER_NAME, TARGET, choose
 from dspark.startup.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
 from tests.e2e.served_model import serving
 
@@ -38,7 +39,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
 
     monkeypatch.chdir(tmp_path)
     (tmp_path / "options.yaml").write_text("target: filed")
-    monkeypatch.setattr("dspark.app.settings.Logs.start", lambda *_: None)
+    monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: tmp_path)
     monkeypatch.setattr(roles, "prepare", prepare)
@@ -54,7 +55,10 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
     monkeypatch.setattr(console, "say", said.append)
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: None)
     monkeypatch.setattr("dspark.hub.hub._on_hub", unreachable)
-    assert choose(Machine(TARGET), Http(), '{"method": "dspark"}', lambda _: False) == (Machine("embedded"), Http())
+    assert choose(ModelOptions(TARGET), Http(), '{"method": "dspark"}', lambda _: False) == (
+        ModelOptions("embedded"),
+        Http(),
+    )
     assert f"hf download {TARGET}" in said[0]
 
 

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from dspark.native import step_library
 from dspark.targets.source import open_target
 from tests.e2e.roles import BODY, TOKENS, await_workers, count, drafted, verifier, worker

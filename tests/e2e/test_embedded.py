@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app.cores import choose_dtype
+from dspark.app.serving.cores import choose_dtype
 from dspark.models.segments import Segment
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target

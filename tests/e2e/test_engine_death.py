@@ -13,7 +13,7 @@ from tests.conftest import TinyPair
 
 PROGRAM = """
 from dspark.app import cli
-from dspark.app import endpoints
+from dspark.app.serving import endpoints
 
 def broken(spark, *others, serve=endpoints.serve_endpoint, **named):
     spark.engine.core.model.forward = lambda *batch, **rows: 1 / 0

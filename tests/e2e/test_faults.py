@@ -24,10 +24,10 @@ import pytest
 import zmq
 from openai import OpenAI
 
-from dspark.app import roles
-from dspark.app.endpoints import ready_lines
-from dspark.app.local_worker import LocalWorker, stop_all
-from dspark.app.settings import Http
+from dspark.app.options.settings import Http
+from dspark.app.serving import roles
+from dspark.app.serving.endpoints import ready_lines
+from dspark.app.serving.local_worker import LocalWorker, stop_all
 from dspark.lab.chaos.processes import process_state
 from dspark.random_models.tiny_pair import write_drafter
 from dspark_spark.build import Spark
@@ -122,7 +122,7 @@ def worker(packed_pair: TinyPair) -> Iterator[LocalWorker]:
 
 @pytest.fixture(scope="module")
 def endpoint(packed_pair: TinyPair, worker: LocalWorker) -> Iterator[RunningEndpoint]:
-    def build_hasty(machine: roles.Machine, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
+    def build_hasty(machine: roles.ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
         return BUILD(machine, speculative, worker, DEADLINE_MS)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -269,7 +269,7 @@ def pool(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Ite
     file = root / "workers"
     file.write_text("".join(f"{workers[name].endpoint}\n" for name in "ab"))
 
-    def build_pool(machine: roles.Machine, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
+    def build_pool(machine: roles.ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
         return BUILD(machine, speculative, worker, 5000, workers_file=file)
 
     for worker in workers.values():

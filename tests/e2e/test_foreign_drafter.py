@@ -9,8 +9,8 @@ import httpx
 import pytest
 from typer.testing import CliRunner
 
-from dspark.app import roles
 from dspark.app.cli import app
+from dspark.app.serving import roles
 from dspark.errors import UserError
 from dspark_proto.conformance import facts_from_file
 from tests.conftest import run_endpoint
@@ -27,7 +27,7 @@ def naming(path):
 
 
 def machine(pair):
-    return roles.Machine(str(pair.target), "cpu", "fp32", 1, 4, 256)
+    return roles.ModelOptions(str(pair.target), "cpu", "fp32", 1, 4, 256)
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +71,7 @@ def test_the_facts_of_a_checkpoint_stand_in_for_it(packed_pair, tiny_worker, tmp
 def test_a_verifier_reads_a_facts_file_without_the_conformance_harness(packed_pair, facts):
     verifier = """
 import sys
-from dspark.app import roles
+from dspark.app.serving import roles
 from dspark.targets.source import open_target
 from dspark.startup.speculative import parse, resolve
 import dspark_spark.drafting.connect

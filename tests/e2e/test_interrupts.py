@@ -16,7 +16,7 @@ from tests.conftest import TinyPair
 PROGRAM = """
 import time
 from dspark.app import cli
-from dspark.app import endpoints
+from dspark.app.serving import endpoints
 
 def slowly(spark, *others, serve=endpoints.serve_endpoint, **named):
     turn = spark.engine.turn

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from openai import OpenAI
 
-from dspark.app.local_worker import READY_PREFIX
+from dspark.app.serving.local_worker import READY_PREFIX
 from tests.conftest import TinyPair, worker_arguments
 from tests.link_keys import make_keys
 from tests.processes import Child, child

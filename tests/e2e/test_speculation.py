@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.app.local_worker import LocalWorker
+from dspark.app.serving.local_worker import LocalWorker
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import Segment
 from dspark.sampling.block_verification import Branch

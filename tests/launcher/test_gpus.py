@@ -8,14 +8,15 @@ from itertools import pairwise
 
 import pytest
 
-from dspark.app import rank_process
 from dspark.app.launcher import gpus, inspection, room, systemd, vllm_role
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.serving import rank_process
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.on_torch.loading import read_weights
+from dspark.process import nvidia
 from dspark.process.host_memory import memory_limits
 from dspark.targets.source import open_target
 from dspark_proto.transports import memlock
@@ -35,7 +36,7 @@ def cards(tmp_path, monkeypatch):
         (tmp_path / "nvidia-smi").chmod(0o755)
 
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setattr(os, "environ", {name: value for name, value in os.environ.items() if name != gpus.VISIBLE})
+    monkeypatch.setattr(os, "environ", {name: value for name, value in os.environ.items() if name != nvidia.VISIBLE})
     return plug
 
 
@@ -71,7 +72,7 @@ def commands(cluster, count):
 
 
 def test_replicas_share_out_the_gpus_that_the_file_shows_them(user):
-    pool = {"replicas": 3, "env": {gpus.VISIBLE: "2,3"}}
+    pool = {"replicas": 3, "env": {nvidia.VISIBLE: "2,3"}}
     found = commands(read(user.write(device="cuda", workers={"pool": pool})), 4)
     assert [dict(pairwise(one.words))["--device"] for one in found] == ["cuda:0", "cuda:0", "cuda:1", "cuda:0"]
 
@@ -84,7 +85,7 @@ def test_replicas_of_vllm_begin_at_their_own_gpus(user, cards, started):
     ):
         os.environ.update(command.env)
         started(command.words)
-        firsts.append(gpus.visible()[:2])
+        firsts.append(nvidia.visible()[:2])
     assert firsts == [["0", "1"], ["2", "3"]]
 
 
@@ -100,7 +101,7 @@ def weigh(monkeypatch, size):
         monkeypatch.setattr(kind, "footprint", lambda *_: Footprint(max_context=1, weight_bytes=size))
 
 
-SECOND = {"env": {gpus.VISIBLE: "GPU-1a"}}
+SECOND = {"env": {nvidia.VISIBLE: "GPU-1a"}}
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from tests.processes import ROOT, Child
 from tests.stand_in_peer import stand_in
 

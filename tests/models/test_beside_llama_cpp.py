@@ -15,7 +15,7 @@ import pytest
 import tokenizers
 import transformers
 
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from dspark.models.segments import Segment
 from dspark.random_models import tiny_hybrid
 from dspark.targets.loading import load_for_serving

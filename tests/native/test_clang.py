@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app.cores import cpu_flags
+from dspark.app.serving.cores import cpu_flags
 from dspark.native.step_library import STEP, usable_instructions
 from tests.native.compiler import NATIVE, ROOT, digests, extension, package_sources
 

@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from dspark.app.worker_check import check
+from dspark.app.diagnostics.worker_check import check
 from dspark.process import certificates
 from dspark.process.refusals import ModelNames
 from dspark.targets.source import open_target

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from dspark.app import pool_table
+from dspark.app.diagnostics import pool_table
 from dspark.errors import UserError
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark_spark import ui

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.app import placement
 from dspark.app.joining import borrowing, lending
-from dspark.app.settings import Joining, Lend, Machine, Ranks
+from dspark.app.options.settings import Joining, Lend, ModelOptions, Ranks
+from dspark.app.serving import placement
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp.rpc import servers, wire
@@ -25,7 +25,9 @@ from tests.pairing.conftest import until
 def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
     machines, tmp_path, monkeypatch, capsys
 ):
-    machine = Machine(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, slots=0, n_gpu_layers=AUTO_LAYERS)
+    machine = ModelOptions(
+        write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, slots=0, n_gpu_layers=AUTO_LAYERS
+    )
     place, free = placement.place(Ranks()), [1 << 20]
     monkeypatch.setattr(memory, "free_memory", lambda device, steady=False: free[0])
     monkeypatch.setattr(servers, "lenders", {})
@@ -57,7 +59,9 @@ def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
 @pytest.mark.system
 @pytest.mark.usefixtures("with_llama_cpp")
 def test_a_lent_gpu_gets_no_drafter_and_the_first_machine_says_what_it_does(machines, tmp_path, monkeypatch):
-    machine = Machine(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, slots=0, n_gpu_layers=AUTO_LAYERS)
+    machine = ModelOptions(
+        write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, slots=0, n_gpu_layers=AUTO_LAYERS
+    )
     said, divisions = [], iter([None, [0], [3]])
     monkeypatch.setattr(wire, "IS_RAM", 0)  # as a GPU
     monkeypatch.setattr(servers, "lenders", {})
@@ -81,14 +85,17 @@ def test_a_lent_gpu_gets_no_drafter_and_the_first_machine_says_what_it_does(mach
 
 def test_options_of_lending_that_cannot_be_had_name_the_remedy(tmp_path, monkeypatch):
     with pytest.raises(UserError, match="--lenders 1: no machine is paired: add --invite"):
-        borrowing.describe(Machine(), placement.place(Ranks()), None, Joining(lenders=1))
+        borrowing.describe(ModelOptions(), placement.place(Ranks()), None, Joining(lenders=1))
     with (
         pytest.raises(UserError, match="--lenders: give the --secret-file"),
         borrowing.hosting(Joining(lenders=1), None),
     ):
         pass
     monkeypatch.setenv("DSPARK_LLAMA_CPP", "0")
-    with pytest.raises(UserError, match="--lend: DSPARK_LLAMA_CPP=0"), lending.services(Lend(lend=True), Machine()):
+    with (
+        pytest.raises(UserError, match="--lend: DSPARK_LLAMA_CPP=0"),
+        lending.services(Lend(lend=True), ModelOptions()),
+    ):
         pass
     with pytest.raises(UserError, match="--secret-file is for `dspark join HOST --lend`"):
         lending.secret_store(Lend(secret_file=tmp_path), ["host"])

@@ -12,7 +12,7 @@ from huggingface_hub import constants
 
 from dspark.app.joining import duty, fetching, task_cache
 from dspark.app.joining.task_cache import GIB, TaskCache
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
 from dspark.pairing.guest import Linked
 from dspark.pairing.places import Place
 from tests.proto.join_tasks import CONTENT, file, heard, piece
@@ -39,7 +39,7 @@ def failure(task, content=CONTENT, gib=1):
             far.sendall(content)
         return own
 
-    with closing(duty.Duty(task, Machine(), TaskCache(gib), open_stream, HOST).steps()) as steps:
+    with closing(duty.Duty(task, ModelOptions(), TaskCache(gib), open_stream, HOST).steps()) as steps:
         return next(status.reason for status in steps if status.phase == "failed"), len(asked)
 
 
@@ -80,5 +80,7 @@ def test_the_longest_unused_models_make_room_but_none_in_use(bound, monkeypatch)
 
 
 def test_what_a_worker_quotes_of_the_hosts_files_steers_no_terminal(capsys):
-    duty.Duty(heard(file()), Machine(), TaskCache(1), None, HOST)._relay("[worker] the tensor \x1b]0;a\x07 is empty")
+    duty.Duty(heard(file()), ModelOptions(), TaskCache(1), None, HOST)._relay(
+        "[worker] the tensor \x1b]0;a\x07 is empty"
+    )
     assert capsys.readouterr().out == "[worker] the tensor  ]0;a  is empty\n"

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.joining import inviting
-from dspark.app.settings import Joining
+from dspark.app.options.settings import Joining
 from dspark.errors import UserError
 from dspark.pairing import codes, host
 from dspark.pairing.guest import Away, Linked

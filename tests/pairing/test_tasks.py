@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dspark.app import roles
 from dspark.app.joining import duty, fetching, task_files
 from dspark.app.joining.joined import Joined
 from dspark.app.joining.offering import Offer
 from dspark.app.joining.task_cache import TaskCache
-from dspark.app.settings import Drafting, Machine, Remembering
+from dspark.app.options.settings import Drafting, ModelOptions, Remembering
+from dspark.app.serving import roles
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.mtp.stored import head_of, with_ends
 from dspark.hub import hub_api
@@ -34,7 +34,7 @@ from tests.pairing.conftest import until
 
 pytestmark = pytest.mark.system
 
-MACHINE = Machine(dtype="packed", threads=1, slots=2, max_context=256)
+MACHINE = ModelOptions(dtype="packed", threads=1, slots=2, max_context=256)
 
 
 class Two:
@@ -60,7 +60,7 @@ class Two:
     def join(self):
         self._joining.close()
         store = self._machines.second
-        self.guest = self._joining.enter_context(closing(Joined(store, Machine(threads=1), TaskCache(1))))
+        self.guest = self._joining.enter_context(closing(Joined(store, ModelOptions(threads=1), TaskCache(1))))
         self.guest.guest.start(self.host.code or store.pairings()[0], self._machines.place)
 
     def until(self, condition):

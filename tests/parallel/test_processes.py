@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from dspark.lab.chaos.processes import Child, family
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.conftest import TinyPair

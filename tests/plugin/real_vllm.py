@@ -14,7 +14,7 @@ import pytest
 import torch
 from prometheus_client.parser import text_string_to_metric_families
 
-from dspark.app.local_worker import LocalWorker, free_port
+from dspark.app.serving.local_worker import LocalWorker, free_port
 from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.segments import Segment
 from dspark.targets.source import open_target

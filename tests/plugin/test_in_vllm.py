@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.lab.proof.chi_square import chi_square

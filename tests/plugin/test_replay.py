@@ -11,7 +11,7 @@ import torch
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.replay import agreement
+from dspark.app.diagnostics.replay import agreement
 from dspark.errors import UserError
 from dspark.lab.fake_vllm import request_data
 from dspark_vllm import recorder, recording

@@ -11,7 +11,7 @@ import torch
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.local_worker import LocalWorker
+from dspark.app.serving.local_worker import LocalWorker
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import Segment

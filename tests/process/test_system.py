@@ -16,10 +16,10 @@ from pkgutil import resolve_name
 import numpy as np
 import pytest
 
-from dspark.app.chat_client import Client
+from dspark import system
+from dspark.app.chat.client import Client
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.cache import PackedCache
-from dspark_proto import system
 from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.curve import read_secret_key, write_curve_keys
@@ -27,7 +27,7 @@ from tests.processes import wait_until
 
 on_windows = pytest.mark.skipif(system.IS_POSIX, reason="only Windows needs it")
 MIB = 1 << 20
-START = "import os, signal, sys, time; from dspark_proto import system; system.prepare_process()\n"
+START = "import os, signal, sys, time; from dspark import system; system.prepare_process()\n"
 
 
 def child(program):
@@ -59,9 +59,9 @@ def test_children_end_with_a_parent_that_is_killed():
     sleeper = "import os, time; print(os.getpid(), flush=True); time.sleep(300)"
     with child(f"system.Child([sys.executable, '-c', {sleeper!r}], stdout=1).wait()") as parent:
         pid = int(parent.stdout.readline())
-        assert system.parent_lives(pid)
+        assert system.is_parent_alive(pid)
         parent.kill()
-        wait_until(lambda: not system.parent_lives(pid))
+        wait_until(lambda: not system.is_parent_alive(pid))
 
 
 def test_the_end_of_the_input_is_noticed():
@@ -74,13 +74,17 @@ def test_the_end_of_the_input_is_noticed():
 
 
 def test_a_crash_and_the_end_of_the_time_are_told_from_an_exit():
-    programs = ("system.end_after(0.05)\nwhile True: pass", "system.crash_quietly(); os.abort()", "sys.exit(2)")
+    programs = (
+        "system.limit_cpu_time(0.05)\nwhile True: pass",
+        "system.disable_crash_reports(); os.abort()",
+        "sys.exit(2)",
+    )
     statuses = []
     for program in programs:
         with child(program) as process:
             statuses.append(process.wait(60))
     assert statuses[0] == system.OUT_OF_TIME
-    assert (bool(system.crash_of(statuses[1])), system.crash_of(statuses[2])) == (True, None)
+    assert (bool(system.describe_crash(statuses[1])), system.describe_crash(statuses[2])) == (True, None)
 
 
 @on_windows
@@ -151,7 +155,7 @@ def test_a_cache_of_hundreds_of_gigabytes_takes_what_is_written_and_gives_it_bac
 def test_memory_that_is_given_back_can_be_used_again():
     numbers = np.frombuffer(memory := system.anonymous_memory(4 * MIB), np.uint8)
     numbers[:] = 1
-    system.give_back(memory, MIB - 1, MIB + 2)
+    system.decommit(memory, MIB - 1, MIB + 2)
     assert (numbers[:MIB].all(), numbers[2 * MIB :].all()) == (True, True)
     assert sys.platform == "darwin" or not numbers[MIB : 2 * MIB].any()
     with pytest.raises(MemoryError):
@@ -180,7 +184,7 @@ def test_a_secret_is_made_for_its_owner_and_refused_when_others_may_read_it(tmp_
 def test_a_capture_is_private_and_keeps_its_bytes(tmp_path):
     with closing(CaptureWriter(path := tmp_path / "capture")) as writer:
         writer._append(b"a\nb\x1a")
-    assert (path.read_bytes()[-4:], system.exposure(path, path.stat())) == (b"a\nb\x1a", None)
+    assert (path.read_bytes()[-4:], system.describe_exposure(path, path.stat())) == (b"a\nb\x1a", None)
 
 
 def test_a_private_folder_has_one_lock_takes_long_names_and_refuses_other_writers(tmp_path):
@@ -200,7 +204,7 @@ def test_a_private_folder_has_one_lock_takes_long_names_and_refuses_other_writer
 
 def test_a_file_is_lengthened_beyond_the_disk(tmp_path):
     with (tmp_path / "hollow").open("wb") as file:
-        system.lengthen(file.fileno(), 1 << 40)
+        system.extend_sparse_file(file.fileno(), 1 << 40)
     assert (tmp_path / "hollow").stat().st_size == 1 << 40
     (tmp_path / "hollow").unlink()
 
@@ -209,4 +213,4 @@ def test_a_file_is_lengthened_beyond_the_disk(tmp_path):
 def test_a_function_is_found_in_a_librarys_dependency():
     outer = ctypes.CDLL(str(Path(os.environ["TWO_LIBRARIES"], "outer.dll")))
     assert not hasattr(outer, "inner")
-    assert [getattr(system.exporter(outer, name), name)() for name in ("inner", "outer")] == [7, 8]
+    assert [getattr(system.find_exporting_library(outer, name), name)() for name in ("inner", "outer")] == [7, 8]

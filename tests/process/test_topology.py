@@ -78,7 +78,7 @@ def test_windows_does_too(cores, allowed, threads):
     ("numbers", "threads"), [({"hw.perflevel0.physicalcpu": 6, "hw.physicalcpu": 10}, 6), ({"hw.physicalcpu": 5}, 5)]
 )
 def test_a_mac_counts_its_performance_cores_and_a_quota_bounds_all(monkeypatch, numbers, threads):
-    monkeypatch.setattr(system, "sysctl", lambda name: numbers.get(name, 0))
+    monkeypatch.setattr("dspark.system.sysctl", lambda name: numbers.get(name, 0))
     for quota, wanted in ((None, threads), (3, 3)):
         monkeypatch.setattr(topology, "cpu_quota", lambda quota=quota: quota)
         assert topology.usual_threads() == wanted

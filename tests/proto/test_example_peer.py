@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 from wire_pairs import VOCAB, compatibility, parameters, taps, tokens_bytes
 
-from dspark.app.worker_check import check
+from dspark.app.diagnostics.worker_check import check
 from dspark.process.refusals import ModelNames
 from dspark.sampling.dyadic import draw, validate_reply
 from dspark.sampling.philox import Domain, Keys

@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from dspark.app import cli, endpoints, roles
+from dspark.app import cli
 from dspark.app.launcher import inspection
-from dspark.app.placement import place
-from dspark.app.settings import Machine, Ranks
+from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.serving import endpoints, roles
+from dspark.app.serving.placement import place
 from dspark.hub import download, hollow_model
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
@@ -116,7 +117,7 @@ def test_a_worker_and_a_further_engine_admit_another_family(hub, tmp_path, no_we
         open_outline("org/Tiny:Q8_0")
     monkeypatch.setitem(ENGINES, "mamba", f"{__name__}:MambaEngine")
     with pytest.raises(DownloadBegins):
-        roles.open_engine(Machine("org/Tiny:Q8_0", dtype="packed"))
+        roles.open_engine(ModelOptions("org/Tiny:Q8_0", dtype="packed"))
 
 
 def publish_large(hub, tmp_path):
@@ -157,7 +158,7 @@ def test_weights_must_fit_as_they_will_be_held(
     memory(gib * GIB)
     monkeypatch.setattr(roles, "check_device", lambda device: None)
     with pytest.raises(ModelConfigError, match=refusal) if refusal else pytest.raises(DownloadBegins):
-        roles.open_engine(Machine("org/Tiny", **{"dtype": "packed"} | options), place(Ranks(**ranks), {}))
+        roles.open_engine(ModelOptions("org/Tiny", **{"dtype": "packed"} | options), place(Ranks(**ranks), {}))
 
 
 def test_safetensors_are_counted_with_their_quantisation(hub, tmp_path, no_weights, memory, monkeypatch):
@@ -165,18 +166,18 @@ def test_safetensors_are_counted_with_their_quantisation(hub, tmp_path, no_weigh
     hub.files = {file.name: file.read_bytes() for file in write_packable_target(tmp_path / "packable").iterdir()}
     memory(0.4 * len(hub.files["model.safetensors"]))
     with pytest.raises(ModelConfigError, match=r"was not downloaded: .* give --quantization int") as refusal:
-        roles.open_engine(Machine("org/Tiny", dtype="packed"))
+        roles.open_engine(ModelOptions("org/Tiny", dtype="packed"))
     advised = str(refusal.value).partition("--quantization ")[2][:4]
     with pytest.raises(DownloadBegins):
-        roles.open_engine(Machine("org/Tiny", dtype="packed", quantization=advised))
+        roles.open_engine(ModelOptions("org/Tiny", dtype="packed", quantization=advised))
 
 
 @pytest.mark.parametrize("command", ["serve", "spark"])
 def test_no_step_of_a_command_downloads_before_the_verdict(hub, tmp_path, no_weights, memory, monkeypatch, command):
     publish(hub, tmp_path)
     memory(1000)
-    monkeypatch.setattr("dspark.app.settings.Logs.start", lambda *_: None)
-    monkeypatch.setattr("dspark.app.cores.prepare", lambda _: None)
+    monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
+    monkeypatch.setattr("dspark.app.serving.cores.prepare", lambda _: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
     assert "was not downloaded" in str(CliRunner().invoke(cli.app, [command, "-hf", "org/Tiny"]).exception)
     memory(GIB)

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app import roles
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import roles
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import Loading
@@ -150,7 +150,7 @@ def test_one_line_gives_the_plan():
 )
 def test_the_cache_gets_8_bits_before_the_context_is_below_16k(tmp_path, monkeypatch, capsys, tokens, options, wanted):
     random_gguf.write(file := tmp_path / "a.gguf", random_gguf.named("qwen3-30b-a3b", 1), "Q4_K_M", print, hollow=True)
-    machine = Machine(**{"target": str(file), "dtype": "packed", "slots": 0} | options)
+    machine = ModelOptions(**{"target": str(file), "dtype": "packed", "slots": 0} | options)
     pair = roles.open_pair(machine, '{"method": "ngram"}')
     own = pair.engine.footprint()
     monkeypatch.setattr(
@@ -173,7 +173,7 @@ def test_a_containers_limit_counts(monkeypatch):
 
 
 def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
-    machine = Machine(str(tiny_pair.target), dtype="fp32")
+    machine = ModelOptions(str(tiny_pair.target), dtype="fp32")
     own = open_target(machine.target).config.max_context
     assert with_context(machine).max_context == own
     assert with_context(replace(machine, max_context=64)).max_context == 64
@@ -219,7 +219,7 @@ def test_a_drafter_with_a_window_is_bounded_by_its_rotations():
 
 def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
     def said(device):
-        roles.mention_gpu(Machine(device=device))
+        roles.mention_gpu(ModelOptions(device=device))
         return capsys.readouterr().out
 
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -240,7 +240,7 @@ def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
 def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, asked):
     assert [chosen(80, beside=[engine().footprint()] * count).tokens for count in (0, 1, 2)] == [32768, 12288, 5120]
     machine, speculative = (
-        Machine(str(sibling_pair.target), dtype="fp32"),
+        ModelOptions(str(sibling_pair.target), dtype="fp32"),
         json.dumps({"model": str(sibling_pair.drafter)}),
     )
     two_gpus = SimpleNamespace(memories=lambda device: 2)
@@ -251,7 +251,7 @@ def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, asked
 
 
 def test_a_dspark_drafter_counts_with_the_bytes_that_it_loads(tiny_pair, asked):
-    with_context(Machine(str(tiny_pair.target), dtype="fp32"), tiny_pair.speculative(), workers=1)
+    with_context(ModelOptions(str(tiny_pair.target), dtype="fp32"), tiny_pair.speculative(), workers=1)
     ((own, *_, (drafter,)),), target = asked, open_target(str(tiny_pair.target))
     stored = StoredDrafter(tiny_pair.drafter).with_embedding(target)
     assert drafter.weight_bytes == pytest.approx(sum(4 * math.prod(one.shape) for one in stored.values()), rel=0.02)
@@ -263,7 +263,7 @@ def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, asked):
     assert [chosen(80, tap_bytes=80 << 10, host_gib=gib).tokens for gib in (64, 8)] == [32768, 6144]
     for caching in (False, True):
         with_context(
-            Machine(str(tiny_pair.target), dtype="fp32", enable_prefix_caching=caching), tiny_pair.speculative()
+            ModelOptions(str(tiny_pair.target), dtype="fp32", enable_prefix_caching=caching), tiny_pair.speculative()
         )
     config = json.loads((tiny_pair.drafter / "config.json").read_text())
     token = 2 * config["hidden_size"] * len(config["target_layer_ids"])
@@ -273,7 +273,7 @@ def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, asked):
 def with_memory(monkeypatch, gib, state_bytes=0, **options):
     """Context and memory for saved prefixes of an 8B model in bf16, whose weights take 15 GiB."""
     monkeypatch.setattr(memory, "free_memory", lambda device, steady: gib * GIB)
-    machine = Machine(dtype="bf16", **options)
+    machine = ModelOptions(dtype="bf16", **options)
     target = engine(LLAMA_8B, machine.device, "bf16")
     states = {"slot_bytes": state_bytes, "saved_state_bytes": state_bytes, "saves_states": state_bytes > 0}
     target.description = replace(target.description, **states)

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.app import roles
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import roles
 from dspark.models.config import ModelConfigError
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
@@ -18,7 +18,7 @@ from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from tests.models.gguf_files import write_gguf
 
-MACHINE = Machine("org/Tiny", dtype="fp32")
+MACHINE = ModelOptions("org/Tiny", dtype="fp32")
 
 
 def publish(hub, folder):
@@ -61,7 +61,7 @@ def test_nothing_is_downloaded_before_the_plan_and_all_is_whole_after_it(hub, tm
 
 def test_a_checkpoint_of_the_hub_waits_for_the_plan_too(hub, tiny_pair):
     publish(hub, tiny_pair.drafter)
-    pair = fitted(json.dumps({"model": "org/Drafter"}), Machine(str(tiny_pair.target), dtype="fp32"))
+    pair = fitted(json.dumps({"model": "org/Drafter"}), ModelOptions(str(tiny_pair.target), dtype="fp32"))
     assert weights(hub) == []
     assert (steps.download(pair, print).drafter.directory / "model.safetensors").is_file()
 
@@ -78,7 +78,7 @@ def test_the_headers_tell_which_drafter_ships_for_a_target(hub, tmp_path, monkey
 
 def test_a_context_that_the_target_lacks_is_refused_before_its_download(hub):
     with pytest.raises(ModelConfigError, match="longer than the target's context"):
-        fitted(machine=Machine("org/Tiny", dtype="fp32", max_context=1 << 30))
+        fitted(machine=ModelOptions("org/Tiny", dtype="fp32", max_context=1 << 30))
     assert weights(hub) == []
 
 

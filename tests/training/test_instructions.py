@@ -6,8 +6,8 @@ from random import Random
 import pytest
 from typer.testing import CliRunner
 
-from dspark.app import roles
 from dspark.app.cli import app
+from dspark.app.serving import roles
 from dspark.training import run
 from dspark.training.held_out import PROMPT_SETS
 from dspark.training.instructions import OPEN, SEEDS, ModelWritten, filled

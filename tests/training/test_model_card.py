@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from dspark.app import cli, roles
+from dspark.app import cli
+from dspark.app.serving import roles
 from dspark.training import model_card, run
 
 

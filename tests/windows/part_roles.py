@@ -7,7 +7,7 @@ import secrets
 import httpx
 import pytest
 
-from dspark.app.cores import cpu_name
+from dspark.app.serving.cores import cpu_name
 from tests.e2e import roles
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.processes import wait_until

@@ -5,7 +5,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 NOT_ON_WINDOWS = re.compile(
-    r"dspark/(lab/(?!commands/)|app/(launcher/|rank_process)|parallel/)|spark/dspark_vllm/"
+    r"dspark/(lab/(?!commands/)|app/(launcher/|serving/rank_process)|parallel/)|spark/dspark_vllm/"
     r"|proto/(examples/|dspark_proto/(codec_pipe/|transports/ucx))"
 )
 """The laboratory, the launcher and rank groups are refused there, and vLLM and UCX exist only for Linux."""

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from dspark.app import default_pair, other_side
-from dspark.app.endpoints import announce
-from dspark.app.settings import Http
+from dspark.app.options.settings import Http
+from dspark.app.serving import connect_hint, default_pair
+from dspark.app.serving.endpoints import announce
 from dspark.errors import UserError
 from dspark.native import step_library
 from dspark.pairing import discovery
@@ -110,7 +110,7 @@ def test_a_worker_prints_the_command_for_the_other_side(monkeypatch):
 
     def command(endpoint, target="org/big", drafter=None):
         settings = WorkerSettings(endpoint, target, drafter, security=Security(psk_file=Path("/home/me/s")))
-        return "".join(other_side.lines(settings, endpoint)[1:2]).strip()
+        return "".join(connect_hint.lines(settings, endpoint)[1:2]).strip()
 
     assert command("tcp://127.0.0.1:7777") == ""
     assert command("tcp://0.0.0.0:7777") == "dspark serve org/big --worker 192.168.1.7:7777 --secret-file s"

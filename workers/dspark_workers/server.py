@@ -16,6 +16,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from dspark import system
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.drafters.draft_model import ModelSpec
@@ -35,7 +36,7 @@ from dspark.startup.drafter_choice import usual_drafter
 from dspark.startup.plan import Plan, Wishes, make_plan
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline, open_outline
-from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions, system
+from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
 from dspark_proto.transports import Security, ServerTransport, TransportError, open_server
@@ -357,4 +358,4 @@ def _drain(worker: Worker, server: ServerTransport, abort: threading.Event) -> N
 
 def _parent_lives(pid: int | None) -> bool:
     """A worker started by `dspark serve` must not outlive it, even after SIGKILL."""
-    return pid is None or system.parent_lives(pid)
+    return pid is None or system.is_parent_alive(pid)

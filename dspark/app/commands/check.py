@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app import binding, link_keys, options
-from dspark.app.settings import Link
+from dspark.app.options import binding, common
+from dspark.app.options.settings import Link
+from dspark.app.serving import link_keys
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
-    from dspark.app.worker_check import Report
+    from dspark.app.diagnostics.worker_check import Report
     from dspark.process.refusals import ModelNames
     from dspark_proto import Compatibility
     from dspark_proto.transports import Security
@@ -43,14 +44,14 @@ def check(
             help="Fail unless the worker drafts as vLLM's own drafter did in this recording of `dspark_record`."
         ),
     ] = None,
-    as_json: options.Json = False,
+    as_json: common.Json = False,
 ) -> None:
     """Connect to a worker, and show its wire version, its models and the round trip, or what is wrong.
 
     The exit code is 0 if it would draft, 1 if it is unreachable or refuses, and 2 if the address or an option cannot be
     used.
     """
-    from dspark.app import worker_check
+    from dspark.app.diagnostics import worker_check
 
     if target is None and (drafter or digest_whole_files):
         raise UserError("--drafter and --digest-whole-files belong to a target: give --target too")
@@ -66,7 +67,7 @@ def check(
 
 def _replayer(path: Path) -> Callable[[Report, Security], None]:
     """Reads the file at once, so that a damaged one is refused whatever the worker does."""
-    from dspark.app.replay import replay
+    from dspark.app.diagnostics.replay import replay
     from dspark_vllm import recording
 
     return partial(replay, *recording.read(path.expanduser()))

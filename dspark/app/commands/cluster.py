@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer import Argument, Option
 
+from dspark import system
 from dspark.app import systems
-from dspark.app.options import DEFAULT_URL, Json
+from dspark.app.options.common import DEFAULT_URL, Json
 from dspark.errors import UserError
-from dspark_proto import system
 
 if TYPE_CHECKING:
     from dspark.app.launcher.cluster import Cluster
@@ -153,7 +153,7 @@ def status(
         else partial(_roles, _control(which or cluster))
     )
     if watch:
-        from dspark.app import status_watch
+        from dspark.app.diagnostics import status_watch
 
         status_watch.watch(partial(_watched, look, as_json), in_place=not as_json)
         return
@@ -164,7 +164,7 @@ def status(
 
 def _cluster_is_meant() -> bool:
     """A cluster that has been stopped gives way to a server. One that has failed does not: that is its news."""
-    from dspark.app import pool_table
+    from dspark.app.diagnostics import pool_table
 
     if not system.IS_POSIX:
         return False
@@ -183,7 +183,7 @@ def _cluster_is_meant() -> bool:
 
 
 def _server_status(url: str, *, is_named: bool) -> Status:
-    from dspark.app import pool_table
+    from dspark.app.diagnostics import pool_table
 
     facts = pool_table.fetch(url)
     return facts, f"the server at {url}\n" * is_named + pool_table.render(facts), pool_table.is_healthy(facts)

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app import binding, llama_options
 from dspark.app.console import say
-from dspark.app.options import Json
-from dspark.app.settings import Lend, Logs, Machine
+from dspark.app.options import binding, llama_options
+from dspark.app.options.common import Json
+from dspark.app.options.settings import Lend, Logs, ModelOptions
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    of_host = ["target", "slots", "digest_whole_files", *Machine.TARGET_ONLY, *Machine.DRAFT_ONLY]
+    of_host = ["target", "slots", "digest_whole_files", *ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY]
     app.command()(binding.command(join, without=["access_log", *of_host]))
     app.command()(pairings)
 
 
 def join(
     context: typer.Context,
-    machine: Machine,
+    machine: ModelOptions,
     lend: Lend,
     logs: Logs,
     words: Annotated[

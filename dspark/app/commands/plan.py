@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 from typer import Option
 
-from dspark.app.options import Json
+from dspark.app.options.common import Json
 
 _REPORT = """\
 with drafts     {tok_s:,.0f} tokens/s, {session_tok_s:,.1f} a request, {tokens_per_step:.2f} a step

@@ -11,34 +11,24 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app import (
-    binding,
-    console,
-    cores,
-    default_pair,
-    endpoints,
-    groups,
-    link_keys,
-    llama_options,
-    options,
-    placement,
-    roles,
-)
+from dspark.app import console
 from dspark.app.joining import borrowing, inviting, offering
-from dspark.app.local_worker import QUICKEST_SCHEME, LocalWorker, OwnWorkers
-from dspark.app.settings import (
+from dspark.app.options import binding, common, llama_options
+from dspark.app.options.settings import (
     Decoding,
     Drafting,
     Http,
     Joining,
     Link,
     Logs,
-    Machine,
+    ModelOptions,
     Ranks,
     Remembering,
     Shorthands,
     WorkerHttp,
 )
+from dspark.app.serving import cores, default_pair, endpoints, groups, link_keys, placement, roles
+from dspark.app.serving.local_worker import QUICKEST_SCHEME, LocalWorker, OwnWorkers
 from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.transports.endpoint import completed
 
@@ -63,8 +53,8 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     of_others = ["draft_reach", "curve_clients"]
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=of_others))
-    app.command()(binding.command(spark, without=["curve_clients", "invite", *Machine.DRAFT_ONLY]))
-    verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY, *Ranks.SPARK_ONLY]
+    app.command()(binding.command(spark, without=["curve_clients", "invite", *ModelOptions.DRAFT_ONLY]))
+    verifier_only = ["curve_server_key", "access_log", *ModelOptions.TARGET_ONLY, *Ranks.SPARK_ONLY]
     app.command()(binding.command(worker, defaults={"slots": WORKER_SLOTS}, without=verifier_only))
 
 
@@ -73,7 +63,7 @@ def _is_given(context: typer.Context, parameter: str) -> bool:
     return source is not None and source.name != "DEFAULT"
 
 
-def _as_given(context: typer.Context, machine: Machine, model: str | None) -> Machine:
+def _as_given(context: typer.Context, machine: ModelOptions, model: str | None) -> ModelOptions:
     """The bare name of a model wins over a file's `target`, as every word on the command line does."""
     machine = llama_options.of_server(machine, _is_given(context, "device"), is_worker=context.info_name == "worker")
     if machine.kv_cache_dtype == "auto" and any(_is_given(context, name) for name in _CACHE_TYPES):
@@ -86,13 +76,13 @@ def _as_given(context: typer.Context, machine: Machine, model: str | None) -> Ma
     return replace(machine, target=model)
 
 
-def _with_open_slots(context: typer.Context, machine: Machine) -> Machine:
+def _with_open_slots(context: typer.Context, machine: ModelOptions) -> ModelOptions:
     return machine if _is_given(context, "slots") else replace(machine, slots=0)
 
 
 def serve(
     context: typer.Context,
-    machine: Machine,
+    machine: ModelOptions,
     http: Http,
     decoding: Decoding,
     shorthands: Shorthands,
@@ -178,7 +168,7 @@ def _addresses(worker: list[str] | None, pair: Pair, *, has_file: bool = False) 
 
 def spark(
     context: typer.Context,
-    machine: Machine,
+    machine: ModelOptions,
     http: Http,
     decoding: Decoding,
     shorthands: Shorthands,
@@ -196,7 +186,7 @@ def spark(
             "read once a second: the worker of a new line joins, and that of a deleted line is drained."
         ),
     ] = None,
-    copy: options.Copy = True,
+    copy: common.Copy = True,
 ) -> None:
     """Run the verifier: serve a model whose drafts come from workers elsewhere (`dspark worker`).
 
@@ -249,7 +239,7 @@ def _needs_worker(target: Described, decoding: Decoding) -> bool:
 
 def worker(
     context: typer.Context,
-    machine: Machine,
+    machine: ModelOptions,
     drafting: Drafting,
     remembering: Remembering,
     link: Link,

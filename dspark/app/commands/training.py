@@ -8,8 +8,10 @@ from typing import Annotated, ClassVar
 
 import typer
 
-from dspark.app import binding, console, roles
-from dspark.app.options import Device, Quantization, Target, Threads
+from dspark.app import console
+from dspark.app.options import binding
+from dspark.app.options.common import Device, Quantization, Target, Threads
+from dspark.app.serving import roles
 from dspark.process import device_health
 
 

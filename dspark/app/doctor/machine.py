@@ -13,15 +13,14 @@ from dataclasses import asdict, dataclass, field
 
 import psutil
 
-from dspark import __version__, native
-from dspark.app import cores
+from dspark import __version__, native, system
+from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.native import step_library
 from dspark.process import packages
-from dspark_proto import system
 from dspark_proto.native import codec
 
 _PACKAGES = {
@@ -174,7 +173,7 @@ def _check_device(report: Report, device: str) -> None:
 
 def _check_llama(report: Report, gpu: int) -> None:
     """Its devices, and one of its GPUs against the CPU. It is optional, so only a GPU that goes unused is a finding."""
-    from dspark.app.unused_gpu import why_none
+    from dspark.app.serving.unused_gpu import why_none
     from dspark.models.engines.llama_cpp import library
 
     has_gpu, facts = llama_install.backend_here() is not llama_install.CPU, report.llama_cpp

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from dspark.app import binding, llama_options, roles
 from dspark.app.doctor.machine import Report
-from dspark.app.settings import Machine
+from dspark.app.options import binding, llama_options
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import roles
 from dspark.errors import UserError
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO, LLAMA, Options
@@ -20,7 +21,7 @@ from dspark.targets.source import GgufSource, locate
 SHARED = "shared"
 
 
-def examine(machine: Machine, memory: str | None, gpu_memory: str | None) -> Report:
+def examine(machine: ModelOptions, memory: str | None, gpu_memory: str | None) -> Report:
     """The sizes are as the user typed them. No weights are downloaded or read. Raises UserError."""
     host = free_bytes() if memory is None else _bytes("--memory", memory)
     gpus = () if gpu_memory is None else (_gpu(gpu_memory, host),)

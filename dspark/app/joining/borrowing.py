@@ -10,10 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark.app import roles
 from dspark.app.console import say
-from dspark.app.placement import Place
-from dspark.app.settings import Joining, Machine
+from dspark.app.options.settings import Joining, ModelOptions
+from dspark.app.serving import roles
+from dspark.app.serving.placement import Place
 from dspark.errors import UserError
 from dspark.models.engines.device import RAM, RPC
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, LLAMA
@@ -43,7 +43,9 @@ def hosting(joining: Joining, secret_file: Path | None) -> Iterator[Host | None]
         yield host
 
 
-def describe(machine: Machine, place: Place, host: Host | None, joining: Joining) -> tuple[Machine, Described]:
+def describe(
+    machine: ModelOptions, place: Place, host: Host | None, joining: Joining
+) -> tuple[ModelOptions, Described]:
     """`roles.describe`, with layers on lenders where they are needed or asked for. Raises UserError."""
     from dspark.startup import memory, spread
 
@@ -72,7 +74,7 @@ def describe(machine: Machine, place: Place, host: Host | None, joining: Joining
     raise UserError(f"{why}, and no lender has come: start again with --invite, or take a smaller model")
 
 
-def _may_spread(machine: Machine, target: Described, host: Host, joining: Joining) -> bool:
+def _may_spread(machine: ModelOptions, target: Described, host: Host, joining: Joining) -> bool:
     """Who has placed layers, or asked for what llama.cpp does not do, gets just that."""
     from dspark_proto.join.messages import MEMORY
 
@@ -84,7 +86,7 @@ def _may_spread(machine: Machine, target: Described, host: Host, joining: Joinin
     )
 
 
-def _obstacle(machine: Machine) -> str | None:
+def _obstacle(machine: ModelOptions) -> str | None:
     from dspark.models.engines.llama_cpp import llama_install
 
     if machine.engine not in (AUTO, LLAMA):
@@ -116,8 +118,8 @@ def _arrivals(host: Host, joining: Joining, why: str) -> Iterator[list[GuestStat
 
 
 def _over(
-    lenders: list[GuestState], machine: Machine, place: Place, host: Host, why: str
-) -> tuple[Machine, Described] | None:
+    lenders: list[GuestState], machine: ModelOptions, place: Place, host: Host, why: str
+) -> tuple[ModelOptions, Described] | None:
     """None, with a line that says why, if these lenders do not suffice."""
     from dspark.models.engines.llama_cpp.rpc import servers
     from dspark.startup import memory, spread

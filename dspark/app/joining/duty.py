@@ -11,18 +11,19 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from dspark.app import binding, interrupts
+from dspark import system
+from dspark.app import interrupts
 from dspark.app.console import say
 from dspark.app.joining.fetching import WAIT_S, Fetch, Opener
 from dspark.app.joining.task_cache import RefusedTaskError, TaskCache
-from dspark.app.local_worker import QUICKEST_SCHEME, READY_PREFIX, LocalWorker, WorkerStartError
-from dspark.app.settings import Drafting, Machine, Remembering, WorkAhead
+from dspark.app.options import binding
+from dspark.app.options.settings import Drafting, ModelOptions, Remembering, WorkAhead
+from dspark.app.serving.local_worker import QUICKEST_SCHEME, READY_PREFIX, LocalWorker, WorkerStartError
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
 from dspark.hub import download
 from dspark.pairing.guest import Linked
 from dspark.process import logs
-from dspark_proto import system
 from dspark_proto.join.fields import shown
 from dspark_proto.join.messages import Status
 from dspark_proto.join.task import AS_GIVEN, AS_HEAD, File, Task
@@ -39,7 +40,7 @@ _NO_HUB = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
 class Duty:
     """machine: this one's options."""
 
-    def __init__(self, task: Task, machine: Machine, cache: TaskCache, open_stream: Opener, host: Linked) -> None:
+    def __init__(self, task: Task, machine: ModelOptions, cache: TaskCache, open_stream: Opener, host: Linked) -> None:
         self.task = task
         self._machine, self._cache, self._open, self._host = machine, cache, open_stream, host
         self._worker: LocalWorker | None = None
@@ -155,7 +156,7 @@ class Duty:
             draft_reach=options.draft_reach,
         )
         groups = machine, drafting, Remembering(options.remember_answers)
-        arguments = binding.arguments(*groups, without=Machine.TARGET_ONLY + Machine.DRAFT_ONLY)
+        arguments = binding.arguments(*groups, without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY)
         arguments += ["--draft-turns", json.dumps(task.turns or ())]  # always: a template is code of the host's
         return [*arguments, "--drafter", f"{_PREFIXES[task.form]}{drafter}", *logs.child_arguments()]
 

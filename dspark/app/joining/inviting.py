@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from dspark.app import interrupts
 from dspark.app.console import say
-from dspark.app.settings import Joining
+from dspark.app.options.settings import Joining
 from dspark.errors import UserError
 
 if TYPE_CHECKING:

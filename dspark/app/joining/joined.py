@@ -12,7 +12,7 @@ from dspark.app.console import say
 from dspark.app.joining.duty import Duty
 from dspark.app.joining.fetching import WAIT_S
 from dspark.app.joining.task_cache import TaskCache
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
 from dspark.pairing.guest import Away, Event, Guest, Linked
 from dspark.pairing.link import Service
@@ -29,7 +29,7 @@ Services = Mapping[str, Service]
 
 
 def run(
-    store: Store, host: Pairing | Code, typed: Place | None, machine: Machine, cache_gib: float, more: Services
+    store: Store, host: Pairing | Code, typed: Place | None, machine: ModelOptions, cache_gib: float, more: Services
 ) -> None:
     """Until a signal. more: beside drafts. Raises UserError if the pairing fails or ends."""
     with left_on_signals(), closing(Joined(store, machine, TaskCache(cache_gib), more)) as joined:
@@ -42,7 +42,7 @@ def run(
 class Joined:
     """A duty outlasts links, and ends only for another task. status: what the host was told last."""
 
-    def __init__(self, store: Store, machine: Machine, cache: TaskCache, more: Services | None = None) -> None:
+    def __init__(self, store: Store, machine: ModelOptions, cache: TaskCache, more: Services | None = None) -> None:
         self.status, self._told_s = Status(), 0.0
         self._machine, self._cache = machine, cache
         self._host: Linked | None = None

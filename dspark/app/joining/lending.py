@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
-from dspark.app import cores
 from dspark.app.console import say
-from dspark.app.settings import Lend, Machine
+from dspark.app.options.settings import Lend, ModelOptions
+from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.pairing.link import Service
 from dspark.pairing.shared_secret import VERIFIER, SecretStore, lender_name
@@ -20,7 +20,7 @@ TRUST = (
 
 
 @contextmanager
-def services(lend: Lend, machine: Machine) -> Iterator[dict[str, Service]]:
+def services(lend: Lend, machine: ModelOptions) -> Iterator[dict[str, Service]]:
     """None without --lend. Raises UserError."""
     if not lend.lend:
         yield {}

@@ -11,10 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark.app import roles
-from dspark.app.settings import Drafting, Machine, Remembering
+from dspark import system
+from dspark.app.options.settings import Drafting, ModelOptions, Remembering
+from dspark.app.serving import roles
 from dspark.errors import UserError
-from dspark_proto import system
 from dspark_proto.join.fields import PIECE, shown
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class Offer:
 
     @contextmanager
     def made_to(
-        self, host: Host | None, pair: Pair, machine: Machine, drafting: Drafting, remembering: Remembering
+        self, host: Host | None, pair: Pair, machine: ModelOptions, drafting: Drafting, remembering: Remembering
     ) -> Iterator[None]:
         """For the block's duration. The arguments are those of `roles.local_workers`."""
         stop = threading.Event()
@@ -129,7 +129,7 @@ def _send(own: socket.socket, path: Path | bytes, offset: int, size: int) -> Non
         own.sendall(bytes(size))
 
 
-def _options(pair: Pair, machine: Machine, drafting: Drafting, remembering: Remembering) -> Options:
+def _options(pair: Pair, machine: ModelOptions, drafting: Drafting, remembering: Remembering) -> Options:
     from dspark_proto.join.task import Options
 
     drafting = roles.drafting_for(pair, drafting)

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from dspark import system
 from dspark.app.joining.task_files import own_folder
 from dspark.errors import UserError
-from dspark_proto import system
 from dspark_proto.join.task import PIECE_BYTES_MAX, Task
 
 GIB = 1 << 30
@@ -89,13 +89,13 @@ def _lay_out(folder: Path, task: Task) -> None:
         (path := folder / model / file.name).touch()
         if path.stat().st_size != file.size:
             with path.open("r+b") as opened:
-                system.lengthen(opened.fileno(), file.size)
+                system.extend_sparse_file(opened.fileno(), file.size)
 
 
 def _has_holes(folder: Path) -> bool:
     """Elsewhere, as on exFAT, a file would take its whole size at once."""
     with tempfile.TemporaryFile(dir=folder) as file:
-        return system.makes_holes(file.fileno())
+        return system.supports_sparse_files(file.fileno())
 
 
 def _bytes_of(folder: Path) -> int:

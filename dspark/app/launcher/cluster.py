@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dspark.app.launcher.gpus import VISIBLE
+from dspark.process.nvidia import VISIBLE
 
 BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
 SPARK, VLLM, WORKER, LENDER = "spark", "vllm", "worker", "join"

@@ -15,7 +15,6 @@ from typing import Any
 
 import typer
 
-from dspark.app import config_file
 from dspark.app.launcher import packing, role_options, start_checks
 from dspark.app.launcher.cluster import (
     BACKENDS,
@@ -34,6 +33,7 @@ from dspark.app.launcher.cluster import (
 )
 from dspark.app.launcher.file_section import Section, checked_name, written
 from dspark.app.launcher.role_options import RoleOptions
+from dspark.app.options import config_file
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO
 from dspark.models.engines.register import ENGINES

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from dspark.app import pool_table
+from dspark.app.diagnostics import pool_table
 from dspark.app.launcher import slurm, state, tools
 from dspark.app.launcher.log_view import LogView
 from dspark.errors import UserError

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import yaml
 
-from dspark.app import familiar_words
-from dspark.app.config_file import Value
+from dspark.app.options import aliases
+from dspark.app.options.config_file import Value
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class Section:
         self.value = value
         self.rest: dict[str, Value] = {}
         for spelled, field in value.fields().items():
-            key = familiar_words.own_key(spelled)
+            key = aliases.own_key(spelled)
             if key in self.rest:
                 raise field.error(f"line {self.rest[key].line} has it too: keep one of them")
             if not key.startswith("x_"):
@@ -108,6 +108,6 @@ class Section:
         for key, value in self.rest.items():
             if key not in also:
                 known = list(dict.fromkeys([*self._asked, *also]))
-                similar = familiar_words.similar(key, [familiar_words.as_flag(one) for one in known])
-                guess = similar and f"did you mean {familiar_words.as_key(similar)}?"
+                similar = aliases.similar(key, [aliases.as_flag(one) for one in known])
+                guess = similar and f"did you mean {aliases.as_key(similar)}?"
                 raise value.error(hint(key) or f"no such key here: {guess or 'use ' + ', '.join(known)}")

@@ -20,11 +20,10 @@ from typing import Any
 import psutil
 
 from dspark import __version__
-from dspark.app import cores
-from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
+from dspark.app.serving import cores
 from dspark.drafters import draft_model
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
@@ -43,6 +42,7 @@ from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import check_ranks
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import has_drafter, weight_files
+from dspark.process import nvidia
 from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import memory_limits
 from dspark.startup import admission, memory, steps
@@ -60,7 +60,7 @@ _Look = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 
 def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
-    visible, lockable = host_gpus.visible() if gpus else [], memlock.limit_bytes()
+    visible, lockable = nvidia.visible() if gpus else [], memlock.limit_bytes()
     return {
         "versions": _versions(),
         "interfaces": _interfaces(),
@@ -71,7 +71,7 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
         "cores": cores.choose().threads,
         "gpus": len(visible),
         "visible": visible,
-        "cards": host_gpus.cards() if gpus else [],
+        "cards": nvidia.cards() if gpus else [],
         "services": {name: _service(wanted, salt) for name, wanted in services.items()},
     }
 
@@ -158,7 +158,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     # `room` judges the ranks of a host together, after the download.
     if not located.files.is_whole and not (demands or {}).get("is_spread"):
         host = memory.free_memory("cpu", steady=True)
-        card = max((card["total"] or host for card in host_gpus.cards()), default=math.inf)
+        card = max((card["total"] or host for card in nvidia.cards()), default=math.inf)
         admission.admit(steps.describe(located, options), Memory(ranks * host, ranks * card))
     source = located.download()
     held = _held(lambda options: register.choose(source, options).footprint(), demands)

@@ -11,13 +11,14 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Any
 
-from dspark.app.launcher import gpus, room
+from dspark.app.launcher import room
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, SPARK, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.room import FAIL, OK, WARN
 from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
+from dspark.process import nvidia
 from dspark.reports.tables import as_columns
 
 CLOCK_WARN_S, CLOCK_FAIL_S = 1.0, 60.0
@@ -100,7 +101,7 @@ class Preflight:
             self._note(name, "clock", f"{apart:.1f} s apart" + ": run NTP" * (verdict != OK), verdict)
             services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
             env = {key: value for service in services.values() for key, value in service.env.items()}
-            env.pop(gpus.VISIBLE, None)  # one service's choice says nothing of the host
+            env.pop(nvidia.VISIBLE, None)  # one service's choice says nothing of the host
             wanted = {service.name: self._questions(service, name) for service in services.values()}
             questions = {"services": wanted, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
             facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, VLLM, WORKER, Cluster, Replica, Service
 from dspark.errors import UserError
+from dspark.process import nvidia
 from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.transports.endpoint import Address
 
@@ -149,7 +150,7 @@ class Layout:
         if site.cores and beside > 1 and "--threads" not in service.options:
             flags["--threads"] = max(1, site.cores // beside)
         own = self.cluster.visible_gpus(service, host)
-        count = site.gpus if own is None else len(gpus.names_in(own))
+        count = site.gpus if own is None else len(nvidia.names_in(own))
         if site.gpus and count > 1 and service.option("--device") == "cuda":
             flags["--device"] = f"cuda:{self.cluster.gpu_turn(replica, rank) % count}"
         return flags

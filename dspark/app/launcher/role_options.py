@@ -8,10 +8,10 @@ from typing import Any
 
 import typer
 
-from dspark.app import command_line, familiar_words
-from dspark.app.config_file import Value
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, SPARK, VLLM, WORKER, is_copying
 from dspark.app.launcher.file_section import written
+from dspark.app.options import aliases, command_line
+from dspark.app.options.config_file import Value
 
 SET_BY_LAUNCHER = {
     **dict.fromkeys(("tp", "tensor_parallel_size", "nnodes", "node_rank"), "`ranks` or `ranks_per_worker`"),
@@ -45,7 +45,7 @@ def hint(key: str) -> str | None:
         return (
             "a key would show in commands and manifests: put it into a file, and give `secrets: {api_key_file: PATH}`"
         )
-    sentence = familiar_words.instead(familiar_words.as_flag(key))
+    sentence = aliases.instead(aliases.as_flag(key))
     return sentence and f"no such key: {sentence}"
 
 
@@ -60,7 +60,7 @@ class RoleOptions:
         self.by_key = {
             key: (flag, option)
             for flag, option in command_line.options_of(command).items()
-            if (key := familiar_words.as_key(flag)) not in (*SET_BY_LAUNCHER, "api_key")
+            if (key := aliases.as_key(flag)) not in (*SET_BY_LAUNCHER, "api_key")
             and not (option.is_eager or option.hidden)
             and (kind != VLLM or flag in (*_OF_VLLM, *_SHORTHANDS))
             and (kind != LENDER or flag in _OF_LENDERS)

@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import LENDER, WORKER, Cluster, Replica
+from dspark.process import nvidia
 from dspark_proto.transports.memlock import REMEDY
 
 OK, WARN, FAIL = "ok", "warn", "FAIL"
@@ -30,7 +30,7 @@ def findings(cluster: Cluster, host: str, facts: Facts) -> Iterator[Finding]:
             needed += weights
             continue
         own = cluster.visible_gpus(service, host)
-        names = facts.get("visible", [""] * facts["gpus"]) if own is None else gpus.names_in(own)
+        names = facts.get("visible", [""] * facts["gpus"]) if own is None else nvidia.names_in(own)
         named = (service.option("--device") or "").partition(":")[2]
         if len(names) < replica.ranks.count(host):
             yield "gpus", f"{len(names)} found: each rank of {replica.name} needs its own", FAIL

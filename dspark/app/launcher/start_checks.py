@@ -10,9 +10,10 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from dspark.app import binding, endpoints, link_keys, llama_options
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
-from dspark.app.settings import Link, Machine
+from dspark.app.options import binding, llama_options
+from dspark.app.options.settings import Link, ModelOptions
+from dspark.app.serving import endpoints, link_keys
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, LLAMA, PACKED, Options
@@ -20,7 +21,7 @@ from dspark.process.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """Without the name: somebody may have written the secret itself in its place."""
-_FOR_ENGINES = {*(one.name for one in fields(Options)), "cpu_moe", *Machine.DRAFT_ONLY} - {"threads"}
+_FOR_ENGINES = {*(one.name for one in fields(Options)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
 
 
 def check_options(service: Service) -> None:
@@ -45,7 +46,7 @@ def check_options(service: Service) -> None:
 def _engine_options(service: Service) -> Options:
     """Raises UserError for options that exclude each other."""
     given: dict[str, Any] = {}
-    for one in fields(Machine):
+    for one in fields(ModelOptions):
         if one.name in _FOR_ENGINES and (flag := f"--{one.name.replace('_', '-')}") in service.options:
             text = service.option(flag)
             given[one.name] = True if one.default is False else int(text or 0) if one.name[:2] == "n_" else text
@@ -53,7 +54,7 @@ def _engine_options(service: Service) -> Options:
         if given.setdefault("engine", AUTO) not in (AUTO, LLAMA):
             raise UserError(f"--engine {given['engine']}: only {LLAMA} spreads a model over machines: leave it out")
         given["engine"] = LLAMA
-    machine = llama_options.of_server(Machine(**given), "device" in given, is_worker=service.kind == WORKER)
+    machine = llama_options.of_server(ModelOptions(**given), "device" in given, is_worker=service.kind == WORKER)
     if machine.dtype == "auto":
         machine = replace(machine, dtype="bf16" if service.on_gpu else "fp32" if machine.engine == "torch" else PACKED)
     options = binding.fill(Options, machine, ranks=len(service.placements[0]))

@@ -21,9 +21,9 @@ from typing import BinaryIO, Literal
 
 import numpy as np
 
+from dspark import system
 from dspark.drafters.answers.memory import SCOPE_TOKENS, SCOPES, AnswerMemory, Tokens
 from dspark.errors import UserError
-from dspark_proto import system
 
 logger = logging.getLogger(__name__)
 
@@ -135,7 +135,7 @@ def _scopes(body: bytes, at: int) -> Iterator[tuple[int, Tokens]]:
 def _own_content(path: Path) -> bytes:
     with open(path, "rb", opener=system.open_private) as file:
         facts = os.fstat(file.fileno())
-        if not stat.S_ISREG(facts.st_mode) or not system.is_own(path, facts):
+        if not stat.S_ISREG(facts.st_mode) or not system.is_owned_by_user(path, facts):
             raise ValueError("it is no file of this user")
         return file.read(min(facts.st_size, _MOST_BYTES))
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dspark.app import cores
+from dspark.app.serving import cores
 from dspark.lab.bench import answer_prompts
 from dspark.lab.bench.peer_servers import DsparkServer, Room, Server
 from dspark.lab.bench.streamed_completions import Answer, Body

@@ -21,7 +21,7 @@ import numpy as np
 import psutil
 import torch
 
-from dspark.app.local_worker import LocalWorker
+from dspark.app.serving.local_worker import LocalWorker
 from dspark.drafters.deepseek_v4 import tensors
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.network import V4Network

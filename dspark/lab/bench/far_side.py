@@ -12,7 +12,8 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from dspark.app.local_worker import ReservedPort
+from dspark import system
+from dspark.app.serving.local_worker import ReservedPort
 from dspark.errors import UserError
 from dspark.lab.bench.llama_servers import NEVER
 from dspark.lab.bench.peer_servers import START_TIMEOUT_S, dspark_child
@@ -21,7 +22,6 @@ from dspark.lab.bench.remote_pair import Split, split_cores
 from dspark.lab.bench.wire_peers import bound_to
 from dspark.lab.chaos.processes import Child, cpu_seconds, family
 from dspark.lab.relay import DelayedLink
-from dspark_proto import system
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from dspark.errors import UserError
 from dspark.lab.bench.against import THIS, compared
 from dspark.lab.bench.peer_servers import NO_DRAFTS, SETTLE_S, START_TIMEOUT_S, DsparkServer, Room, dspark_child

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from dspark.errors import UserError
 from dspark.lab.bench.peer_servers import START_TIMEOUT_S, ChildServer, Room
 from dspark.lab.bench.streamed_completions import Body, RequestFailed, call

@@ -16,9 +16,9 @@ from contextlib import contextmanager
 from itertools import count
 from statistics import median
 
-from dspark import __version__, native
-from dspark.app import cores, default_pair, roles
-from dspark.app.settings import Http, Machine
+from dspark import __version__, native, system
+from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.serving import cores, default_pair, roles
 from dspark.errors import UserError
 from dspark.lab.bench.perplexity import OWN_TEXT
 from dspark.lab.bench.streamed_completions import Answer, ask, call
@@ -30,7 +30,6 @@ from dspark.process import topology
 from dspark.process.host_memory import free_bytes
 from dspark.reports.tables import Rows, as_markdown
 from dspark.training.held_out import PROMPT_SETS, chat
-from dspark_proto import system
 
 PROMPT_ROWS, ANSWER_TOKENS = 128, 96
 Log = Callable[[str], None]
@@ -38,9 +37,9 @@ Log = Callable[[str], None]
 
 def page(target: str | None, seconds: float, log: Log) -> str:
     """Markdown. target: for the gain of drafts; None for the default pair. Raises UserError."""
-    usual, _ = default_pair.choose(Machine(default_pair.TARGET), Http(), "{}", lambda name: False)
+    usual, _ = default_pair.choose(ModelOptions(default_pair.TARGET), Http(), "{}", lambda name: False)
     engine = roles.open_engine(usual := roles.prepare(usual))
-    served = engine if target is None else roles.describe(Machine(target, dtype=usual.dtype)).engine
+    served = engine if target is None else roles.describe(ModelOptions(target, dtype=usual.dtype)).engine
     sections = {
         "The machine": as_markdown(_machine()),
         f"Speed by threads, with {_sizes(engine)}": as_markdown(_by_threads(engine, 0.3 * seconds, log)),

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark import __version__
-from dspark.app import cores
+from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, named_case
 from dspark.lab.bench.far_side import FarSide, Spreading

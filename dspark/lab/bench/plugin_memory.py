@@ -21,7 +21,8 @@ import numpy as np
 import psutil
 import torch
 
-from dspark.app.local_worker import LocalWorker
+from dspark import system
+from dspark.app.serving.local_worker import LocalWorker
 from dspark.errors import UserError
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.fake_vllm import input_batch, request_data
@@ -33,7 +34,6 @@ from dspark.random_models.random_v4 import FLASH_V41
 from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.outline import open_outline
 from dspark.training.export import write_checkpoint
-from dspark_proto import system
 from dspark_spark.drafting.connect import connect
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm.batch_drafter import BatchDrafter

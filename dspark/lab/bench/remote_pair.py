@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from dspark.app.local_worker import READY_PREFIX, ReservedPort
+from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
 from dspark.errors import UserError
 from dspark.lab.bench.peer_servers import ChildServer, DsparkServer, Room, counters_at, dspark_child
 from dspark.lab.bench.wire_peers import bound_to

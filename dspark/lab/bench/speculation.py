@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from dspark.app import roles
+from dspark.app.serving import roles
 from dspark.errors import UserError
 from dspark.lab.bench.cases import QUESTION_TOKENS, TARGET_ONLY, WARM_UP_TOKENS, Case, Prompts
 from dspark.lab.bench.peer_servers import DsparkServer, Room

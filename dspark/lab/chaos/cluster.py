@@ -19,7 +19,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dspark.app.local_worker import READY_PREFIX, ReservedPort
+from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
 from dspark.errors import UserError
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair

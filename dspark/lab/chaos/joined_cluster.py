@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dspark.app.local_worker import ReservedPort
+from dspark.app.serving.local_worker import ReservedPort
 from dspark.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair

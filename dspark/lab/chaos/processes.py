@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dspark.errors import UserError
-from dspark_proto.system import ending_signals
+from dspark.system import termination_signals
 
 TAIL_LINES = 30
 PAGE_KIB = os.sysconf("SC_PAGE_SIZE") // 1024
@@ -143,7 +143,7 @@ def signals_held() -> Iterator[None]:
         yield
         return
     came: list[int] = []
-    numbers = (signal.SIGINT, *ending_signals())
+    numbers = (signal.SIGINT, *termination_signals())
     before = {number: signal.signal(number, lambda number, frame: came.append(number)) for number in numbers}
     try:
         yield

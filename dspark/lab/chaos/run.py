@@ -42,7 +42,7 @@ from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
 from dspark.reports import plots
-from dspark_proto.system import ending_signals
+from dspark.system import termination_signals
 
 MOST_SLOTS = 16
 Say = Callable[[str], None]
@@ -93,7 +93,7 @@ class Interrupt:
 def interruptible() -> Iterator[Interrupt]:
     """Signals go to the `Interrupt` for the block's duration."""
     interrupt = Interrupt()
-    before = {number: signal.signal(number, interrupt.ask) for number in (signal.SIGINT, *ending_signals())}
+    before = {number: signal.signal(number, interrupt.ask) for number in (signal.SIGINT, *termination_signals())}
     try:
         yield interrupt
     finally:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative, Target, Threads
+from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative, Target, Threads
 from dspark.errors import UserError
 from dspark.lab.commands.serving_bench import AdaptiveDepth, MaxTokens, progress
 from dspark.reports import plots

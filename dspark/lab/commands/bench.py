@@ -11,8 +11,8 @@ from typing import Annotated
 
 import typer
 
-from dspark.app import console, roles
-from dspark.app.options import (
+from dspark.app import console
+from dspark.app.options.common import (
     DEFAULT_SPECULATIVE,
     Copy,
     Device,
@@ -25,6 +25,7 @@ from dspark.app.options import (
     Target,
     Threads,
 )
+from dspark.app.serving import roles
 from dspark.lab.commands.serving_bench import AdaptiveDepth, bench_features, bench_load, bench_prefixes, progress
 from dspark.process.signals import left_on_signals
 from dspark.random_models.published_sizes import MODELS

@@ -10,7 +10,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from dspark.app.options import Json
+from dspark.app.options.common import Json
 from dspark.errors import UserError
 
 SOAK_MINUTES, SOAK_CONCURRENCY, SOAK_FAULT_EVERY_S = 30.0, 16, 10.0
@@ -99,7 +99,7 @@ def chaos(
     """
     if judge or plot:
         _finish(_judged_again(judge, plot), as_json)
-    from dspark.app import cores
+    from dspark.app.serving import cores
 
     cores.prepare(cores.choose(threads=1))
     from dspark.lab.chaos import run as runs

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app import cores
-from dspark.app.options import Json, Target
+from dspark.app.options.common import Json, Target
+from dspark.app.serving import cores
 
 if TYPE_CHECKING:
     from dspark_proto.conformance import Peer

@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 import typer
 
-from dspark.app.options import Json
+from dspark.app.options.common import Json
 
 
 def device(as_json: Json = False) -> None:

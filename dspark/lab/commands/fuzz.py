@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app.options import Json
-from dspark_proto import system
+from dspark import system
+from dspark.app.options.common import Json
 
 if TYPE_CHECKING:
     from dspark_proto.fuzzing import Campaign

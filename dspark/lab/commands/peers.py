@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
+from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative
 from dspark.lab.commands.bench import Cases, Prompts, PromptSet
 from dspark.lab.commands.serving_bench import progress
 from dspark.reports import plots

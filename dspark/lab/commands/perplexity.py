@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from dspark.app import roles
-from dspark.app.options import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
+from dspark.app.options.common import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
+from dspark.app.serving import roles
 from dspark.process import device_health
 
 

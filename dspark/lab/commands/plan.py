@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 from typer import Option
 
-from dspark.app import roles
-from dspark.app.options import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
-from dspark.app.settings import Drafting
+from dspark.app.options.common import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
+from dspark.app.options.settings import Drafting
+from dspark.app.serving import roles
 
 
 def bench_plan(

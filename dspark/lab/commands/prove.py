@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from dspark.app import cores
-from dspark.app.options import (
+from dspark.app.options.common import (
     Json,
 )
+from dspark.app.serving import cores
 
 
 def register(app: typer.Typer) -> None:

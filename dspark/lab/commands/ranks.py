@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options import Json
+from dspark.app.options.common import Json
 from dspark.lab.commands.serving_bench import progress
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from dspark.app import help_pages
+from dspark.app.options import help_pages
 from dspark.lab.commands import (
     answers,
     bench,

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.options import DEFAULT_SPECULATIVE, Json, Quantization, Speculative, Target, Threads
+from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Quantization, Speculative, Target, Threads
 
 MaxTokens = Annotated[int, typer.Option(min=8, help="The tokens of each answer.")]
 AdaptiveDepth = Annotated[

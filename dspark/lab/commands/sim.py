@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app.options import Json
+from dspark.app.options.common import Json
 
 if TYPE_CHECKING:
     from dspark.lab.sim.campaign import Tally

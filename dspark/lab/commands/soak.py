@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app import options
+from dspark.app.options import common
 
 if TYPE_CHECKING:
     pass
@@ -29,7 +29,7 @@ def soak(
     max_tokens: Annotated[int, typer.Option(min=2, help="The most tokens of an answer.")] = 128,
     api_key_file: Annotated[Path | None, typer.Option(help="A file with the API key to send, not its hash.")] = None,
     report: Annotated[Path | None, typer.Option(help="A directory for the samples and the result.")] = None,
-    as_json: options.Json = False,
+    as_json: common.Json = False,
 ) -> None:
     """Keep a running server under load for a day.
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from dspark.app.options import Json
+from dspark.app.options.common import Json
 
 if TYPE_CHECKING:
     from dspark_proto.capture import Entry, Fault, Report, TransportKind

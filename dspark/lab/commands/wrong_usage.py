@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import typer
 
-from dspark.app.help_pages import Group
+from dspark.app.options.help_pages import Group
 from dspark.errors import UserError
 
 USAGE: Final = 5

@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest import mock
 
-from dspark.app import local_worker, roles
-from dspark.app.settings import Decoding, Machine
+from dspark.app.options.settings import Decoding, ModelOptions
+from dspark.app.serving import local_worker, roles
 from dspark.lab.chaos.endpoint_view import EndpointView, Metrics
 from dspark.lab.proof.observer import Observer
 from dspark.lab.proof.target_law import checked_dtype
@@ -291,7 +291,7 @@ def serve(
 
     usual = {"method": pair.method, "model": pair.drafter and str(pair.drafter), "rejection_sample_method": "standard"}
     config = json.dumps({**usual, **speculative})
-    machine = Machine(str(pair.target), "cpu", checked_dtype(), 1, SLOTS, CONTEXT)
+    machine = ModelOptions(str(pair.target), "cpu", checked_dtype(), 1, SLOTS, CONTEXT)
     with ExitStack() as stack:
         with steady_depth(planner or SteadyPlanner):
             decoding = Decoding(config, deadline_ms, adaptive_depth=adaptive_depth)

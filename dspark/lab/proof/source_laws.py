@@ -35,8 +35,8 @@ from dspark.sampling.dyadic import MASS, Row, greedy_row
 from dspark.sampling.philox import Domain, Keys
 from dspark.startup.speculative import CopySettings
 from dspark_proto import CONFIDENCE_MAX, Lane
-from dspark_spark.engine.copies import choice
-from dspark_spark.engine.copies.copier import Copier, Prediction
+from dspark_spark.engine.prompt_lookup import choice
+from dspark_spark.engine.prompt_lookup.copier import Copier, Prediction
 from dspark_workers.ahead import Guesses
 from dspark_workers.chain import ChainSampler, Draft, Proposal
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dspark.app.cores import choose_dtype
+from dspark.app.serving.cores import choose_dtype
 from dspark.models.segments import Segment
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, target_row

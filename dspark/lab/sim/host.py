@@ -31,7 +31,7 @@ from dspark.startup.speculative import CopySettings
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
-from dspark_spark.engine.cache.moves import URGENT_PIECES
+from dspark_spark.engine.cache.transfers import URGENT_PIECES
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.events import Event, Stage, StepOutput
 from dspark_spark.monitoring.finish_reasons import FINISH_ERROR

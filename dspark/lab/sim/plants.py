@@ -39,15 +39,15 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.reply_reader import ReplyReader
 from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.drafting.token_contexts import TokenContexts
-from dspark_spark.engine.cache.held_texts import Text
-from dspark_spark.engine.cache.moves import Moves, Place
+from dspark_spark.engine.cache.index import Text
 from dspark_spark.engine.cache.pool import Pool
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
-from dspark_spark.engine.copies import choice
-from dspark_spark.engine.copies.copier import Prediction
+from dspark_spark.engine.cache.transfers import Moves, Place
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.account import DraftAccount
+from dspark_spark.engine.prompt_lookup import choice
+from dspark_spark.engine.prompt_lookup.copier import Prediction
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.plans import CopyRows
 from dspark_spark.ranks.rank import Rank

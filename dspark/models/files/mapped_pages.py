@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from dspark_proto import system
+from dspark import system
 
 _BEYOND = 1 << 24
 """What follows a matrix in its file is wanted soon too, and the disk should not wait until it is asked for."""

@@ -196,7 +196,7 @@ def tune(connected: socket.socket, unreachable_s: int) -> None:
     }
     for name, value in wanted.items():
         if hasattr(socket, name):  # not every system has each
-            system.offer_tcp_option(connected, getattr(socket, name), value)
+            system.try_set_tcp_option(connected, getattr(socket, name), value)
 
 
 def resolve(address: Address) -> list[Target]:

@@ -24,7 +24,7 @@ def limit_bytes() -> int | None:
         is_real = Path("/proc/self/uid_map").read_text("utf-8").split() == ["0", "0", "4294967295"]
         if found and is_real and int(found[1], 16) >> _CAP_IPC_LOCK & 1:
             return None
-    return system.most_locked_bytes()
+    return system.max_locked_bytes()
 
 
 def pinned_bytes() -> int:

@@ -123,7 +123,7 @@ def read_private(path: Path) -> bytes:
         with path.open("rb") as file:
             facts = os.fstat(file.fileno())
             content = file.read(_FILE_BYTES_MAX + 1)
-        exposure = stat.S_ISREG(facts.st_mode) and system.exposure(path, facts)
+        exposure = stat.S_ISREG(facts.st_mode) and system.describe_exposure(path, facts)
     except OSError as error:
         raise TransportError(f"{path}: {error.strerror}") from None
     if not stat.S_ISREG(facts.st_mode):

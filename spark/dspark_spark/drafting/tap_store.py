@@ -12,8 +12,8 @@ from collections.abc import Hashable
 
 import numpy as np
 
+from dspark import system
 from dspark.models.segments import Taps
-from dspark_proto import system
 
 BLOCK = 16
 """Positions in a block. The blocks of engines' prefix caches are multiples of it."""

@@ -12,13 +12,13 @@ from dspark.startup.speculative import CopySettings
 from dspark_spark.drafting.client import Ask, DraftClient, Pending
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.copies import choice
-from dspark_spark.engine.copies.copier import Offer
 from dspark_spark.engine.draft_contexts import DraftContexts
+from dspark_spark.engine.pacing.backoff import Rest, State
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
-from dspark_spark.engine.pacing.rest import Rest, State
+from dspark_spark.engine.prompt_lookup import choice
+from dspark_spark.engine.prompt_lookup.copier import Offer
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.tally import Tally
 

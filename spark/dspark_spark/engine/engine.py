@@ -38,13 +38,12 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.cache.disk_tier import StoredPrefixes
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from dspark_spark.engine.cache.saved_prefixes import MOST_SAVED
+from dspark_spark.engine.cache.ram_tier import MOST_SAVED
 from dspark_spark.engine.cache.state_cache import StateCache
-from dspark_spark.engine.cache.stored_prefixes import StoredPrefixes
 from dspark_spark.engine.cache.window_cache import WindowCache
-from dspark_spark.engine.copies.earlier_answers import EarlierAnswers
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.events import Cancel, Event, Stage, StepOutput, Submit
@@ -54,12 +53,13 @@ from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.step_times import PROFILED_TEXT, forward_timer
 from dspark_spark.engine.prefill import PrefillPlanner
+from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
+from dspark_spark.engine.step import Outcome, Turn
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
-from dspark_spark.engine.turn import Outcome, Turn
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.tally import Tally
 

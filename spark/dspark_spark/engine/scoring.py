@@ -9,7 +9,7 @@ from dspark.sampling.logprobs import LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark_spark.engine.batch import width
 from dspark_spark.engine.device_rows import DeviceRows
-from dspark_spark.engine.turn import Outcome, Turn
+from dspark_spark.engine.step import Outcome, Turn
 
 
 def score(turn: Turn, reader: LogprobReader) -> None:

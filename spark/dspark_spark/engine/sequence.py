@@ -17,8 +17,8 @@ from dspark_proto import Lane
 from dspark_proto.native import maker
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.api import NO_STATS, Delta, Dictation, GenerateRequest, SamplingParams, SpeculationStats
-from dspark_spark.engine.copies.copier import Copier, Prediction
 from dspark_spark.engine.lanes import choose_lane
+from dspark_spark.engine.prompt_lookup.copier import Copier, Prediction
 from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
 
 NO_SLOT = -1

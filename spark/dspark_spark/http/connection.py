@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from dspark_proto import system
+from dspark import system
 from dspark_spark.requests.errors import ApiError, bad_request, unavailable
 
 logger = logging.getLogger(__name__)
@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 def _most_connections() -> int:
     """Fewer than the process may open: it must still be able to dial a worker and to read the key file."""
-    files = system.most_open_files()
+    files = system.max_open_files()
     return 8192 if files is None else min(8192, files * 3 // 4)
 
 

@@ -21,7 +21,7 @@ from typing import cast
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from dspark_proto import system
+from dspark import system
 from dspark_spark.http.connection import ConnectionLimits, LimitedConnection
 
 logger = logging.getLogger(__name__)

@@ -11,9 +11,9 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from dspark.app import roles
 from dspark.app.cli import app
 from dspark.app.launcher import inspection
+from dspark.app.serving import roles
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app import roles
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import roles
 from dspark.drafters.mtp import network
 from dspark.drafters.mtp.stored import head_of, with_ends
 from dspark.models.engines.device import Device
@@ -22,10 +22,10 @@ def planned(dense, monkeypatch, capsys):
     """For a target of 15 GiB whose head has 2.4 GiB in bf16: its machine, its pair, and what was said."""
 
     def plan(gib, speculative="{}", workers=1, gpu_gib=0, **options):
-        real = roles.open_pair(Machine(str(dense), dtype="fp32"), speculative, lambda line: None)
+        real = roles.open_pair(ModelOptions(str(dense), dtype="fp32"), speculative, lambda line: None)
         head = replace(real.drafter, config=replace(real.drafter.config, sizes=replace(LLAMA_8B, layers=1)))
         monkeypatch.setattr(memory, "free_memory", lambda device, steady: gib * GIB)
-        machine = Machine(**{"dtype": "bf16", "device": "cuda", "slots": 0} | options)
+        machine = ModelOptions(**{"dtype": "bf16", "device": "cuda", "slots": 0} | options)
         target = engine(LLAMA_8B, machine.device)
         if gpu_gib:  # as llama.cpp has it
             gpus = [Device("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from dspark.app.doctor.drafted_rounds import GREEDY
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from dspark.drafters.kind import Chain
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.sampling.philox import Keys

@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import numpy as np
 
-from dspark.app import roles
-from dspark.app.settings import Decoding, Drafting, Link, Machine, Remembering, WorkerHttp
+from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, Remembering, WorkerHttp
+from dspark.app.serving import roles
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence
 from dspark_workers import server
@@ -66,7 +66,7 @@ class Served:
 def machine_of(target, **options):
     drafts = {"cache_type_k_draft": "f32", "cache_type_v_draft": "f32"}
     usual = {"engine": "llama.cpp", "dtype": "packed", "threads": 1, "slots": 3, "max_context": 1024}
-    return Machine(str(target), **usual | UNROUNDED | drafts | options)
+    return ModelOptions(str(target), **usual | UNROUNDED | drafts | options)
 
 
 def started(target, config=None, workers=1, **options):

@@ -13,7 +13,7 @@ import httpx
 import numpy as np
 import pytest
 
-from dspark.app.local_worker import free_port
+from dspark.app.serving.local_worker import free_port
 from dspark.models.engines.llama_cpp.passes import Passes
 from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import TOKENS, agreement, by_place, conversation, served

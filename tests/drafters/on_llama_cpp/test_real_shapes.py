@@ -6,10 +6,10 @@ import weakref
 import numpy as np
 import pytest
 
-from dspark.app import roles
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
-from dspark.app.settings import Decoding, Drafting, Remembering
+from dspark.app.options.settings import Decoding, Drafting, Remembering
+from dspark.app.serving import roles
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp.network import widened
 from dspark.errors import UserError

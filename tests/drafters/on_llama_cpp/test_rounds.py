@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.app.settings import Decoding, RequestGroups
+from dspark.app.options.settings import Decoding, RequestGroups
 from dspark.drafters.on_llama_cpp import loading
 from dspark.models.engines.llama_cpp import engine, library
 from dspark_spark.monitoring.alarm import PROPOSALS, ZeroAcceptance

@@ -80,8 +80,8 @@ def test_reply_bytes_grow_with_the_width() -> None:
 def test_the_command_measures_a_pair(tmp_path: Path) -> None:
     from typer.testing import CliRunner
 
-    from dspark.app import cores
     from dspark.app.cli import app
+    from dspark.app.serving import cores
 
     target = write_target(tmp_path / "target", seed=4, scale=0.06)
     drafter = write_drafter(tmp_path / "drafter", target, seed=5)

@@ -14,8 +14,8 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.app import roles
-from dspark.app.local_worker import LocalWorker, ReservedPort
+from dspark.app.serving import roles
+from dspark.app.serving.local_worker import LocalWorker, ReservedPort
 from dspark.errors import UserError
 from dspark.lab.bench import overlap
 from dspark.lab.bench.overlap import ARRANGEMENTS, OverlapOptions
@@ -166,7 +166,7 @@ def test_the_hop_is_measured() -> None:
 
 def test_two_delays(packed_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlap, "WARM_UPS", 1)
-    machine = roles.Machine(str(packed_pair.target), "cpu", "fp32", 1, 4, 256)
+    machine = roles.ModelOptions(str(packed_pair.target), "cpu", "fp32", 1, 4, 256)
     log: list[str] = []
     options = OverlapOptions(delays_ms=(0.0, 5.0), concurrency=(1, 3), repetitions=1, max_tokens=10)
     engines = []

@@ -14,8 +14,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cores
-from dspark.app.local_worker import READY_PREFIX
+from dspark.app.serving import cores
+from dspark.app.serving.local_worker import READY_PREFIX
 from dspark.lab.chaos import cluster as clusters
 from dspark.lab.chaos import run as runs
 from dspark.lab.chaos.endpoint_view import Metrics

@@ -346,7 +346,7 @@ def test_a_short_tier_2_of_the_other_sources(served: Served) -> None:
 
 
 def test_the_workers_drafts_are_no_evidence_for_copies(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_spark.engine.copies.choice.by_gain", lambda offers, plan: {})
+    monkeypatch.setattr("dspark_spark.engine.prompt_lookup.choice.by_gain", lambda offers, plan: {})
     evidence = Evidence()
     with (
         tier2.drafted(served, evidence, "2", "worker", 4),

@@ -9,9 +9,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cli, cores, endpoints, local_worker, roles
+from dspark.app import cli
 from dspark.app.doctor import machine as doctor
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import cores, endpoints, local_worker, roles
 from dspark.errors import UserError
 from dspark.models.files import gguf_container
 from dspark.native import step_library
@@ -39,7 +40,9 @@ def unprepared(monkeypatch):
     ],
 )
 def test_the_first_engine_that_can_takes_it_and_loads_what_it_described(request, pair, options, chosen):
-    engine = roles.open_engine(roles.prepare(Machine(str(request.getfixturevalue(pair).target), threads=1, **options)))
+    engine = roles.open_engine(
+        roles.prepare(ModelOptions(str(request.getfixturevalue(pair).target), threads=1, **options))
+    )
     model = engine.load(16)
     assert (engine.name, engine.dtype, type(model).__name__) == chosen
     assert model.description == replace(engine.description, layout=model.description.layout)
@@ -59,7 +62,7 @@ def test_the_first_engine_that_can_takes_it_and_loads_what_it_described(request,
 )
 def test_contradictions_are_refused_before_any_file_is_read(options, text):
     with pytest.raises(UserError, match=f"^{text}"):
-        roles.prepare(Machine("no such target", **options))
+        roles.prepare(ModelOptions("no such target", **options))
 
 
 def test_doctor_lists_the_engines_and_a_file_of_options_names_one(monkeypatch, tmp_path):
@@ -75,7 +78,7 @@ def test_doctor_lists_the_engines_and_a_file_of_options_names_one(monkeypatch, t
 
 def test_a_named_engine_has_no_stand_in(tiny_pair):
     with pytest.raises(UserError, match=r"^--engine packed: .* multiples of 32"):
-        roles.open_engine(roles.prepare(Machine(str(tiny_pair.target), engine="packed")))
+        roles.open_engine(roles.prepare(ModelOptions(str(tiny_pair.target), engine="packed")))
 
 
 def test_a_draft_model_that_no_engine_takes_is_refused_as_a_draft_model(sibling_pair, tmp_path):

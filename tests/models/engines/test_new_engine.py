@@ -16,9 +16,10 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from typer.testing import CliRunner
 
-from dspark.app import cli, roles
-from dspark.app.placement import place
-from dspark.app.settings import Machine, Ranks
+from dspark.app import cli
+from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.serving import roles
+from dspark.app.serving.placement import place
 from dspark.drafters import draft_model
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.drafters.small_model.contexts import ModelContexts
@@ -196,7 +197,7 @@ def test_it_runs_a_draft_model_in_a_worker(reciter, tmp_path):
 
 
 def test_a_draft_model_is_never_taken_back_too_far(reciter):
-    model = roles.open_engine(Machine(reciter, dtype="packed")).load()
+    model = roles.open_engine(ModelOptions(reciter, dtype="packed")).load()
     contexts, dice = ModelContexts(model, 2, 400, rollback=ROLLBACK, copies_prefixes=False), random.Random(0)
     for _ in range(20):
         contexts.open(slot := dice.randrange(2), None)
@@ -211,7 +212,7 @@ def test_a_draft_model_is_never_taken_back_too_far(reciter):
 
 
 def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
-    target = roles.open_pair(Machine(reciter, dtype="packed"), "{}").outline
+    target = roles.open_pair(ModelOptions(reciter, dtype="packed"), "{}").outline
     drafter = draft_model.load(reciter, target, Loading("cpu", "packed", 1, 64))
     drafter.open(0, None)
     chain = Chain(0, 8, DraftPolicy(0, 1, Lane.RATIO), [0])
@@ -222,7 +223,7 @@ def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
 
 
 def test_the_context_is_planned_from_the_description(reciter):
-    engine = roles.open_engine(Machine(reciter, dtype="packed"))
+    engine = roles.open_engine(ModelOptions(reciter, dtype="packed"))
 
     def tokens(**changes):
         engine.description = replace(engine.description, **changes)
@@ -239,7 +240,7 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
     (tmp_path / "config.json").write_text(
         json.dumps(config | {"vocab_size": 256, "num_target_layers": 4, "mask_token_id": 0})
     )
-    machine, said = Machine(reciter, dtype="packed"), []
+    machine, said = ModelOptions(reciter, dtype="packed"), []
     with pytest.raises(ModelConfigError, match="the engine toy gives no taps: name a draft model"):
         roles.open_pair(machine, json.dumps({"model": str(tmp_path)}))
     monkeypatch.setattr("dspark.startup.drafter_choice._usual", lambda *_, **__: (str(tmp_path), None))
@@ -251,18 +252,18 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
 
 def test_without_any_rollback_nothing_is_drafted(reciter, monkeypatch):
     monkeypatch.setattr(sys.modules[__name__], "ROLLBACK", 0)
-    pair = roles.open_pair(Machine(reciter, dtype="packed"), json.dumps({"model": reciter}))
+    pair = roles.open_pair(ModelOptions(reciter, dtype="packed"), json.dumps({"model": reciter}))
     assert (pair.drafter, pair.copies(beside_drafter=True)) == (None, None)
 
 
 def test_a_refusal_has_the_reason_of_every_engine(reciter, tmp_path):
-    silent = Machine(write_reciter(tmp_path / "silent.gguf", ""), dtype="packed")
+    silent = ModelOptions(write_reciter(tmp_path / "silent.gguf", ""), dtype="packed")
     with pytest.raises(ModelConfigError, match=r"'reciter' is not .* \(engine packed and torch\); it has no story \("):
         roles.open_engine(silent)
     with pytest.raises(ModelConfigError, match=r"^--engine toy: it has no story$"):
         roles.open_engine(replace(silent, engine="toy"))
     with pytest.raises(ModelConfigError, match=r"^--tensor-parallel-size 2: the engine runs on one rank only"):
-        roles.open_engine(Machine(reciter, dtype="packed", engine="toy"), place(Ranks(tensor_parallel_size=2), {}))
+        roles.open_engine(ModelOptions(reciter, dtype="packed", engine="toy"), place(Ranks(tensor_parallel_size=2), {}))
 
 
 def test_doctor_says_which_engine_serves_it(reciter):

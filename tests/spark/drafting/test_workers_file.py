@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app import roles
+from dspark.app.serving import roles
 from dspark.errors import UserError
 from dspark_spark.build import Spark, SparkSettings, build
 from dspark_spark.drafting import workers_file
@@ -156,7 +156,7 @@ def test_it_looks_by_itself_until_it_is_stopped(told: Told, tmp_path: Path) -> N
 
 
 def build_with(pair: TinyPair, path: Path | None, worker: Sequence[str] = ()) -> Spark:
-    opened = roles.open_pair(roles.Machine(str(pair.target), dtype="fp32", threads=1), pair.speculative(3))
+    opened = roles.open_pair(roles.ModelOptions(str(pair.target), dtype="fp32", threads=1), pair.speculative(3))
     return build(opened, SparkSettings(worker, path, engine=plain_settings(slots=2, max_context=128)))
 
 

@@ -14,13 +14,13 @@ from dspark.drafters.answers.recall import Recall
 from dspark.models.segments import Segment
 from dspark.sampling.stopping_rules import StepCurve
 from dspark.startup.speculative import CopySettings
-from dspark_spark.engine.copies import copier as copiers
-from dspark_spark.engine.copies.choice import Plan, by_gain
-from dspark_spark.engine.copies.copier import LOOKS_AFTER_A_COPY, Copier, Offer, Prediction
-from dspark_spark.engine.copies.matches import TRUSTED, Substrings
 from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.pacing.backoff import PLAIN_TURNS
 from dspark_spark.engine.pacing.depth import DepthPlanner
-from dspark_spark.engine.pacing.rest import PLAIN_TURNS
+from dspark_spark.engine.prompt_lookup import copier as copiers
+from dspark_spark.engine.prompt_lookup.choice import Plan, by_gain
+from dspark_spark.engine.prompt_lookup.copier import LOOKS_AFTER_A_COPY, Copier, Offer, Prediction
+from dspark_spark.engine.prompt_lookup.matches import TRUSTED, Substrings
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import CopyCounts, Metrics, RoundRecord
 from tests.rig import LENGTH, Rig, build_rig, plain_settings

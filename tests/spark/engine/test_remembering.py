@@ -13,7 +13,7 @@ from dspark.drafters.answers.memory import START, AnswerMemory
 from dspark.drafters.kind import Outlook
 from dspark.startup.speculative import CopySettings
 from dspark_proto import Cause, Lane, MessageType, StepItem, SupportPolicy, prefix_digest
-from dspark_spark.engine.copies.earlier_answers import EarlierAnswers
+from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_workers.worker import Worker
 from tests.rig import build_rig, type_of, with_draft_model
 from tests.workers.verifier_side import drafts, spark_of

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark_spark.engine.pacing.rest import Rest, State
+from dspark_spark.engine.pacing.backoff import Rest, State
 
 PAGE = Path(__file__).parents[3] / "docs" / "concepts" / "rounds-and-rows.md"
 LETTERS = {State.DRAFTING: "D", State.WATCHING: "W", State.PLAIN: "p", State.BARE: "b", State.DIP: "v"}

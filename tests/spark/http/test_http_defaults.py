@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dspark.app import endpoints
+from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.targets.generation_config import generation_config

@@ -8,7 +8,7 @@ import pytest
 from dspark.errors import UserError
 from dspark.process.origins import origin_pattern
 from dspark_spark.http import EndpointSettings
-from dspark_spark.http.stand_in import StandIn
+from dspark_spark.http.placeholder import StandIn
 from tests.spark.http.conftest import running_endpoint
 
 PAGE = "http://localhost:3000"

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dspark import system
 from dspark.errors import DeviceFailedError
 from dspark.models.config import RING_ROWS, ModelConfigError
 from dspark.models.engines.device import RPC, Device
@@ -32,7 +33,6 @@ from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, FLASH_ATTENTION, 
 from dspark.models.saved import fresh
 from dspark.models.segments import FINAL_NORM
 from dspark.process import huge_pages
-from dspark_proto import system
 
 PINNED = "0.3.38"
 SWITCH = "DSPARK_LLAMA_CPP"
@@ -82,7 +82,7 @@ def _api() -> Any:
 
 def _export(api: Any, name: str) -> tuple[str, ctypes.CDLL]:
     """ggml's functions lie in libraries of their own."""
-    return name, system.exporter(api._lib, name)
+    return name, system.find_exporting_library(api._lib, name)
 
 
 def _unbound(name: str, result: Any, *arguments: Any) -> Any:

@@ -18,11 +18,11 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from dspark import system
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import library, messages
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.process.shared_files import put_bytes
-from dspark_proto import system
 
 PATIENCE_S = 300
 _RELEASE = 2
@@ -94,7 +94,7 @@ def _ask(path: Path, question: list[str]) -> tuple[dict[str, Any], bool]:
         child = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PATIENCE_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ModelConfigError(f"llama.cpp could not be asked about {path}: {error}") from None
-    crash = system.crash_of(child.returncode)
+    crash = system.describe_crash(child.returncode)
     answers = [json.loads(line) for line in child.stdout.splitlines() if line.startswith(b'{"')]
     if answers and "refusal" in answers[-1]:
         raise ModelConfigError(answers[-1]["refusal"])
@@ -175,5 +175,5 @@ def _main(path: str, question: str, *cache: str) -> None:
 
 
 if __name__ == "__main__":
-    system.crash_quietly()
+    system.disable_crash_reports()
     _main(*sys.argv[1:])

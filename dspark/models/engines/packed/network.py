@@ -21,7 +21,7 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import ForwardResult, Segment
 from dspark.native import kernels, step_library
 from dspark.native.step_library import BLOCK, padded
-from dspark_proto.system import MUST_COMMIT
+from dspark.system import MUST_COMMIT
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ import numpy as np
 from dspark.models import rotary
 from dspark.models.config import RopeScaling
 from dspark.native.step_library import padded
-from dspark_proto.system import Memory, commit, sparse_memory
+from dspark.system import Memory, commit, sparse_memory
 
 _AT_ONCE = 256
 """Positions: a few milliseconds of a round."""

@@ -11,7 +11,7 @@ from dspark.models import saved
 from dspark.models.config import LayerSizes, kept_bytes
 from dspark.models.saved import Bytes
 from dspark.native import step_library
-from dspark_proto.system import MUST_COMMIT, address_of, commit, give_back, sparse_memory
+from dspark.system import MUST_COMMIT, address_of, commit, decommit, sparse_memory
 
 _COMMITTED_AT_ONCE = 512
 """Positions. Each stripe takes a call of the system, and a large model has thousands."""
@@ -82,7 +82,7 @@ class Rows:
             rows, kept = part[slot], self._count(0, keep) * part.strides[2]
             first, size = rows.ctypes.data - address_of(self._memory), rows[0].nbytes if keep else rows.nbytes
             for begin in range(first, first + rows.nbytes, size):
-                give_back(self._memory, begin + kept, size - kept)
+                decommit(self._memory, begin + kept, size - kept)
 
     def _count(self, start: int, end: int) -> int:
         return end + -end % self._columns - (start - start % self._columns)

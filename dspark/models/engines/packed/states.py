@@ -9,7 +9,7 @@ from dspark.models.config import REPLAYED_ROWS, DeltaNet
 from dspark.models.saved import Saved
 from dspark.models.settling import Settling
 from dspark.native.step_library import KeyValues
-from dspark_proto.system import address_of, anonymous_memory, give_back
+from dspark.system import address_of, anonymous_memory, decommit
 
 
 class PackedStates:
@@ -41,7 +41,7 @@ class PackedStates:
 
     def free(self, slot: int) -> None:
         for memory, numbers in zip(self._memories, (self._states, self._inputs), strict=True):
-            give_back(memory, slot * numbers[slot].nbytes, numbers[slot].nbytes)
+            decommit(memory, slot * numbers[slot].nbytes, numbers[slot].nbytes)
 
     def _rows(self, settled: int, position: int) -> np.ndarray:
         """Where the inputs lie that a segment from `position` on needs."""

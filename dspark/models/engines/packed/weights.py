@@ -19,7 +19,7 @@ from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.native import numa, step_library
 from dspark.native.step_library import padded
-from dspark_proto.system import address_of, anonymous_memory
+from dspark.system import address_of, anonymous_memory
 
 _HUGE_PAGE = 1 << 21
 _LINE = 64

@@ -14,10 +14,10 @@ from dspark.models.saved import PIECE, pool_slack
 from dspark.models.segments import Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.held_texts import HeldTexts, Text
-from dspark_spark.engine.cache.moves import Copy, Moves, Place
+from dspark_spark.engine.cache.index import HeldTexts, Text
 from dspark_spark.engine.cache.pool import Pool
-from dspark_spark.engine.cache.saved_prefixes import SavedPrefixes
+from dspark_spark.engine.cache.ram_tier import SavedPrefixes
+from dspark_spark.engine.cache.transfers import Copy, Moves, Place
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import PrefixCounts
 

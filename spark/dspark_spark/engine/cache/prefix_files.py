@@ -28,9 +28,9 @@ from pathlib import Path
 import numpy as np
 import xxhash
 
+from dspark import system
 from dspark.errors import UserError
 from dspark.models.saved import Saved, fresh
-from dspark_proto import system
 
 logger = logging.getLogger(__name__)
 

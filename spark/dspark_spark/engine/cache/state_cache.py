@@ -11,7 +11,7 @@ from typing import Any
 
 from dspark.models.segments import Target
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.held_texts import State, Text
+from dspark_spark.engine.cache.index import State, Text
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.state_marks import THOUGHT_END, StateMarks
 from dspark_spark.engine.draft_contexts import DraftContexts

@@ -9,7 +9,7 @@ from itertools import pairwise
 
 from dspark.models.message_ends import message_ends
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.held_texts import Text
+from dspark_spark.engine.cache.index import Text
 from dspark_spark.engine.sequence import Sequence
 
 LONG_MESSAGE = 4

@@ -9,9 +9,9 @@ from typing import cast
 from dspark.models.segments import WindowTarget
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.held_texts import State, Text
-from dspark_spark.engine.cache.moves import Copy
+from dspark_spark.engine.cache.index import State, Text
 from dspark_spark.engine.cache.state_cache import StateCache
+from dspark_spark.engine.cache.transfers import Copy
 from dspark_spark.engine.sequence import Sequence
 
 

@@ -31,10 +31,10 @@ from statistics import median
 
 from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, survivals
 from dspark_proto import Lane
-from dspark_spark.engine.copies.choice import Plan
 from dspark_spark.engine.pacing.account import DraftAccount, toll
 from dspark_spark.engine.pacing.draft_times import RECENT, DraftLine, DraftTimes
 from dspark_spark.engine.pacing.step_times import StepTimes
+from dspark_spark.engine.prompt_lookup.choice import Plan
 
 logger = logging.getLogger(__name__)
 

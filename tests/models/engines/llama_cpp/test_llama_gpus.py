@@ -8,9 +8,10 @@ from unittest.mock import patch
 
 import pytest
 
-from dspark.app import binding, llama_options, roles
 from dspark.app.doctor import machine as doctor
-from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
+from dspark.app.options import binding, llama_options
+from dspark.app.options.settings import Drafting, Link, ModelOptions, WorkerHttp
+from dspark.app.serving import roles
 from dspark.drafters.draft_model import REACH
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
@@ -90,7 +91,7 @@ def test_it_is_chosen_where_only_it_can_use_the_gpu(plug_in, embedded, backend, 
 )
 def test_beside_cuda_only_a_given_device_keeps_a_file_from_it(plug_in, tiny, embedded, device, floats, quantised):
     plug_in("CUDA", 8 * GIB)
-    options = binding.fill(Options, llama_options.of_server(Machine(device=device or "cpu"), device is not None))
+    options = binding.fill(Options, llama_options.of_server(ModelOptions(device=device or "cpu"), device is not None))
     assert [bool(offload.gpu_reason(one, options)) for one in (open_target(tiny), embedded)] == [floats, quantised]
 
 
@@ -145,7 +146,7 @@ def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded,
 
 def planned(tiny, capsys, **options):
     """The context, the layers of target and draft model, and the line before loading."""
-    machine = Machine(tiny, dtype="packed", slots=2, n_gpu_layers_draft=AUTO_LAYERS, **options)
+    machine = ModelOptions(tiny, dtype="packed", slots=2, n_gpu_layers_draft=AUTO_LAYERS, **options)
     machine, pair = roles.start(machine, roles.describe(machine), f'{{"model": "{tiny}"}}', workers=1)
     roles.announce_loading(machine, pair.engine)
     return machine.max_context, pair.engine.options.n_gpu_layers, machine.n_gpu_layers_draft, capsys.readouterr().out
@@ -202,7 +203,7 @@ def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch, kind, layers, caches, workers):
     plug_in("Vulkan", 8 * GIB, kind=kind)
-    machine = Machine(tiny, dtype="packed", slots=8, max_context=4096, n_gpu_layers=layers, n_gpu_layers_draft=0)
+    machine = ModelOptions(tiny, dtype="packed", slots=8, max_context=4096, n_gpu_layers=layers, n_gpu_layers_draft=0)
     pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
     needed = (caches + workers) * 4096 * pair.engine.description.position_bytes
     monkeypatch.setattr(memory, "free_memory", lambda device, steady: needed + 2 * pair.engine.weight_bytes())
@@ -215,11 +216,11 @@ def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch
 
 def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatch):
     monkeypatch.setattr(memory, "free_memory", lambda device, steady: 1 << 18)
-    machine = Machine(tiny, dtype="packed", max_context=4096)
+    machine = ModelOptions(tiny, dtype="packed", max_context=4096)
     settings = roles.worker_settings(machine, Drafting(), Link(), WorkerHttp(), Path(tiny), "ipc://unused", None)
     with pytest.raises(UserError, match="fewer --slots"):
         server.build(settings)
-    machine = Machine("embedded", dtype="packed", max_context=4096)
+    machine = ModelOptions("embedded", dtype="packed", max_context=4096)
     assert roles.fit(machine, roles.open_pair(machine, '{"method": "ngram"}'))[0].max_context == 4096
 
 
@@ -237,7 +238,7 @@ def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, em
 
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):
     plug_in("Vulkan", 8 * GIB)
-    machine = Machine(write_gguf(tmp_path / "tiny.gguf", "lfm2"), dtype="packed")
+    machine = ModelOptions(write_gguf(tmp_path / "tiny.gguf", "lfm2"), dtype="packed")
     assert roles.fit(machine, roles.open_pair(machine, "{}"))[0].prefix_cache_gib > 0
 
 

@@ -11,9 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app import llama_setup, unused_gpu
+from dspark.app import llama_setup
 from dspark.app.doctor import machine as doctor
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import unused_gpu
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO_LAYERS, Options
@@ -105,12 +106,12 @@ def test_only_the_refusal_of_a_gguf_says_how_to_install_it(machine, foreign, tin
 def test_a_gpu_that_only_llama_cpp_could_use_is_mentioned(machine, foreign):
     packed, automatic = (
         SimpleNamespace(gpus=(), name="packed", source=open_target(foreign)),
-        Machine(n_gpu_layers=AUTO_LAYERS),
+        ModelOptions(n_gpu_layers=AUTO_LAYERS),
     )
     assert unused_gpu.remark(automatic, packed) is None
     machine(system="Darwin", processor="arm64")
     assert re.search("GPU is not used: .*-DGGML_METAL=ON", unused_gpu.remark(automatic, packed))
-    assert unused_gpu.remark(Machine(n_gpu_layers=0), packed) is None
+    assert unused_gpu.remark(ModelOptions(n_gpu_layers=0), packed) is None
     doctor._check_llama(report := doctor.Report(), 0)
     assert report.usable
     assert "-DGGML_METAL=ON" in report.findings[0]

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import httpx
 
-from dspark.app import llama_serving
-from dspark.app.endpoints import Endpoint
-from dspark.app.settings import Http
+from dspark.app.options.settings import Http
+from dspark.app.serving import rpc_recovery
+from dspark.app.serving.endpoints import Endpoint
 from dspark.models.engines.llama_cpp.rpc import servers, wire
 from tests.processes import wait_until
 
@@ -44,7 +44,7 @@ class Lenders:
 def test_a_lender_that_left_during_the_download_is_awaited_and_the_one_that_is_away_is_named(monkeypatch, caplog):
     with closing(Lenders()) as lenders, socket.create_server(("127.0.0.1", 0)) as listener:
         monkeypatch.setattr(servers, "lenders", {name: partial(lenders.connect, name) for name in "ab"})
-        monkeypatch.setattr(llama_serving, "AGAIN_S", 0.01)
+        monkeypatch.setattr(rpc_recovery, "AGAIN_S", 0.01)
         url, served = "http://{}:{}/v1/models".format(*listener.getsockname()), []
 
         def load():
@@ -57,7 +57,7 @@ def test_a_lender_that_left_during_the_download_is_awaited_and_the_one_that_is_a
 
         lenders.lose("a")
         arguments = "a,b", Endpoint(Http(), [listener]), load, lambda spark, endpoint: served.extend(endpoint.sockets)
-        serving = threading.Thread(target=llama_serving.serve, args=arguments, daemon=True)
+        serving = threading.Thread(target=rpc_recovery.serve, args=arguments, daemon=True)
         serving.start()
         wait_until(lambda: lenders.refused or not serving.is_alive())
         assert serving.is_alive()

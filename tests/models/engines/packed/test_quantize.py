@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.app import roles
-from dspark.app.settings import Decoding, Machine
+from dspark.app.options.settings import Decoding, ModelOptions
+from dspark.app.serving import roles
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed import quantize
 from dspark.models.engines.packed.quantize import rows_in
@@ -69,7 +69,7 @@ def test_a_quantised_target_is_that_of_a_quantised_file(
 def test_the_fingerprint_names_the_format(source: TargetSource) -> None:
     seen = set()
     for how in ("none", "int8", "int4"):
-        machine = Machine(str(source.path), dtype=PACKED, max_context=64, quantization=how)
+        machine = ModelOptions(str(source.path), dtype=PACKED, max_context=64, quantization=how)
         facts = roles.load_spark(machine, Decoding('{"num_speculative_tokens": 0}')).facts
         assert facts["quantization"] == how
         seen.add(fingerprint("1", facts))

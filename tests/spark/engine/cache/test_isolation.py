@@ -13,8 +13,8 @@ from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.random_models.tiny_pair import write_target_with_head
 from dspark.startup.speculative import CopySettings
-from dspark_spark.engine.copies.earlier_answers import EarlierAnswers
 from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import Metrics

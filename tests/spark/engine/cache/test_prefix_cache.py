@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from dspark.models.description import Description
-from dspark_spark.engine.cache import saved_prefixes
+from dspark_spark.engine.cache import ram_tier
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 
 _fresh = count()
@@ -175,7 +175,7 @@ def test_a_saved_system_prompt_does_not_age_while_it_is_used():
 
 
 def test_the_number_of_saved_texts_is_bounded(monkeypatch):
-    monkeypatch.setattr(saved_prefixes, "MOST_SAVED", 3)
+    monkeypatch.setattr(ram_tier, "MOST_SAVED", 3)
     server = Server(1, 1 << 20)
     for _ in range(6):
         server.ask(new(100))

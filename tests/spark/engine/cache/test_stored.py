@@ -16,8 +16,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dspark.app import roles
-from dspark.app.settings import Machine
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import roles
 from dspark.errors import UserError
 from dspark.lab.sim.toy_states import StrictStates
 from dspark_spark.build import SparkSettings, _prefix_files
@@ -85,7 +85,7 @@ def test_files_are_bound_to_what_made_them(tmp_path, monkeypatch, rollback, othe
     if other == "layout":
         monkeypatch.setattr("tests.cache_server.LAYOUT", "other arithmetic")
     elif other == "format":
-        monkeypatch.setattr("dspark_spark.engine.cache.stored_prefixes.MAGIC", b"dspfx\0\0\2")
+        monkeypatch.setattr("dspark_spark.engine.cache.disk_tier.MAGIC", b"dspfx\0\0\2")
     elif other == "folder":
         (tmp_path / "secret").write_bytes(bytes(32))
     assert hit(tmp_path, rollback=rollback, **other if isinstance(other, dict) else {}) == 0
@@ -229,7 +229,7 @@ def test_a_growing_chat_writes_only_its_end(tmp_path, rollback):
 def test_a_text_that_has_lost_its_slot_is_stored_from_memory(tmp_path, monkeypatch):
     with serving(tmp_path, slots=1) as server:
         with monkeypatch.context() as patch:
-            patch.setattr("dspark_spark.engine.cache.stored_prefixes.UNDER_WAY", 0)
+            patch.setattr("dspark_spark.engine.cache.disk_tier.UNDER_WAY", 0)
             server.answer(PROMPT)
             server.answer(words(9))
         assert not stored(tmp_path)
@@ -365,6 +365,6 @@ def test_every_byte_of_the_weights_and_the_configuration_counts(tmp_path):
 
 @pytest.mark.parametrize(("ranks", "caching", "other"), [(2, True, "tensor-parallel-size"), (1, False, "no-enable")])
 def test_options_that_it_cannot_go_with_are_refused_before_anything_is_read(tmp_path, ranks, caching, other):
-    machine = Machine("no such model", enable_prefix_caching=caching, prefix_cache_dir=tmp_path)
+    machine = ModelOptions("no such model", enable_prefix_caching=caching, prefix_cache_dir=tmp_path)
     with pytest.raises(UserError, match=f"^--prefix-cache-dir does not work with --{other}"):
         roles.describe(machine, SimpleNamespace(size=ranks))

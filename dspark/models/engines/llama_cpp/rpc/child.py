@@ -15,10 +15,10 @@ from typing import NoReturn
 
 import psutil
 
+from dspark import system
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.device import RAM
 from dspark.models.engines.llama_cpp import library, messages
-from dspark_proto import system
 
 ADMITTED = "admitted"
 

@@ -19,12 +19,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from dspark import system
 from dspark.models.engines.device import RAM
 from dspark.models.engines.llama_cpp.rpc import child, wire
 from dspark.models.engines.llama_cpp.rpc.shelf import Shelf
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.process import host_memory
-from dspark_proto import system
 
 logger = logging.getLogger(__name__)
 

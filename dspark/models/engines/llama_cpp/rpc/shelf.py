@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from dspark_proto import system
+from dspark import system
 from dspark_proto.buffers import Buffer
 
 SPARED_BYTES = 2 << 30

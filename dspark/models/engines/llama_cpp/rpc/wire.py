@@ -13,7 +13,7 @@ from enum import IntEnum
 
 import numpy as np
 
-from dspark_proto import system
+from dspark import system
 from dspark_proto.buffers import Buffer
 
 VERSION = (10, 0)

@@ -1,0 +1,1 @@
+"""Implements `dspark chat`, a terminal client of a running server."""

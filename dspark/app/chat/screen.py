@@ -1,0 +1,102 @@
+"""Shows a thought or an answer while it comes: as Markdown on a terminal, and as it was written anywhere else."""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import AbstractContextManager, nullcontext
+
+from rich.console import Console
+from rich.control import Control
+from rich.segment import ControlType, Segment, Segments
+from rich.style import Style
+from rich.text import Text
+
+from dspark import system
+from dspark.app.chat.markdown import DRAFT_STYLE, Layout, Line, harmless
+
+_REST = 20
+"""After a drawing, this many times its cost must pass before the next. So however long a block grows, drawing takes a
+twentieth of the answer's time, and leaves the cores to a server on the same machine."""
+_ERASE_ROW_ABOVE = Control(ControlType.CARRIAGE_RETURN, (ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
+
+
+def can_redraw(console: Console) -> bool:
+    return console.file.isatty() and console.is_terminal and not console.is_dumb_terminal
+
+
+class Plain:
+    """For a pipe or a file."""
+
+    def __init__(self, console: Console, is_thought: bool) -> None:
+        self._console, self._is_thought, self._last = console, is_thought, ""
+
+    def add(self, piece: str, is_drafted: bool) -> None:
+        style = "dim" if self._is_thought else DRAFT_STYLE * is_drafted
+        self._console.print(Text(harmless(piece), style), end="", soft_wrap=True)
+        self._last = piece
+
+    def close(self) -> None:
+        if not (self._is_thought and self._last.endswith("\n")):
+            self._console.print()
+
+
+class Rendered:
+    """Prints final lines once, and draws the others again below them.
+
+    The cursor cannot reach what has scrolled away, so of the lines that may change only one screenful is shown.
+    """
+
+    def __init__(self, console: Console, is_thought: bool) -> None:
+        self._console, self._style = console, Style(dim=is_thought or None)
+        self._pieces: list[tuple[str, bytes]] = []  # since the start of the open block, with the flags of drafts
+        self._printed = 0  # the final lines of that text
+        self._width = 0
+        self._rows: list[Line] = []  # what stands below those
+        self._due = 0.0
+
+    def add(self, piece: str, is_drafted: bool) -> None:
+        piece = harmless(piece)
+        self._pieces.append((piece, bytes([is_drafted]) * len(piece)))
+        if time.monotonic() >= self._due:
+            began = time.process_time()
+            self._draw(is_last=False)
+            self._due = time.monotonic() + _REST * (time.process_time() - began)
+
+    def close(self) -> None:
+        self._draw(is_last=True)
+
+    def _draw(self, *, is_last: bool) -> None:
+        text, drafted = "".join(piece for piece, _ in self._pieces), b"".join(flags for _, flags in self._pieces)
+        width, height = self._console.size
+        width = max(width - 1, 1)  # terminals differ in what they do at the last column
+        if not self._printed:  # a new width would move the lines that are counted
+            self._width = width
+        layout = Layout(text, drafted, self._console, self._width)
+        settled = max(len(layout.lines) if is_last else layout.settled, self._printed)
+        room = max(height - 2, 1)
+        rows = [row for line in layout.lines[settled:][-room:] for row in _rows_of(line, width)][-room:]
+        changes = self._changes(layout.lines[self._printed : settled] + rows)
+        characters, lines = layout.done
+        self._console.print(changes, end="", crop=False)
+        self._pieces, self._printed, self._rows = [(text[characters:], drafted[characters:])], settled - lines, rows
+
+    def _changes(self, lines: list[Line]) -> Segments:
+        """What turns the rows on the screen into these lines."""
+        same = 0
+        while same < min(len(lines), len(self._rows)) and lines[same] == self._rows[same]:
+            same += 1
+        segments = [_ERASE_ROW_ABOVE.segment] * (len(self._rows) - same)
+        for line in lines[same:]:
+            segments += [*Segment.apply_style(line, self._style), Segment.line()]
+        return Segments(segments)
+
+
+def _rows_of(line: Line, width: int) -> list[Line]:
+    length = Segment.get_line_length(line)
+    return [line] if length <= width else list(Segment.divide(line, [*range(width, length, width), length]))
+
+
+def without_echo(console: Console) -> AbstractContextManager[None]:
+    """Keys that are typed ahead would move the cursor under a drawing."""
+    return system.without_echo() if can_redraw(console) and sys.stdin.isatty() else nullcontext()

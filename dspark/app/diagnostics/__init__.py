@@ -1,0 +1,1 @@
+"""Inspects running servers and workers, for `dspark status` and `dspark check`."""

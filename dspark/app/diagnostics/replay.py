@@ -1,0 +1,128 @@
+"""`dspark check --replay`: give a worker what vLLM's own drafter was given, and compare their greedy drafts.
+
+It needs no model files: the check before it has learnt what the worker serves. It takes one of the worker's slots.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from typing import Any
+
+import numpy as np
+
+from dspark.app.diagnostics.worker_check import CheckError, Report
+from dspark_proto import Compatibility, Dtype, HelloParameters, Lane, prefix_digest, spoken_versions
+from dspark_proto.limits import IN_FLIGHT_MIN
+from dspark_proto.transports import Security, open_client
+from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.leases import DraftLease, make_request
+from dspark_spark.drafting.reply_reader import ReplyReader
+from dspark_vllm.recording import Header, Text
+
+LEAST_AGREEMENT, ENOUGH_ROUNDS = 0.8, 20
+"""Two right drafters that round differently have agreed on 93 % of fifth drafts, and on more of the earlier ones."""
+PATIENCE_S = 60
+Drafts = tuple[list[int], list[int]]
+"""vLLM's and the worker's."""
+
+
+def replay(header: Header, texts: Sequence[Text], report: Report, security: Security) -> None:
+    """Add the agreement to the report of a worker that has passed the check, and the problem if there is one."""
+    facts: Mapping[str, Any] = report.facts
+    try:
+        _check_fits(facts, header, texts)
+        with closing(_link(report.address, facts, security)) as link:
+            pairs = [pair for session, text in enumerate(texts, 1) for pair in _drafts(link, facts, session, text)]
+    except CheckError as error:
+        report.problem = str(error)
+        return
+    counts = agreement(pairs)
+    for position, (agreed, compared) in enumerate(counts, 1):
+        report.facts[f"draft_{position}"] = Share(agreed=agreed, compared=compared)
+    judged = [counts[0], *(count for count in counts[1:] if count[1] >= ENOUGH_ROUNDS)]
+    if any(agreed < LEAST_AGREEMENT * compared for agreed, compared in judged):
+        report.problem = (
+            f"fewer than {LEAST_AGREEMENT:.0%} of its drafts at a position are vLLM's: start it with --no-copy, and "
+            "see that both have the same release and block size; if so, dspark computes this drafter wrongly"
+        )
+    if counts[-1][1] < ENOUGH_ROUNDS:
+        report.warnings.append(f"a position with under {ENOUGH_ROUNDS} comparisons says little: record more rounds")
+
+
+class Share(dict[str, int]):
+    """Two numbers in JSON, and words in a text."""
+
+    def __str__(self) -> str:
+        agreed, compared = self["agreed"], self["compared"]
+        return f"{agreed} of {compared} agree ({agreed / compared:.0%})"
+
+
+def agreement(pairs: Sequence[Drafts]) -> list[tuple[int, int]]:
+    """By position: how many drafts agree, of those whose predecessors all do. A draft depends on the one before it."""
+    counts: list[tuple[int, int]] = []
+    while pairs := [pair for pair in pairs if min(map(len, pair)) > len(counts)]:
+        compared, pairs = len(pairs), [(one, other) for one, other in pairs if one[len(counts)] == other[len(counts)]]
+        counts.append((len(pairs), compared))
+    return counts
+
+
+def _check_fits(facts: Mapping[str, Any], header: Header, texts: Sequence[Text]) -> None:
+    if (facts["tap_layers"], facts["tap_width"]) != header:
+        raise CheckError(
+            f"it reads layers {facts['tap_layers']} of width {facts['tap_width']}, and vLLM's drafter has read "
+            f"{header.layers} of width {header.width}: give both the same model and drafter"
+        )
+    largest = max(max(*text.tokens, *(round_.anchor for round_ in text.rounds)) for text in texts)
+    if largest >= facts["vocab_size"]:
+        raise CheckError(f"it knows {facts['vocab_size']} tokens, and vLLM has had id {largest}: give both one model")
+
+
+def _link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLink:
+    compatibility = Compatibility(
+        **{name: facts[name] for name in ("vocab_size", "draft_identity", "target_identity", "tap_width")},
+        token_map_hash=bytes.fromhex(facts["token_map_hash"]),
+        tokenizer_hash=bytes.fromhex(facts["tokenizer_hash"]),
+        tap_layers=tuple(facts["tap_layers"]),
+        tap_dtype=Dtype.BF16,
+    )
+    offer = HelloParameters(
+        compatibility,
+        secrets.randbits(64),
+        max_slots=1,
+        max_depth=facts["max_depth"],
+        max_in_flight=IN_FLIGHT_MIN,
+        step_deadline_ms=1000 * PATIENCE_S,
+        versions=spoken_versions(compatibility, drafter=False),
+        authentication=security.authentication(address),
+    )
+    return DraftLink(address, offer, 1000 * PATIENCE_S, connect=lambda: open_client(address, security))
+
+
+def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: Text) -> Iterator[Drafts]:
+    """Of each round. The text goes on as it did in vLLM. Raises CheckError."""
+    lease = DraftLease(0, session, 0, Lane.GREEDY, 1, 0.0, np.concatenate(text.taps), text.tokens)
+    reader = ReplyReader(link, facts["vocab_size"], audit_rate=0)
+    link.lease(lease)
+    for position, anchor, theirs in text.rounds:
+        lease.digest, lease.known = prefix_digest(text.tokens[lease.known : position], lease.digest), position
+        until = time.monotonic() + PATIENCE_S
+        link.feed(lease)
+        while refusal := link.refusal(lease, ()):
+            if time.monotonic() > until:
+                raise CheckError(f"it takes no round: {link.last_error or refusal}")
+            time.sleep(0.005)
+            link.pump()
+        request = make_request(lease, position, anchor, position, min(len(theirs), facts["max_depth"]), None, anchor)
+        proposal = reader.read({0: request}, link.collect(link.step([request])), rows=False).proposals.get(0)
+        if proposal is None:
+            reason = link.last_error or ", ".join(link.discards)
+            raise CheckError(
+                f"it gave no drafts at position {position} ({reason}): read its log, and see that it has a free slot "
+                "and that its --max-context is longer"
+            )
+        yield theirs, proposal.tokens
+        link.pump()
+    link.release(lease)

@@ -1,0 +1,606 @@
+"""The options of `serve`, `spark` and `worker`: one field each, with its type, bounds, help and default.
+
+To add an option, add a field. It is then on the command line, in `--help` and in `--config` files, and it arrives in
+the field of the same name of the settings that its class names (see `binding`). Fields that benchmarks offer too take
+their declaration from `options`.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, ClassVar, Literal
+
+from typer import Option
+
+from dspark.app.options import common
+from dspark.errors import UserError
+from dspark.models.engines.llama_cpp.setup import CACHE_TYPES
+from dspark.process import logs
+from dspark.startup.capacity import VERIFIER_SLOTS
+
+
+@dataclass(frozen=True, slots=True)
+class ModelOptions:
+    """For every role on one machine: the engines' `Options`, `EngineSettings`, `WorkerSettings` and local workers.
+
+    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `roles.fit` a context and
+    slots of 0, and a pool and a `prefix_cache_gib` of None.
+    """
+
+    TITLE: ClassVar[str] = "Model and machine"
+    TARGET_ONLY: ClassVar[tuple[str, ...]] = (
+        "quantization",
+        "kv_cache_dtype",
+        "enable_prefix_caching",
+        "prefix_cache_gib",
+        "prefix_cache_dir",
+        "prefix_cache_dir_gib",
+        "rpc",
+    )
+    DRAFT_ONLY: ClassVar[tuple[str, ...]] = (
+        "n_gpu_layers_draft",
+        "n_cpu_moe_draft",
+        "cpu_moe_draft",
+        "cache_type_k_draft",
+        "cache_type_v_draft",
+    )
+
+    target: common.Target = "embedded"
+    device: common.Device = "cpu"
+    dtype: common.Dtype = "auto"
+    threads: common.Threads = None
+    slots: Annotated[
+        int,
+        Option(
+            min=1, max=256, help="How many requests decode at once. A verifier that is short of memory takes fewer."
+        ),
+    ] = VERIFIER_SLOTS
+    max_context: common.ServedContext = 0
+    quantization: common.Quantization = "none"
+    kv_cache_dtype: common.KvCacheDtype = "auto"
+    engine: common.Engine = "auto"
+    digest_whole_files: Annotated[
+        bool,
+        Option(
+            "--digest-whole-files",
+            help="Verifier and worker compare digests of their whole weight files, not only of the files' sizes and "
+            "ends. Give it to both.",
+        ),
+    ] = False
+    enable_prefix_caching: Annotated[
+        bool, Option(help="Reuse the longest prefix of a prompt that an earlier request has computed.")
+    ] = True
+    kv_cache_tokens: Annotated[
+        int | None,
+        Option(
+            min=1,
+            show_default="as memory allows",
+            help="The most tokens that the KV cache holds for all requests together. Beyond that, requests wait or "
+            "are preempted; at a worker they wait for drafts.",
+        ),
+    ] = None
+    prefix_cache_gib: Annotated[
+        float | None,
+        Option(
+            min=0,
+            help="The host memory, in GiB, that keeps cached prefixes which have lost their slot; 0 keeps none. By "
+            "default a quarter of what the weights and the cache leave, and at most 8; but with --kv-cache-tokens only "
+            "room for the states of a model that has them, such as Qwen3.5 or Gemma 4.",
+        ),
+    ] = None
+    prefix_cache_dir: Annotated[
+        Path | None,
+        Option(
+            help="A folder in which cached prefixes outlast a restart. Users' text can be recovered from its files."
+        ),
+    ] = None
+    prefix_cache_dir_gib: Annotated[
+        float, Option(min=0, help="The most that the files of --prefix-cache-dir take, in GiB.")
+    ] = 16.0
+    n_gpu_layers: Annotated[
+        int | None,
+        common.gpu_layers(
+            "How many layers go to the GPUs, counting the output head. 'auto' takes as many as fit, or none with "
+            "--device cpu."
+        ),
+    ] = None
+    tensor_split: common.TensorSplit = ""
+    n_cpu_moe: Annotated[
+        int, common.of_llama("Keep the experts of the first N layers in the host's memory.", min=0, metavar="N")
+    ] = 0
+    cpu_moe: Annotated[bool, common.of_llama("Keep all experts in the host's memory.", "--cpu-moe")] = False
+    cache_type_k: Annotated[str, common.cache_type(f"The type of the cached keys: {', '.join(CACHE_TYPES)}.")] = "f16"
+    cache_type_v: Annotated[str, common.cache_type("The same for the cached values.")] = "f16"
+    flash_attn: Annotated[
+        Literal["auto", "on", "off"], common.of_llama("Whether to use flash attention. Other engines ignore it.")
+    ] = "auto"
+    rpc: Annotated[
+        str,
+        common.of_llama(
+            "llama.cpp's RPC servers, with commas between them. Their devices count as GPUs, before this machine's. "
+            "Nothing on that link is encrypted or authenticated.",
+            metavar="HOST:PORT",
+        ),
+    ] = ""
+    n_gpu_layers_draft: Annotated[int | None, common.gpu_layers("--n-gpu-layers for a draft model.")] = None
+    n_cpu_moe_draft: Annotated[int | None, common.of_llama("--n-cpu-moe for a draft model.", min=0, metavar="N")] = None
+    cpu_moe_draft: Annotated[bool, common.of_llama("--cpu-moe for a draft model.", "--cpu-moe-draft")] = False
+    cache_type_k_draft: Annotated[str | None, common.cache_type("--cache-type-k for a draft model.")] = None
+    cache_type_v_draft: Annotated[str | None, common.cache_type("--cache-type-v for a draft model.")] = None
+
+
+class LogLevel(StrEnum):
+    DEBUG = "debug"
+    INFO = "info"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class LogFormat(StrEnum):
+    TEXT = "text"
+    JSON = "json"
+
+
+@dataclass(frozen=True, slots=True)
+class Logs:
+    """For `dspark.process.logs`."""
+
+    TITLE: ClassVar[str] = "Logs and monitoring"
+
+    log_level: Annotated[
+        LogLevel,
+        Option(case_sensitive=False, help="The lowest level that is logged; 'debug' adds a line for every round."),
+    ] = LogLevel.INFO
+    log_format: Annotated[
+        LogFormat, Option(case_sensitive=False, help="'json' makes every line of output one JSON object.")
+    ] = LogFormat.TEXT
+    access_log: Annotated[bool, Option(help="Log a line for every HTTP request, at any --log-level.")] = False
+
+    def start(self, role: str) -> None:
+        """Set up this process's log."""
+        logs.configure(self.log_level, self.log_format, role, self.access_log)
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerHttp:
+    """For `WorkerSettings`."""
+
+    TITLE: ClassVar[str] = Logs.TITLE
+
+    http_port: Annotated[
+        int | None, Option(min=0, max=65535, help="Serve /health, /ready, /metrics and /version on this port.")
+    ] = None
+    http_host: Annotated[str, Option(help="The interface for --http-port. That port asks for no API key.")] = (
+        "127.0.0.1"
+    )
+
+
+class RequestGroups(StrEnum):
+    """How many groups of requests take turns on the link."""
+
+    AUTO = "auto"
+    ONE = "1"
+    TWO = "2"
+
+    @property
+    def number(self) -> int | None:
+        return None if self is RequestGroups.AUTO else int(self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class Decoding:
+    """For `SparkSettings` and `EngineSettings`."""
+
+    TITLE: ClassVar[str] = "Speculation"
+
+    speculative: common.Speculative = common.DEFAULT_SPECULATIVE
+    draft_deadline_ms: Annotated[
+        int,
+        Option(
+            min=1, max=600_000, help="How many milliseconds to wait for drafts before the target goes on without them."
+        ),
+    ] = 1000
+    audit_rate: Annotated[
+        float,
+        Option(min=0, max=1, help="The share of draft tokens whose draw the verifier repeats, to check the worker."),
+    ] = 1.0
+    adaptive_depth: Annotated[
+        bool,
+        Option(
+            "--adaptive-depth/--fixed-depth",
+            help="Choose the number of drafts from past acceptance and measured times, and draft nothing where the "
+            "target alone is faster. --fixed-depth always drafts num_speculative_tokens.",
+        ),
+    ] = True
+    request_groups: Annotated[
+        RequestGroups,
+        Option(
+            help="With 2, the worker drafts for one group of requests while the target verifies the other. 'auto' "
+            "measures which is faster."
+        ),
+    ] = RequestGroups.AUTO
+
+
+@dataclass(frozen=True, slots=True)
+class Shorthands:
+    """The two fields of --speculative-config that other engines have options for."""
+
+    TITLE: ClassVar[str] = "Speculation"
+
+    drafter: Annotated[
+        str | None,
+        Option(
+            help="A DSpark checkpoint, a drafter's GGUF, a small draft model, or mtp:MODEL for a model's MTP head. It "
+            "is short for `model` in --speculative-config."
+        ),
+    ] = None
+    num_speculative_tokens: Annotated[
+        int | None,
+        Option(
+            min=0,
+            help="The most draft tokens of a round; 0 serves the target alone. It is short for the field of this name "
+            "in --speculative-config.",
+        ),
+    ] = None
+
+    def added_to(self, speculative: str) -> str:
+        """Raises UserError for a field that has another value there."""
+        from dspark.startup.speculative import parse
+
+        given = {"model": self.drafter, "num_speculative_tokens": self.num_speculative_tokens}
+        if not (given := {name: value for name, value in given.items() if value is not None}):
+            return speculative
+        fields = parse(speculative).model_dump(exclude_defaults=True)
+        for name, value in given.items():
+            if fields.setdefault(name, value) != value:
+                flag = "--drafter" if name == "model" else "--num-speculative-tokens"
+                raise UserError(f"{flag} {value}: --speculative-config has {name} {fields[name]}: keep one of them")
+        return json.dumps(fields)
+
+
+class WorkAhead(StrEnum):
+    AUTO = "auto"
+    ON = "on"
+    OFF = "off"
+
+
+@dataclass(frozen=True, slots=True)
+class Drafting:
+    """For `WorkerSettings`; `serve` hands them to its workers."""
+
+    TITLE: ClassVar[str] = "Speculation"
+
+    copy: common.Copy = True
+    work_ahead: Annotated[
+        WorkAhead,
+        Option(
+            help="A draft model prepares the next round while the target verifies this one. 'auto' does so for "
+            "verifiers on other machines, and for a target that is spread over several."
+        ),
+    ] = WorkAhead.AUTO
+    stop_below: Annotated[
+        float | None,
+        Option(
+            min=0,
+            max=1,
+            show_default="0.4; 0.55 with another tokenizer, 0.3 for an MTP head, 0 with --fixed-depth",
+            help="A draft model or an MTP head stops drafting once the chance that all its drafts are accepted is "
+            "below this.",
+        ),
+    ] = None
+    draft_block_size: Annotated[
+        int | None,
+        Option(
+            min=1,
+            show_default="the drafter's own",
+            help="The draft tokens of one block. DeepSeek-V4's drafter takes 5 to 7.",
+        ),
+    ] = None
+    draft_shortlist: Annotated[
+        int | None,
+        Option(
+            min=0,
+            show_default="32768 in a vocabulary of more than 65536",
+            help="An MTP head drafts from so many of the first token ids, the last ones, and those near the tokens of "
+            "the request's recent text. 0 takes the whole vocabulary.",
+        ),
+    ] = None
+    draft_reach: Annotated[
+        int | None,
+        Option(
+            min=0,
+            show_default="the drafter's own",
+            help="The most tokens that the drafter reads of a long text; 0 is all. Give the verifiers the same as "
+            "draft_reach in --speculative-config.",
+        ),
+    ] = None
+
+
+@dataclass(frozen=True, slots=True)
+class Remembering:
+    """For `SparkSettings` and `WorkerSettings`; `serve` hands them to its workers."""
+
+    TITLE: ClassVar[str] = "Speculation"
+
+    remember_answers: Annotated[
+        bool,
+        Option(
+            help="Draft from earlier answers of the same API key, `cache_salt` and verifier. Whoever shares those can "
+            "test guesses at the answers of others, by how many drafts are accepted and how fast."
+        ),
+    ] = False
+    answers_folder: Annotated[
+        Path | None,
+        Option(
+            help="Remember answers across restarts, as readable tokens in this folder. The verifier needs a folder of "
+            "its own, also for its workers to find their answers again."
+        ),
+    ] = None
+
+
+@dataclass(frozen=True, slots=True)
+class Http:
+    """For `EndpointSettings`."""
+
+    TITLE: ClassVar[str] = "HTTP endpoint"
+
+    host: Annotated[str, Option(help="The interface to listen on; 0.0.0.0 opens the server to other machines.")] = (
+        "127.0.0.1"
+    )
+    port: Annotated[int, Option(min=0, max=65535, help="The port to listen on; 0 takes a free one.")] = 8000
+    api_key_file: Annotated[
+        Path | None,
+        Option(
+            help="A file with one API key, or its hash as sha256:HEX, on each line. Without keys the server asks for "
+            "none."
+        ),
+    ] = None
+    api_key: Annotated[
+        list[str] | None,
+        Option(help="An API key; repeat it for more. Other users of this machine can read it: prefer --api-key-file."),
+    ] = field(default=None, repr=False)
+    allowed_host: Annotated[
+        list[str] | None,
+        Option(help="Answer only requests for this host name, such as '*.example.org'; repeat it for more."),
+    ] = None
+    allowed_origins: Annotated[
+        list[str] | None,
+        Option(
+            help="Let web pages of this origin, such as http://localhost:3000, use the server from a browser; repeat "
+            "it for more, or give a JSON list."
+        ),
+    ] = None
+    max_requests: Annotated[int, Option(min=1, help="The most requests in progress. Further ones get status 503.")] = (
+        1024
+    )
+    max_requests_per_key: Annotated[
+        int | None,
+        Option(
+            min=1,
+            help="The most requests in progress for one API key, or without keys for one address. Further ones get "
+            "status 429.",
+        ),
+    ] = None
+    requests_per_minute: Annotated[
+        int | None,
+        Option(
+            min=1,
+            help="The most requests a minute for one API key, or without keys for one address. Further ones get "
+            "status 429.",
+        ),
+    ] = None
+    min_priority: Annotated[
+        int | None,
+        Option(max=0, help="The lowest `priority` that a request may ask for; with 0, none can jump the queue."),
+    ] = None
+    chat_template_file: Annotated[
+        Path | None, Option(help="A file with a chat template in Jinja, which replaces the model's own.")
+    ] = None
+    reasoning_parser: Annotated[
+        Literal["qwen3", "deepseek_r1", "mistral", "none"] | None,
+        Option(
+            show_default="as the chat template shows",
+            help="Which thought goes into a field of its own: a `<think>` block for `qwen3` and `deepseek_r1`, a "
+            "`[THINK]` block for `mistral`. With `none` it stays in the text.",
+        ),
+    ] = None
+    reasoning_budget: Annotated[
+        int,
+        Option(
+            min=-1,
+            help="How many tokens a thought may have where the request sets no budget: -1 is no limit, and 0 turns "
+            "thinking off for requests that do not turn it on.",
+        ),
+    ] = -1
+    default_chat_template_kwargs: Annotated[
+        str,
+        Option(
+            callback=common.json_text,
+            help="Variables of the chat template that requests may override, as JSON: '{\"enable_thinking\": false}'.",
+        ),
+    ] = "{}"
+    client_timeout: Annotated[
+        int,
+        Option(
+            min=1, help="How many seconds a client may take to send its request, or to read the next part of an answer."
+        ),
+    ] = 60
+    ui: Annotated[bool, Option(help="Serve the web page at /, which shows a chat, rounds, workers and alarms.")] = True
+    served_model_name: Annotated[
+        list[str] | None,
+        Option(help="The model's name in requests and answers; repeat it for further names that requests may use."),
+    ] = None
+    generation_config: Annotated[
+        str,
+        Option(
+            help="Where sampling defaults come from: 'auto' (the target's generation_config.json or GGUF), "
+            "'vllm' (no file), or a folder that holds a generation_config.json."
+        ),
+    ] = "auto"
+    override_generation_config: Annotated[
+        str,
+        Option(
+            callback=common.json_text,
+            help="Sampling defaults that override --generation-config, as JSON: '{\"temperature\": 0.5}'.",
+        ),
+    ] = "{}"
+
+
+@dataclass(frozen=True, slots=True)
+class Joining:
+    """For `inviting.hosting`."""
+
+    TITLE: ClassVar[str] = "A second machine"
+    OFF: ClassVar[str] = "off"
+
+    invite: Annotated[
+        bool, Option("--invite", help="Print a code with which another machine can pair with this one: `dspark join`.")
+    ] = False
+    join_listen: Annotated[
+        str,
+        Option(
+            metavar="HOST:PORT",
+            help="Where paired machines reach this one; an invitation takes the next port too. Without either, nothing "
+            "listens there. 'off' serves without them.",
+        ),
+    ] = "0.0.0.0:7780"
+    lenders: Annotated[
+        int,
+        Option(
+            min=0,
+            max=15,
+            help="Wait for so many machines with `dspark join --lend`, and spread the model over them unless this "
+            "machine's GPUs hold it. Those of `dspark spark` have its --secret-file in place of a pairing.",
+        ),
+    ] = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Lend:
+    """For `lending`."""
+
+    TITLE: ClassVar[str] = "Lending memory"
+
+    lend: Annotated[
+        bool,
+        Option(
+            "--lend",
+            help="Also offer this machine's GPUs, or else its memory, for a model that does not fit the other one. "
+            "That machine can then run any code here as you.",
+        ),
+    ] = False
+    lend_cache_gib: Annotated[
+        float, Option(min=0, help="The most that weights take on this disk, in GiB, so that they are sent only once.")
+    ] = 64.0
+    secret_file: Annotated[
+        Path | None, Option(help="In place of a pairing: the secret of the `dspark spark --lenders` at HOST.")
+    ] = None
+    lender_number: Annotated[
+        int, Option(min=0, max=14, help="With --secret-file: which of its lenders this is, counting from 0.")
+    ] = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """For `SparkSettings` and `WorkerSettings`; `link_keys.link_security` reads the files."""
+
+    TITLE: ClassVar[str] = "Link between verifier and worker"
+
+    secret_file: Annotated[
+        Path | None,
+        Option(help="A file with a secret of 16 bytes or more that both ends share. Make it readable by you alone."),
+    ] = None
+    curve_secret_key: Annotated[
+        Path | None,
+        Option(help="The file with this end's secret CURVE key, made by `dspark keys`. CURVE encrypts tcp:// links."),
+    ] = None
+    curve_server_key: Annotated[Path | None, Option(help="The file with the worker's public CURVE key.")] = None
+    curve_clients: Annotated[
+        Path | None,
+        Option(help="The file with the public CURVE keys of the verifiers that may connect, one on each line."),
+    ] = None
+    tls_ca: Annotated[Path | None, Option(help="The PEM file of your private CA, for tls+tcp:// links.")] = None
+    tls_certificate: Annotated[Path | None, Option(help="The PEM file of this end's TLS certificate.")] = None
+    tls_key: Annotated[
+        Path | None, Option(help="The PEM file of this end's private TLS key. Make it readable by you alone.")
+    ] = None
+    allow_v1: Annotated[
+        bool,
+        Option(
+            "--allow-v1",
+            help="Also speak wire version 1, which sends no draft distributions and so drafts for greedy requests "
+            "only.",
+        ),
+    ] = False
+
+
+class Backend(StrEnum):
+    """What carries the hidden rows of a group's ranks."""
+
+    AUTO = "auto"
+    SHM = "shm"
+    TCP = "tcp"
+    GLOO = "gloo"
+    NCCL = "nccl"
+
+
+class Sampler(StrEnum):
+    """How a group's ranks share the head and the sampling."""
+
+    VOCABULARY = "vocabulary"
+    REPLICATED = "replicated"
+    REQUESTS = "requests"
+
+
+@dataclass(frozen=True, slots=True)
+class Ranks:
+    """For `placement`, which also reads torchrun's variables."""
+
+    TITLE: ClassVar[str] = "Tensor parallelism"
+    SPARK_ONLY: ClassVar[tuple[str, ...]] = ("tp_sampler", "restart_group")
+
+    tensor_parallel_size: Annotated[
+        int | None,
+        Option(
+            "--tensor-parallel-size", "--tp", min=1, help="How many ranks share the model; by default one on each node."
+        ),
+    ] = None
+    nnodes: Annotated[
+        int, Option(min=1, help="How many nodes the ranks run on. Run the same command on each node.")
+    ] = 1
+    node_rank: Annotated[int, Option(min=0, help="This node's number; node 0 serves.")] = 0
+    master_addr: Annotated[str | None, Option(help="The address of node 0 on the ranks' private network.")] = None
+    master_port: Annotated[
+        int | None,
+        Option(
+            min=1, max=65535, help="The port where the ranks meet; by default 29500, and on a single node a free one."
+        ),
+    ] = None
+    distributed_backend: Annotated[
+        Backend,
+        Option(
+            help="How ranks exchange data. 'auto' takes nccl on GPUs; on CPUs it takes shm on one host, tcp between "
+            "two ranks, and gloo otherwise."
+        ),
+    ] = Backend.AUTO
+    tp_sampler: Annotated[
+        Sampler,
+        Option(help="How ranks split the output head and the sampling: by token ids, not at all, or by requests."),
+    ] = Sampler.VOCABULARY
+    join_deadline_s: Annotated[
+        float, Option(min=1, max=86_400, help="How many seconds the ranks wait for each other at the start.")
+    ] = 120.0
+    load_deadline_s: Annotated[
+        float, Option(min=1, max=86_400, help="How many seconds to wait for a rank that is loading the model.")
+    ] = 900.0
+    step_deadline_s: Annotated[
+        float, Option(min=1, max=86_400, help="How many seconds a rank may be silent or late before all ranks stop.")
+    ] = 8.0
+    restart_group: Annotated[
+        bool, Option(help="On a single node, start all ranks again when one fails, instead of exiting.")
+    ] = True
+    headless: Annotated[bool, Option("--headless", hidden=True, help="vLLM's; implied above node 0.")] = False
+    local_rank: Annotated[int, Option(hidden=True, min=0, help="Given by the rank that starts this one.")] = 0

@@ -1,0 +1,44 @@
+"""The command that makes another machine use a worker, for the worker to print."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+from typing import TYPE_CHECKING
+
+from dspark.app.serving import default_pair
+from dspark_proto.transports.endpoint import Address, is_local, parse_address
+
+if TYPE_CHECKING:
+    from dspark_workers.server import WorkerSettings
+
+_EVERYWHERE = ("0.0.0.0", "::")
+
+
+def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
+    """endpoint: where it listens. Nothing for one that only this machine reaches."""
+    if is_local(endpoint):
+        return []
+    bound = parse_address(endpoint)
+    hosts, remarks = [bound.host], []
+    if bound.host in _EVERYWHERE:
+        from dspark.pairing.discovery import own_addresses
+
+        # Containers and virtual machines have their bridges in 172.16/12, which no other machine reaches.
+        hosts = [*sorted(own_addresses(), key=lambda host: host.startswith("172.")), socket.gethostname()]
+    if hosts[1:]:
+        remarks.append(f"Instead of {hosts[0]}, you can give {' or '.join(hosts[1:])}. A name outlasts a new address.")
+    # Only without a name does `serve` quantise its default model, which is much faster.
+    words = ["dspark", "serve", *[settings.target] * (settings.target != default_pair.TARGET)]
+    words += ["--worker", str(Address(bound.scheme, hosts[0], bound.port)).removeprefix("tcp://")]
+    words += ["--drafter", settings.drafter.as_posix()] if settings.drafter else []
+    words += ["--digest-whole-files"] * settings.digest_whole_files
+    security = settings.security
+    if security.psk_file:
+        words += ["--secret-file", security.psk_file.name]
+        remarks.insert(0, f"Copy {security.psk_file} into the folder where you run it.")
+    if security.curve:
+        words += ["--curve-secret-key", "ITS_KEY", "--curve-server-key", f"{security.curve.secret_key.name}.pub"]
+    if security.tls:
+        words += ["--tls-ca", security.tls.ca.name, "--tls-certificate", "ITS_CERTIFICATE", "--tls-key", "ITS_KEY"]
+    return ["On the other machine, run:", f"  {shlex.join(words)}", *remarks]

@@ -1,0 +1,106 @@
+"""How processes that share one machine's cores keep out of each other's way.
+
+Worker and verifier alternate: one drafts while the other waits. Both may use every core, but neither may spin while it
+waits: two spinning OpenMP teams on two cores make each forward pass many times slower. So every role starts with
+passive waits, one thread for each fast core, and (for CPU work with big temporaries) a raised mmap threshold,
+because glibc otherwise returns and refaults such buffers at every operation.
+
+`prepare` must run before torch is imported: the OpenMP runtime reads its environment when it is loaded.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark import system
+from dspark.native import step_library
+from dspark.process import topology
+
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_KEEP_BYTES = 1 << 30
+_OLD_GLIBC_KEEP_BYTES = 32 << 20
+"""glibc up to 2.34 refuses a larger mmap threshold."""
+# A forward pass is hundreds of short parallel regions: waking a sleeping team for each costs a quarter of the pass, so
+# threads look for work for some 50 microseconds before they sleep. A team whose role waits for the other one sleeps.
+PASSIVE = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "20000", "KMP_BLOCKTIME": "0"}
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """threads: OpenMP threads of each role; cores: the CPUs that this process may run on."""
+
+    threads: int
+    cores: tuple[int, ...]
+
+    def environment(self) -> dict[str, str]:
+        """What a role's process needs in its environment."""
+        return {**PASSIVE, "OMP_NUM_THREADS": str(self.threads), "MKL_NUM_THREADS": str(self.threads)}
+
+
+def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> Placement:
+    """Threads: the argument, else a user's OMP_NUM_THREADS, else those of `topology.usual_threads`."""
+    wished = environment.get("OMP_NUM_THREADS", "")
+    default = int(wished) if wished.isdigit() and int(wished) > 0 else topology.usual_threads()
+    return Placement(threads or default, tuple(system.allowed_cpus()))
+
+
+def prepare(placement: Placement) -> None:
+    """Set up this process. Must be called before torch is imported."""
+    if "torch" in sys.modules:
+        raise RuntimeError("placement.prepare() was called after torch was imported: OpenMP is set up by then")
+    os.environ.update(placement.environment())
+    keep_big_buffers()
+
+
+def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
+    """Let glibc keep freed buffers up to 1 GiB instead of unmapping them, unless the user has tuned that."""
+    tuned = any(name.startswith(("MALLOC_MMAP_", "MALLOC_TRIM_", "MALLOC_TOP_")) for name in environment)
+    if tuned or "glibc.malloc." in environment.get("GLIBC_TUNABLES", "") or platform.libc_ver()[0] != "glibc":
+        return
+    libc = system.c_library()
+    assert libc is not None
+    # The trim threshold alone would do harm: setting it stops the mmap threshold from growing by itself.
+    if libc.mallopt(_M_MMAP_THRESHOLD, _KEEP_BYTES) or libc.mallopt(_M_MMAP_THRESHOLD, _OLD_GLIBC_KEEP_BYTES):
+        libc.mallopt(_M_TRIM_THRESHOLD, _KEEP_BYTES)
+
+
+def give_buffers_back() -> None:
+    """Those that glibc has kept. A model that loads again would not fit into their holes."""
+    getattr(system.c_library(), "malloc_trim", int)(0)
+
+
+def cpu_flags() -> frozenset[str]:
+    """Feature flags of the first CPU as Linux names them; empty where that is not known."""
+    return frozenset(_cpu_info("flags", "Features").split())
+
+
+def cpu_name() -> str:
+    """The make of the first CPU, or else its architecture."""
+    return _cpu_info("model name") or system.processor_name() or platform.machine()
+
+
+def _cpu_info(*keys: str) -> str:
+    info = Path("/proc/cpuinfo")
+    lines = info.read_text("utf-8", errors="replace").splitlines() if info.is_file() else []
+    return next((line.partition(":")[2].strip() for line in lines if line.startswith(keys)), "")
+
+
+def fast_bf16() -> bool:
+    """True where this CPU multiplies bf16 natively; elsewhere bf16 is emulated and fp32 is faster."""
+    return bool(cpu_flags() & {"avx512_bf16", "amx_bf16", "bf16"})
+
+
+def choose_dtype(name: str, device: str, engine: str = "auto") -> str:
+    """`auto` becomes bf16 on CUDA. On CPUs the weights stay packed where the compiled pass is there; without it or
+    on torch, bf16 is taken where it is native, else fp32.
+    """
+    if name != "auto":
+        return name
+    if device == "cpu" and engine != "torch" and step_library.library() is not None:
+        return "packed"
+    return "bf16" if device.startswith("cuda") or fast_bf16() else "fp32"

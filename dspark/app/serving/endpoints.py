@@ -1,0 +1,270 @@
+"""The HTTP endpoint of a verifier: its port, its defaults of sampling, and serving until a signal."""
+
+from __future__ import annotations
+
+import errno
+import json
+import re
+import shlex
+import shutil
+import socket
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dspark import __version__
+from dspark.app import interrupts
+from dspark.app.console import say
+from dspark.app.options import binding
+from dspark.app.options.common import DEFAULT_URL
+from dspark.app.options.settings import Http
+from dspark.app.serving import ports
+from dspark.errors import UserError
+from dspark.process import certificates, device_health, garbage
+from dspark.process.api_keys import check_api_key, read_api_keys
+from dspark.process.origins import origin_pattern
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
+
+    from dspark.targets.outline import SourceOutline
+    from dspark_proto.transports import TlsFiles
+    from dspark_spark.build import Spark
+    from dspark_spark.requests.defaults import SamplingDefaults
+
+
+LINK_WAIT_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """Where the HTTP endpoint will listen, and who may use it. last_lines: said after the ready lines."""
+
+    http: Http
+    sockets: list[socket.socket]
+    on_signal: Callable[[], None] = lambda: None
+    chat_template: str = ""
+    last_lines: Callable[[], list[str]] = list
+
+
+def open_endpoint(http: Http) -> Endpoint:
+    """Take the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
+
+    Raises UserError for a port that cannot be had, and for keys, origins and a template that cannot be used.
+    """
+    if http.api_key_file is not None:
+        read_api_keys(http.api_key_file, "--api-key-file")
+    for key in http.api_key or ():
+        check_api_key(key)
+    origin_pattern(http.allowed_origins or ())
+    check_template_variables(http.default_chat_template_kwargs)
+    template = "" if http.chat_template_file is None else read_chat_template(http.chat_template_file)
+    return Endpoint(http, ports.take_port(http.host, http.port), chat_template=template)
+
+
+def read_chat_template(file: Path) -> str:
+    """Of --chat-template-file. Raises UserError."""
+    from dspark.models.config import ModelConfigError, read_text
+    from dspark.models.text.chat_template import ChatTemplate
+
+    try:
+        template = read_text(file, verbatim=False)
+        if "messages" not in template or re.match(r'\s*\{\s*"', template):
+            raise ModelConfigError(f"{file} is no template over `messages`: give the text of a chat_template.jinja")
+        if fault := ChatTemplate(template, {}).fault:
+            raise ModelConfigError(f"{file} is {fault}")
+    except ModelConfigError as error:
+        raise UserError(f"--chat-template-file: {error}") from None
+    return template
+
+
+def check_template_variables(typed: str) -> None:
+    """Of --default-chat-template-kwargs. Raises UserError."""
+    if typed != "{}":  # the import takes its time
+        from dspark_spark.chat.manner import default_variables
+
+        default_variables(typed)
+
+
+def typed_defaults(override: str) -> dict[str, object]:
+    """The fields of --override-generation-config. Raises UserError."""
+    from dspark_spark.requests import defaults
+
+    option = "--override-generation-config"
+    try:
+        typed = json.loads(override)
+    except ValueError as error:
+        raise UserError(f'{option}: {error}: give a JSON object such as {{"temperature": 0.5}}') from None
+    if not isinstance(typed, dict):
+        raise UserError(f'{option}: give a JSON object such as {{"temperature": 0.5}}')
+    defaults.check_names(typed, option)
+    defaults.read_defaults(typed, option)
+    return typed
+
+
+def read_sampling_defaults(
+    target: str, generation_config: str, override: str
+) -> tuple[SamplingDefaults, Mapping[str, object]]:
+    """What requests get that leave sampling parameters out, and the config that says so. Raises UserError."""
+    from dspark.targets.generation_config import generation_config as recommended
+    from dspark_spark.requests import defaults
+
+    typed, config = typed_defaults(override), recommended(generation_config, target)
+    return defaults.read_defaults(config, f"--generation-config {generation_config}", typed), config
+
+
+def check_sampling_options(generation_config: str, override: str) -> None:
+    """As far as that needs no target, whose download takes long. Raises UserError."""
+    read_sampling_defaults("", "vllm" if generation_config == "auto" else generation_config, override)
+
+
+def sampling_defaults(
+    target: str, generation_config: str, override: str, ignored: Sequence[str] = ()
+) -> SamplingDefaults:
+    """`read_sampling_defaults`, said in one line. Another names the keys that have no effect, with those `ignored`."""
+    from dspark.targets import generation_config as configs
+    from dspark.targets import ignored_keys
+    from dspark_spark.requests.defaults import OBEYED
+
+    chosen, config = read_sampling_defaults(target, generation_config, override)
+    is_own = generation_config in (configs.AUTO, configs.NOTHING)
+    own = config if is_own else configs.generation_config(configs.AUTO, target)
+    if keys := [*ignored_keys.of_sampling(config, OBEYED, own), *ignored]:
+        say(f"warning: these settings of the model's files are ignored: {', '.join(keys)}")
+    changed = ", ".join(f"{name} {value}" for name, value in chosen.changed().items())
+    say(f"requests that name no sampling parameters get: {changed or 'the defaults of the API'}")
+    return chosen
+
+
+def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
+    """The keys of a GGUF's tokenizer that have no effect."""
+    from dspark.models.text.tokenizer import ChatTokenizer
+    from dspark.targets import ignored_keys
+    from dspark_spark.http.infill.marks import find_gap_marks
+
+    if target.gguf is None:
+        return []
+    tokenizer = target.tokenizer()
+    by_llama_cpp, fills_gaps = type(tokenizer) is not ChatTokenizer, find_gap_marks(tokenizer) is not None
+    return ignored_keys.of_tokenizer(target.gguf.container, by_llama_cpp=by_llama_cpp, fills_gaps=fills_gaps)
+
+
+def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None) -> None:
+    """Run the engine and the HTTP endpoint until a signal; the first drains, the second ends at once.
+
+    Raises SystemExit, with status 1, after the engine has died, and DeviceFailedError if its device has.
+    """
+    from dspark_spark import ui
+    from dspark_spark.engine.async_engine import EngineBridge
+    from dspark_spark.http import EndpointSettings, build_app, fingerprint
+
+    if not spark.tokenizer.has_chat_template:
+        say(
+            "warning: the model has no chat template, so only /v1/completions works; "
+            "if it is a chat model, name its template with --chat-template-file"
+        )
+    of_chats = {name: getattr(endpoint.http, name) for name in ("reasoning_budget", "default_chat_template_kwargs")}
+    changed = defaults.changed() | {name: value for name, value in of_chats.items() if value != getattr(Http(), name)}
+    name, *aliases = endpoint.http.served_model_name or [spark.model_name]
+    settings = binding.fill(
+        EndpointSettings,
+        endpoint.http,
+        version=__version__,
+        system_fingerprint=fingerprint(__version__, spark.facts | ({"defaults": changed} if changed else {})),
+        defaults=defaults,
+        model_aliases=tuple(aliases),
+    )
+    bridge = EngineBridge(spark.engine, name, spark.facts | spark.group_facts)
+    app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
+    for warning in app.state.warnings:
+        say(f"warning: {warning}")
+    app.router.routes += ui.routes(bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui)
+    device = str(spark.facts["device"])
+    spark.engine.on_idle = device_health.DeviceWatch(device).look
+    try:
+        spark.engine.start()
+        if spark.watch is not None:
+            spark.watch.start()
+        if spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
+            why = spark.engine.link.last_error or "none is listed or has joined"
+            say(f"serving without a worker until there is one: {why}")
+        with certificates.watched(tls, spark.metrics.alarms), garbage.only_new_objects():
+            _listen(app, endpoint, name, bridge.is_alive)
+    finally:
+        with interrupts.ignored():
+            if spark.watch is not None:
+                spark.watch.stop()
+            spark.engine.stop()
+    if spark.engine.failure is not None:
+        device_health.check(device)
+        raise SystemExit(f"dspark: the engine failed, start it again: {spark.engine.failure!r}")
+
+
+def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[], bool]) -> None:
+    from dspark_spark.http import serve
+    from dspark_spark.http.connection import ConnectionLimits
+
+    signalled = False
+
+    def on_signal() -> None:
+        nonlocal signalled
+        signalled = True
+        endpoint.on_signal()
+
+    port = ports.number(endpoint.sockets)
+    ports.allow_restart(endpoint.sockets)
+    try:
+        # The server has a rule of its own for signals. After one of them, only the clean-up follows.
+        with interrupts.ignored(for_good=lambda: signalled):
+            serve(
+                app,
+                endpoint.http.host,
+                port,
+                sockets=endpoint.sockets,
+                on_listening=lambda port: announce(replace(endpoint.http, port=port), model, *endpoint.last_lines()),
+                is_alive=is_alive,
+                on_signal=on_signal,
+                limits=ConnectionLimits(endpoint.http.client_timeout),
+            )
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        raise ports.port_in_use(endpoint.http.host, port) from None
+
+
+def announce(http: Http, model: str, *last_lines: str) -> None:
+    """Say where the endpoint listens, and before that whether no other machine reaches it although a name was given."""
+    from dspark_proto.transports.dialer import hides
+    from dspark_proto.transports.endpoint import PLAIN_TCP, Address
+
+    host, address = http.host, str(Address(PLAIN_TCP, http.host, http.port))
+    if host and hides(address, address):
+        say(
+            f"--host {host}: on this machine the name is a loopback address, and no other machine can connect: "
+            "give the address of a network interface, or 0.0.0.0 for all of them"
+        )
+    say(*ready_lines(http, model), *last_lines)
+
+
+def ready_lines(http: Http, model: str) -> list[str]:
+    """They end the start. Programs wait for the first, whose second word is the endpoint's URL."""
+    host = "127.0.0.1" if http.host in ("0.0.0.0", "::", "") else http.host
+    url = f"http://{f'[{host}]' if ':' in host else host}:{http.port}"
+    script = Path(sys.executable).with_name("dspark")  # `make serve` runs it from an environment that is not active
+    words = ["dspark" if shutil.which("dspark") or not script.is_file() else _short(script), "chat"]
+    words += ["--url", url] * (url != DEFAULT_URL)
+    words += (
+        ["--api-key-file", str(http.api_key_file)] if http.api_key_file else ["--api-key", "KEY"] * bool(http.api_key)
+    )
+    return [
+        f"ready: {url}" + " (open it in a browser to chat)" * http.ui,
+        f"  in a terminal:   {shlex.join(words)}",
+        f"  OpenAI clients:  {url}/v1",
+        f"  the model:       {model}",
+    ]
+
+
+def _short(path: Path) -> str:
+    return str(path.relative_to(Path.cwd()) if path.parent.parent.is_relative_to(Path.cwd()) else path)

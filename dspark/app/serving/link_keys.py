@@ -1,0 +1,74 @@
+"""The files that protect the link between verifier and worker, checked in the words of their options."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dspark.app.options.settings import Link
+from dspark.errors import UserError
+
+if TYPE_CHECKING:
+    from dspark_proto.transports import Security, TlsFiles
+
+
+def check_key_sets(link: Link) -> None:
+    """Raises UserError for a set of CURVE or TLS files that is incomplete."""
+    curve = (link.curve_secret_key, link.curve_clients or link.curve_server_key)
+    tls = (link.tls_ca, link.tls_certificate, link.tls_key)
+    if any(curve) and not all(curve):
+        raise UserError("--curve-*: give both the secret key and the file of public keys")
+    if any(tls) and not all(tls):
+        raise UserError("--tls-*: give all of --tls-ca, --tls-certificate and --tls-key")
+
+
+def link_security(link: Link) -> Security:
+    """What protects the link: a shared secret, CURVE (secret key, peers' public keys), TLS (CA, certificate, key).
+
+    Raises UserError for a set that is incomplete, and for a file that cannot be used.
+    """
+    from dspark_proto.transports import CurveFiles, Security, TlsFiles
+    from dspark_proto.transports.security import read_secret
+
+    check_key_sets(link)
+    secret, secret_key, peers = link.secret_file, link.curve_secret_key, link.curve_clients or link.curve_server_key
+    ca, certificate, key = link.tls_ca, link.tls_certificate, link.tls_key
+    if secret:
+        _readable("--secret-file", read_secret, secret)
+    if secret_key and peers:
+        from dspark_proto.transports.curve import read_public_keys, read_secret_key
+
+        _readable("--curve-secret-key", read_secret_key, secret_key)
+        _readable("--curve-clients" if link.curve_clients else "--curve-server-key", read_public_keys, peers)
+        if not link.curve_clients and (count := len(read_public_keys(peers))) > 1:
+            raise UserError(f"--curve-server-key {peers}: holds {count} keys: give the worker's public key alone")
+    tls = TlsFiles(ca, certificate, key) if ca and certificate and key else None
+    if tls:
+        _check_tls(tls)
+    return Security(
+        psk_file=secret,
+        curve=CurveFiles(secret_key, peers) if secret_key and peers else None,
+        tls=tls,
+    )
+
+
+def _check_tls(files: TlsFiles) -> None:
+    from dspark_proto.transports import TransportError
+    from dspark_proto.transports.tls import client_context
+
+    try:
+        client_context(files)
+    except TransportError as error:
+        options = {f"{files.key}:": "--tls-key", f"{files.ca}:": "--tls-ca"}
+        option = next((flag for start, flag in options.items() if str(error).startswith(start)), "--tls-certificate")
+        raise UserError(f"{option} {error}") from None
+
+
+def _readable(option: str, read: Callable[[Path], object], path: Path) -> None:
+    from dspark_proto.transports import TransportError
+
+    try:
+        read(path)
+    except TransportError as error:
+        raise UserError(f"{option} {error}") from None

@@ -1,0 +1,113 @@
+"""Which rank of which group this process is, by its options or by torchrun's variables."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import MutableMapping
+from dataclasses import dataclass, replace
+
+from dspark.app import systems
+from dspark.app.options.settings import ModelOptions, Ranks
+from dspark.app.serving import cores
+from dspark.errors import UserError
+
+MASTER_PORT = 29500
+_TORCHRUN = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """local_rank, local_size: among the ranks of this node. starts_others: this process starts the rest of them.
+    port: 0 lets rank 0 take a free one. behind_agent: torchrun's own store has that port.
+    """
+
+    options: Ranks
+    rank: int
+    size: int
+    local_rank: int
+    local_size: int
+    address: str
+    port: int
+    starts_others: bool = False
+    behind_agent: bool = False
+
+    @property
+    def owns_group(self) -> bool:
+        """Whether this process starts all other ranks, and so can start them again."""
+        return self.starts_others and self.local_size == self.size
+
+    def memories(self, device: str) -> int:
+        """Over how many the model is spread: each GPU has its own, and the ranks on a host's CPUs share one."""
+        return self.size // self.local_size if device == "cpu" else self.size
+
+    def name(self, role: str) -> str:
+        """What its log calls this process."""
+        return f"{role} rank {self.rank}" if self.rank else role
+
+    def share_of(self, machine: ModelOptions) -> ModelOptions:
+        """The machine with this rank's cores and GPU. Raises UserError for a device that does not suit the group."""
+        if self.size == 1:
+            return machine
+        if self.options.distributed_backend == "nccl" and not machine.device.startswith("cuda"):
+            raise UserError("--distributed-backend nccl needs --device cuda: on CPUs use auto")
+        threads, device = machine.threads, machine.device
+        if threads is None and "OMP_NUM_THREADS" not in os.environ:
+            threads = max(1, cores.choose().threads // self.local_size)
+        kind, _, first = device.partition(":")
+        if kind == "cuda" and (first.isdigit() or not first):
+            device = f"cuda:{int(first or 0) + self.local_rank}"
+        return replace(machine, threads=threads, device=device)
+
+
+def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) -> Place:
+    """Raises UserError for options that contradict each other or the environment."""
+    if all(name in environment for name in _TORCHRUN) and environment["WORLD_SIZE"] != "1":
+        systems.need_posix("a rank of torchrun")
+        return _from_torchrun(options, environment)
+    nodes, node, address = options.nnodes, options.node_rank, options.master_addr
+    size = options.tensor_parallel_size or nodes
+    if size > 1:
+        systems.need_posix(f"--tensor-parallel-size {size}")
+    if size % nodes:
+        raise UserError(f"--tensor-parallel-size {size} counts the ranks of all nodes: give a multiple of {nodes}")
+    if node >= nodes:
+        raise UserError(f"--node-rank {node}: nodes count from 0, and --nnodes is {nodes}")
+    if options.headless and not node:
+        raise UserError("--headless: node 0 serves; give this node its --node-rank")
+    if nodes > 1 and not address:
+        raise UserError(f"--nnodes {nodes}: give every node the address of node 0 as --master-addr")
+    local_rank, local_size = options.local_rank, size // nodes
+    return Place(
+        options,
+        node * local_size + local_rank,
+        size,
+        local_rank,
+        local_size,
+        (address or "127.0.0.1").strip("[]"),
+        options.master_port or (MASTER_PORT if nodes > 1 else 0),
+        starts_others=local_rank == 0,
+    )
+
+
+def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> Place:
+    def number(name: str, default: str = "") -> int:
+        if not (text := environment.get(name, default)).isdecimal():
+            raise UserError(f"{name}={text!r} in the environment is not a number: correct or unset it")
+        return int(text)
+
+    rank, size, address, port = number("RANK"), number("WORLD_SIZE"), environment["MASTER_ADDR"], number("MASTER_PORT")
+    local_rank, local_size = number("LOCAL_RANK", "0"), max(1, number("LOCAL_WORLD_SIZE", "1"))
+    if rank >= size or not address or not 0 < port < 65536:
+        raise UserError("the environment needs a RANK below WORLD_SIZE, a MASTER_ADDR, and a MASTER_PORT up to 65535")
+    for flag, given, name, found in (
+        ("--tensor-parallel-size", options.tensor_parallel_size, "WORLD_SIZE", size),
+        ("--nnodes", options.nnodes > 1 and options.nnodes, "WORLD_SIZE", size // local_size),
+        ("--node-rank", options.node_rank, "RANK", rank // local_size),
+        ("--master-addr", options.master_addr, "MASTER_ADDR", address),
+        ("--master-port", options.master_port, "MASTER_PORT", port),
+    ):
+        if given and given != found:
+            raise UserError(f"{flag} {given} contradicts {name}={environment[name]} in the environment: remove one")
+    del environment["RANK"]  # or the workers that `serve` starts would take themselves for ranks
+    behind_agent = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    return Place(options, rank, size, local_rank, local_size, address.strip("[]"), port, behind_agent=behind_agent)

@@ -1,0 +1,85 @@
+"""The endpoint's port, taken before anything is loaded: a port in use is reported at once, not after the model."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from typing import Any
+
+from dspark import system
+from dspark.errors import UserError
+
+Address = tuple[int, tuple[Any, ...]]
+"""An address family, and an address as `socket` takes it."""
+
+
+def take_port(host: str, port: int) -> list[socket.socket]:
+    """Sockets that hold `port` on every address of `host`. They do not listen yet: clients are refused until then.
+
+    Port 0 takes a free one, the same on every address. Raises UserError that names the option and the remedy.
+    """
+    taken: list[socket.socket] = []
+    for family, address in _addresses(host, port):
+        if port == 0 and taken:
+            address = (address[0], number(taken), *address[2:])
+        try:
+            taken.append(_bound(family, address))
+        except OSError as error:
+            if taken and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                continue  # a name may stand for an IPv6 address that this machine does not have
+            for other in taken:
+                other.close()
+            raise _explained(error, host, address[1]) from None
+    return taken
+
+
+def allow_restart(sockets: list[socket.socket]) -> None:
+    """Call it just before the sockets listen: their connections, once closed, do not keep the next server out."""
+    for one in sockets:
+        system.allow_rebinding(one)
+
+
+def number(sockets: list[socket.socket]) -> int:
+    """The port that they hold."""
+    return int(sockets[0].getsockname()[1])
+
+
+def port_in_use(host: str, port: object) -> UserError:
+    """What to say when somebody else listens on the port."""
+    return UserError(f"--port {port}: another program has it on {host}: end that one, or give another port")
+
+
+def _addresses(host: str, port: int) -> list[Address]:
+    try:
+        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    except OSError as error:
+        raise UserError(f"--host {host}: {error.strerror}: give an address or a name of this machine") from None
+    return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
+
+
+def _bound(family: int, address: tuple[Any, ...]) -> socket.socket:
+    """Without SO_REUSEADDR the port is held against a second server that loads at the same time. With it, a port is
+    free although connections of a server that has ended still wait for their timeout.
+    """
+    for reuse in (0, 1):
+        new = socket.socket(family, socket.SOCK_STREAM)
+        if reuse:
+            system.allow_rebinding(new)
+        if family == socket.AF_INET6:
+            new.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        try:
+            new.bind(address)
+            return new
+        except OSError as error:
+            new.close()
+            if reuse or error.errno != errno.EADDRINUSE:
+                raise
+    raise AssertionError("the second try returns or raises")
+
+
+def _explained(error: OSError, host: str, port: object) -> UserError:
+    if error.errno == errno.EADDRINUSE:
+        return port_in_use(host, port)
+    if error.errno == errno.EACCES:
+        return UserError(f"--port {port}: {error.strerror}: give a port from 1024 on")
+    return UserError(f"--host {host}: {error.strerror}: give an address of this machine")

@@ -1,0 +1,141 @@
+"""A process as one rank: it starts the other ranks of its node, joins the group, and ends when the group does."""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import NoReturn
+
+from dspark import system
+from dspark.app import console, interrupts
+from dspark.app.options import binding
+from dspark.app.serving.placement import Place
+from dspark.errors import GroupBrokenError, UserError
+from dspark.parallel import rendezvous
+from dspark.parallel.group import RankGroup
+from dspark.parallel.heartbeats import STOPPED
+from dspark.process import device_health, logs
+from dspark_proto.transports import memlock
+
+logger = logging.getLogger(__name__)
+
+_LEADER_GRACE_S, _FOLLOWER_GRACE_S = 4.0, 1.0
+"""How long a rank may take to end by itself once its group has. Rank 0 has clients to tell."""
+
+
+@dataclass(frozen=True, slots=True)
+class RankProcess:
+    """command: the words after `dspark` that start another rank of this node, without the group's options."""
+
+    place: Place
+    command: list[str]
+    device: str
+    facts: dict[str, str]
+    secret: bytes = field(repr=False)
+
+    @contextmanager
+    def joined(self, is_stuck: Callable[[], bool] = lambda: True) -> Iterator[RankGroup]:
+        """A new group for the block's duration. If the block outlasts the group and `is_stuck`, the process exits:
+        nothing else ends a thread that hangs in a kernel.
+        """
+        options, left = self.place.options, threading.Event()
+
+        def end_if_stuck(reason: str) -> None:
+            if not left.wait(_FOLLOWER_GRACE_S if self.place.rank else _LEADER_GRACE_S) and is_stuck():
+                _exit(reason)
+
+        with ExitStack() as stack:
+            group = RankGroup(self._meet(stack), options.load_deadline_s, options.step_deadline_s)
+            stack.callback(group.close)
+            stack.callback(left.set)
+            group.heartbeats.on_end(lambda why: threading.Thread(target=end_if_stuck, args=[why], daemon=True).start())
+            group.on_start = lambda: _started(group)
+            group.on_idle = device_health.DeviceWatch(self.device).look
+            with group.together(), device_health.blamed(self.device):
+                if self.device.startswith("cuda") and self.place.local_size < self.place.size:
+                    warn_of_memlock()
+                group.connect(options.distributed_backend.value, self.device)
+                yield group
+
+    def _meet(self, stack: ExitStack) -> rendezvous.Meeting:
+        place, secret, port = self.place, self.secret, self.place.port
+        if place.options.local_rank:
+            secret = bytes.fromhex(sys.stdin.readline())
+            threading.Thread(target=_end_with_parent, daemon=True).start()
+        elif place.owns_group:
+            secret = secrets.token_bytes(32)
+        listener = None
+        if place.rank == 0:
+            listener = stack.enter_context(rendezvous.listen(place.address, 0 if place.behind_agent else port))
+            port = listener.getsockname()[1]
+        if place.behind_agent:
+            from dspark.parallel.torch_backend import torchrun_port
+
+            port = torchrun_port(place.address, place.port, port if listener else None, place.options.join_deadline_s)
+        others = range(1, place.local_size if place.starts_others else 1)
+        children = {number: stack.enter_context(self._child(number, port, secret)) for number in others}
+
+        def check() -> None:
+            for number, child in children.items():
+                if (status := child.poll()) is not None:
+                    error = UserError if status == 2 else GroupBrokenError
+                    raise error(f"rank {number} ended with status {status} before it joined: see its lines above")
+
+        if not place.owns_group and not place.options.local_rank:
+            console.say(f"rank {place.rank} of {place.size} waits for the others at {place.address} port {port}")
+        me = rendezvous.Applicant(place.rank, place.size, self.facts, place.options.join_deadline_s, secret)
+        return rendezvous.gather(listener, me, check) if listener else rendezvous.join(place.address, port, me)
+
+    @contextmanager
+    def _child(self, local_rank: int, port: int, secret: bytes) -> Iterator[subprocess.Popen[bytes]]:
+        """It reads the secret from its standard input, whose end later tells it that this process is gone."""
+        options = replace(self.place.options, local_rank=local_rank, master_port=port)
+        without = options.SPARK_ONLY if self.command[0] == "worker" else ()
+        words = [*self.command, *binding.arguments(options, without=without), *logs.child_arguments()]
+        command = [sys.executable, "-P", "-m", "dspark.cli", *words]
+        with system.Child(command, stdin=subprocess.PIPE, bufsize=0) as child:
+            try:
+                assert child.stdin is not None
+                child.stdin.write(f"{secret.hex()}\n".encode())
+                yield child
+            finally:
+                with interrupts.ignored(), suppress(subprocess.TimeoutExpired):
+                    child.wait(0.5)  # time to print why it failed
+                child.kill()
+
+
+def warn_of_memlock(cards: Path = Path("/sys/class/infiniband")) -> None:
+    """NCCL's own error says "unhandled system error", and no preflight looks into a pod or a unit."""
+    limit = memlock.limit_bytes()
+    if limit is not None and limit < 1 << 30 and any(cards.glob("*")):
+        logger.warning("memlock is %d KiB, and NCCL needs more for RDMA: %s", limit >> 10, memlock.REMEDY)
+
+
+def _started(group: RankGroup) -> None:
+    def leave_when_idle(_number: int, _frame: object) -> None:
+        if group.leaving:
+            raise SystemExit(0)
+        group.leaving = True
+
+    if group.rank:  # supervisors signal all ranks at once, and rank 0 needs the others while it drains
+        signal.signal(signal.SIGTERM, leave_when_idle)
+        signal.signal(signal.SIGINT, leave_when_idle)
+    console.say(f"rank {group.rank} of {group.size} ready (epoch {group.epoch}, {group.backend})")
+
+
+def _end_with_parent() -> None:
+    os.read(sys.stdin.fileno(), 1)
+    _exit("the rank that started this one has died")
+
+
+def _exit(reason: str) -> NoReturn:
+    logs.exit_at_once(reason, 0 if reason == STOPPED else GroupBrokenError.EXIT_STATUS)

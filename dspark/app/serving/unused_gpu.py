@@ -1,0 +1,49 @@
+"""The line for a role that computes on the CPU beside a GPU. Importing torch to ask would take seconds."""
+
+from __future__ import annotations
+
+from dspark.app.options.settings import ModelOptions
+from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine
+from dspark.models.engines.llama_cpp import llama_install
+from dspark.process import nvidia, packages
+from dspark.targets.source import GgufSource
+
+
+def remark(machine: ModelOptions, engine: ModelEngine | None) -> str | None:
+    """engine: the target's, or None for a worker."""
+    if engine is not None and engine.gpus:
+        return None
+    on_llama = engine is not None and engine.name == LLAMA
+    if on_llama and machine.n_gpu_layers not in (None, 0, AUTO_LAYERS):
+        return f"warning: --n-gpu-layers has no effect, since llama.cpp finds no GPU: {why_none()}"
+    if machine.device != "cpu" or (engine is None and machine.n_gpu_layers and llama_install.built_for_gpus()):
+        return None
+    remedies = [] if on_llama else _with_torch()
+    if machine.n_gpu_layers == AUTO_LAYERS and llama_install.backend_here() is not llama_install.CPU:
+        if engine is None or not isinstance(engine.source, GgufSource):
+            remedies.append(f"the engine {LLAMA} runs a GGUF on it, as {llama_install.GUIDE} shows")
+        elif not llama_install.built_for_gpus():
+            why = llama_install.obstacle() or f"its build is for the CPU: {llama_install.advice()}"
+            remedies.append(f"{LLAMA} would run this GGUF on it, but {why}")
+        elif on_llama or not remedies:
+            remedies.append(f"give --engine {LLAMA}, after `dspark doctor` has shown that it finds the GPU")
+    return f"this machine's GPU is not used: {'; or '.join(remedies)}" if remedies else None
+
+
+def why_none() -> str:
+    """For an installed llama.cpp that lists no GPU."""
+    if llama_install.built_for_gpus():
+        return f"check the GPU's driver, as {llama_install.GUIDE} says"
+    if llama_install.backend_here() is llama_install.CPU:
+        return "it was built for the CPU, and this machine shows none"
+    return llama_install.advice()
+
+
+def _with_torch() -> list[str]:
+    if nvidia.visible() in ([], ["-1"]) or not nvidia.cards():
+        return []
+    if (version := packages.torch_version()) is None:
+        return [f"run `{packages.torch_command()}`, then give --device cuda"]
+    if version.endswith("+cpu"):
+        return ["install a build of torch for CUDA in place of this one for CPUs, then give --device cuda"]
+    return ["--device cuda runs on it"]

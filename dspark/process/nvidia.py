@@ -1,0 +1,37 @@
+"""Lists this host's NVIDIA GPUs through nvidia-smi, without importing torch."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from typing import Any
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+
+def cards() -> list[dict[str, Any]]:
+    """index, uuid, and total and free bytes. Both are None where a GPU has the host's memory, as on a DGX Spark."""
+    if not shutil.which("nvidia-smi"):
+        return []
+    query = ["nvidia-smi", "--query-gpu=index,uuid,memory.total,memory.free", "--format=csv,noheader,nounits"]
+    rows = [line.split(", ") for line in subprocess.run(query, capture_output=True, text=True).stdout.splitlines()]
+    return [
+        {"index": row[0], "uuid": row[1], "total": _bytes(row[2]), "free": _bytes(row[3])}
+        for row in rows
+        if len(row) == 4 and row[0].isdecimal()
+    ]
+
+
+def _bytes(mebibytes: str) -> int | None:
+    return int(mebibytes) << 20 if mebibytes.isdecimal() else None
+
+
+def names_in(setting: str) -> list[str]:
+    """Of a value of CUDA_VISIBLE_DEVICES."""
+    return setting.replace(",", " ").split()
+
+
+def visible() -> list[str]:
+    """The names of those that this process may use, in CUDA's order."""
+    return names_in(os.environ[VISIBLE]) if VISIBLE in os.environ else [card["index"] for card in cards()]

@@ -1,0 +1,3 @@
+"""Hides what Linux, macOS and Windows do differently."""
+
+from dspark_proto.system import *  # noqa: F403
