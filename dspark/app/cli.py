@@ -168,11 +168,13 @@ def doctor(
         report = planning.examine(ModelOptions(model, device, slots=0, engine=engine), memory, gpu_memory)
         as_text = model_doctor.as_text
     elif model is None:
-        report, as_text = checks.examine(device, engine), checks.as_text
+        report = checks.examine(device, engine)
+        as_text = checks.as_text
     else:
         from dspark.app.doctor import model_doctor
 
-        report, as_text = model_doctor.examine(model, device, engine), model_doctor.as_text
+        report = model_doctor.examine(model, device, engine)
+        as_text = model_doctor.as_text
     typer.echo(checks.as_json(report) if as_json else as_text(report))
     raise typer.Exit(0 if report.usable else 1)
 

@@ -20,7 +20,8 @@ def say(*lines: str) -> None:
 
 def _fitted(line: str) -> str:
     """A terminal would break a long line inside a word. Programs, which read a pipe or JSON, get it whole."""
-    printable, width = logs.printable(line), shutil.get_terminal_size().columns
+    printable = logs.printable(line)
+    width = shutil.get_terminal_size().columns
     if printable != line or len(line) <= width or "\n" in line or not sys.stdout.isatty():
         return printable
     return textwrap.fill(line, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)

@@ -74,7 +74,8 @@ def main(target: str | None = None) -> int:
 
 def _ways(*, with_cpu: bool) -> Iterator[Callable[[], bool]]:
     """The best first. For a CPU the build comes before the wheel, because it uses all that the processor has."""
-    best, builds = llama_install.backend_here(), 0
+    best = llama_install.backend_here()
+    builds = 0
     for backend in (best, llama_install.second_choice(best)):
         if backend is None or backend is CPU:
             continue

@@ -94,7 +94,8 @@ def _leaves(command: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def _entries(command: Any) -> Iterator[Entry]:
-    offered, declared = command_line.options_of(command), inspect.signature(command.callback, eval_str=True).parameters
+    offered = command_line.options_of(command)
+    declared = inspect.signature(command.callback, eval_str=True).parameters
     for one in command.params:
         if one.hidden:
             continue

@@ -76,7 +76,8 @@ class ModelSpec:
 
     def footprint(self, options: Options) -> Footprint:
         own = self.engine(options).footprint()
-        states, pools = own.states_per_slot + LINE_STATES, own.pools and options.ranks == 1
+        states = own.states_per_slot + LINE_STATES
+        pools = own.pools and options.ranks == 1
         return within_reach(self, replace(own, states_per_slot=states, pools=pools))
 
     def download(self) -> None:
@@ -152,13 +153,15 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     engine = _engine(open_target(str(location)), loading.options)
-    own, room = engine.description, _room(engine, loading)
+    own = engine.description
+    room = _room(engine, loading)
     with _as_drafter(location):
         tokenizer = register.read_tokenizer(engine.source)
     translator = _translator(location, engine, tokenizer, target, loading.turns)
     usual = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
     stop_below = usual if loading.stop_below is None else loading.stop_below
-    model, drafted = _model(engine, loading), min(own.vocab_size, target.config.vocab_size)
+    model = _model(engine, loading)
+    drafted = min(own.vocab_size, target.config.vocab_size)
     # Whether it keeps only windows depends on the room. But a rank's description has only its part of the vocabulary.
     own = replace(cast(Target, model).description, vocab_size=own.vocab_size)
     is_on_gpu = engine.name == "torch" and loading.device != "cpu"

@@ -42,11 +42,13 @@ class RoundBuffers:
         rows: int = 0,
         row_words: int = 0,
     ) -> None:
-        self.device, self.depth = device, depth
+        self.device = device
+        self.depth = depth
         self.batches = doublings(1, min(slots, MOST_REQUESTS))
         most = self.batches[-1]
         self._own = 2 + depth  # the sampler's temperature, entries and words
-        self._record, self._row_words = self._own + request_words, row_words
+        self._record = self._own + request_words
+        self._row_words = row_words
         self._border = most * self._record
         self._pinned = torch.zeros(self._border + rows * row_words, dtype=torch.int64, pin_memory=True)
         self._host, self._arrived = self._pinned.numpy(), torch.zeros_like(self._pinned, device=device)

@@ -20,7 +20,8 @@ from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
 
 WITHOUT_PROCESS = 32 << 20
 """So few bytes come sooner than a process starts. One file after the other is fetched in the caller's thread."""
-_ABANDONED_S, _STOP_S = 60, 5
+_ABANDONED_S = 60
+_STOP_S = 5
 
 Progress = Callable[[str, int], None]
 """Gets the name of a file, and its bytes that have come."""
@@ -30,7 +31,8 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
     """Those of the files that the snapshot lacks; returns it. Raises what `hub_api.diagnosis` reads."""
     from huggingface_hub import constants
 
-    snapshot, folder = listed.snapshot, folder_of(listed.repository)
+    snapshot = listed.snapshot
+    folder = folder_of(listed.repository)
     if files := listed.named([name for name in names if not (snapshot / name).is_file()]):
         _clear_up(folder)
         _check_room(folder, files)
@@ -67,7 +69,8 @@ def _clear_up(folder: Path) -> None:
 
 def _check_room(folder: Path, files: Sequence[HubFile]) -> None:
     """The client only warns. What another process has begun takes its room already."""
-    blobs, needed = folder / "blobs", 0
+    blobs = folder / "blobs"
+    needed = 0
     for file in files:
         with suppress(FileNotFoundError):  # it has just become whole
             have = [one.stat().st_size for one in blobs.glob(f"{file.digest}*")] if file.digest else []
@@ -114,7 +117,8 @@ def _here(job: Job, show: Progress) -> None:
 
 def _in_a_process(job: Job, show: Progress) -> None:
     """What else the process writes, such as the wait for a rate limit, is shown above the bar."""
-    command, failure = [sys.executable, "-P", "-m", download_process.__name__], None
+    command = [sys.executable, "-P", "-m", download_process.__name__]
+    failure = None
     child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     assert child.stdin is not None
     assert child.stdout is not None

@@ -109,7 +109,8 @@ def _work(job: Job) -> NoReturn:
         brought = [pool.submit(bring, job, file, partial(_tell, "have", file.name)) for file in job.files]
         if error := next(filter(None, (one.exception() for one in as_completed(brought))), None):
             pool.shutdown(wait=False, cancel_futures=True)
-            found, status = hub_api.diagnosis(error), 1
+            found = hub_api.diagnosis(error)
+            status = 1
             _tell("failed", found.cause, str(found))
     os._exit(status)
 

@@ -30,7 +30,8 @@ def models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
 
 def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str | None:
     """The first part of the file. Beyond llama.cpp's rule, a whole name wins, and `_` may stand before the tag."""
-    wanted, offered = tag.removesuffix(".gguf").lower(), models(names, is_whole_list=is_whole_list)
+    wanted = tag.removesuffix(".gguf").lower()
+    offered = models(names, is_whole_list=is_whole_list)
     for name in names:
         if name.endswith(".gguf") and wanted in (short_name(name).lower(), PurePosixPath(name).stem.lower()):
             return gguf_files(name)[0]

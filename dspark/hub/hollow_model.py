@@ -93,7 +93,8 @@ class _Hollow:
     """One file. `start` has its first bytes."""
 
     def __init__(self, listed: Listing, name: str, folder: Path, first: int) -> None:
-        self._listed, self._name = listed, name
+        self._listed = listed
+        self._name = name
         with _on_disk():
             self.path = _place(folder, name)
             self.path.touch()
@@ -117,7 +118,8 @@ def _gguf(file: _Hollow) -> None:
 
 
 def _safetensors(file: _Hollow) -> None:
-    known, end = len(file.start), min(safetensors_file.header_bytes(file.start), file.size)
+    known = len(file.start)
+    end = min(safetensors_file.header_bytes(file.start), file.size)
     if end > known:
         file.fill(known, end - known)
     with suppress(ModelConfigError):  # its reader says what is wrong

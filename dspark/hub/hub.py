@@ -88,7 +88,8 @@ class Located:
         None where the hub gives no parts of files. Raises ModelConfigError.
         """
         assert self.listed is not None
-        weights, is_gguf = gguf_files(gguf) if gguf else self.weights, gguf or self.path.suffix == ".gguf"
+        weights = gguf_files(gguf) if gguf else self.weights
+        is_gguf = gguf or self.path.suffix == ".gguf"
         described = [] if is_gguf else [self.path / name for name in DESCRIPTIONS if (self.path / name).is_file()]
         with explained(self.listed.repository, self.tag, self.role):
             folder = self._temporary.enter_context(hollow_model(self.listed, weights, described))
@@ -119,7 +120,8 @@ class Located:
     def download(self) -> Path:
         """Raises ModelConfigError."""
         if (listed := self.listed) is not None:
-            repository, is_gguf = listed.repository, self.path.suffix == ".gguf"
+            repository = listed.repository
+            is_gguf = self.path.suffix == ".gguf"
             with explained(repository, self.tag, self.role):
                 fetch_weights(listed, f"{self.path.name} of {repository}" if is_gguf else repository, self.weights)
                 # Moving `main` for one GGUF would hide those that were fetched before, from other tools too.
@@ -230,7 +232,8 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
         print(f"taking {at_hand.name} from the cache, since the hub fails ({reason})", file=sys.stderr, flush=True)
         return Located(at_hand)
     if tag or not has_safetensors(listed):
-        name, main = _chosen_gguf(listed, tag, role), cached_snapshot(repository)
+        name = _chosen_gguf(listed, tag, role)
+        main = cached_snapshot(repository)
         if main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
             hub_cache.note_gguf(repository, tag, main / name)
             return Located(main / name)

@@ -17,7 +17,8 @@ from urllib.parse import quote
 
 from dspark.hub import cache_digests
 
-TIMEOUT_S, RETRY_S = 30.0, 1.0
+TIMEOUT_S = 30.0
+RETRY_S = 1.0
 PUBLIC_TIMEOUT_S = 5.0
 _BUSY = (408, 429, 500, 502, 503, 504)
 
@@ -109,7 +110,8 @@ def _file(entry: dict[str, Any]) -> HubFile:
     """A mirror may leave out any field."""
     size = entry.get("size")
     if lfs := entry.get("lfs"):
-        size, digest = lfs.get("size") or size, lfs.get("sha256")
+        size = lfs.get("size") or size
+        digest = lfs.get("sha256")
     else:
         digest = entry.get("blobId") if (size or 0) <= cache_digests.LARGEST_IN_GIT else None
     is_known = size and cache_digests.DIGEST.fullmatch(digest or "")

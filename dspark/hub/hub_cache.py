@@ -48,7 +48,8 @@ def absence(snapshot: Path, name: str) -> Path:
 
 def cached_gguf(repository: str, tag: str) -> Path | None:
     """That of `refs/main` comes first, so that `hf download` updates it. Without tag or note, the hub decides."""
-    main, (commit, name) = cached_snapshot(repository), _noted(repository, tag)
+    main = cached_snapshot(repository)
+    commit, name = _noted(repository, tag)
     if gguf_names.in_head_folder(name) and not gguf_names.pick([name], tag):  # an earlier release took it for the model
         name = ""
     if not name and tag and main:

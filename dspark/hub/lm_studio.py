@@ -24,7 +24,9 @@ def find(name: str) -> Path | None:
     """The GGUF, or its first part. Raises ModelConfigError for a quantisation that the model's folder lacks."""
     if (parts := _NAME.fullmatch(name)) is None or (home := _home()) is None:
         return None
-    key, tag, models = parts[1], parts[2] or "", _models(home)
+    key = parts[1]
+    tag = parts[2] or ""
+    models = _models(home)
     files = sorted(file.relative_to(models).as_posix() for file in models.glob("*/*/**/*.gguf"))
     # The catalogue has no capitals, but the folders of macOS and Windows also answer to the hub's `Qwen/Qwen3-8B`.
     bases = tuple(_bases(home, key, _MOST_BASES)) if key.islower() else ()

@@ -101,7 +101,8 @@ class ModelFiles:
         """`path` of several weight files. What they weigh is said before the first is downloaded."""
         missing = [name for name in names if not (self.directory / name).is_file()]
         if missing and self.repository is not None:
-            commit, everything = self.directory.name, self.weights()
+            commit = self.directory.name
+            everything = self.weights()
             with hub.explained(self.repository):
                 listed = hub_api.listing(self.repository, commit)
                 sizes = {file.name: file.size for file in listed.files.values()}

@@ -106,12 +106,16 @@ class FakeCuda:
     """
 
     def __init__(self, devices: int = 1, capacity: int = 80 << 30) -> None:
-        self.devices, self.capacity = devices, capacity
-        self.counts, self.memory, self.peak = Counts(), 0, 0
+        self.devices = devices
+        self.capacity = capacity
+        self.counts = Counts()
+        self.memory = 0
+        self.peak = 0
         self.hooks: list[Callable[[Call], None]] = []
         self.waits = 0
         """Like `counts.blocking`, but never reset: what was queued before it last rose is done."""
-        self._lock, self._thread = threading.RLock(), threading.local()
+        self._lock = threading.RLock()
+        self._thread = threading.local()
         self._downloads: list[tuple[Tensor, Tensor]] = []
         self._uploads: list[tuple[Tensor, Tensor]] = []
         self._exits = ExitStack()
@@ -149,7 +153,8 @@ class FakeCuda:
     @contextmanager
     def unseen(self) -> Iterator[None]:
         """Within, this thread's calls are plain ones on the CPU's data: nothing is refused, placed or counted."""
-        before, self._thread.unseen = getattr(self._thread, "unseen", False), True
+        before = getattr(self._thread, "unseen", False)
+        self._thread.unseen = True
         try:
             yield
         finally:
@@ -160,7 +165,10 @@ class FakeCuda:
         with self._lock, self.unseen(), torch.inference_mode():
             self.counts.blocking += 1
             self.waits += 1
-            uploads, downloads, self._uploads, self._downloads = self._uploads, self._downloads, [], []
+            uploads = self._uploads
+            downloads = self._downloads
+            self._uploads = []
+            self._downloads = []
             if not all(torch.equal(_bytes(source), sent) for source, sent in uploads):
                 raise RuntimeError("pinned memory was changed while its upload could still be running")
             for destination, data in downloads:
@@ -237,7 +245,8 @@ class FakeCuda:
             hook(call)
 
     def _move(self, call: Call) -> bool:
-        source, others = call.args[0], [*call.args[1:], *call.kwargs.values()]
+        source = call.args[0]
+        others = [*call.args[1:], *call.kwargs.values()]
         own = _place(source)
         places = [_place(x) if isinstance(x, Tensor) else x for x in others]
         named = next((x for x in places if isinstance(x, str | torch.device)), own if call.name == "to" else call.name)
@@ -248,7 +257,8 @@ class FakeCuda:
         kinds = [x.dtype if isinstance(x, Tensor) else x for x in others]
         dtype = next((x for x in kinds if isinstance(x, torch.dtype)), source.dtype)
         non_blocking = bool(call.kwargs.get("non_blocking"))
-        call.function, call.args = Tensor.to, (source, dtype)
+        call.function = Tensor.to
+        call.args = (source, dtype)
         call.kwargs = {"copy": wanted != own or bool(call.kwargs.get("copy"))}
         call.result = source.to(dtype, **call.kwargs)
         if call.result is not source:
@@ -258,7 +268,8 @@ class FakeCuda:
         return True
 
     def _copy(self, call: Call, destination: Tensor, source: Tensor) -> bool:
-        own, wanted = _place(source), _place(destination)
+        own = _place(source)
+        wanted = _place(destination)
         non_blocking = bool(call.kwargs.get("non_blocking")) or call.args[-1] is True
         late = non_blocking and own.type == "cuda" and _pinned(destination)
         if late:
@@ -285,7 +296,8 @@ class FakeCuda:
                 call.effect = "launch"
 
     def _compute(self, call: Call) -> bool:
-        name, given = call.name, tensors_in((call.args, call.kwargs))
+        name = call.name
+        given = tensors_in((call.args, call.kwargs))
         own = next((place for place in map(_place, given) if place.type == "cuda"), CPU)
         wanted = own if call.kwargs.get("device") is None else self.resolve(call.kwargs["device"])
         if "cuda" not in (own.type, wanted.type):
@@ -304,10 +316,12 @@ class FakeCuda:
             self.allocate(new, wanted)
         writes = name in _IN_PLACE or name == "__setitem__" or "out" in call.kwargs or name[-1:] == "_" != name[-2:-1]
         if name in _READS:
-            call.effect, call.blocking = "download", True
+            call.effect = "download"
+            call.blocking = True
             self.counts.bytes_down += given[0].nbytes if name == "tolist" else given[0].element_size()
         elif name in _FROM_HOST and new and wanted.type == "cuda" and (own == CPU or name == "new_tensor"):
-            call.effect, call.blocking = "upload", True
+            call.effect = "upload"
+            call.blocking = True
             self.counts.bytes_up += new[0].nbytes
         elif "empty" in name:
             call.effect = "allocation"
@@ -361,7 +375,8 @@ class _Temporaries(TorchDispatchMode):
 
     def __init__(self, gpu: FakeCuda, device: torch.device) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._gpu, self._device = gpu, device
+        self._gpu = gpu
+        self._device = device
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))

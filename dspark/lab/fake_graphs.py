@@ -39,7 +39,9 @@ def _results(result: object) -> list[Tensor]:
 class FakeGraph:
     def __init__(self, gpu: Any) -> None:
         """gpu: the `FakeCuda`."""
-        self._gpu, self._made, self._thread = gpu, 0, threading.get_ident()
+        self._gpu = gpu
+        self._made = 0
+        self._thread = threading.get_ident()
         self._calls: list[tuple[Any, Any, Any]] = []
 
     def record(self, call: Any) -> None:

@@ -18,7 +18,8 @@ from dspark.lab.sim.world import World
 from dspark.startup.capacity import Setup
 from dspark_proto import DrafterConnection, StepItem, SupportPolicy
 
-WARM_UP_ROUNDS, ROUNDS = 4, 8
+WARM_UP_ROUNDS = 4
+ROUNDS = 8
 _Job = tuple[int, DrafterConnection, list[tuple[StepItem, int]]]
 
 
@@ -72,7 +73,8 @@ def _open(spark: Host) -> None:
 
 def simulate(setup: Setup, seed: int = 1) -> tuple[float, float]:
     """Tokens per second of virtual time, and tokens of a session per step."""
-    slots, pass_us = setup.sessions // setup.groups, 1000 * setup.pass_ms(setup.depth)
+    slots = setup.sessions // setup.groups
+    pass_us = 1000 * setup.pass_ms(setup.depth)
     way_us = int(500 * setup.rtt_ms)
     options = replace(
         draw_options(seed, 0),

@@ -115,7 +115,8 @@ def verify(
 ) -> Outcome:
     """One round: (accepted, last token, kind); ``uniform(kind, index)`` gives integers in [0, coin)."""
     for index, (counts, token) in enumerate(zip(rows, tokens, strict=True)):
-        q, p = Fraction(counts[token], mass), Fraction(target[index][token], total)
+        q = Fraction(counts[token], mass)
+        p = Fraction(target[index][token], total)
         if not accepts(Fraction(uniform("acceptance", index), coin), q, p):
             masses = residual(target[index], counts, total // mass)
             return index, pick(masses, uniform("correction", index), coin), "correction"
@@ -203,7 +204,8 @@ def round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> Sequen
     if depth == 0:
         return {(token,): p for token, p in enumerate(target(prefix)) if p}
     law: SequenceLaw = {}
-    p, q = target(prefix), draft(prefix)
+    p = target(prefix)
+    q = draft(prefix)
     rejected = Fraction(0)
     for token, share in enumerate(q):
         if share == 0:

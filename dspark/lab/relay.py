@@ -113,7 +113,8 @@ class Relay:
         lane.open = bool(data)
         if data:
             is_near = self._lanes.index(lane) % 2 == 0
-            self.round_trips, self._is_asked = self.round_trips + (self._is_asked and not is_near), is_near
+            self.round_trips = self.round_trips + (self._is_asked and not is_near)
+            self._is_asked = is_near
         after = lane.chunks[-1][0] if lane.chunks else 0.0
         lane.chunks.append((max(after, time.perf_counter() + self.delay_ms / 2000), data))
 

@@ -229,7 +229,8 @@ class DecoderConfig:
         return self.windows[layer] if self.windows else 0
 
     def layer(self, index: int) -> LayerSizes:
-        window, keepers = self.window(index), self.layers - self.reusing_layers
+        window = self.window(index)
+        keepers = self.layers - self.reusing_layers
         kv_heads, head_dim = self.window_heads if window and self.window_heads else (self.kv_heads, self.head_dim)
         scale = self.query_scale * (head_dim**0.5 if self.unscaled_scores else 1)
         if self.is_recurrent(index):

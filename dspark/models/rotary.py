@@ -59,7 +59,8 @@ def scaled(config: DecoderConfig, divisors: np.ndarray, amplitude: float = 1.0) 
         raise ModelConfigError(f"rope_scaling has {divisors.size} factors, head_dim needs {pairs}")
     divisors = np.where(divisors < _STILL, divisors, np.inf)
     if config.rope_scaling is not None:
-        divisors, amplitude = divisors * config.rope_scaling.divisors, amplitude * config.rope_scaling.amplitude
+        divisors = divisors * config.rope_scaling.divisors
+        amplitude = amplitude * config.rope_scaling.amplitude
     return replace(config, rope_scaling=RopeScaling(tuple(divisors.tolist()), amplitude))
 
 
@@ -84,7 +85,8 @@ def _proportional(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConf
 
 
 def _llama3(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
-    low, high = positive(rope, "low_freq_factor"), positive(rope, "high_freq_factor")
+    low = positive(rope, "low_freq_factor")
+    high = positive(rope, "high_freq_factor")
     turns = positive(rope, _ORIGINAL) * _frequencies(config.rotated_numbers, config.rope_theta) / math.tau
     return scaled(config, _blend((turns - low) / max(high - low, 1e-9), positive(rope, "factor")))
 
@@ -102,10 +104,13 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     def gain(weight: float) -> float:
         return 1 + 0.1 * weight * math.log(max(factor, 1))
 
-    low, high = index(positive(rope, "beta_fast", 32)), index(positive(rope, "beta_slow", 1))
+    low = index(positive(rope, "beta_fast", 32))
+    high = index(positive(rope, "beta_slow", 1))
     if rope.get("truncate", True):
-        low, high = math.floor(low), math.ceil(high)
-    low, high = max(low, 0), min(high, config.rotated_numbers - 1)
+        low = math.floor(low)
+        high = math.ceil(high)
+    low = max(low, 0)
+    high = min(high, config.rotated_numbers - 1)
     kept = 1 - (np.arange(config.rotated_numbers // 2) - low) / (high - low or 0.001)
     weighted = rope.get("mscale") and rope.get("mscale_all_dim")
     amplitude = gain(rope["mscale"]) / gain(rope["mscale_all_dim"]) if weighted else gain(1)

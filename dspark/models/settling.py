@@ -26,7 +26,9 @@ class Settling:
     """The book-keeping alone: the numbers lie with the engine. rollback, window: see `Description`."""
 
     def __init__(self, slots: int, rollback: int = REPLAYED_ROWS, window: int = 0) -> None:
-        self._spans, self._rollback, self._window = [(0, 0)] * slots, rollback, window
+        self._spans = [(0, 0)] * slots
+        self._rollback = rollback
+        self._window = window
 
     def allows(self, slot: int, start: int) -> bool:
         """Whether a segment may start there."""
@@ -51,7 +53,8 @@ class Settling:
             raise ValueError("a slot with a recurrent state takes one segment a pass")
         advances = []
         for segment in segments:
-            settled, end = self.settled(segment.slot, segment.start), segment.start + len(segment.tokens)
+            settled = self.settled(segment.slot, segment.start)
+            end = segment.start + len(segment.tokens)
             promised = min(segment.start + 1 if segment.firm is None else segment.firm, end)
             firm = self.reach(end) if self._window else max(promised, end - self._rollback)
             advances.append(Advance(settled, max(settled, firm)))

@@ -24,7 +24,8 @@ class Shaped(Protocol):
 
 def target_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
     """Every tensor of a checkpoint (Hugging Face names, where families agree on them) and its shape."""
-    c, d = config, config.hidden_size
+    c = config
+    d = config.hidden_size
     shapes = {
         f"model.layers.{i}.{name}": shape
         for i in range(c.layers)
@@ -44,10 +45,13 @@ def _weights(shapes: Mapping[str, tuple[int, ...]], biased: Iterable[str] = ()) 
 
 
 def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
-    d, layer = c.hidden_size, c.layer(index)
+    d = c.hidden_size
+    layer = c.layer(index)
     if c.delta_net and c.is_recurrent(index):
         return _delta_net_shapes(c.delta_net, d)
-    q_rows, kv_rows, keeps = c.heads * layer.head_dim, layer.kv_heads * layer.head_dim, layer.kept_by == index
+    q_rows = c.heads * layer.head_dim
+    kv_rows = layer.kv_heads * layer.head_dim
+    keeps = layer.kept_by == index
     optional = {
         "self_attn.k_proj": keeps and (kv_rows, d),
         "self_attn.v_proj": keeps and not layer.values_from_keys and (kv_rows, d),
@@ -98,7 +102,8 @@ def _expert_shapes(c: DecoderConfig) -> dict[str, tuple[int, ...]]:
     """The matrices of all experts lie one below the other."""
     if (experts := c.experts) is None:
         return {}
-    d, inner = c.hidden_size, experts.count * experts.width
+    d = c.hidden_size
+    inner = experts.count * experts.width
     shapes: dict[str, tuple[int, ...]] = {
         "mlp.router": (experts.count, d),
         "mlp.experts.gate_proj": (inner, d),
@@ -127,7 +132,8 @@ def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
 
 def mtp_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
     """Of an MTP head with this one layer, without embedding and head, which are usually the target's."""
-    d, shapes = config.hidden_size, target_shapes(config)
+    d = config.hidden_size
+    shapes = target_shapes(config)
     join = _weights({"model.join": (d, 2 * d), "model.join_embedding_norm": (d,), "model.join_hidden_norm": (d,)})
     return {name: shape for name, shape in shapes.items() if name not in _ENDS} | join
 

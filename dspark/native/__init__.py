@@ -19,7 +19,9 @@ from dspark.native.loader import FOLDER, Library, LibraryError
 # INTERFACE of rows.c.
 INTERFACE = 11
 
-_POINTER, _SIZE, _REAL = ctypes.c_void_p, ctypes.c_int64, ctypes.c_double
+_POINTER = ctypes.c_void_p
+_SIZE = ctypes.c_int64
+_REAL = ctypes.c_double
 _ARGUMENTS = {
     "dspark_rows_interface": (),
     "dspark_top_rows": (_POINTER, _SIZE, _SIZE, _SIZE, _POINTER, _SIZE, _POINTER, _POINTER),
@@ -80,7 +82,8 @@ def choice() -> Choice:
 def using(chosen: Choice) -> Iterator[None]:
     """Another choice inside a ``with`` block, for the whole process: for tests and benchmarks, not for serving."""
     global _choice
-    before, _choice = _choice, chosen
+    before = _choice
+    _choice = chosen
     try:
         yield
     finally:

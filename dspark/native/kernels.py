@@ -30,12 +30,14 @@ Int64s = NDArray[np.int64]
 Uint64s = NDArray[np.uint64]
 
 # GROUP and SHORT of rows.c, which refuses what does not fit its own.
-_GROUP, _SHORT = 32, 1024
+_GROUP = 32
+_SHORT = 1024
 _LONGEST = 2**31 - 1
 _LARGEST_MASS = 2**29
 _LARGEST_WEIGHT = 2**60
 
-_HEAD_BYTES, _word_at = object.__basicsize__, c_size_t.from_address
+_HEAD_BYTES = object.__basicsize__
+_word_at = c_size_t.from_address
 
 _team = (0, 1)
 
@@ -60,7 +62,8 @@ def target_row(logits: Array, temperature: float) -> Int64s | None:
     if library is None or logits.dtype != np.float32 or logits.ndim != 1 or not 1 <= logits.size <= _LONGEST:
         return None
     logits = _plain(logits)
-    tickets, scratch = np.empty(logits.size, np.int64), np.empty(logits.size, np.float32)
+    tickets = np.empty(logits.size, np.int64)
+    scratch = np.empty(logits.size, np.float32)
     refused = library.dspark_target_row(
         address_of(logits), logits.size, temperature, address_of(tickets), address_of(scratch), *_team
     )
@@ -76,7 +79,9 @@ def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> U
     fits = tickets.dtype == counts.dtype == np.int64 and ids.dtype == np.int32
     if library is None or not (fits and 0 <= weight <= _LARGEST_WEIGHT):
         return None
-    tickets, ids, counts = _plain(tickets), _plain(ids), _plain(counts)
+    tickets = _plain(tickets)
+    ids = _plain(ids)
+    counts = _plain(counts)
     shares = np.empty((ids.size + 1, 2), np.uint64)
     refused = library.dspark_block_shares(
         address_of(tickets), tickets.size, address_of(ids), address_of(counts), ids.size, weight, address_of(shares)
@@ -89,7 +94,9 @@ def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, chos
     library = native.choice().library
     if library is None or not 0 <= chosen <= _LARGEST_WEIGHT**2:
         return None
-    tickets, ids, words = _plain(tickets), _plain(ids), pack("2Q", chosen % 2**64, chosen >> 64)
+    tickets = _plain(tickets)
+    ids = _plain(ids)
+    words = pack("2Q", chosen % 2**64, chosen >> 64)
     token: int = library.dspark_block_token(
         address_of(tickets), tickets.size, address_of(ids), ids.size, weight, address_of(shares), words
     )
@@ -108,8 +115,10 @@ def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:
     if length > _LONGEST:
         return None
     room = max(length // _GROUP, wanted * (_GROUP + 1))
-    values, scratch = _plain(values), np.empty(3 * room, np.uint64)
-    chosen, found = np.zeros((rows, wanted), np.int64), np.empty(rows, np.int64)
+    values = _plain(values)
+    scratch = np.empty(3 * room, np.uint64)
+    chosen = np.zeros((rows, wanted), np.int64)
+    found = np.empty(rows, np.int64)
     refused = library.dspark_top_rows(
         address_of(values), rows, length, wanted, address_of(scratch), room, address_of(chosen), address_of(found)
     )
@@ -125,7 +134,8 @@ def sparse_row(
     logits: Array, temperature: float, wanted: int, ids: Int32s | None = None
 ) -> tuple[Int32s, Int64s] | None:
     """Places, or their ``ids``, and counts of the ``wanted`` largest logits float32[n]. Declines as ``top`` does."""
-    library, length = native.choice().library, logits.size
+    library = native.choice().library
+    length = logits.size
     if library is None or logits.dtype != np.float32 or logits.ndim != 1 or length > _LONGEST:
         return None
     if not (1 <= wanted <= widest_sparse_row(length) and 0 < temperature < np.inf):
@@ -134,8 +144,10 @@ def sparse_row(
         return None
     ids = None if ids is None else _plain(ids)
     room = max(length // _GROUP, wanted * (_GROUP + 1))
-    logits, scratch = _plain(logits), np.empty(3 * room, np.uint64)
-    places, counts = np.empty(wanted, np.int32), np.empty(wanted, np.int64)
+    logits = _plain(logits)
+    scratch = np.empty(3 * room, np.uint64)
+    places = np.empty(wanted, np.int32)
+    counts = np.empty(wanted, np.int64)
     kept = library.dspark_sparse_row(
         address_of(logits),
         length,
@@ -160,8 +172,10 @@ def allocate(weights: Array, mass: int) -> Int64s | None:
         return None
     if not (1 <= length <= _LONGEST and 1 <= mass <= _LARGEST_MASS):
         return None
-    weights, counts = _plain(weights), np.empty((rows, length), np.int64)
-    keys, places = np.empty(length, np.uint64), np.empty(length, np.int32)
+    weights = _plain(weights)
+    counts = np.empty((rows, length), np.int64)
+    keys = np.empty(length, np.uint64)
+    places = np.empty(length, np.int32)
     refused = library.dspark_allocate_rows(
         address_of(weights), rows, length, mass, address_of(counts), address_of(keys), address_of(places)
     )
@@ -184,8 +198,12 @@ def sparse_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Array, vocab: 
     if library is None:
         return None
     depth, support = ids.shape
-    tokens, entries, ids, q = _plain(tokens), _plain(entries), _plain(ids), _plain(q)
-    ids_out, counts_out = np.empty((depth, support), np.int32), np.empty((depth, support), np.int64)
+    tokens = _plain(tokens)
+    entries = _plain(entries)
+    ids = _plain(ids)
+    q = _plain(q)
+    ids_out = np.empty((depth, support), np.int32)
+    counts_out = np.empty((depth, support), np.int64)
     refused = library.dspark_sparse_reply(
         address_of(tokens),
         address_of(entries),
@@ -205,7 +223,9 @@ def dense_row(q: Array, vocab: int, token: int) -> tuple[Int32s, Int64s] | None:
     library = native.choice().library
     if library is None or not 1 <= vocab <= q.size <= _LONGEST:
         return None
-    q, ids, counts = _plain(q), np.empty(vocab, np.int32), np.empty(vocab, np.int64)
+    q = _plain(q)
+    ids = np.empty(vocab, np.int32)
+    counts = np.empty(vocab, np.int64)
     kept = library.dspark_dense_row(address_of(q), q.size, vocab, token, address_of(ids), address_of(counts))
     return None if kept < 0 else (ids[:kept], counts[:kept])
 
@@ -215,7 +235,8 @@ def write_dense_row(ids: Int32s, counts: Int64s, vocab: int, q_out: Array) -> bo
     library = native.choice().library
     if library is None or not (q_out.flags.carray and vocab <= q_out.size):
         return False
-    ids, counts = _plain(ids), _plain(counts)
+    ids = _plain(ids)
+    counts = _plain(counts)
     refused = library.dspark_write_dense_row(
         address_of(ids), address_of(counts), ids.size, vocab, address_of(q_out), q_out.size
     )
@@ -254,11 +275,16 @@ def chains_repeat(
 
     chains: first row, number of rows at consecutive positions, and Philox's six words for the first.
     """
-    library, (rows, support) = native.choice().library, ids.shape
+    library = native.choice().library
+    rows, support = ids.shape
     if library is None:
         return False
-    ids, counts, drawn = _plain(ids), _plain(counts), tokens.copy()
-    ids_at, counts_at, drawn_at = address_of(ids), address_of(counts), address_of(drawn)
+    ids = _plain(ids)
+    counts = _plain(counts)
+    drawn = tokens.copy()
+    ids_at = address_of(ids)
+    counts_at = address_of(counts)
+    drawn_at = address_of(drawn)
     for first, count, inputs in chains:
         at = first * support
         if not 0 <= first <= first + count <= rows or library.dspark_repeat_draws(

@@ -52,7 +52,8 @@ class Library:
             library = self.opener(str(path))
             for name, (arguments, result) in self.signatures.items():
                 function = getattr(library, name)
-                function.argtypes, function.restype = arguments, result
+                function.argtypes = arguments
+                function.restype = result
         except (OSError, AttributeError) as error:
             raise LibraryError(f"{path.name} does not load: {error}") from error
         if getattr(library, f"dspark_{self.name}_interface")() != self.interface:

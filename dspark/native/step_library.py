@@ -22,7 +22,10 @@ LARGEST_HEAD = 512
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
 INSTRUCTIONS = ("plain", "avx2", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 
-_SIZE, _POINTER, _INT, _LONG = ctypes.c_size_t, ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
+_SIZE = ctypes.c_size_t
+_POINTER = ctypes.c_void_p
+_INT = ctypes.c_int
+_LONG = ctypes.c_int64
 
 
 class Matrix(ctypes.Structure):

@@ -50,7 +50,8 @@ async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def _announce(place: Place, properties: Callable[[], Mapping[str, str]]) -> None:
-    addresses, said = own_addresses(place.host), dict(properties())
+    addresses = own_addresses(place.host)
+    said = dict(properties())
     async with _joined_group(addresses) as group:
         if group is not None:
             name = f"dspark-{secrets.token_hex(6)}"  # no cache has an old address for it, and no neighbour has it

@@ -101,7 +101,9 @@ class Guest:
 class _Dialer:
     def __init__(self, store: Store, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
         self.link: Link | None = None
-        self._store, self._services, self._on_event = store, services, on_event
+        self._store = store
+        self._services = services
+        self._on_event = on_event
         self._own = Party(store.keys[0], own_name())
         self._status = Status()
         self._pairing: Pairing | None = None
@@ -144,7 +146,8 @@ class _Dialer:
             self._context.destroy()  # `term` would wait for ever for a socket of a call that was half made
 
     async def _pair(self, code: Code, typed: Place | None) -> tuple[Party, Place]:
-        applicant, until = Applicant(code, self._own), time.monotonic() + SEARCH_S
+        applicant = Applicant(code, self._own)
+        until = time.monotonic() + SEARCH_S
         async with _hints("invitation", str(code.number), is_wanted=typed is None) as hints:
             while time.monotonic() < until:
                 for place in [typed] if typed else list(hints):
@@ -184,7 +187,8 @@ class _Dialer:
 
     async def _dial(self, host: Party, places: list[Place]) -> _Call | None:
         """The first of them that has the host's key."""
-        calls, chosen = self._calls, None
+        calls = self._calls
+        chosen = None
         calls.clear()
         try:
             calls.extend(_Call(self._context, self._store.keys, host.key, place) for place in dict.fromkeys(places))
@@ -206,7 +210,8 @@ class _Dialer:
             if isinstance(message, Task):
                 self._on_event(message)
             elif isinstance(message, Hello):
-                self.link, self._trouble = link, None
+                self.link = link
+                self._trouble = None
                 link.session.tell(self._status)
                 self._greeted(host, call.place, typed)
 
@@ -245,7 +250,8 @@ class _Dialer:
         if reason == "revoked" and self._pairing is not None:
             self._store.revoke(self._pairing)
         if reason == "replaced":
-            before_s, self._replaced_s = self._replaced_s, time.monotonic()
+            before_s = self._replaced_s
+            self._replaced_s = time.monotonic()
             reason = reason if self._replaced_s - before_s < RIVAL_S else "fault"
         final = {
             "revoked": f"{host.name} has revoked the pairing: to pair again, {_AGAIN}",
@@ -272,11 +278,14 @@ class _Call:
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], keys: tuple[bytes, bytes], host_key: bytes, place: Place
     ) -> None:
-        self.place, self.is_refused = place, False
+        self.place = place
+        self.is_refused = False
         self.link: Link | None = None
         self.outcome: asyncio.Future[_Call | None] = asyncio.get_running_loop().create_future()
         dealer = link_socket(context, zmq.DEALER, keys[1], ipv6=False)
-        dealer.curve_publickey, dealer.curve_serverkey, dealer.reconnect_ivl = keys[0], host_key, _NEVER_MS
+        dealer.curve_publickey = keys[0]
+        dealer.curve_serverkey = host_key
+        dealer.reconnect_ivl = _NEVER_MS
         ends = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_AUTH
         watch = dealer.get_monitor_socket(
             ends | zmq.EVENT_HANDSHAKE_SUCCEEDED, f"inproc://watch-{secrets.token_hex(8)}"

@@ -70,7 +70,8 @@ class Host:
         *,
         invite: bool = False,
     ) -> None:
-        self.place, self._loop = place, Loop()
+        self.place = place
+        self._loop = Loop()
         self._door = _Door(store, place, services, on_change)
         try:
             self._loop.run(self._door.open(invite))
@@ -128,7 +129,10 @@ class _Door:
         self, store: Store, place: Place, services: Mapping[str, Service], on_change: Callable[[], None]
     ) -> None:
         self.shown: tuple[GuestState, ...] = ()
-        self._store, self._place, self._services, self._on_change = store, place, services, on_change
+        self._store = store
+        self._place = place
+        self._services = services
+        self._on_change = on_change
         self._pairings: dict[bytes, Pairing] = {}
         self._states: dict[bytes, GuestState] = {}
         self._links: dict[bytes, tuple[bytes, Link]] = {}
@@ -151,7 +155,8 @@ class _Door:
         self._gate = Line(context.socket(zmq.REP), self._admit)
         self._gate.socket.bind("inproc://zeromq.zap.01")
         self._line = Line(link_socket(context, zmq.ROUTER, secret, ipv6=":" in self._place.host), self._receive)
-        self._line.socket.curve_server, self._line.socket.router_mandatory = True, True
+        self._line.socket.curve_server = True
+        self._line.socket.router_mandatory = True
         try:
             self._line.socket.bind(self._place.endpoint)
             if invite:
@@ -202,7 +207,8 @@ class _Door:
         finally:
             server.close()
         assert self._invitation is not None
-        guest, until = self._invitation.guest, time.monotonic() + ARRIVAL_S
+        guest = self._invitation.guest
+        until = time.monotonic() + ARRIVAL_S
         while self._arriving is not None and time.monotonic() < until:
             await asyncio.sleep(0.1)
         if guest is None or self._arriving is not None:
@@ -231,7 +237,8 @@ class _Door:
         self._show()
 
     def _show(self) -> None:
-        before, self.shown = self.shown, tuple(self._states.values())
+        before = self.shown
+        self.shown = tuple(self._states.values())
         if before != self.shown:
             asyncio.get_running_loop().call_soon(self._on_change)  # what it raises is then logged, and ends nothing
 
@@ -246,7 +253,8 @@ class _Door:
             self._gate.send(version, number, b"400", b"", b"", b"")
 
     def _receive(self, parts: list[zmq.Frame]) -> None:
-        route, frame = parts[0].bytes, parts[-1]
+        route = parts[0].bytes
+        frame = parts[-1]
         key = bytes.fromhex(str(frame["User-Id"]))
         held, link = self._links.get(key, (b"", None))
         if link is not None and held == route:

@@ -36,7 +36,8 @@ async def listen(invitation: Invitation, place: Place, on_guess: Callable[[str],
     under_way: list[str] = []
 
     async def attend(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        address, attempt = (writer.get_extra_info("peername") or ("",))[0], pairing.Host(invitation)
+        address = (writer.get_extra_info("peername") or ("",))[0]
+        attempt = pairing.Host(invitation)
         under_way.append(address)
         with closing(writer), suppress(*_BROKEN):
             async with asyncio.timeout(ATTEMPT_S):
@@ -56,7 +57,8 @@ class Applicant:
 
     def __init__(self, code: Code, own: Party) -> None:
         self.trouble: str | None = None
-        self._code, self._own = code, own
+        self._code = code
+        self._own = own
         self._tries = pairing.TRIES
         self._done: set[Place] = set()
         self._hosts: set[bytes] = set()

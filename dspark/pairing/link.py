@@ -37,7 +37,9 @@ class Link:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[JoinError] = self._loop.create_future()
-        self._send_frame, self._services, self._on_message = send, services, on_message
+        self._send_frame = send
+        self._services = services
+        self._on_message = on_message
         self._pipes: dict[int, _Pipe] = {}
         """Also those of closed streams, until their sockets have taken the last byte."""
         self._is_broken = False
@@ -112,11 +114,15 @@ class _Pipe(asyncio.BufferedProtocol):
     """Reads its socket as far as credit goes, and gives credit back as far as the socket takes what has come."""
 
     def __init__(self, session: Session, stream: int, local: socket.socket, pipes: dict[int, _Pipe]) -> None:
-        self._session, self._stream, self._pipes = session, stream, pipes
+        self._session = session
+        self._stream = stream
+        self._pipes = pipes
         self._buffer = memoryview(bytearray(DATA_BYTES_MAX))
         self._transport: asyncio.Transport | None = None
         self._early = bytearray()
-        self._held, self._is_full, self.is_open = 0, True, True
+        self._held = 0
+        self._is_full = True
+        self.is_open = True
         self._starting = asyncio.create_task(self._start(local))
 
     async def _start(self, local: socket.socket) -> None:
@@ -129,7 +135,8 @@ class _Pipe(asyncio.BufferedProtocol):
             local.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport, self._is_full = cast(asyncio.Transport, transport), False
+        self._transport = cast(asyncio.Transport, transport)
+        self._is_full = False
         self._transport.write(bytes(self._early))
         self._early.clear()
         self._give_credit()

@@ -28,7 +28,8 @@ class SecretStore(Store):
     def __init__(self, file: Path, name: str, others: Role, names: list[str]) -> None:
         super().__init__(file.parent)
         try:
-            self._secret, self._name = read_secret(file), name
+            self._secret = read_secret(file)
+            self._name = name
         except TransportError as error:
             raise UserError(f"--secret-file {error}") from None
         self._others = [

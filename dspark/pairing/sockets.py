@@ -19,7 +19,9 @@ QUEUE_MESSAGES = 1 << 16
 """With an honest peer credit bounds what waits in a queue, so a full one means a peer that takes nothing."""
 FAREWELL_MS = 300
 _BURST = 64
-_NOW, _EVENTS, _READABLE = int(zmq.NOBLOCK), int(zmq.EVENTS), int(zmq.POLLIN)
+_NOW = int(zmq.NOBLOCK)
+_EVENTS = int(zmq.EVENTS)
+_READABLE = int(zmq.POLLIN)
 
 
 class Loop:
@@ -65,8 +67,12 @@ async def _cancel_others() -> None:
 
 def link_socket(context: zmq.Context[Any], kind: int, secret_key: bytes, *, ipv6: bool) -> zmq.Socket[bytes]:
     made: zmq.Socket[bytes] = context.socket(kind)
-    made.curve_secretkey, made.ipv6, made.linger = secret_key, ipv6, FAREWELL_MS
-    made.sndhwm, made.maxmsgsize, made.handshake_ivl = QUEUE_MESSAGES, FRAME_BYTES_MAX + 64, 5000
+    made.curve_secretkey = secret_key
+    made.ipv6 = ipv6
+    made.linger = FAREWELL_MS
+    made.sndhwm = QUEUE_MESSAGES
+    made.maxmsgsize = FRAME_BYTES_MAX + 64
+    made.handshake_ivl = 5000
     return made
 
 
@@ -74,7 +80,8 @@ class Line:
     """Calls `on_message` with the parts of each message. pyzmq's own way makes a future for each, on a round's path."""
 
     def __init__(self, socket: zmq.Socket[bytes], on_message: Callable[[list[zmq.Frame]], None]) -> None:
-        self.socket, self._on_message = socket, on_message
+        self.socket = socket
+        self._on_message = on_message
         self._loop = asyncio.get_running_loop()
         self._unwatch = system.watch_readable(self._loop, socket.fileno(), self._drain)
         self._loop.call_soon(self._drain)

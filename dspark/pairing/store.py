@@ -30,7 +30,8 @@ from dspark_proto.join.fields import Name
 logger = logging.getLogger(__name__)
 
 FOLDER = "DSPARK_PAIRINGS"
-_NOTE, _NOTED = ".note", {"typed", "reached", "offers"}
+_NOTE = ".note"
+_NOTED = {"typed", "reached", "offers"}
 Role = Literal["host", "guest"]
 
 

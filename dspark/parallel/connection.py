@@ -12,7 +12,8 @@ import msgspec
 Message = TypeVar("Message")
 
 _HEADER = struct.Struct("<4sQQ")
-MESSAGE, ARRAY = b"dsrm", b"dsra"
+MESSAGE = b"dsrm"
+ARRAY = b"dsra"
 
 
 class OutOfStepError(OSError):
@@ -23,7 +24,8 @@ class Connection:
     """Every method raises OSError. peer: the rank at the other end."""
 
     def __init__(self, connected: socket.socket, peer: int = 0) -> None:
-        self.socket, self.peer = connected, peer
+        self.socket = connected
+        self.peer = peer
         self._header = memoryview(bytearray(_HEADER.size))
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 

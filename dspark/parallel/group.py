@@ -38,7 +38,9 @@ Result = TypeVar("Result")
 _FITS_SOCKET = 16 << 10
 """Bytes that both ends can send before either reads."""
 _LONGEST_PLAN = 1 << 31
-_IDLE_S, _REASON_S, _LATE_REASON_S = 1.0, 0.5, 5.0
+_IDLE_S = 1.0
+_REASON_S = 0.5
+_LATE_REASON_S = 5.0
 
 
 class RankGroup:
@@ -50,13 +52,19 @@ class RankGroup:
     def __init__(
         self, meeting: Meeting, load_deadline_s: float, step_deadline_s: float, system: System | None = None
     ) -> None:
-        self.rank, self.size, self.epoch, self.hosts = meeting.rank, len(meeting.hosts), meeting.epoch, meeting.hosts
+        self.rank = meeting.rank
+        self.size = len(meeting.hosts)
+        self.epoch = meeting.epoch
+        self.hosts = meeting.hosts
         self._system = system or System()
         self.heartbeats = Heartbeats(meeting, load_deadline_s, self._system)
-        self.backend, self.step, self.leaving = "tcp", 0, False
+        self.backend = "tcp"
+        self.step = 0
+        self.leaving = False
         self.on_start: Callable[[], None] = lambda: None
         self.on_idle: Callable[[], None] = lambda: None  # within `plans`, after each second without one
-        self._work, self._step_deadline_s = meeting.work, step_deadline_s
+        self._work = meeting.work
+        self._step_deadline_s = step_deadline_s
         self._shared: shared_memory.SharedMemory | None = None
         self._torch: TorchBackend | None = None
         self._leading = False
@@ -119,7 +127,8 @@ class RankGroup:
             raise
         finally:
             if plan is not None:
-                self._leading, self.heartbeats.computing = False, None
+                self._leading = False
+                self.heartbeats.computing = None
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -233,7 +242,8 @@ class RankGroup:
         return bool(votes.all())
 
     def _share_memory(self) -> None:
-        path, shared = shared_memory.path_of(self.epoch), None
+        path = shared_memory.path_of(self.epoch)
+        shared = None
         try:
             for is_my_turn in (self.rank == 0, self.rank > 0):
                 if is_my_turn:

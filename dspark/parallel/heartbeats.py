@@ -18,7 +18,8 @@ from dspark.parallel.system import System
 STOPPED = "rank 0 was stopped"
 """The one reason that is no failure."""
 _BEAT_S = 0.2
-_BEAT, _DRAINING_BEAT = b"\n", b"\r"
+_BEAT = b"\n"
+_DRAINING_BEAT = b"\r"
 
 
 class Heartbeats:
@@ -28,11 +29,14 @@ class Heartbeats:
     """
 
     def __init__(self, meeting: Meeting, silence_s: float, system: System) -> None:
-        self.silence_s, self.draining, self._system = silence_s, False, system
+        self.silence_s = silence_s
+        self.draining = False
+        self._system = system
         self.reason: str | None = None
         self.computing: float | None = None
         self.ended = system.flag()
-        self._hosts, self._connections = meeting.hosts, meeting.heartbeats
+        self._hosts = meeting.hosts
+        self._connections = meeting.heartbeats
         self._listeners: list[Callable[[str], None]] = []
         self._lock = threading.Lock()
         self._heard: dict[int, float] = {}

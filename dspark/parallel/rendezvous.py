@@ -28,7 +28,9 @@ from dspark.parallel.connection import Connection
 
 logger = logging.getLogger(__name__)
 
-_GREETING_S, _POLL_S, _RETRY_S = 5.0, 0.02, 0.1
+_GREETING_S = 5.0
+_POLL_S = 0.02
+_RETRY_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +112,8 @@ def gather(listener: socket.socket, me: Applicant, check: Callable[[], None] = l
     """
     if not me.secret and not ipaddress.ip_address(listener.getsockname()[0]).is_loopback:
         logger.warning("whoever reaches --master-port can join this group: give all ranks a --secret-file")
-    epoch, until = secrets.token_hex(8), time.monotonic() + me.deadline_s
+    epoch = secrets.token_hex(8)
+    until = time.monotonic() + me.deadline_s
     greeted: queue.SimpleQueue[tuple[Connection, _Hello]] = queue.SimpleQueue()
     arrived: _Arrived = {}
     others = range(1, me.size)
@@ -215,7 +218,8 @@ def join(address: str, port: int, me: Applicant) -> Meeting:
 
 
 def _apply(address: str, port: int, me: Applicant, until: float) -> Meeting:
-    nonce, connections = secrets.token_bytes(16), []
+    nonce = secrets.token_bytes(16)
+    connections = []
     with ExitStack() as opened:
         for for_heartbeats in (False, True):
             connection = Connection(opened.enter_context(socket.create_connection((address, port), _GREETING_S)))

@@ -10,7 +10,9 @@ from pathlib import Path
 
 from dspark.native import step_library
 
-ENDED, LATE, DIVERGED = 1, 2, 3
+ENDED = 1
+LATE = 2
+DIVERGED = 3
 
 
 def path_of(epoch: str) -> Path:
@@ -34,4 +36,5 @@ class SharedMemory:
         boxes = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
         self.state = step_library.Exchange(boxes, rank, size, int(deadline_s * 1e9))
         self.address = ctypes.addressof(self.state)
-        self.sum, self.gather = native.dspark_exchange_sum, native.dspark_exchange_gather
+        self.sum = native.dspark_exchange_sum
+        self.gather = native.dspark_exchange_gather

@@ -58,9 +58,12 @@ class TorchBackend:
         else:
             # No public name binds gloo to an address. pyproject.toml admits only releases of torch that have these.
             options = dist.ProcessGroupGloo._Options()
-            options._devices, options._timeout = [dist.ProcessGroupGloo.create_device(hostname=own)], _CONNECT
+            options._devices = [dist.ProcessGroupGloo.create_device(hostname=own)]
+            options._timeout = _CONNECT
             self._group = dist.ProcessGroupGloo(store, rank, size, options)
-        self._name, self._rank, self._size = name, rank, size
+        self._name = name
+        self._rank = rank
+        self._size = size
         self.sum(torch.zeros(1, device=device)).item()  # NCCL connects in its first collective
 
     def set_deadline(self, seconds: float) -> None:

@@ -20,7 +20,8 @@ NOTICE = timedelta(days=30)
 LOOK_EVERY_S = 60.0
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.S)
-_SEQUENCE, _UTC_TIME = 0x30, 0x17
+_SEQUENCE = 0x30
+_UTC_TIME = 0x17
 
 
 def not_after(der: bytes) -> datetime:

@@ -108,7 +108,8 @@ class DeviceWatch:
     """For the thread that computes. It asks the device after a failure and when idle, never between good rounds."""
 
     def __init__(self, device: str, now_s: Callable[[], float] = time.perf_counter) -> None:
-        self._device, self._now_s = device, now_s
+        self._device = device
+        self._now_s = now_s
         self._successes = self._failures = 0
         self._asked_s = self._alive_s = now_s()
 
@@ -116,8 +117,11 @@ class DeviceWatch:
         """Call it in every turn of the loop, with totals of its work. Raises DeviceFailedError."""
         now = self._now_s()
         if successes != self._successes:
-            self._successes, self._alive_s = successes, now
+            self._successes = successes
+            self._alive_s = now
         is_doubted = failures != self._failures and now - self._asked_s >= DOUBT_S
         if is_doubted or now - self._alive_s >= IDLE_S:
-            self._failures, self._asked_s, self._alive_s = failures, now, now
+            self._failures = failures
+            self._asked_s = now
+            self._alive_s = now
             check(self._device)

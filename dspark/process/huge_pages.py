@@ -10,7 +10,8 @@ from dspark import system
 
 SIZE = 2 << 20
 SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
-_MADV_HUGEPAGE, _MADV_COLLAPSE = 14, 25
+_MADV_HUGEPAGE = 14
+_MADV_COLLAPSE = 25
 
 
 def are_offered() -> bool:

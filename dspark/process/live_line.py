@@ -50,7 +50,8 @@ class _Above:
     """Stands for a stream while the line is shown."""
 
     def __init__(self, stream: TextIO, line: Line) -> None:
-        self._stream, self._line = stream, line
+        self._stream = stream
+        self._line = line
 
     def write(self, text: str) -> int:
         return self._line.write_above(self._stream, text)

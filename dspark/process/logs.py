@@ -40,7 +40,8 @@ class LineFormat(logging.Formatter):
 
     def __init__(self, as_json: bool, role: str) -> None:
         super().__init__()
-        self.as_json, self._role = as_json, role
+        self.as_json = as_json
+        self._role = role
 
     def format(self, record: logging.LogRecord) -> str:
         when = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -80,7 +81,8 @@ class Repeats:
             message = f"{record.getMessage()} (repeated {count} time{'s' * (count > 1)})"
             changes = {"msg": message, "args": (), "exc_info": None, "fields": {**_fields(record), "repeats": count}}
             summaries.append(logging.makeLogRecord(vars(record) | changes))
-        self._seen, self._held = Counter(dict.fromkeys(self._held, BURST)), {}
+        self._seen = Counter(dict.fromkeys(self._held, BURST))
+        self._held = {}
         return summaries
 
 
@@ -139,7 +141,8 @@ class Writer(logging.Handler):
 
 def configure(level: str, log_format: str, role: str, access_log: bool = False) -> None:
     """Set up this process's log. `level` holds for dspark; libraries log from warnings on."""
-    root, number = logging.getLogger(), logging.getLevelNamesMapping()[level.upper()]
+    root = logging.getLogger()
+    number = logging.getLevelNamesMapping()[level.upper()]
     writer = _writer() or Writer()
     writer.setFormatter(LineFormat(log_format == "json", role))
     root.addHandler(writer)

@@ -37,7 +37,8 @@ _OF_DRAFTER = ("token_map_hash", "draft_identity", "tap_layers", "tap_dtype", "d
 _SAME_DRAFTER = "give both the same --drafter"
 _SHOWN = REMARK_AFTER
 _WHOLE_FILES = "digest-whole-files:"
-_OTHER_TARGET, _SAME_TARGET = "my target is ", "same target, drafter "
+_OTHER_TARGET = "my target is "
+_SAME_TARGET = "same target, drafter "
 _DEFAULT_TARGETS = {
     "eb8b8eec5eb31c264cf417bac821b2d2a81de32f4689b00de204ef31f0d48b8b": "embedded (SmolLM2-135M-Instruct)",
     "e905a1ee9ef0ddaf67c3520f005b2e19ed40653eea7dc25f08b85ad70172c642": "HuggingFaceTB/SmolLM2-360M-Instruct",
@@ -123,7 +124,8 @@ def _other_target(theirs: str, names: ModelNames) -> str:
 
 
 def _other_drafter(said: str, names: ModelNames) -> str:
-    ours, theirs = names.drafter or "ours", said.removeprefix(_SAME_TARGET)
+    ours = names.drafter or "ours"
+    theirs = said.removeprefix(_SAME_TARGET)
     if said:
         return (
             f"the target is the same, but its drafter is {theirs + ', and ' * bool(theirs)}not {ours}: {_SAME_DRAFTER}"

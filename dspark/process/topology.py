@@ -75,7 +75,8 @@ def _numbers(file: Path) -> list[int]:
 
 def of_windows(records: bytes, allowed: Collection[int]) -> list[Core]:
     """records: see `system.core_records`. An affinity covers one group of 64 CPUs, and counts only if it lacks some."""
-    found, offset = [], 0
+    found = []
+    offset = 0
     while offset < len(records):
         size, kind, mask, group = struct.unpack_from("<4xIxB22xQH", records, offset)
         found.append(Core(tuple(64 * group + bit for bit in range(64) if mask >> bit & 1), 2**kind))

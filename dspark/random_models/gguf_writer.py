@@ -62,7 +62,8 @@ def byte_vocabulary(
 ) -> GgufTokenizer:
     """Byte-level BPE: the 256 bytes, and then more tokens of each type."""
     groups = [(TokenType.NORMAL, sorted(ByteLevel.alphabet())), *more.items()]
-    tokens, types = [text for _, texts in groups for text in texts], [kind for kind, texts in groups for _ in texts]
+    tokens = [text for _, texts in groups for text in texts]
+    types = [kind for kind, texts in groups for _ in texts]
     return GgufTokenizer(tokens, list(merges), list(types), pre, chat, bos, eos)
 
 

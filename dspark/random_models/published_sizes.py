@@ -45,8 +45,10 @@ class Model:
 
 
 def _attention(sizes: Metadata) -> Shapes:
-    hidden, head = sizes["embedding_length"], sizes["attention.key_length"]
-    queries, keys = head * sizes["attention.head_count"], head * sizes["attention.head_count_kv"]
+    hidden = sizes["embedding_length"]
+    head = sizes["attention.key_length"]
+    queries = head * sizes["attention.head_count"]
+    keys = head * sizes["attention.head_count_kv"]
     return {
         "attn_q.weight": (queries, hidden),
         "attn_k.weight": (keys, hidden),
@@ -102,7 +104,8 @@ def _gpt_oss_layer(sizes: Metadata, _number: int) -> Shapes:
 
 def _qwen3_5_layer(sizes: Metadata, number: int) -> Shapes:
     """With the inputs of the delta rule apart, as published files have them: ik_llama.cpp reads no joined ones."""
-    hidden, is_head = sizes["embedding_length"], number == sizes["block_count"] - 1
+    hidden = sizes["embedding_length"]
+    is_head = number == sizes["block_count"] - 1
     shapes = _norms(sizes, "attn_norm", "post_attention_norm")
     if "expert_count" in sizes:
         shapes |= _experts(sizes) | _mlp(sizes, "expert_shared_feed_forward_length", "_shexp")
@@ -119,7 +122,9 @@ def _qwen3_5_layer(sizes: Metadata, number: int) -> Shapes:
 
 
 def _delta_net(sizes: Metadata) -> Shapes:
-    hidden, values, heads = sizes["embedding_length"], sizes["ssm.inner_size"], sizes["ssm.time_step_rank"]
+    hidden = sizes["embedding_length"]
+    values = sizes["ssm.inner_size"]
+    heads = sizes["ssm.time_step_rank"]
     channels = 2 * sizes["ssm.group_count"] * sizes["ssm.state_size"] + values
     return {
         "attn_qkv.weight": (channels, hidden),

@@ -29,8 +29,10 @@ class RandomBlocks:
         if kind == Format.F32:
             yield self._random.standard_normal((len(sizes), columns), np.float32) * sizes[:, None]
             return
-        (pool, deviation), width = _pool(kind), columns // gguf.GGML_QUANT_SIZES[kind][0]
-        start, rows = int(self._random.integers(_POOL)), max(1, _CHUNK // width)
+        pool, deviation = _pool(kind)
+        width = columns // gguf.GGML_QUANT_SIZES[kind][0]
+        start = int(self._random.integers(_POOL))
+        rows = max(1, _CHUNK // width)
         for first in range(0, len(sizes), rows):
             factors = sizes[first : first + rows] / deviation
             blocks = pool.take(np.arange(len(factors) * width) + (start + first * width) % _POOL, 0, mode="wrap")

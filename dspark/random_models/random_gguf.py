@@ -79,7 +79,8 @@ def _has(name: str, parts: tuple[str, ...]) -> bool:
 
 def _finer(names: list[str]) -> list[str]:
     """The first and the last eighth of the layers, and every third between them."""
-    first, last = len(names) // 8, 7 * len(names) // 8
+    first = len(names) // 8
+    last = 7 * len(names) // 8
     return names[:first] + names[first + 2 : last : 3] + names[last:]
 
 
@@ -88,11 +89,13 @@ def write(file: Path, model: Model, mix: str, log: Callable[[str], None], *, hol
 
     hollow: with holes in place of the matrices.
     """
-    kinds, shapes = formats(model, mix), model.shapes()
+    kinds = formats(model, mix)
+    shapes = model.shapes()
     sizes = {name: stored_bytes(kinds[name], shape) for name, shape in shapes.items()}
     if file.suffix != ".gguf" or file.exists():
         raise UserError(f"--output {file}: name a .gguf file that does not exist yet")
-    total, part = sum(sizes.values()), file.with_name(f"{file.name}.{os.getpid()}.part")
+    total = sum(sizes.values())
+    part = file.with_name(f"{file.name}.{os.getpid()}.part")
     try:
         if (free := shutil.disk_usage(file.parent).free) < total and not hollow:
             raise UserError(f"the model takes {total / 1e9:.1f} GB, and {file.parent} has {free / 1e9:.1f} free")

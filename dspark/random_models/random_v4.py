@@ -83,7 +83,8 @@ def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]
     """Into a new or empty directory, in five shards as published. Raises UserError, and then leaves no file behind."""
     table = tensors.table(config.from_json(fields, STAGES))
     prefixes = [tensors.EMBEDDING, tensors.HEAD, *(f"mtp.{stage}." for stage in range(STAGES))]
-    needed, random = sum(size_in_file(name, entry) for name, entry in table.items()), np.random.default_rng(0)
+    needed = sum(size_in_file(name, entry) for name, entry in table.items())
+    random = np.random.default_rng(0)
     shards = [f"model-{number:05}-of-{len(prefixes):05}.safetensors" for number in range(1, len(prefixes) + 1)]
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise UserError(f"{directory} holds no checkpoint, and is not empty: name a new or empty directory")
@@ -122,7 +123,8 @@ def _random_tensors(name: str, entry: tensors.Entry, random: np.random.Generator
     (dtype, shape), *scales = tensors.in_file(name, entry).values()
     size = 1 / math.sqrt(entry.shape[1]) if len(entry.shape) == 2 else 0.01
     pool = _codes(entry.format) if scales else _floats(entry.format, size, 1.0 if "norm" in name else 0.0)
-    start, count = random.integers(_POOL), math.prod(shape)
+    start = random.integers(_POOL)
+    count = math.prod(shape)
     data = pool[start : start + count]
     if len(data) < count:
         data = np.resize(pool[start : start + _POOL], count)

@@ -47,7 +47,8 @@ LIKE_QWEN_3_5 = replace(
 
 def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
     """For `TargetModel`. Experts with biases are in MXFP4, as gpt-oss's are."""
-    random, weights = torch.Generator().manual_seed(0), {}
+    random = torch.Generator().manual_seed(0)
+    weights = {}
     for name, shape in target_shapes(config).items():
         if ".experts." in name and len(shape) == 2 and config.experts and config.experts.biases:
             blocks = torch.randint(256, (shape[0], shape[1] // 32, 17), generator=random, dtype=torch.uint8)

@@ -12,10 +12,16 @@ from gguf import TokenType
 
 from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
 
-HIDDEN, HEADS, KV_HEADS, WIDTH, LAYERS, WINDOW = 64, 2, 1, 96, 4, 8
+HIDDEN = 64
+HEADS = 2
+KV_HEADS = 1
+WIDTH = 96
+LAYERS = 4
+WINDOW = 8
 ARCHITECTURES = ("gemma2", "lfm2", "mamba")
 """A sliding window without taps; convolutions beside attention, with snapshots and taps; and a state alone."""
-CONTROL, USER_DEFINED = ("<|im_start|>", "<|im_end|>"), ("<think>", "</think>")
+CONTROL = ("<|im_start|>", "<|im_end|>")
+USER_DEFINED = ("<think>", "</think>")
 MERGES = ("t h", "th e", "Ġ the", "i n", "in k")
 TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
@@ -42,7 +48,8 @@ def write_gguf(
     noise: is added to the weights of that seed, which makes a draft model. change: gets the writer and the tensors.
     """
     shapes, numbers = _LAYOUTS[architecture]()
-    own, other = np.random.default_rng(seed), np.random.default_rng([seed, 1])
+    own = np.random.default_rng(seed)
+    other = np.random.default_rng([seed, 1])
     tensors: dict[str, Any] = {}
     for name, shape in shapes.items():
         values = own.standard_normal(shape) + noise * other.standard_normal(shape)
@@ -55,7 +62,8 @@ def write_gguf(
         tensors[name] = values.astype(np.float32)
     sizes = {"context_length": 4096, "embedding_length": HIDDEN, "block_count": LAYERS, **numbers}
     sizes["attention.layer_norm_rms_epsilon"] = 1e-5
-    merged, start = [merge.replace(" ", "") for merge in MERGES], 256 + len(MERGES)
+    merged = [merge.replace(" ", "") for merge in MERGES]
+    start = 256 + len(MERGES)
     more = {TokenType.NORMAL: merged, TokenType.CONTROL: list(CONTROL), TokenType.USER_DEFINED: list(USER_DEFINED)}
     vocabulary = byte_vocabulary(more, MERGES, pre, start, start + 1, TEMPLATE)
     most = -(-len(tensors) // parts) if parts > 1 else 0
@@ -117,7 +125,9 @@ def _lfm2() -> tuple[Shapes, dict[str, Any]]:
 
 
 def _mamba() -> tuple[Shapes, dict[str, Any]]:
-    inner, state, rank = 2 * HIDDEN, 16, 8
+    inner = 2 * HIDDEN
+    state = 16
+    rank = 8
     layer: Shapes = {
         "ssm_in.weight": (2 * inner, HIDDEN),
         "ssm_conv1d.weight": (inner, 4),

@@ -94,13 +94,15 @@ def text_config(*, experts: bool = False, **changes: Any) -> dict[str, Any]:
         "eos_token_id": 256,
         **changes,
     }
-    every, layers = config["full_attention_interval"], range(config["num_hidden_layers"])
+    every = config["full_attention_interval"]
+    layers = range(config["num_hidden_layers"])
     return {"layer_types": ["linear_attention" if (n + 1) % every else "full_attention" for n in layers], **config}
 
 
 def tensors(config: Mapping[str, Any], *, mtp: bool = True, seed: int = 0) -> dict[str, np.ndarray]:
     """In fp32, by their names inside the multimodal wrapper. The target's are the same with and without the head."""
-    d, text = config["hidden_size"], "model.language_model"
+    d = config["hidden_size"]
+    text = "model.language_model"
     shapes: Shapes = {f"{text}.embed_tokens.weight": (config["vocab_size"], d), f"{text}.norm.weight": (d,)}
     if not config["tie_word_embeddings"]:
         shapes["lm_head.weight"] = (config["vocab_size"], d)
@@ -125,15 +127,19 @@ def _values(name: str, shape: tuple[int, ...], random: np.random.Generator) -> n
 
 
 def _attention(config: Mapping[str, Any]) -> Shapes:
-    d, size = config["hidden_size"], config["head_dim"]
-    queries, keys = size * config["num_attention_heads"], size * config["num_key_value_heads"]
+    d = config["hidden_size"]
+    size = config["head_dim"]
+    queries = size * config["num_attention_heads"]
+    keys = size * config["num_key_value_heads"]
     shapes: Shapes = {"q_proj": (2 * queries, d), "k_proj": (keys, d), "v_proj": (keys, d), "o_proj": (d, queries)}
     shapes |= {"q_norm": (size,), "k_norm": (size,)}
     return {f"self_attn.{name}.weight": shape for name, shape in shapes.items()}
 
 
 def _delta_net(config: Mapping[str, Any]) -> Shapes:
-    d, heads, size = config["hidden_size"], config["linear_num_value_heads"], config["linear_value_head_dim"]
+    d = config["hidden_size"]
+    heads = config["linear_num_value_heads"]
+    size = config["linear_value_head_dim"]
     channels = 2 * config["linear_num_key_heads"] * config["linear_key_head_dim"] + heads * size
     shapes: Shapes = {
         "in_proj_qkv.weight": (channels, d),
@@ -160,7 +166,8 @@ def _layer(config: Mapping[str, Any], mixer: Shapes, *, fused: bool) -> Shapes:
     shapes = mixer | {"input_layernorm.weight": (d,), "post_attention_layernorm.weight": (d,)}
     if "num_experts" not in config:
         return shapes | mlp("mlp", config["intermediate_size"])
-    count, width = config["num_experts"], config["moe_intermediate_size"]
+    count = config["num_experts"]
+    width = config["moe_intermediate_size"]
     shapes |= mlp("mlp.shared_expert", config["shared_expert_intermediate_size"])
     shapes |= {"mlp.gate.weight": (count, d), "mlp.shared_expert_gate.weight": (1, d)}
     if fused:
@@ -172,7 +179,8 @@ def write(
     directory: Path, *, experts: bool = False, mtp: bool = True, wrapped: bool = True, seed: int = 0, **changes: Any
 ) -> Path:
     """A target directory with weights in bf16. changes: fields of `text_config`."""
-    config, name = text_config(experts=experts, **changes), "Qwen3_5Moe" if experts else "Qwen3_5"
+    config = text_config(experts=experts, **changes)
+    name = "Qwen3_5Moe" if experts else "Qwen3_5"
     weights = tensors(config, mtp=mtp, seed=seed)
     if wrapped:
         weights["model.visual.pos_embed.weight"] = np.ones((4, 16), np.float32)

@@ -133,7 +133,8 @@ def write_packable_target(directory: Path) -> Path:
 def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
     """A draft model that is often right: the target with noise on every weight."""
     shutil.copytree(target, directory)
-    weights, noise = load_file(target / "model.safetensors"), torch.Generator().manual_seed(seed)
+    weights = load_file(target / "model.safetensors")
+    noise = torch.Generator().manual_seed(seed)
     noisy = {name: w + 0.15 * w.std() * torch.randn(w.shape, generator=noise) for name, w in weights.items()}
     save_file(noisy, str(directory / "model.safetensors"), metadata={"format": "pt"})
     return directory
@@ -142,8 +143,10 @@ def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
 def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
     """A sibling with another tokenizer: its bytes have other ids, and some pairs of them are one token."""
     write_sibling(directory, target, seed)
-    weights, letters = load_file(directory / "model.safetensors"), sorted(pre_tokenizers.ByteLevel.alphabet())
-    embedding, head = weights["model.embed_tokens.weight"], weights["lm_head.weight"]
+    weights = load_file(directory / "model.safetensors")
+    letters = sorted(pre_tokenizers.ByteLevel.alphabet())
+    embedding = weights["model.embed_tokens.weight"]
+    head = weights["lm_head.weight"]
     firsts = range(LETTERS[0], LETTERS[0] + len(head) - len(letters) - len(SPECIALS))
     pairs = [(first, int((head[:_PRINTABLE] @ embedding[first]).argmax())) for first in firsts]
     # A token is predicted as the first of the target's that it spells, and read as the last.

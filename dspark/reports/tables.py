@@ -34,7 +34,8 @@ def as_html(rows: Rows) -> str:
 
 def html_page(title: str, opening: str, sections: Sequence[tuple[str, str]]) -> str:
     """A page that needs no other file. The opening, and what follows each section's heading, are HTML."""
-    title, body = html.escape(title), "".join(f"<h2>{html.escape(heading)}</h2>{part}" for heading, part in sections)
+    title = html.escape(title)
+    body = "".join(f"<h2>{html.escape(heading)}</h2>{part}" for heading, part in sections)
     return (
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title><style>{_STYLE}</style>'
         f"<h1>{title}</h1>{opening}{body}</html>\n"

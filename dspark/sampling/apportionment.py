@@ -76,7 +76,8 @@ def allocate_rows(weights: Float64s, mass: int = MASS) -> Int64s:
 
 def _allocate_rows(weights: Float64s, mass: int) -> Int64s:
     scaled = weights * mass
-    lowest, highest = scaled.min(axis=1, initial=0), scaled.max(axis=1, initial=0)
+    lowest = scaled.min(axis=1, initial=0)
+    highest = scaled.max(axis=1, initial=0)
     fine = (lowest >= 0) & (highest > 0) & (highest <= mass + 1)
     if not fine.all():
         _refuse_weights(weights[fine.argmin()])

@@ -70,7 +70,9 @@ class Branch:
 
     def keeps(self, u64: int) -> bool:
         """Whether one number keeps this prefix, given that no longer one was kept."""
-        n, total, coin = self.grid.total, self.grid.total**2, self.grid.coin
+        n = self.grid.total
+        total = self.grid.total**2
+        coin = self.grid.coin
         if u64 * n >= self.weight * coin:
             return False  # the chance is at most w / N: no need for the sum
         stays = self.weight * n - self._going_on
@@ -104,7 +106,8 @@ class Branch:
         # Outside the support masses are w a: there the cumulative tickets serve, less what supported ids below gave.
         behind = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
         cumulative = np.add.reduceat(self.tickets, np.concatenate(([0], behind))).cumsum()
-        given, entries = [0, *accumulate(self._shares)], range(len(self.row))
+        given = [0, *accumulate(self._shares)]
+        entries = range(len(self.row))
         passed = bisect_right(entries, chosen, key=lambda i: self.weight * int(cumulative[i]) - given[i + 1])
         return first_above(self.tickets, (chosen + given[passed]) // self.weight)
 
@@ -153,7 +156,9 @@ def verify_block(
     """
     if len(rows) != len(tokens):
         raise ValueError(f"{len(rows)} rows for {len(tokens)} drafted tokens; each token needs its own row")
-    depth, branches, weight = len(rows), [], grid.total
+    depth = len(rows)
+    branches = []
+    weight = grid.total
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
         branches.append(branch(weight, tickets_at(index), row, grid))
         weight = branches[-1].extended(token)

@@ -18,8 +18,10 @@ class ChainDraws:
 
     def __init__(self, draft_ids: Int32s, deepest: int) -> None:
         size = len(draft_ids)
-        self._deepest, self._widest = deepest, widest_sparse_row(size)
-        self._ids, self._scratch = np.array(draft_ids, np.int32), np.empty((3, size), np.uint64)
+        self._deepest = deepest
+        self._widest = widest_sparse_row(size)
+        self._ids = np.array(draft_ids, np.int32)
+        self._scratch = np.empty((3, size), np.uint64)
         self._numbers = [(ctypes.c_int64 * (deepest + 1))() for _ in range(3)]
         addresses = address_of(self._ids), address_of(self._scratch), *map(ctypes.addressof, self._numbers)
         self._sampler = pack("5Pq", *addresses, size)
@@ -31,11 +33,14 @@ class ChainDraws:
 
         outlook: the address of an `Outlook`. shape: depth and support. inputs: `Keys.inputs` of the first draft.
         """
-        library, (depth, support), (chain, entries, confidences) = native.choice().library, shape, self._numbers
+        library = native.choice().library
+        depth, support = shape
+        chain, entries, confidences = self._numbers
         if library is None or not (0 < support <= self._widest and depth <= self._deepest and temperature > 0):
             return None
         # Fresh memory: the rows of all requests are held until their replies are written.
-        ids, counts = np.empty(shape, np.int32), np.empty(shape, np.int64)
+        ids = np.empty(shape, np.int32)
+        counts = np.empty(shape, np.int64)
         chain[0] = anchor
         refused = library.dspark_chain(
             self._sampler,

@@ -54,7 +54,8 @@ class Group(Protocol):
 class Alone:
     """The group of a rank that holds whole rows."""
 
-    rank, size = 0, 1
+    rank = 0
+    size = 1
 
     def all_gather(self, values: Numbers) -> Numbers:
         return values[np.newaxis]

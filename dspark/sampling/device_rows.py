@@ -78,7 +78,9 @@ def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
 
     The lengths are data, so all rows go through the tree of the longest. What a row's own tree lacks adds zeros.
     """
-    starts, lengths, longest = torch.zeros_like(lengths)[:, None], lengths[:, None], weights.shape[1]
+    starts = torch.zeros_like(lengths)[:, None]
+    lengths = lengths[:, None]
+    longest = weights.shape[1]
     while longest > _LEAF:
         left = torch.where(lengths > _LEAF, lengths // (2 * _LANES) * _LANES, lengths)
         starts = torch.stack([starts, starts + left], dim=2).flatten(1)
@@ -91,7 +93,8 @@ def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
         places = torch.where(steps < count[..., None], first[..., None] + steps, weights.shape[1])
         return padded.gather(1, places.flatten(1)).view_as(places)
 
-    rest, groups = lengths % _LANES, min(_LEAF, weights.shape[1] + _LANES - 1) // _LANES
+    rest = lengths % _LANES
+    groups = min(_LEAF, weights.shape[1] + _LANES - 1) // _LANES
     in_lanes = lengths - rest
     total, *later = taken(starts, in_lanes, groups * _LANES).view(*starts.shape, groups, _LANES).unbind(2)
     total = _halving_sum(sum(later, total))[..., 0]

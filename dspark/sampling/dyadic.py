@@ -112,7 +112,8 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
     counts = allocate(softmax64(logits[chosen], temperature))
     kept = counts > 0
     if not kept.all():
-        chosen, counts = chosen[kept], counts[kept]
+        chosen = chosen[kept]
+        counts = counts[kept]
     return Row(chosen.astype(np.int32) if ids is None else ids[chosen], counts)
 
 

@@ -52,7 +52,8 @@ class Vocabulary:
     bos_token_id = None
 
     def __init__(self, pieces: Sequence[bytes], eos: int) -> None:
-        self.pieces, self.eos_token_id = pieces, eos
+        self.pieces = pieces
+        self.eos_token_id = eos
         self.special_token_ids = [i for i, piece in enumerate(pieces) if not piece]
         self.tokens = [piece or b"<special_%d>" % i for i, piece in enumerate(pieces)]
         self._byte_ids = {piece[0]: i for i, piece in enumerate(pieces) if len(piece) == 1}
@@ -87,7 +88,8 @@ class GrammarTrial:
     def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
         """As the function of this name. Raises ValueError also for a source that cannot be compiled."""
         seconds = CPU_SECONDS * shares(schemas)
-        question, child = json.dumps([kind, source, list(map(astuple, schemas)), seconds]) + "\n", self._child
+        question = json.dumps([kind, source, list(map(astuple, schemas)), seconds]) + "\n"
+        child = self._child
         if child is None or child.poll() is not None:
             # The child must find these very packages, however the server found them.
             own = (Path(__file__).parents[2], Path(dspark_proto.__file__).parents[1])

@@ -49,7 +49,8 @@ class GrammarCompiler:
             raise GrammarError("this model has no token that ends a text: set eos_token_id in its config.json")
         self._ends = frozenset(tokenizer.eos_ids)
         vocabulary = _TargetVocabulary(tokenizer, vocab)
-        self._tokenizer, self._trial = LLTokenizer(TokenizerWrapper(vocabulary)), GrammarTrial(vocabulary)
+        self._tokenizer = LLTokenizer(TokenizerWrapper(vocabulary))
+        self._trial = GrammarTrial(vocabulary)
         self._results: dict[GrammarSpec, _First | str] = {}  # or why it was refused; least recently used first
         self._lock = threading.Lock()
 
@@ -112,7 +113,8 @@ def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]
 def _short(message: str) -> str:
     """llguidance's message in one line. It may quote the whole source, and gives the reason before or behind that."""
     message = message.replace("<non-verbose/>", "").replace("NoExtensionBias", "no text matches it")
-    line, half = " ".join(message.split()), _LONGEST_MESSAGE // 2
+    line = " ".join(message.split())
+    half = _LONGEST_MESSAGE // 2
     return line if len(line) <= _LONGEST_MESSAGE else f"{line[:half]} ... {line[-half:]}"
 
 
@@ -142,9 +144,12 @@ class _First:
     def __init__(
         self, matcher: LLMatcher, tokenizer: LLTokenizer, ends: frozenset[int], unenforced: tuple[str, ...]
     ) -> None:
-        self.matcher, self.ends, self.unenforced = matcher, ends, unenforced
+        self.matcher = matcher
+        self.ends = ends
+        self.unenforced = unenforced
         self.time = MaskTime()
-        self._eos, self._end_ids = tokenizer.eos_token, list(ends)
+        self._eos = tokenizer.eos_token
+        self._end_ids = list(ends)
         self.only_ends = np.zeros(tokenizer.vocab_size, np.bool_)
         self.only_ends[self._end_ids] = True
         self._mask = self.mask_of(matcher)
@@ -195,7 +200,8 @@ class _Cursor:
 
     def __init__(self, first: _First) -> None:
         self.first = first
-        self._matcher, self._at = first.matcher.deep_copy(), _NO_TOKENS
+        self._matcher = first.matcher.deep_copy()
+        self._at = _NO_TOKENS
 
     def mask_at(self, path: _Path) -> Mask:
         back, tokens = _way(self._at, path)
@@ -212,10 +218,12 @@ class _Cursor:
 
 def _way(start: _Path, end: _Path) -> tuple[int, list[int]]:
     """From one path to another: how many tokens to take back, and which to add."""
-    back, tokens = 0, []
+    back = 0
+    tokens = []
     while start is not end:
         if start.length > end.length:
-            start, back = start.before or _NO_TOKENS, back + 1
+            start = start.before or _NO_TOKENS
+            back = back + 1
         else:
             tokens.append(end.token)
             end = end.before or _NO_TOKENS
@@ -228,7 +236,8 @@ class _State:
     __slots__ = ("_cursor", "_following", "_job", "_mask", "_path")
 
     def __init__(self, cursor: _Cursor, path: _Path, mask: Mask | None = None) -> None:
-        self._cursor, self._path = cursor, path
+        self._cursor = cursor
+        self._path = path
         self._mask: Mask | str | None = mask
         self._following: dict[int, _State] = {}
         self._job: Future[Mask] | None = None
@@ -256,7 +265,8 @@ class _State:
         """Get the mask, or the reason why there is none: to reach a limit is the most that a mask can cost."""
         if self._mask is not None:
             return
-        job, self._job = self._job, None
+        job = self._job
+        self._job = None
         try:
             # Who asks without waiting for `prepare` does not wait behind the masks of others.
             self._mask = self._cursor.first.time.now(self._compute) if job is None or job.cancel() else job.result()
@@ -268,7 +278,8 @@ class _State:
 
     def after(self, token: int) -> Grammar:
         if token not in self._following:
-            path, first = self._path, self._cursor.first
+            path = self._path
+            first = self._cursor.first
             if not self.allowed()[token]:
                 raise GrammarError(f"token {token} is not allowed after {path.length} tokens")
             mask = first.only_ends if token in first.ends else None

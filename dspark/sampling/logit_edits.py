@@ -167,7 +167,8 @@ class EditState:
         return not (self.plan.bias_ids.size or self.counts.ids.size)
 
     def bans(self, token: int) -> bool:
-        forbidden, grammar = self.plan.forbidden, self.grammar
+        forbidden = self.plan.forbidden
+        grammar = self.grammar
         outside = grammar is not None and not grammar.allowed()[token]
         return outside or (forbidden is not None and bool(forbidden[token])) or token in self._banned()
 
@@ -211,7 +212,8 @@ class EditState:
         return row
 
     def _penalised(self, logits: Float32s) -> Float64s:
-        edits, generated = self.plan.edits, self.counts.generated
+        edits = self.plan.edits
+        generated = self.counts.generated
         values = logits.astype(np.float64)
         penalty = edits.repetition_penalty
         if penalty != 1:
@@ -221,7 +223,8 @@ class EditState:
 
     def _banned(self) -> Iterator[int]:
         """Ids banned at this position by min_tokens and bad_words."""
-        edits, known = self.plan.edits, len(self.recent)
+        edits = self.plan.edits
+        known = len(self.recent)
         if self.generated < edits.min_tokens:
             yield from edits.ending_ids
         for length in self.plan.lengths:

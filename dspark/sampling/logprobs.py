@@ -36,7 +36,8 @@ class LogprobReader:
 
     def read(self, logits: Float32s, token: int, top: int) -> TokenLogprob:
         """The logprob of `token`, and of the `top` likeliest tokens. Raises LogitsError."""
-        peak, own = float(logits.max()), logits.item(token)
+        peak = float(logits.max())
+        own = logits.item(token)
         if not math.isfinite(peak):
             raise LogitsError("the target's logits are not finite")
         weights = np.subtract(logits, peak, out=self._weights)

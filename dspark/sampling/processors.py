@@ -233,7 +233,8 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     exponentiate(weights)
     wanted = top_p * weights.sum()
     heavy = heavy_tokens(weights, top_p, logits.size)
-    logits, weights = logits.take(heavy), weights[heavy]
+    logits = logits.take(heavy)
+    weights = weights[heavy]
     depths = logits * -_BUCKETS_PER_NAT
     buckets = np.minimum(depths, _LAST_BUCKET, out=depths).astype(np.intp)
     reached = np.bincount(buckets, weights=weights).cumsum()

@@ -101,15 +101,18 @@ class StepCurve:
             return self._seconds[-1] * rows / self._rows[-1]
         if place == 0 or self._rows[place] == rows:
             return self._seconds[place]
-        left, right = self._rows[place - 1], self._rows[place]
-        below, above = self._seconds[place - 1], self._seconds[place]
+        left = self._rows[place - 1]
+        right = self._rows[place]
+        below = self._seconds[place - 1]
+        above = self._seconds[place]
         return below + (above - below) * (rows - left) / (right - left)
 
     def plus(self, each_step: Number, each_row: Number) -> StepCurve:
         """This curve with more seconds, none of them negative, for each step and for each of its rows."""
         longer = StepCurve.__new__(StepCurve)
         longer._seconds = [s + each_step + each_row * rows for rows, s in zip(self._rows, self._seconds, strict=True)]
-        longer._rows, longer._speeds = self._rows, {}
+        longer._rows = self._rows
+        longer._speeds = {}
         return longer
 
     def steps_per_second(self, rows: int) -> Number:
@@ -151,14 +154,16 @@ class EarlyStop:
     curve: StepCurve
 
     def admits(self, visible: Visible) -> bool:
-        tokens, rows = visible.load.requests + visible.expected, visible.load.rows + visible.admitted
+        tokens = visible.load.requests + visible.expected
+        rows = visible.load.rows + visible.admitted
         now = tokens * self.curve.steps_per_second(rows)
         then = (tokens + visible.survival) * self.curve.steps_per_second(rows + 1)
         return then > now
 
     def depth(self, confidences: Iterable[Number], load: Load) -> int:
         """``admit`` for a single request, whose candidates need no sorting. The target waits for this."""
-        speed, depth = self.curve.steps_per_second, 0
+        speed = self.curve.steps_per_second
+        depth = 0
         survival: Number = 1
         tokens: Number = load.requests
         now = tokens * speed(load.rows)
@@ -170,7 +175,8 @@ class EarlyStop:
             then = tokens * speed(load.rows + depth + 1)
             if not then > now:
                 break
-            now, depth = then, depth + 1
+            now = then
+            depth = depth + 1
         return depth
 
 
@@ -205,7 +211,8 @@ def admit(
         if not rule.admits(Visible(request, position, seen, survival, past, load, admitted, expected)):
             continue
         depths[request] = position
-        admitted, expected = admitted + 1, expected + survival
+        admitted = admitted + 1
+        expected = expected + survival
         if position < len(confidences[request]):
             heapq.heappush(frontier, _candidate(confidences, request, position, survival))
     return depths
@@ -250,10 +257,14 @@ def best_budget(
     """
     ranked = sorted((-share, position) for request in survivals for position, share in enumerate(request, start=1))
     tokens: Number = load.requests
-    best, deepest, fastest = 0, 0, tokens / curve.seconds(load.rows)
+    best = 0
+    deepest = 0
+    fastest = tokens / curve.seconds(load.rows)
     for budget, (negative, position) in enumerate(ranked, start=1):
-        tokens, deepest = tokens - negative, max(deepest, position)
+        tokens = tokens - negative
+        deepest = max(deepest, position)
         speed = tokens / (curve.seconds(load.rows + budget) + draft_seconds + each_position * (deepest - 1))
         if speed > fastest:
-            best, fastest = budget, speed
+            best = budget
+            fastest = speed
     return best

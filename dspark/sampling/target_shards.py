@@ -218,7 +218,8 @@ def _nucleus(group: Group, logits: Float64s, top_p: float, vocab: int) -> Indice
     exponentiate(weights)
     wanted = top_p * split_sum(group, weights)
     heavy = heavy_tokens(weights, top_p, vocab)
-    logits, weights = logits[heavy], weights[heavy]
+    logits = logits[heavy]
+    weights = weights[heavy]
     buckets = np.minimum(logits * -_BUCKETS_PER_NAT, _LAST_BUCKET).astype(np.intp)
     reached = _bucket_masses(group, buckets, weights).cumsum()
     # Beyond the last bucket where rounding keeps the sum of the buckets below a top_p near 1: all survive then.
@@ -252,7 +253,8 @@ def _shortest_prefix(group: Group, logits: Float64s, weights: Float64s, wanted: 
     padded[:, : logits.size] = logits, weights
     gathered = group.all_gather(padded)
     used = np.arange(padded.shape[1]) < sizes[:, None]
-    all_logits, all_weights = gathered[:, 0][used], gathered[:, 1][used]
+    all_logits = gathered[:, 0][used]
+    all_weights = gathered[:, 1][used]
     ranked = np.argsort(-all_logits, kind="stable")
     needed = int(all_weights[ranked].cumsum().searchsorted(wanted)) + 1
     places = ranked[:needed] - int(sizes[: group.rank].sum())
@@ -329,7 +331,8 @@ def verify_block(
     grid: Grid = STANDARD,
 ) -> Verdict:
     """``block_verification.verify_block`` over all shards; arguments and errors as in ``verify_ratio``."""
-    branch, bonus = partial(_SplitBranch, group=group, shards=shards), partial(pick, group, shards)
+    branch = partial(_SplitBranch, group=group, shards=shards)
+    bonus = partial(pick, group, shards)
     return block_verification.verify_block(tickets_at, rows, tokens, anchor_position, keys, grid, branch, bonus)
 
 

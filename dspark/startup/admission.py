@@ -20,7 +20,8 @@ _SMALLER = (("dtype", "bf16"), ("quantization", "int8"), ("quantization", "int4"
 
 def admit(target: Described, memory: Memory) -> None:
     """memory: all that there is. Raises ModelConfigError."""
-    engine, options = target.engine, target.engine.options
+    engine = target.engine
+    options = target.engine.options
     own = engine.footprint()
     room = memory.gpu if own.on_gpu else memory.host
     if own.offload:  # what does not fit there stays with the host

@@ -102,7 +102,8 @@ def steady_round(setup: Setup) -> Round:
 
 
 def _round_at(setup: Setup, period_ms: float) -> Round:
-    workers, of_group = min(setup.reachable_workers, setup.drafted), setup.drafted / setup.groups
+    workers = min(setup.reachable_workers, setup.drafted)
+    of_group = setup.drafted / setup.groups
     asked = min(workers, max(1.0, of_group), MOST_WORKERS_OF_A_GROUP)
     own = max(1.0, of_group / asked)
     others = max(0.0, setup.drafted / workers - own)
@@ -128,7 +129,8 @@ def tok_s(setup: Setup) -> float:
 
 def plan(setup: Setup) -> dict[str, float | None]:
     """What to expect, and the limits beyond which the target alone is faster (None: it is at any value)."""
-    round_, rate = steady_round(setup), tok_s(setup)
+    round_ = steady_round(setup)
+    rate = tok_s(setup)
     alone = 1000 * setup.sessions / setup.pass_ms(0)
     up, down = (1000 * size * setup.drafted / round_.ms for size in setup.round_bytes)
     wanted = ENOUGH * tok_s(replace(setup, workers=setup.sessions))

@@ -99,7 +99,10 @@ def find_pair(
     has_workers: the user has started a drafter somewhere, so there is no falling back to copies or to no drafts.
     None: the caller starts the workers that it needs. local: how many, if it can run one in its own process too.
     """
-    target_name, engine, outline, deepest = target.located.name, target.engine, target.outline, _deepest(target.engine)
+    target_name = target.located.name
+    engine = target.engine
+    outline = target.outline
+    deepest = _deepest(target.engine)
     if wanted.enabled and deepest < (wanted.num_speculative_tokens or 1):
         say(f"a round has at most {deepest} drafts, since the engine {engine.name} can take back no more")
     if not deepest:

@@ -166,7 +166,8 @@ class _Models:
 
     def limits(self, load: Load) -> tuple[_Limit, _Limit]:
         """The rest is for activations and other programs."""
-        (host, gpu), own = self.uses(load), self.own
+        host, gpu = self.uses(load)
+        own = self.own
         left = max(self.memory.host - host.weights, 0)
         # A cache that does not grow takes all its memory at once, from a host that has other uses.
         of_host = _Limit(left / (2 if own.on_gpu or own.cache_grows else 4), max(left / 2, left - MARGIN))
@@ -235,7 +236,8 @@ def _longest(own: int, wishes: Wishes) -> Context:
 
 def _for_one_request(stated: _Models) -> tuple[_Models, Context, Load]:
     """The layers and the context. Where the GPUs cannot hold all layers in any case, they leave room for `WANTED`."""
-    wishes, context = stated.wishes, _longest(stated.own.max_context, stated.wishes)
+    wishes = stated.wishes
+    context = _longest(stated.own.max_context, stated.wishes)
     # Each is at most a quarter above the one before, and a little more or less free memory mostly changes nothing.
     steps = [size for power in range(32) for n in range(4, 8) if LEAST <= (size := n << power) < context.tokens]
     sizes = [*steps * (not wishes.context), context.tokens]

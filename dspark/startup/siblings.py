@@ -85,7 +85,8 @@ LEAST_WEIGHTS = 1.2e9
 
 def small_models(target: TargetOutline) -> list[Sibling]:
     """Those that pay for a target, the best first."""
-    sibling, pays = sibling_of(target), 12 * target.config.hidden_size**2 * target.config.layers >= LEAST_WEIGHTS
+    sibling = sibling_of(target)
+    pays = 12 * target.config.hidden_size**2 * target.config.layers >= LEAST_WEIGHTS
     return [model for model in dict.fromkeys((sibling, STRANGER if pays else None)) if model]
 
 

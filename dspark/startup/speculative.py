@@ -38,7 +38,9 @@ SHIPPED = {
 """The drafters that ship, by the `model_mark` of their target."""
 
 # Acceptance per width is measured by `dspark bench acceptance`: at low temperatures 32 entries hold nearly all of it.
-USUAL_SUPPORT, WIDE_SUPPORT, WIDE_TEMPERATURE = 32, 256, 0.85
+USUAL_SUPPORT = 32
+WIDE_SUPPORT = 256
+WIDE_TEMPERATURE = 0.85
 DENSE = int(SupportPolicy.DENSE)
 
 NGRAM, SUFFIX = COPY_METHODS = ("ngram", "suffix")
@@ -182,7 +184,8 @@ def copy_settings(speculative: SpeculativeConfig, beside_drafter: bool) -> CopyS
     """None when speculation is off. beside_drafter: whether the own text may take rounds from a drafter in a worker."""
     if not speculative.enabled:
         return None
-    usual, tree_depth = CopySettings(), speculative.suffix_decoding_max_tree_depth
+    usual = CopySettings()
+    tree_depth = speculative.suffix_decoding_max_tree_depth
     longest = speculative.prompt_lookup_max or tree_depth or usual.longest
     least = speculative.suffix_decoding_min_token_prob
     return CopySettings(

@@ -48,12 +48,15 @@ def _divide(own: Footprint, offload: Offload, host: float, load: Load) -> list[i
     # The embedding stays, also where the head is a copy of it.
     host -= scores + max(own.weight_bytes - offload.parts[-1].weight_bytes, offload.parts[1].weight_bytes)
     lent = sum(max(gpu.free - MARGIN - scores, 0) for gpu in offload.gpus if gpu.kind == RAM)
-    counts, given = list[int](), 0
+    counts = list[int]()
+    given = 0
     for gpu in reversed(offload.gpus):
-        room, costs = max(gpu.free - MARGIN - scores, 0), [total - sums[given] for total in sums[given:]]
+        room = max(gpu.free - MARGIN - scores, 0)
+        costs = [total - sums[given] for total in sums[given:]]
         count = _most(costs, min(room, host) if gpu.shares_memory else room)
         if gpu.kind == RAM and room:
-            share, lent = costs[-1] * room / (lent + max(host, 0)), lent - room
+            share = costs[-1] * room / (lent + max(host, 0))
+            lent = lent - room
             count = min(count, _most(costs, share) + 1)
         host -= costs[count] * gpu.shares_memory
         counts.insert(0, count)

@@ -63,7 +63,9 @@ def fit(
     """
     if free is None:
         admit(pair.target, memories)
-    own, described, drafter = pair.engine.footprint(), pair.engine.description, pair.drafter
+    own = pair.engine.footprint()
+    described = pair.engine.description
+    drafter = pair.drafter
     # Workers and taps are not split: the one rank beside them must have room for all of them.
     drafters = [drafter.config.footprint(workers)] * count * memories if drafter and workers and count else []
     caches = wishes.caches_prefixes and described.copies_prefixes

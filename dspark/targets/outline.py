@@ -35,7 +35,8 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import stored_tokenizer
 from dspark.targets.source import EMBEDDED, GgufSource, locate
 
-_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
+_EMBEDDING = "model.embed_tokens.weight"
+_HEAD = "lm_head.weight"
 _TENSORS = {
     _EMBEDDING: "embed_tokens|tok_embeddings|wte|word_embeddings|embed_in|embeddings?|embed",
     _HEAD: "lm_head|embed_out|output_layer|output|head",
@@ -83,8 +84,12 @@ class SourceOutline:
         awaited: Located | None = None,
     ) -> None:
         self.awaited = None if awaited is None or awaited.is_whole else awaited
-        self.name, self.digest_whole_files, self.config = source.name, source.digest_whole_files, config
-        self.path, self._source, self._parts = source.path, source, parts
+        self.name = source.name
+        self.digest_whole_files = source.digest_whole_files
+        self.config = config
+        self.path = source.path
+        self._source = source
+        self._parts = parts
         self._tokenizer: ChatTokenizer | None = None
 
     @property

@@ -87,7 +87,8 @@ class DirectorySource:
 
     def _raw(self) -> checkpoint_tensors.Located:
         """The text model's tensors. One that was taken out of its wrapper may have kept the names that it had there."""
-        found, wrapped = {}, self._wrapped
+        found = {}
+        wrapped = self._wrapped
         for file in weight_files(self.path):
             for name, tensor in safetensors_file.raw(file).items():
                 own = tensor_names.unwrapped(name) or (None if wrapped else name)
@@ -116,7 +117,8 @@ class LocatedTarget:
     """What a name stands for. Of a model that is still on the hub, `source` has only the headers until `download`."""
 
     def __init__(self, name: str, files: hub.Located, digest_whole_files: bool) -> None:
-        self.name, self.files = name, files
+        self.name = name
+        self.files = files
         headers = None if files.is_whole else files.headers()
         if headers is None and not files.is_whole:
             _remember_identity(self._source(files.download(), digest_whole_files))

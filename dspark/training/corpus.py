@@ -112,7 +112,8 @@ def template_parts(tokenizer: ChatTokenizer) -> tuple[list[int], list[int]]:
     """
     text = tokenizer.apply_chat_template([{"role": "user", "content": _MARK}], add_generation_prompt=True)
     before, mark, after = text.partition(_MARK)
-    prefix, turn = tokenizer.encode(before), tokenizer.encode(after)
+    prefix = tokenizer.encode(before)
+    turn = tokenizer.encode(after)
     if not (mark and prefix and turn):
         raise UserError(
             "the chat template must put something before and after the user's text: the target cannot write "
@@ -137,8 +138,12 @@ class CorpusWriter:
         excluded: Container[str] = (),
     ) -> None:
         check_resumable(directory, settings.tap_layers, scripts)
-        self._tokenizer, self._settings, self._directory = tokenizer, settings, directory
-        self._scripts, self._excluded, self._hidden_size = scripts, excluded, model.config.hidden_size
+        self._tokenizer = tokenizer
+        self._settings = settings
+        self._directory = directory
+        self._scripts = scripts
+        self._excluded = excluded
+        self._hidden_size = model.config.hidden_size
         self._ends = {template_parts(tokenizer)[1][0], *tokenizer.eos_ids}
         self._longest = settings.longest_prompt(model.config)
         room = (settings.rows, self._longest + settings.max_answer, settings.tap_layers)
@@ -178,7 +183,8 @@ class CorpusWriter:
         """One more token in every slot."""
         for slot in range(len(self._rows), self._settings.rows):
             self._begin_script(slot)
-        rows, s = list(self._rows.values()), self._settings
+        rows = list(self._rows.values())
+        s = self._settings
         taps, logits = self._target.step([row.tokens[-1] for row in rows], [len(row.taps) for row in rows])
         best = likeliest(torch.softmax(logits, dim=-1))
         temperatures = [row.job.temperature if row.is_answer else s.instruction_temperature for row in rows]

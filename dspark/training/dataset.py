@@ -47,13 +47,15 @@ class Corpus:
     """All sequences of a corpus directory. head: gives the target's, which only shards of version 0.1.0 need."""
 
     def __init__(self, directory: Path, tap_layers: Sequence[int], head: Callable[[], Tensor]) -> None:
-        self.progress, stored = read_progress(directory), stored_taps(directory)
+        self.progress = read_progress(directory)
+        stored = stored_taps(directory)
         if stored is None:
             raise UserError(f"{directory} holds no finished shard-*.safetensors: write a corpus first")
         missing = [t for t in tap_layers if t not in stored]
         if missing:
             raise UserError(f"tap layers {missing} are not in this corpus, which holds {list(stored)}")
-        files, head = [shard_path(directory, number) for number in range(self.progress.shards)], cache(head)
+        files = [shard_path(directory, number) for number in range(self.progress.shards)]
+        head = cache(head)
         if lost := [file for file in files if not file.is_file()]:
             raise UserError(f"{lost[0]} is missing: put it back, or use another --output")
         sequences = [s for file in files for s in read_shard(file, stored, tap_layers, head)]
@@ -118,10 +120,15 @@ def make_batch(
 
     device: of the taps, which are nearly all of a batch; the rest is on the host.
     """
-    picked, valid, tokens, ids, probabilities = [], [], [], [], []
+    picked = []
+    valid = []
+    tokens = []
+    ids = []
+    probabilities = []
     steps = torch.arange(block)
     for s in sequences:
-        n, first = s.positions, s.answer_start - 1
+        n = s.positions
+        first = s.answer_start - 1
         # An anchor is a committed token whose successor is an answer token; the turn's last token is the first.
         at = first + torch.randperm(n - first, generator=generator)[:anchors].sort().values
         usable = torch.arange(anchors) < len(at)

@@ -122,7 +122,9 @@ class Job:
 
     def gpu_memory(self, *, surely: bool = False) -> int:
         """The peak in bytes if conversations are as long as they may be. surely: without any activations."""
-        d, passing, writing = self.drafter, not surely, self.gpu_writing_memory(surely=surely)
+        d = self.drafter
+        passing = not surely
+        writing = self.gpu_writing_memory(surely=surely)
         # A trained weight has a gradient, two moments and an average.
         frozen = (d.vocab_size + d.draft_vocab_size) * d.hidden_size
         training = 4 * (5 * self._trained() + frozen) + passing * self._step_bytes()
@@ -149,7 +151,8 @@ class Job:
     def _step_bytes(self) -> int:
         """What a step keeps for its backward pass, and the largest temporaries."""
         d = self.drafter
-        queries, keys = d.heads * d.head_dim, d.kv_heads * d.head_dim
+        queries = d.heads * d.head_dim
+        keys = d.kv_heads * d.head_dim
         scores = 4 * d.heads * (self.length + d.block_size)
         layer = 14 * d.intermediate_size + 28 * d.hidden_size + 24 * queries + 24 * keys + scores
         row = d.layers * layer + 5 * scores // 2 + 16 * d.draft_vocab_size + 40 * BEST
@@ -158,7 +161,8 @@ class Job:
 
     def _arithmetic_s(self, speed: Speed, context_rows: int) -> tuple[float, float]:
         """Of writing and of training. context_rows: of a step; with 0 they count as rows of the blocks."""
-        d, rate = self.drafter, speed.operations_per_s * SHARE_OF_PEAK
+        d = self.drafter
+        rate = speed.operations_per_s * SHARE_OF_PEAK
         # A step looks rows of W1 up, and needs only the shortlist's rows of the heads.
         listed = replace(d, draft_vocab_size=min(d.draft_vocab_size, shortlist.SIZE))
         of_blocks = _count(drafter_shapes(listed)) - d.vocab_size * d.markov_rank
@@ -174,7 +178,8 @@ class Job:
 
     def on_cpu(self, speed: Speed, target_bytes: int) -> Estimate:
         """target_bytes: of the loaded target."""
-        t, d = self.target, self.drafter
+        t = self.target
+        d = self.drafter
         position = 4 * t.position_numbers + 2 * d.tap_width
         writing = target_bytes + self.rows * (CONVERSATION * position + _state_bytes(t)) if self.tokens else 0
         # A row keeps tensors as wide as the head, and as each MLP.
@@ -184,7 +189,9 @@ class Job:
         return Estimate(*self._arithmetic_s(speed, 0), PROCESS_BYTES + memory, self._disk_bytes())
 
     def on_gpu(self, speed: Speed) -> Estimate:
-        t, d, context_rows = self.target, self.drafter, STEP_SEQUENCES * CONVERSATION
+        t = self.target
+        d = self.drafter
+        context_rows = STEP_SEQUENCES * CONVERSATION
         writing_s, training_s = self._arithmetic_s(speed, context_rows)
         # With few rows a pass waits for the weights or for the host, whichever is slower, and not for arithmetic.
         passes = self.tokens * (FED / self.rows + 1 / TOKENS_PER_PROMPT)

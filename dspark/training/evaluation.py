@@ -17,7 +17,9 @@ from dspark.training.dataset import Batch, make_batch
 from dspark.training.losses import Teaching, block_losses
 from dspark.training.shards import Conversation
 
-MOST_SEQUENCES, AT_ONCE, ANCHORS = 144, 12, 32
+MOST_SEQUENCES = 144
+AT_ONCE = 12
+ANCHORS = 32
 
 
 @torch.no_grad()
@@ -36,7 +38,8 @@ def evaluate(
         logits, confidence, teaching = drafted(batch)
         acceptance = block_losses(logits, confidence, teaching).acceptance.cpu()
         hits = (logits.argmax(dim=-1) == teaching.labels).float().cpu()
-        valid, greedy = teaching.valid.cpu(), teaching.greedy.cpu()
+        valid = teaching.valid.cpu()
+        greedy = teaching.greedy.cpu()
         tallies["t1"] += _reached_and_accepted(acceptance[~greedy], valid[~greedy])
         tallies["t0"] += _reached_and_accepted(hits[greedy], valid[greedy])
         if confidence is not None:

@@ -67,7 +67,8 @@ def block_losses(logits: Tensor, confidence: Tensor | None, teaching: Teaching, 
     # One gather for both: each costs a gradient as large as the logits.
     wanted = torch.cat([t.ids, t.labels[..., None]], dim=-1).clamp(min=0)
     gathered = torch.log_softmax(logits, dim=-1).gather(-1, wanted)
-    log_q, cross_entropy = gathered[..., :-1], -gathered[..., -1] * (t.labels >= 0)
+    log_q = gathered[..., :-1]
+    cross_entropy = -gathered[..., -1] * (t.labels >= 0)
     p = t.probabilities * (t.ids >= 0)
     known = p.sum(dim=-1, keepdim=True).clamp(min=1e-9)
     divergence = (torch.xlogy(p, p / known) - p * log_q).sum(dim=-1)

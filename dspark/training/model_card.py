@@ -24,7 +24,8 @@ def model_card(
     options: TrainOptions, target: str, trainer: Trainer, scripts: Scripts, fitted: Fitted | None = None
 ) -> str:
     """target: its name."""
-    config, log = trainer.config, trainer.state.log
+    config = trainer.config
+    log = trainer.state.log
     parts = [
         f"---\nlicense: apache-2.0\nbase_model: {target}\ntags: [speculative-decoding, dspark]\n---\n"
         f"# DSpark drafter for {target}",
@@ -77,7 +78,8 @@ def _phrases(fitted: Fitted) -> list[str]:
 
 
 def _facts(options: TrainOptions, trainer: Trainer, scripts: Scripts) -> list[tuple[str, str]]:
-    progress, state = trainer.corpus.progress, trainer.state
+    progress = trainer.corpus.progress
+    state = trainer.state
     blocks = state.step * trainer.settings.sequences * trainer.settings.anchors
     hours = f"{progress.cpu_seconds / 3600:.2f} core-hours of writing, {state.cpu_seconds / 3600:.2f} of training"
     return [
@@ -121,9 +123,11 @@ def command(options: TrainOptions) -> str:
         names.append("taps")
     lines = ["    dspark train --output run"]
     for name in names:
-        value, flag = getattr(options, name), f"--{name.replace('_', '-')}"
+        value = getattr(options, name)
+        flag = f"--{name.replace('_', '-')}"
         if name == "phrases" and value is False:
-            value, flag = True, "--no-phrases"
+            value = True
+            flag = "--no-phrases"
         if value is None or value is False or value == "":
             continue
         words = flag if value is True else f"{flag} {shlex.quote(_public(value))}"

@@ -27,14 +27,17 @@ Drafted = Callable[[Batch], tuple[Tensor, Tensor | None, Teaching]]
 
 REPEAT = 8
 """What follows so many tokens that a conversation has had before is a loop or a quotation, and is left out."""
-MOST_ANSWERS, ANCHORS = 400, 96
+MOST_ANSWERS = 400
+ANCHORS = 96
 PAST_A_MISS = 0.25
 """The chance that a row counts though the network misses the one before: corrected, it may not."""
 LEAST_ROWS, JUDGE_EVERY = 1000, 5
 """A lane needs so many rows to fit on. One of so many of its answers is not fitted on, and judges the fit."""
 OTHERS = 8
 """The target's likeliest tokens that count in a row's acceptance though they are no candidates."""
-STEPS, STEP_ROWS, LEARNING_RATE = 800, 256, 0.01
+STEPS = 800
+STEP_ROWS = 256
+LEARNING_RATE = 0.01
 COLD_SHARPNESS, COLD_POWER = 1.5, 0.6
 """A cold draft counts only if it is the argmax. The loss nears that by a sharper softmax, and by a power of the label's
 chance in place of its logarithm, which would be ruled by hopeless rows."""
@@ -84,7 +87,8 @@ def corpus_text(answers: Sequence[Conversation], most: int = served.MOST_TOKENS)
     """The answers' tokens without their repeats, `most` at most. Prompts are not in it."""
     text = array("i")
     for answer in answers:
-        tokens, seen = answer.tokens.tolist(), set()
+        tokens = answer.tokens.tolist()
+        seen = set()
         for position, token in enumerate(tokens):
             run = tuple(tokens[max(0, position - REPEAT) : position + 1])
             if position >= answer.answer_start and run not in seen:
@@ -111,7 +115,8 @@ def fit(
     index = PhraseIndex(_phrases(text, weights), draft_ids.numpy(), config.vocab_size)
     parts = _all_rows(index, held_out[:MOST_ANSWERS], drafted, draft_ids, config.block_size, generator)
     rows = _Rows(*map(torch.cat, zip(*parts, strict=True)))
-    fitting, judging = [], []
+    fitting = []
+    judging = []
     for lane in (rows.greedy, ~rows.greedy):
         numbers = (lane if lane.any() else ~lane).nonzero()[:, 0]  # answers of one lane only serve the other too
         judges = torch.unique(rows.answer[numbers], return_inverse=True)[1] % JUDGE_EVERY == 0
@@ -148,7 +153,8 @@ def _all_rows(
         passed |= torch.rand(passed.shape, generator=generator) < PAST_A_MISS
         counts = batch.valid[0] & F.pad(passed.cummin(1).values[:, :-1], (1, 0), value=True)
         text = array("q", answer.tokens.tolist())
-        anchors, chains = batch.anchors[0].tolist(), batch.block_tokens[0].tolist()
+        anchors = batch.anchors[0].tolist()
+        chains = batch.block_tokens[0].tolist()
         found = [
             index.candidates(logits[a, row].numpy(), text, anchors[a], chains[a][: row + 1], float(heads[a, row]))
             for a, row in counts.nonzero().tolist()
@@ -162,10 +168,12 @@ def _columns(
     found: Sequence[served.Candidates], logits: Tensor, best: Tensor, chances: Tensor, draft_ids: Tensor
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
     """The first fields of `_Rows`. best, chances: the target's likeliest tokens, descending."""
-    tokens, features = np.full((len(found), CANDIDATES), -1), np.zeros((len(found), CANDIDATES, FEATURES), np.float16)
+    tokens = np.full((len(found), CANDIDATES), -1)
+    features = np.zeros((len(found), CANDIDATES, FEATURES), np.float16)
     for row, candidates in enumerate(found):
         tokens[row, : len(candidates.tokens)], features[row, : len(candidates.tokens)] = candidates[:2]
-    own, others = torch.from_numpy(tokens), best[:, :OTHERS]
+    own = torch.from_numpy(tokens)
+    others = best[:, :OTHERS]
     is_other = torch.isin(others, draft_ids) & (others[:, :, None] != own[:, None]).all(-1)
     columns = torch.cat([own, others.where(is_other, -1)], dim=1)
     places = torch.searchsorted(draft_ids, columns).clamp(max=len(draft_ids) - 1)
@@ -188,7 +196,8 @@ def _corrected(rows: _Rows, changes: Tensor) -> Tensor:
 
 def _copy_biases(rows: _Rows, lane: int) -> Tensor:
     """What `BlockDrafter` does without phrases, as changes of the candidates' logits."""
-    features, bias = rows.features.float(), (served.COLD_COPY_BIAS, served.SAMPLED_COPY_BIAS)[lane]
+    features = rows.features.float()
+    bias = (served.COLD_COPY_BIAS, served.SAMPLED_COPY_BIAS)[lane]
     longest = max(bias)
     matched = (features[..., _MATCH].expm1().round() * features[..., _IS_REPEATED]).long().clamp(max=longest)
     biases = torch.tensor([bias.get(length, 0.0) for length in range(longest + 1)])[matched]
@@ -208,7 +217,8 @@ def _overlap(rows: _Rows, logits: Tensor) -> Tensor:
 
 def _accepted(rows: _Rows, logits: Tensor, lane: int) -> Tensor:
     """The chance of each row's draft, as a worker would make it of these corrected logits."""
-    (winners, leads), each = _leads(logits), torch.arange(len(logits))
+    winners, leads = _leads(logits)
+    each = torch.arange(len(logits))
     if lane == 0:
         return rows.is_label[each, logits.argmax(1)].float()
     undrafted = F.pad(rows.features[..., _IS_UNDRAFTED] > 0, (0, logits.shape[1] - CANDIDATES))

@@ -24,7 +24,8 @@ from dspark.targets.outline import TargetOutline
 from dspark.training.export import write_checkpoint
 
 NEVER = -1e4
-_MARKOV_IN, _MARKOV_OUT = "markov_head.markov_w1.weight", "markov_head.markov_w2.weight"
+_MARKOV_IN = "markov_head.markov_w1.weight"
+_MARKOV_OUT = "markov_head.markov_w2.weight"
 _CONFIDENCE = "confidence_head.proj.weight"
 
 
@@ -37,10 +38,12 @@ def export(checkpoint: Path, source: TargetOutline, output: Path) -> int:
     """Write the portable form of a checkpoint into a new directory; returns the bytes of its weights."""
     check_output(output)
     stored = StoredDrafter(checkpoint)
-    own, ids = stored.config, torch.from_numpy(stored.draft_ids)
+    own = stored.config
+    ids = torch.from_numpy(stored.draft_ids)
     own.check_plain("the export")
     own.check_target(source.config)
-    share, reduced = own.hidden_size / own.tap_size, own.draft_vocab_size < own.vocab_size
+    share = own.hidden_size / own.tap_size
+    reduced = own.draft_vocab_size < own.vocab_size
     if share > 1:
         raise UserError(f"hidden_size {own.hidden_size}: other engines load no drafter that is wider than its target")
     config = replace(

@@ -106,10 +106,13 @@ def read_prompts(path: Path) -> list[Prompt]:
         raise UserError(f"--prompts {error}") from None
     if path.suffix.lower() not in _JSON_FILES and not _JSON_START.match(text):
         return [Prompt("", (line.strip(),), n) for n, line in enumerate(text.split("\n"), 1) if line.strip()]
-    prompts, line, counted = [], 1, 0
+    prompts = []
+    line = 1
+    counted = 0
     try:
         for start, record in _records(text):
-            line, counted = line + text.count("\n", counted, start), start
+            line = line + text.count("\n", counted, start)
+            counted = start
             prompts.append(_prompt(record, line))
     except json.JSONDecodeError as error:
         raise UserError(f"--prompts {path}: line {error.lineno}: no valid JSON: {error.msg}") from None
@@ -168,12 +171,14 @@ def _is_message(value: Any) -> bool:
 
 def _prompt(record: Any, line: int) -> Prompt:
     """Raises ValueError."""
-    system, said = "", record
+    system = ""
+    said = record
     if isinstance(record, dict):
         name = next((name for name in _CONVERSATION_FIELDS if record.get(name) is not None), None)
         if name is None:
             raise ValueError(f'it has the fields {list(record)[:8]}: give "messages", "conversations" or "prompt"')
-        system, said = _text(record.get("system")), record[name]
+        system = _text(record.get("system"))
+        said = record[name]
         if name == "instruction":
             said = f"{_text(said)}\n\n{_text(record.get('input'))}"
     if isinstance(said, str):

@@ -35,7 +35,8 @@ def write_curve(path: Path, log: Sequence[dict[str, Any]]) -> None:
 def write_report(path: Path, log: Sequence[dict[str, Any]], config: DrafterConfig) -> Path:
     """Write the page. `log` entries are those of `Trainer`; needs matplotlib (the `train` extra)."""
     plots.require("the training report")
-    last, per_step = log[-1], {name: f"tokens_per_step_{lane}" for name, lane in _LANES.items()}
+    last = log[-1]
+    per_step = {name: f"tokens_per_step_{lane}" for name, lane in _LANES.items()}
     figures = {
         "Loss": _lines([e for e in log if "loss" in e], {"training loss": "loss"}, "loss"),
         "Tokens per step, held out": _lines(log, per_step, "tokens per step"),

@@ -103,7 +103,8 @@ class _Run:
     """Refuses impossible options when it is made: before hours of writing, not after."""
 
     def __init__(self, options: TrainOptions) -> None:
-        self._options, self._console = options, Console(stderr=True)
+        self._options = options
+        self._console = Console(stderr=True)
         self._source = source = open_target(options.target)
         self._initial = _initial_checkpoint(options, source)
         self._config = _planned_config(options, source.config, self._initial)
@@ -132,7 +133,8 @@ class _Run:
         self._console.print(line, soft_wrap=True, markup=False)
 
     def go_on(self) -> None:
-        options, trainer = self._options, None
+        options = self._options
+        trainer = None
         steps = max(1, options.blocks // STEP_BLOCKS)
         for done in range(1, options.rounds + 1):
             self._write(options.tokens * done // options.rounds)
@@ -143,7 +145,8 @@ class _Run:
             trainer.corpus = corpus
             self._train(trainer, steps * done // options.rounds)
         assert trainer is not None
-        size, checkpoint = self._publish(trainer), options.output / "checkpoint"
+        size = self._publish(trainer)
+        checkpoint = options.output / "checkpoint"
         if (fitted := self._phrases(trainer)) is not None:
             size = self._publish(trainer, fitted)
         if options.export is not None:
@@ -160,15 +163,18 @@ class _Run:
             raise KeyboardInterrupt
 
     def _write(self, tokens: int) -> None:
-        options, directory = self._options, self._options.output / "corpus"
+        options = self._options
+        directory = self._options.output / "corpus"
         before = read_progress(directory)
         if before.answer_tokens >= tokens:
             return
         if self._writer is None:
-            model, excluded = _writing_model(self._source, options), NearCopies(options.excluded)
+            model = _writing_model(self._source, options)
+            excluded = NearCopies(options.excluded)
             tokenizer = self._source.tokenizer()
             self._writer = CorpusWriter(model, tokenizer, self._writing, directory, self._scripts, excluded)
-        writer, ticker = self._writer, _Ticker()
+        writer = self._writer
+        ticker = _Ticker()
 
         def report(progress: CorpusProgress) -> None:
             self._stop_if_asked(writer.save)
@@ -182,7 +188,8 @@ class _Run:
         if trainer is not None and trainer.corpus.progress == read_progress(directory):
             return trainer.corpus
         corpus = Corpus(directory, self._config.target_layer_ids, lambda: as_tensor(target_head(self._source)).float())
-        progress, distinct = corpus.progress, self._scripts.distinct
+        progress = corpus.progress
+        distinct = self._scripts.distinct
         self.say(
             f"corpus: {progress.answer_tokens:,} answer tokens in {len(corpus.training):,} answers and "
             f"{len(corpus.held_out)} held out; conversations that ended early: {progress.too_long:,} too long "
@@ -206,7 +213,9 @@ class _Run:
         return trainer
 
     def _train(self, trainer: Trainer, until: int) -> None:
-        ticker, first, steps = _Ticker(), trainer.state.step, trainer.settings.steps
+        ticker = _Ticker()
+        first = trainer.state.step
+        steps = trainer.settings.steps
 
         def report(entry: dict[str, Any]) -> None:
             if "accept_t1" in entry:
@@ -227,7 +236,8 @@ class _Run:
 
     def _phrases(self, trainer: Trainer) -> Fitted | None:
         """Those that the checkpoint shall have; says why there are none."""
-        options, corpus = self._options, trainer.corpus
+        options = self._options
+        corpus = trainer.corpus
 
         def drafted(batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
             self._stop_if_asked(lambda: None)
@@ -253,7 +263,8 @@ class _Run:
 
     def _publish(self, trainer: Trainer, fitted: Fitted | None = None) -> int:
         """Write checkpoint and curve as they are now; returns the bytes of the checkpoint."""
-        options, initial = self._options, self._initial
+        options = self._options
+        initial = self._initial
         write_curve(options.output / "curve.csv", trainer.state.log)
         return write_checkpoint(
             options.output / "checkpoint",
@@ -294,7 +305,8 @@ def _say_estimate(
     state = options.output / "training"
     steps = read_state(state)["step"] if (state / STATE_FILE).is_file() else 0
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
-    blocks, in_turns = max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS, options.rounds > 1
+    blocks = max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS
+    in_turns = options.rounds > 1
     length = writing.longest_prompt(source.config) + writing.max_answer
     old = open_target(options.initial_target).config if options.initial_target and not steps else None
     job = Job(source.config, config, tokens, blocks, options.rows, length, in_turns, old)
@@ -359,7 +371,8 @@ def corpus_line(now: CorpusProgress, before: CorpusProgress, options: TrainOptio
 
 def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterCheckpoint | None:
     """The checkpoint that a training goes on from. Raises UserError when it was made for another target."""
-    directory, its_target = options.initial, source
+    directory = options.initial
+    its_target = source
     if options.initial_target is not None:
         its_target = open_target(options.initial_target)
         transfer.check_tokenizers(its_target, source)
@@ -383,7 +396,8 @@ def _starting_point(
     initial: DrafterCheckpoint | None,
 ) -> tuple[dict[str, Tensor], Tensor]:
     """The first step's weights, and the draft vocabulary, which a run keeps as its corpus grows."""
-    draft_ids, ends = stored_draft_ids(options.output / "training"), source.tokenizer().eos_ids
+    draft_ids = stored_draft_ids(options.output / "training")
+    ends = source.tokenizer().eos_ids
     if draft_ids is not None and len(draft_ids) != config.draft_vocab_size:
         draft_ids = None  # the trainer says what differs
     if initial is None:

@@ -10,7 +10,8 @@ from typing import Protocol, TypeAlias
 
 Messages: TypeAlias = list[dict[str, str]]
 
-HOLD_EVERY, HOLD_BELOW = 10, 800
+HOLD_EVERY = 10
+HOLD_BELOW = 800
 _SENTENCE_END = re.compile(r"(?<!\d)[.!?][\"')]?(?=\s|$)|\n")
 
 

@@ -76,9 +76,12 @@ def shard_path(directory: Path, number: int) -> Path:
 
 def write_shard(path: Path, answers: Sequence[Answered], hidden_size: int) -> None:
     known: dict[tuple[int, int], int] = {}
-    rows, codes, scales = [], [], []
+    rows = []
+    codes = []
+    scales = []
     for answer in answers:
-        row, before = -1, len(known)
+        row = -1
+        before = len(known)
         for token in answer.tokens[:-1]:
             row = known.setdefault((row, token), len(known))
             rows.append(row)
@@ -142,4 +145,6 @@ def read_shard(
             if "hidden" in tensors
             else partial(kept, slice(answered, answered + count)),
         )
-        row, label, answered = row + n, label + n + 1, answered + count
+        row = row + n
+        label = label + n + 1
+        answered = answered + count

@@ -37,7 +37,8 @@ def shortlist(teaching: Teaching, vocabulary: int, generator: torch.Generator, s
     mass.index_add_(0, t.labels.flatten() % len(mass), mass.new_ones(t.labels.numel()))
     uniform = 1 - torch.rand(vocabulary, generator=generator).to(mass.device)
     priorities, ranked = (mass[:-1] / uniform).topk(size + 1)
-    ids, chances = ranked[:-1], (mass / priorities[-1]).clamp(max=1)
+    ids = ranked[:-1]
+    chances = (mass / priorities[-1]).clamp(max=1)
     places = ids.new_full((len(mass),), -1).index_put_((ids,), torch.arange(size, device=ids.device))
     listed = replace(t, ids=places[t.ids], probabilities=t.probabilities / chances[t.ids], labels=places[t.labels])
     return Shortlist(ids, -chances[ids].log(), listed)

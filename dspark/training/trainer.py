@@ -38,7 +38,8 @@ from dspark.training.shards import Conversation
 from dspark.training.whole_files import replacing
 
 STATE_FILE = "state.safetensors"
-STEP_SEQUENCES, STEP_ANCHORS = 8, 40
+STEP_SEQUENCES = 8
+STEP_ANCHORS = 40
 STEP_BLOCKS = STEP_SEQUENCES * STEP_ANCHORS
 FROZEN = (EMBED, HEAD)
 BETAS = (0.9, 0.95)
@@ -144,8 +145,11 @@ class Trainer:
         device: str = "cpu",
     ) -> None:
         self.device = torch.device(device)
-        self.config, self.settings, self.directory = config, settings, directory
-        self.corpus, self.draft_ids = corpus, draft_ids
+        self.config = config
+        self.settings = settings
+        self.directory = directory
+        self.corpus = corpus
+        self.draft_ids = draft_ids
         self.state = TrainState()
         self.weights = {n: t.to(device, torch.float32).requires_grad_(n not in FROZEN) for n, t in weights.items()}
         self.average = {n: t if n in FROZEN else t.detach().clone() for n, t in self.weights.items()}
@@ -170,9 +174,12 @@ class Trainer:
     def run(self, report: Callable[[dict[str, Any]], None], until: int | None = None) -> None:
         """Train to the step `until`, or to the last one."""
         until = self.settings.steps if until is None else until
-        saved_at, saving_s, on_cpu = time.monotonic(), 0.0, self.device.type == "cpu"
+        saved_at = time.monotonic()
+        saving_s = 0.0
+        on_cpu = self.device.type == "cpu"
         while self.state.step < until:
-            started, cpu_started = time.perf_counter(), time.process_time()
+            started = time.perf_counter()
+            cpu_started = time.process_time()
             entry = self._step()
             self.state.seconds += time.perf_counter() - started
             self.state.cpu_seconds += time.process_time() - cpu_started
@@ -202,7 +209,8 @@ class Trainer:
         self._order = [i for i in self._order if i < len(training)]  # a new held-out prompt takes its twins away
         while len(self._order) < self.settings.sequences:
             self._order += self._next_pass()
-        picked, self._order = self._order[: self.settings.sequences], self._order[self.settings.sequences :]
+        picked = self._order[: self.settings.sequences]
+        self._order = self._order[self.settings.sequences :]
         return [training[i] for i in picked]
 
     def _next_pass(self) -> list[int]:
@@ -213,13 +221,15 @@ class Trainer:
         self._passes = F.pad(self._passes, (0, len(self.corpus.training) - len(self._passes)))
         behind = self._passes == self._passes.min()
         self._passes += behind
-        due, others = behind.nonzero()[:, 0], (~behind).nonzero()[:, 0]
+        due = behind.nonzero()[:, 0]
+        others = (~behind).nonzero()[:, 0]
         replayed = others[torch.randperm(len(others), generator=self._generator)[: len(due) // 2]]
         chosen = torch.cat([due, replayed])
         return chosen[torch.randperm(len(chosen), generator=self._generator)].tolist()
 
     def _step(self) -> dict[str, Any]:
-        rate, rows = self.settings.rate(self.state.step), self.settings.rows(self.state.step, self.config.block_size)
+        rate = self.settings.rate(self.state.step)
+        rows = self.settings.rows(self.state.step, self.config.block_size)
         self._optimiser.zero_grad(set_to_none=True)  # first: the last gradients need not lie beside the activations
         if not self._whitenings or self.state.step % WHITEN_EVERY == 0:
             self._measure_inputs()
@@ -257,7 +267,8 @@ class Trainer:
     @torch.no_grad()
     def _measure_inputs(self) -> None:
         seen: dict[int, list[Tensor]] = {id(weight): [] for weight in self._matrices.values()}
-        generator, training = torch.Generator().manual_seed(self.state.step), self.corpus.training
+        generator = torch.Generator().manual_seed(self.state.step)
+        training = self.corpus.training
 
         def watched(weight: Tensor) -> Callable[[Tensor], Tensor]:
             def product(x: Tensor) -> Tensor:
@@ -282,7 +293,8 @@ class Trainer:
 
     def _shortlisted(self, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
         """`drafted`, for the tokens of a shortlist."""
-        network, vocabulary = self.network, len(self.draft_ids)
+        network = self.network
+        vocabulary = len(self.draft_ids)
         if vocabulary <= shortlist.SIZE:
             return self.drafted(network, batch)
         hidden, previous, teaching = self._blocks(network, batch)
@@ -293,10 +305,12 @@ class Trainer:
 
     def _blocks(self, network: DrafterNetwork, batch: Batch) -> tuple[Tensor, Tensor, Teaching]:
         """Hidden rows [S*A, B, d], the token before each one's draft, and what they should draft."""
-        c, device = self.config, self.device
+        c = self.config
+        device = self.device
         # No block sees the padding, or what lies behind a sequence's last anchor.
         seen = (torch.arange(batch.taps.shape[1]) < batch.anchors.amax(dim=1, keepdim=True)).nonzero().to(device)
-        batch, (sequence, place) = batch.to(device), seen.unbind(dim=1)
+        batch = batch.to(device)
+        sequence, place = seen.unbind(dim=1)
         context = network.context_rows(batch.taps[sequence, place])
         empty = context.new_zeros(len(batch.taps), int(place.max()) + 1, c.kv_heads, c.head_dim)
         kv = [

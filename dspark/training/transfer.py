@@ -30,7 +30,8 @@ RIDGE = 0.01
 
 def check_tokenizers(old: TargetSource, new: TargetSource) -> None:
     """Raises UserError unless token ids mean the same to both targets."""
-    one, other = old.tokenizer(), new.tokenizer()
+    one = old.tokenizer()
+    other = new.tokenizer()
     ids = list(range(min(one.vocab_size, other.vocab_size)))
     if old.config.vocab_size != new.config.vocab_size or one.decode_bytes(ids) != other.decode_bytes(ids):
         raise UserError(f"--initial-target {old.name} has another tokenizer than {new.name}: train without --initial")
@@ -58,7 +59,8 @@ def _pairs(
     """New taps and old context rows, each of length 1: a norm follows `fc`, and a text's first taps are huge."""
     longest = max(conversation.positions for conversation in conversations)
     target, _ = load_for_serving(old, device=device, dtype=PACKED if device == "cpu" else "bf16", max_positions=longest)
-    cache, fc = target.new_cache(1, longest), initial.tensors["fc.weight"].to(device).float()
+    cache = target.new_cache(1, longest)
+    fc = initial.tensors["fc.weight"].to(device).float()
     for conversation in conversations:
         text = Segment(0, 0, conversation.tokens[:-1].tolist())
         read = target.forward(cache, [text], tap_layers=initial.config.target_layer_ids, logit_rows=[0])
@@ -67,7 +69,9 @@ def _pairs(
 
 
 def _least_squares(pairs: Iterable[tuple[Tensor, Tensor]], inputs: int, outputs: int, device: str) -> Tensor:
-    gram, cross, rows = torch.zeros(inputs, inputs, device=device), torch.zeros(inputs, outputs, device=device), 0
+    gram = torch.zeros(inputs, inputs, device=device)
+    cross = torch.zeros(inputs, outputs, device=device)
+    rows = 0
     for x, y in pairs:
         gram.addmm_(x.T, x)
         cross.addmm_(x.T, y)

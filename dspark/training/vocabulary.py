@@ -24,7 +24,8 @@ def renewed_ids(old_ids: Tensor, counts: Tensor, always: Sequence[int]) -> Tenso
 
 def renewed_weights(weights: Mapping[str, Tensor], old_ids: Tensor, new_ids: Tensor) -> dict[str, Tensor]:
     """Tokens that stay keep their rows. Those of a new one follow from its embedding, as the old ones best do."""
-    embedding, renewed = weights[EMBED].float(), dict(weights)
+    embedding = weights[EMBED].float()
+    renewed = dict(weights)
     stays = torch.isin(new_ids, old_ids)
     for name in _BY_DRAFT_ID:
         old = weights[name].float()

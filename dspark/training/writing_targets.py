@@ -30,7 +30,8 @@ class PackedWriting:
     """In native passes."""
 
     def __init__(self, model: PackedTarget, sequences: int, length: int, tap_layers: Sequence[int]) -> None:
-        self._model, self._tap_layers = model, tap_layers
+        self._model = model
+        self._tap_layers = tap_layers
         self._cache = model.new_cache(sequences, length)
 
     def read(self, prompt: Segment) -> Tensor:
@@ -50,7 +51,8 @@ class TorchWriting:
     """The same on torch's network, with one attention for all slots. Logits stay on its device."""
 
     def __init__(self, model: TargetModel, sequences: int, length: int, tap_layers: Sequence[int]) -> None:
-        self._model, self._tap_layers = model, tap_layers
+        self._model = model
+        self._tap_layers = tap_layers
         self._cache = model.new_cache(sequences, length)
 
     def read(self, prompt: Segment) -> Tensor:

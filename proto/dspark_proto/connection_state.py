@@ -61,7 +61,8 @@ class ConnectionState(Generic[S]):
         """Layout of a reply under the terms, computed once: making one costs as much as decoding a frame."""
         terms = self.terms()
         if self._layouts_of is not terms:
-            self._layouts, self._layouts_of = {}, terms
+            self._layouts = {}
+            self._layouts_of = terms
         layout = self._layouts.get((depth, support))
         if layout is None:
             layout = self._layouts[depth, support] = terms.layout(depth, support)

@@ -206,7 +206,8 @@ def hello_message(
     """
     version = version or parameters.versions[0]
     dense = parameters.dense_rows and version is not WireVersion.V1_0
-    depth, support = parameters.max_depth, parameters.max_support
+    depth = parameters.max_depth
+    support = parameters.max_support
     compat = compatibility_for(parameters.compatibility, version).encoded()
     return Hello(
         wire_versions=(int(version),),
@@ -332,7 +333,8 @@ def _negotiated(
     version: WireVersion,
 ) -> Negotiated:
     compatibility = compatibility_for(local.compatibility, version)
-    depth, support = capacities["max_depth"], capacities["max_support"]
+    depth = capacities["max_depth"]
+    support = capacities["max_support"]
     dense_rows = bool(capabilities & Capability.DENSE_ROWS.mask)
     return Negotiated(
         **capacities,

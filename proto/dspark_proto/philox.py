@@ -21,9 +21,14 @@ def philox4x32(counter: Sequence[int], key: Sequence[int]) -> tuple[int, int, in
     c0, c1, c2, c3 = counter
     k0, k1 = key
     for _ in range(10):
-        low, high = 0xD251_1F53 * c0, 0xCD9E_8D57 * c2
-        c0, c1, c2, c3 = (high >> 32) ^ c1 ^ k0, high & _WORD, (low >> 32) ^ c3 ^ k1, low & _WORD
-        k0, k1 = (k0 + 0x9E37_79B9) & _WORD, (k1 + 0xBB67_AE85) & _WORD
+        low = 0xD251_1F53 * c0
+        high = 0xCD9E_8D57 * c2
+        c0 = (high >> 32) ^ c1 ^ k0
+        c1 = high & _WORD
+        c2 = (low >> 32) ^ c3 ^ k1
+        c3 = low & _WORD
+        k0 = (k0 + 0x9E37_79B9) & _WORD
+        k1 = (k1 + 0xBB67_AE85) & _WORD
     return c0, c1, c2, c3
 
 

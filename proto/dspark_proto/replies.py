@@ -45,7 +45,8 @@ def stage_placed_rows(slot: VerifierSlot, row: Row, head: memoryview, body: memo
     the cache; what is wrong with a row, if something is, is said at the end of the reply, as it is of any other.
     """
     layout, lease = _leased(slot)
-    spans, last = expected_spans(slot, row), row.bodies[-1]
+    spans = expected_spans(slot, row)
+    last = row.bodies[-1]
     _stage_bodies(row.bodies[:-1], head, lease.storage, spans[:-1])
     if placed_rows_are_sound(
         lease.block, layout, vocab_size, row.first_row, row.row_count, last.checksum_kind, last.checksum

@@ -107,7 +107,8 @@ class ReplyFrames:
 
     def _write_rows(self, one: _RowFrame, ids: memoryview, q: memoryview, columns: Columns) -> None:
         """Copy the rows' ids and q, and write the records over them. A layout may have no ids, or no q either."""
-        ids_row, q_row = self.layout.ids_row_bytes, self.layout.row_bytes
+        ids_row = self.layout.ids_row_bytes
+        q_row = self.layout.row_bytes
         ids_part = q_part = self._no_bytes
         if ids_row:
             ids_part = one.bodies[1]

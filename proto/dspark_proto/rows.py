@@ -103,7 +103,8 @@ class ReplyLayout:
 
     def spans(self, first_row: int, row_count: int) -> tuple[tuple[int, int], ...]:
         """(offset, bytes) in the block of some rows, one for each body of a ROW."""
-        ids, q = self.ids_row_bytes, self.row_bytes
+        ids = self.ids_row_bytes
+        q = self.row_bytes
         records = (first_row * RECORD_BYTES, row_count * RECORD_BYTES)
         if self.tokens_only:
             return (records,)
@@ -145,7 +146,8 @@ def checked_arrays(
 
     Raises :class:`LocalProtocolError` WRONG_SIZE, or BAD_ROW_RECORD for arrays that are not what is implied.
     """
-    ids_view, q_view = byte_view(ids), byte_view(q)
+    ids_view = byte_view(ids)
+    q_view = byte_view(q)
     if layout.tokens_only:
         _check_implied(tokens, ids_view, q_view)
         ids_view = q_view = ids_view[:0]
@@ -192,7 +194,9 @@ def fill_reply(
     """:func:`fill_rows` with a whole reply of arrays that nothing has been checked of; its checksum, or None."""
     if codec is None or layout.row_bytes > _ROW_BYTES_MAX or layout.tokens_only:
         return None
-    slot, generation, round_ = key.slot, key.generation, key.round
+    slot = key.slot
+    generation = key.generation
+    round_ = key.round
     return codec.fill_reply(frame, blank, ids, q, layout.shape, columns, slot, generation, round_, vocab_size)
 
 

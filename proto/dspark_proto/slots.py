@@ -88,13 +88,17 @@ class Slot:
         """Forget every state of older generations."""
         self.generation = generation
         self.context_start = self.context_end = context_start
-        self.round, self.item, self.tap_checksum = -1, None, b""
+        self.round = -1
+        self.item = None
+        self.tap_checksum = b""
         self.replied = self.committed = False
 
     def start_round(self, item: StepItem, tap_checksum: bytes) -> None:
         """``item`` has passed :func:`check_step`: its round is now unresolved."""
         self.move("step", "STEP")
-        self.round, self.item, self.tap_checksum = item.round, item, tap_checksum
+        self.round = item.round
+        self.item = item
+        self.tap_checksum = tap_checksum
         self.context_end = item.anchor_position
         self.replied = self.committed = False
 

@@ -56,7 +56,8 @@ class Lease:
     def take(self, key: Key, layout: ReplyLayout) -> None:
         """Lease a free block for ``key``."""
         self._move("lease")
-        self.key, self.layout = key, layout
+        self.key = key
+        self.layout = layout
 
     @property
     def block(self) -> memoryview:
@@ -109,7 +110,9 @@ class Lease:
         self.state = following
 
     def _clear(self) -> None:
-        self.key, self.layout, self.consumers = None, None, 0
+        self.key = None
+        self.layout = None
+        self.consumers = 0
 
 
 class Staging:

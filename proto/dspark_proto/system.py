@@ -92,7 +92,8 @@ if sys.platform == "win32":
 
     def _take_children_along() -> None:
         """They inherit a job that ends them when its only handle closes, which is when this process ends."""
-        job, limits = c_void_p(_kernel.CreateJobObjectW(None, None)), (c_uint32 * 36)()
+        job = c_void_p(_kernel.CreateJobObjectW(None, None))
+        limits = (c_uint32 * 36)()
         limits[4] = 0x2000  # KILL_ON_JOB_CLOSE, in the LimitFlags of JOBOBJECT_EXTENDED_LIMIT_INFORMATION
         if _kernel.SetInformationJobObject(job, 9, limits, ctypes.sizeof(limits)):
             _kernel.AssignProcessToJobObject(job, _THIS_PROCESS)
@@ -285,7 +286,9 @@ def core_records() -> bytes:
 
 
 def _sysctl(name: str) -> bytes:
-    value, size, ask = ctypes.create_string_buffer(256), c_size_t(256), getattr(c_library(), "sysctlbyname", None)
+    value = ctypes.create_string_buffer(256)
+    size = c_size_t(256)
+    ask = getattr(c_library(), "sysctlbyname", None)
     return b"" if ask is None or ask(name.encode(), value, byref(size), None, c_size_t(0)) else value.raw[: size.value]
 
 
@@ -308,7 +311,8 @@ def processor_name() -> str:
 if sys.platform == "win32":
     UNIX: Final[int] = -1
     """The family of Unix sockets. No socket has this one."""
-    POLLIN, POLLOUT = 1, 4
+    POLLIN = 1
+    POLLOUT = 4
     EVENT_LOOP: Final = f"{__name__}:event_loop"
     """As uvicorn takes it."""
     _JOINED_BYTES: Final = 1 << 16
@@ -335,7 +339,8 @@ if sys.platform == "win32":
 
     def send_parts(connected: socket.socket, parts: Sequence[memoryview], /) -> int:
         """Python cannot gather here. Small parts are copied together, which costs less than a call for each."""
-        count, size = 1, len(parts[0])
+        count = 1
+        size = len(parts[0])
         while count < len(parts) and (size := size + len(parts[count])) <= _JOINED_BYTES:
             count += 1
         return connected.send(parts[0] if count == 1 else b"".join(parts[:count]))
@@ -369,7 +374,10 @@ if sys.platform == "win32":
 
 else:
     UNIX: Final[int] = socket.AF_UNIX
-    POLLIN, POLLOUT, poll, send_parts = select.POLLIN, select.POLLOUT, select.poll, socket.socket.sendmsg
+    POLLIN = select.POLLIN
+    POLLOUT = select.POLLOUT
+    poll = select.poll
+    send_parts = socket.socket.sendmsg
     EVENT_LOOP: Final = "uvloop"
 
 
@@ -417,7 +425,8 @@ def watch_readable(loop: asyncio.AbstractEventLoop, descriptor: int, call: Calla
 def make_interruptible(reader: Any, connected: socket.socket) -> None:
     """Let Ctrl-C end the waits of a reader that `connected.makefile` has made."""
     if sys.platform == "win32":
-        read, pending = reader.raw.readinto, getattr(connected, "pending", int)
+        read = reader.raw.readinto
+        pending = getattr(connected, "pending", int)
 
         def readinto(room: memoryview) -> Any:
             while not (pending() or select.select([connected], [], [], _SLICE_S)[0]):
@@ -434,10 +443,15 @@ MUST_COMMIT: Final = sys.platform == "win32"
 """Whether `sparse_memory` can be neither read nor written before `commit`. Windows promises no more than it has."""
 Memory: TypeAlias = mmap.mmap
 """Zeros of this process alone, which return to the system with their last reference. Use it only as a buffer."""
-_MAP_NORESERVE, _MADV_POPULATE_WRITE = 0x4000, 23
+_MAP_NORESERVE = 0x4000
+_MADV_POPULATE_WRITE = 23
 
 if sys.platform == "win32":
-    _COMMIT, _RESERVE, _DECOMMIT, _RELEASE, _READ_WRITE = 0x1000, 0x2000, 0x4000, 0x8000, 0x4
+    _COMMIT = 0x1000
+    _RESERVE = 0x2000
+    _DECOMMIT = 0x4000
+    _RELEASE = 0x8000
+    _READ_WRITE = 0x4
 
     def _allocate(address: int | None, size: int, how: int) -> int:
         if not (allocated := _kernel.VirtualAlloc(c_void_p(address), c_size_t(size), how, _READ_WRITE)):
@@ -539,7 +553,8 @@ def release_pages(mapped: mmap.mmap, base: int, start: int, end: int) -> None:
 # Files
 
 if sys.platform == "win32":
-    _ADMINISTRATORS, _EVERYBODY = "S-1-5-32-544", "S-1-1-0"
+    _ADMINISTRATORS = "S-1-5-32-544"
+    _EVERYBODY = "S-1-1-0"
     _LIKE_ROOT: Final = {_ADMINISTRATORS, "S-1-5-18", "S-1-3-4"}  # the system, and whoever owns the file
     _ANY_USE: Final = ~0x120088  # all rights but those to read the attributes and the access list, and to wait
     _CHANGE: Final = 0x500D0046  # to write, append, delete, or change the access list or the owner
@@ -553,7 +568,8 @@ if sys.platform == "win32":
 
     @cache
     def _user() -> str:
-        token, user = c_void_p(), (c_void_p * 32)()
+        token = c_void_p()
+        user = (c_void_p * 32)()
         _checked(_security.OpenProcessToken(_THIS_PROCESS, 0x8, byref(token)))  # TOKEN_QUERY
         _checked(_security.GetTokenInformation(token, 1, user, ctypes.sizeof(user), byref(c_uint32())))
         _kernel.CloseHandle(token)
@@ -562,13 +578,17 @@ if sys.platform == "win32":
     @cache
     def _only_the_user(inherited: str = "") -> c_void_p:
         """A security descriptor that takes nothing from the folder."""
-        made, text = c_void_p(), f"O:{_user()}D:P(A;{inherited};FA;;;{_user()})"
+        made = c_void_p()
+        text = f"O:{_user()}D:P(A;{inherited};FA;;;{_user()})"
         _checked(_security.ConvertStringSecurityDescriptorToSecurityDescriptorW(text, 1, byref(made), None))
         return made
 
     def _access(path: Path, rights: int) -> tuple[str, list[str]]:
         """The owner, and the strangers who have one of these rights."""
-        owner, entries, whole, entry = c_void_p(), c_void_p(), c_void_p(), c_void_p()
+        owner = c_void_p()
+        entries = c_void_p()
+        whole = c_void_p()
+        entry = c_void_p()
         asked = (byref(owner), None, byref(entries), None, byref(whole))
         if failure := _security.GetNamedSecurityInfoW(str(path), 1, 0x5, *asked):
             raise ctypes.WinError(failure)

@@ -63,9 +63,18 @@ def record(*checks):
     )
 
 
-U8, U16, U32, U64, MS = uint(2**8 - 1), uint(2**16 - 1), uint(2**32 - 1), uint(2**64 - 1), uint(600_000, 1)
+U8 = uint(2**8 - 1)
+U16 = uint(2**16 - 1)
+U32 = uint(2**32 - 1)
+U64 = uint(2**64 - 1)
+MS = uint(600_000, 1)
 TOKEN = POSITION = uint(2**31 - 1)
-SESSION, EPOCH, HASH, DIGEST, CODE, CAUSE = U64, U64, binary(32), binary(8), one_of("error"), one_of("cause")
+SESSION = U64
+EPOCH = U64
+HASH = binary(32)
+DIGEST = binary(8)
+CODE = one_of("error")
+CAUSE = one_of("cause")
 CAPACITIES = uint(1024, 1), uint(32, 1), uint(256, 1), uint(1024, 2), uint(2**24, 1), MS, MS
 BODY = record(one_of("body"), one_of("dtype"), uint(4096), uint(2**26), uint(2**26), one_of("checksum"), DIGEST)
 BODIES = many(0, 32, BODY)
@@ -159,7 +168,8 @@ def checksum(kind, data):
 
 def encode(name, key, control, bodies=()):
     slot, generation, round_ = key
-    packed, padded = pack(control), [body + bytes(aligned(len(body)) - len(body)) for body in bodies]
+    packed = pack(control)
+    padded = [body + bytes(aligned(len(body)) - len(body)) for body in bodies]
     sizes = len(packed), len(bodies), 0, sum(map(len, padded))
     head = PREFIX.pack(b"DSPK", 2, 0, TYPES[name], 0, *sizes, generation, slot, round_, crc32c(packed), 0)[:44]
     start = head + struct.pack("<I", crc32c(head)) + packed
@@ -200,7 +210,8 @@ def read_bodies(frame, described):
     """Yields each body of the descriptors when it is asked for, so that its shape is checked before its bytes."""
     start = len(frame) - sum(aligned(one[4]) for one in described)
     for *_, size, kind, expected in described:
-        body, end = frame[start : start + size], start + aligned(size)
+        body = frame[start : start + size]
+        end = start + aligned(size)
         require(not any(frame[start + size : end]), "BAD_PADDING")
         require(checksum(kind, body) == expected, "BAD_BODY_CHECKSUM")
         yield body
@@ -235,7 +246,8 @@ def from_json(value):
 
 def answer(asked):
     """What the codec pipe asks (docs/guides/implement-a-peer.md, step 2)."""
-    data, operation = bytes.fromhex(asked.get("hex", "")), asked["op"]
+    data = bytes.fromhex(asked.get("hex", ""))
+    operation = asked["op"]
     if operation == "decode":
         name, key, control, bodies = decode(data)
         value = {"type": name, "key": key, "control": as_json(control), "bodies_hex": [body.hex() for body in bodies]}

@@ -38,8 +38,13 @@ from plain_codec import (
     unpack,
 )
 
-MASS, NO_COMMIT, RATIO, FINAL_NORM = 2**24, 255, 1, 65535
-V2_0, V2_1, V2_2 = 0x0200, 0x0201, 0x0202
+MASS = 2**24
+NO_COMMIT = 255
+RATIO = 1
+FINAL_NORM = 65535
+V2_0 = 0x0200
+V2_1 = 0x0201
+V2_2 = 0x0202
 NEEDS = {V2_1: "2.1 only: this drafter reads no taps", V2_2: "2.2 only: this drafter reads the final norm"}
 CAPACITIES = 16, 8, 64, 16, 4096, 10_000, 600_000  # slots, depth, support, in flight, credit, heartbeat, deadline
 SCOPES = {row["name"]: row["id"] for row in REGISTRY["scope"]}
@@ -52,11 +57,17 @@ OF_A_SLOT = NEW_GENERATION | {"CONTEXT", "COMMIT"}
 def philox(counter, seed):
     """First word of Philox4x32-10, without its low eight bits: a uniform integer below 2^24."""
     c0, c1, c2, c3 = counter
-    k0, k1 = seed & 0xFFFFFFFF, seed >> 32
+    k0 = seed & 0xFFFFFFFF
+    k1 = seed >> 32
     for _ in range(10):
-        low, high = 0xD2511F53 * c0, 0xCD9E8D57 * c2
-        c0, c1, c2, c3 = (high >> 32) ^ c1 ^ k0, high & 0xFFFFFFFF, (low >> 32) ^ c3 ^ k1, low & 0xFFFFFFFF
-        k0, k1 = (k0 + 0x9E3779B9) & 0xFFFFFFFF, (k1 + 0xBB67AE85) & 0xFFFFFFFF
+        low = 0xD2511F53 * c0
+        high = 0xCD9E8D57 * c2
+        c0 = (high >> 32) ^ c1 ^ k0
+        c1 = high & 0xFFFFFFFF
+        c2 = (low >> 32) ^ c3 ^ k1
+        c3 = low & 0xFFFFFFFF
+        k0 = (k0 + 0x9E3779B9) & 0xFFFFFFFF
+        k1 = (k1 + 0xBB67AE85) & 0xFFFFFFFF
     return c0 >> 8
 
 
@@ -71,14 +82,17 @@ def draw(row, uniform):
 
 def pack_rows(drafts, support):
     """RECORDS, IDS and Q of a reply; the confidence of every row is 2^24, "no opinion"."""
-    records, ids, q = b"", b"", b""
+    records = b""
+    ids = b""
+    q = b""
     for token, row in drafts:
         padding = bytes(4 * (support - len(row)))
         row_ids = b"".join(struct.pack("<i", one) for one, _ in row) + padding
         row_q = b"".join(struct.pack("<f", count / MASS) for _, count in row) + padding
         crc = crc32c(struct.pack("<iII", token, len(row), MASS) + row_ids + row_q)
         records += struct.pack("<iIII", token, len(row), crc, MASS)
-        ids, q = ids + row_ids, q + row_q
+        ids = ids + row_ids
+        q = q + row_q
     return records, ids, q
 
 
@@ -102,12 +116,21 @@ class Slot:
     known; `known` are the committed tokens from `end` on: the anchor, and what a commit added.
     """
 
-    session, generation = None, 0
+    session = None
+    generation = 0
 
     def begin(self, generation, end=0, digest=b"", dormant=False):
         """A new generation: nothing of the old one survives, cached replies included."""
-        self.generation, self.end, self.digest, self.dormant = generation, end, digest, dormant
-        self.known, self.round, self.item, self.reply, self.drafted, self.committed = [], -1, None, [], [], None
+        self.generation = generation
+        self.end = end
+        self.digest = digest
+        self.dormant = dormant
+        self.known = []
+        self.round = -1
+        self.item = None
+        self.reply = []
+        self.drafted = []
+        self.committed = None
 
     def follow(self, accepted, token, position, ahead):
         """Take in a commit, once; `ahead`: how far `position` may be from that of the token."""
@@ -128,7 +151,8 @@ class Slot:
 
     def draft(self, depth, vocab):
         """[(token, row), ..] left to right, each row given the tokens before it, drawn with its own key."""
-        drafts, token = [], self.known[0]
+        drafts = []
+        token = self.known[0]
         for position in range(self.end + 1, self.end + 1 + depth):
             row = self.row(token, vocab)
             generation = (self.generation - self.opened) % 2**24 << 8 | self.choice
@@ -138,7 +162,8 @@ class Slot:
 
     def row(self, token, vocab):
         """q of the token after `token`: [(id, count), ..], ids ascending, counts of total 2^24. Yours is a network."""
-        first, second = (token + 1) % vocab, (token + 2) % vocab
+        first = (token + 1) % vocab
+        second = (token + 2) % vocab
         if not self.sampled or self.support == 1 or first == second:
             return [(first, MASS)]
         return sorted([(first, MASS // 4 * 3), (second, MASS // 4)])
@@ -148,11 +173,17 @@ class Peer:
     """Everything of one verifier's connection. `receive` takes a frame and a time in seconds, and returns frames."""
 
     def __init__(self, epoch, compat=b""):
-        self.epoch, self.compat, self.counters = epoch, compat, Counter()
-        self.verifier, self.slots, self.told, self.heard = None, [], False, 0.0
+        self.epoch = epoch
+        self.compat = compat
+        self.counters = Counter()
+        self.verifier = None
+        self.slots = []
+        self.told = False
+        self.heard = 0.0
 
     def receive(self, frame, now):
-        key, name = NO_KEY, ""
+        key = NO_KEY
+        name = ""
         try:
             name, key, rest = read_prefix(frame)
             self.heard = now
@@ -189,11 +220,16 @@ class Peer:
         """A verifier that was silent for 60 heartbeat intervals is gone."""
         if self.verifier is not None and now > self.heard + 60 * self.heartbeat_ms / 1000:
             self.counters[CODES["PEER_SILENT"]] += 1
-            self.slots, self.verifier = [], None
+            self.slots = []
+            self.verifier = None
 
     def hello(self, versions, compat_hash, compat, epoch, serial, *rest):
-        self.slots, self.verifier, self.told = [], None, False
-        ours, offered, difference = self.compat or compat, rest[:7], ["", "", ""]
+        self.slots = []
+        self.verifier = None
+        self.told = False
+        ours = self.compat or compat
+        offered = rest[:7]
+        difference = ["", "", ""]
         checksums, reply_bytes, capabilities, auth = rest[7:]
         try:
             require(not auth, "AUTH_UNSUPPORTED")
@@ -221,7 +257,8 @@ class Peer:
         slots, self.depth, self.support, _, self.credit, self.heartbeat_ms, _ = agreed
         self.verifier, self.slots, self.rows, self.announced = epoch, [Slot() for _ in range(slots)], 0, self.credit
         self.vocab, self.lanes, self.tap_dtype = terms["vocab_size"], terms["lanes"], terms["tap_dtype"]
-        self.tap_entries, self.checksum = len(terms["tap_layers"]) * terms["tap_width"], 2 if checksums & 2 else 1
+        self.tap_entries = len(terms["tap_layers"]) * terms["tap_width"]
+        self.checksum = 2 if checksums & 2 else 1
         self.both = version == V2_2  # token ids travel beside all taps
         sizes = [self.checksum, self.tap_shape(1)[4], self.depth * (16 + 8 * self.support), 0]
         return encode("ACCEPT", NO_KEY, [version, compat_hash, self.epoch, epoch, serial, *agreed, *sizes, b""])
@@ -270,7 +307,8 @@ class Peer:
         require(slot.session is None, "SLOT_BUSY")
         slot.begin(key[1], start, digest)
         slot.session, slot.opened, slot.seed, slot.choice, slot.lane = session, key[1], seed, choice, lane
-        slot.support, slot.sampled = support, temperature > 0 and lane == RATIO
+        slot.support = support
+        slot.sampled = temperature > 0 and lane == RATIO
 
     def reset(self, slot, key, _frame, _session, _cause, start, digest):
         slot.begin(key[1], start, digest)
@@ -316,7 +354,9 @@ class Peer:
         require(key == (tuple(items[0][1:4]) if len(items) == 1 else NO_KEY), "BAD_FIELD")
         require(len(described) == (1 + self.both) * sum(item[13] > 0 for item in items), "BAD_DESCRIPTOR")
         require(all(one[5] == self.checksum for one in described), "BAD_DESCRIPTOR")
-        left, frames, start = iter(described), [], len(frame) - sum(aligned(one[4]) for one in described)
+        left = iter(described)
+        frames = []
+        start = len(frame) - sum(aligned(one[4]) for one in described)
         for item in items:
             taps = [next(left) for _ in range(1 + self.both)] if item[13] else []
             end = start + sum(aligned(one[4]) for one in taps)
@@ -346,15 +386,21 @@ class Peer:
         if rows and (tokens := self.positions(data, taps, rows, self.both)):
             slot.take(tokens)
         slot.check_digest(position, digest)
-        slot.end, slot.digest, slot.known = position, digest, [anchor]
-        slot.round, slot.item, slot.committed = key[2], (item, taps), None
+        slot.end = position
+        slot.digest = digest
+        slot.known = [anchor]
+        slot.round = key[2]
+        slot.item = (item, taps)
+        slot.committed = None
         drafts = slot.draft(depth, self.vocab)
         slot.drafted = [token for token, _ in drafts]
         slot.reply = self.reply(slot, tuple(key), [position, version, digest], drafts)
         return slot.reply
 
     def reply(self, slot, key, echo, drafts):
-        bodies, depth, kind = pack_rows(drafts, slot.support), len(drafts), self.checksum
+        bodies = pack_rows(drafts, slot.support)
+        depth = len(drafts)
+        kind = self.checksum
         shapes = ([3, 0, depth, 16], [4, 3, depth, slot.support], [5, 2, depth, slot.support])
         described = [[*s, len(b), kind, checksum(kind, b)] for s, b in zip(shapes, bodies, strict=True)]
         whole = b"".join(bodies)
@@ -381,7 +427,8 @@ def serve(endpoint, compat):
         socket.setsockopt(option, value)
     socket.bind(endpoint)
     print("ready", socket.getsockopt_string(zmq.LAST_ENDPOINT), flush=True)
-    epoch, peers = secrets.randbits(64), {}
+    epoch = secrets.randbits(64)
+    peers = {}
     while True:
         arrived = socket.poll(100)
         for peer in peers.values():

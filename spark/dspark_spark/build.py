@@ -90,14 +90,17 @@ class Spark:
 
 def build(pair: Pair, settings: SparkSettings) -> Spark:
     """Load everything. Raises ModelConfigError before anything heavy when the configuration does not fit."""
-    target, options, group = pair.engine, pair.engine.options, settings.group
+    target = pair.engine
+    options = pair.engine.options
+    group = settings.group
     check_context(settings.engine.max_context, target.description.max_context)
     drafter = pair.drafter if settings.workers or settings.workers_file or settings.own or settings.joined else None
     # Only the planner can tell when a copy promises more than the drafter: at a fixed depth the drafter has all rounds.
     copies = pair.copies(drafter is not None and settings.copy and settings.engine.adaptive_depth)
     depth = drafter.depth if drafter else copies.depth if copies and copies.own_text else 0
     tokenizer = pair.tokenizer().with_template(settings.chat_template) if settings.chat_template else pair.tokenizer()
-    answers, files = _answers(pair, settings, copies), _prefix_files(pair, settings)
+    answers = _answers(pair, settings, copies)
+    files = _prefix_files(pair, settings)
     drafts, watch = _drafts(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
     length = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
     if group is None:
@@ -139,7 +142,8 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
 
 def _answers(pair: Pair, settings: SparkSettings, copies: CopySettings | None) -> EarlierAnswers | None:
     """Who has turned the prefix cache off may want requests to share nothing: then no worker remembers unasked."""
-    most, folder = pair.speculative.suffix_decoding_max_cached_requests, settings.answers_folder
+    most = pair.speculative.suffix_decoding_max_cached_requests
+    folder = settings.answers_folder
     is_asked = bool(settings.remember_answers or folder or most)
     if not (is_asked or settings.engine.enable_prefix_caching):
         return None

@@ -51,11 +51,17 @@ class BatchDrafter:
         tell_up: Callable[[bool], None] = lambda up: None,
     ) -> None:
         self.failures = 0
-        self._client, self._metrics, self._running, self._rows = client, metrics, running, rows
-        self._history, self._rest, self._tell_up = history, Rest(largest), tell_up
+        self._client = client
+        self._metrics = metrics
+        self._running = running
+        self._rows = rows
+        self._history = history
+        self._rest = Rest(largest)
+        self._tell_up = tell_up
         self._requests: dict[int, Request] = {}
         self._owners = PrefixOwners(shared_from)
-        self._tally, self._reporter = Tally(), LinkReporter(metrics)
+        self._tally = Tally()
+        self._reporter = LinkReporter(metrics)
         self._verdicts: list[tuple[int, int, int]] = []  # drafts asked for, rows kept, rows rejected
         self._lock = threading.Lock()
 
@@ -98,14 +104,17 @@ class BatchDrafter:
     def step(self, computed: Computed, depth: int) -> Answers:
         """Take in what the target has computed, and wait for the next drafts."""
         with self._lock:
-            started, client, link = time.perf_counter(), self._client, self._client.link
+            started = time.perf_counter()
+            client = self._client
+            link = self._client.link
             self._remove_preempted()
             link.pace(None if client.taps is None else ROWS_AHEAD)
             link.pump()
             asks, chunks = self._asks(computed, depth)
             pending = client.ask(asks)
             sent = time.perf_counter()
-            answers, tally = client.collect(pending, rows=False, tables=self._rows), self._tally
+            answers = client.collect(pending, rows=False, tables=self._rows)
+            tally = self._tally
             for slot, asked in pending.asked.items():
                 if (proposal := answers.proposals.get(slot)) is None:
                     tally.asked(asked.depth)
@@ -133,7 +142,8 @@ class BatchDrafter:
         """Bring the metrics up to date. Steps only take notes, since every microsecond of theirs idles the GPUs."""
         with self._lock, self._contained():
             tally, self._tally, link = self._tally, Tally(), self._client.link
-            verdicts, self._verdicts = Counter(self._verdicts), []
+            verdicts = Counter(self._verdicts)
+            self._verdicts = []
             for (drafts, kept, rejected), times in verdicts.items():
                 tally.asked(drafts, times)
                 tally.judged(min(drafts, kept - 1 + rejected), min(drafts, kept - 1), times=times)
@@ -174,7 +184,8 @@ class BatchDrafter:
 
     def _asks(self, computed: Computed, depth: int) -> tuple[list[Ask], list[tuple[DraftLease, int]]]:
         """What to ask for, and the leases that are in the middle of a prompt, each with the length of its chunk."""
-        asks, chunks = [], []
+        asks = []
+        chunks = []
         slots, starts, sampled, rejected, ids, positions, anchors, skipped, _ = computed
         firsts = [positions[start] for start in starts[:-1]]
         # By position: a request can hit a prefix that another one has computed in this same step.
@@ -231,7 +242,8 @@ class BatchDrafter:
         return accepted if kept[1:] == drafts[:accepted] else None
 
     def _advance(self, request: Request, slot: int, first: int, kept: list[int], anchor: int | None) -> DraftLease:
-        tokens, lease = request.tokens.ids, request.lease
+        tokens = request.tokens.ids
+        lease = request.lease
         if first > len(tokens):  # after a rest
             tokens.fromlist(self._history(slot, len(tokens), first))
         tokens.fromlist(kept[len(tokens) - first :])
@@ -270,12 +282,14 @@ class BatchDrafter:
 
     def _end_lease(self, request: Request) -> None:
         self._cancel(request)
-        lease, request.lease = request.lease, None
+        lease = request.lease
+        request.lease = None
         if lease is not None:
             self._client.end(lease)
 
     def _cancel(self, request: Request) -> None:
-        drafts, request.drafts = request.drafts, None
+        drafts = request.drafts
+        request.drafts = None
         if drafts is not None:
             self._tally.asked(len(drafts))
             self._tally.discards["cancelled"] += 1

@@ -26,8 +26,11 @@ class Download:
     def __init__(self, device: torch.device, reach: int | None = None, *, uneven: bool = False) -> None:
         self.copies = device.type != "cpu"
         self.under_way = False
-        self._reach, self._uneven = reach, uneven
-        self._staging, self._size, self._rehearsed = Staging(device), 0, 0
+        self._reach = reach
+        self._uneven = uneven
+        self._staging = Staging(device)
+        self._size = 0
+        self._rehearsed = 0
         self._done = torch.cuda.Event() if self.copies else None  # type: ignore[no-untyped-call]
         self._numbers: Sequence[Tensor] = ()
         self._taps: Sequence[Tensor] = ()
@@ -60,19 +63,26 @@ class Download:
 
     def finish(self) -> Computed:
         """Wait for the device. The result holds until the next `start`."""
-        numbers, parts, self._numbers, self._taps, self.under_way = self._numbers, self._taps, (), (), False
+        numbers = self._numbers
+        parts = self._taps
+        self._numbers = ()
+        self._taps = ()
+        self.under_way = False
         if self._done is not None:
             self._done.synchronize()
         sampled, rejected, tokens, positions, anchors, *exact = [part.tolist() for part in numbers]
-        taps, layers = [tap.view(torch.uint16).numpy() for tap in parts], len(parts) // len(self._spans)
+        taps = [tap.view(torch.uint16).numpy() for tap in parts]
+        layers = len(parts) // len(self._spans)
         pieces = [(first, taps[i * layers : (i + 1) * layers]) for i, (first, _) in enumerate(self._spans)]
         starts = exact[0] if exact else self._starts
         return Computed(self._slots, starts, sampled, rejected, tokens, positions, anchors, self._skipped, pieces)
 
     def _choose_rows(self, batch: Any) -> None:
         """All rows but the first ones of chunks that lie beyond the reach, and but the padding of CUDA graphs."""
-        starts, first = self._starts, 0
-        self._skipped, self._spans = {}, []
+        starts = self._starts
+        first = 0
+        self._skipped = {}
+        self._spans = []
         if self._reach is not None and batch.has_prefill:
             ahead = batch.prefill_len_np - batch.num_computed_prefill_tokens_np - self._reach
             for slot, start, end, unread in zip(self._slots, starts, starts[1:], ahead.tolist(), strict=False):
@@ -87,4 +97,5 @@ class Download:
         """torch pins memory in powers of two."""
         if size > self._size:
             size = 1 << (size - 1).bit_length()
-            self._staging, self._size = Staging(self._staging.device, down=size), size
+            self._staging = Staging(self._staging.device, down=size)
+            self._size = size

@@ -46,7 +46,8 @@ class Rest:
     """Whether the plugin leaves a step alone altogether. All that it does for a request costs the others time."""
 
     def __init__(self, largest: float) -> None:
-        self.largest, self.resting = largest, False
+        self.largest = largest
+        self.resting = False
 
     def during(self, requests: int) -> bool:
         self.resting = requests > self.largest * (WAKE_AT if self.resting else REST_ABOVE)
@@ -57,7 +58,9 @@ class RoomCheck:
     """Says when the workers' slots are not what the schedule counts on. Workers come later than it is fixed."""
 
     def __init__(self, largest: float, max_num_seqs: int, batches: int) -> None:
-        self._drafted, self._most, self._batches = int(min(largest, max_num_seqs)), max_num_seqs, batches
+        self._drafted = int(min(largest, max_num_seqs))
+        self._most = max_num_seqs
+        self._batches = batches
         self._seen = 0
 
     def look(self, workers: Sequence[WorkerStatus]) -> None:

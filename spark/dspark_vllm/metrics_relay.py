@@ -53,7 +53,9 @@ class DraftingSeries(Collector):
     """The series of one engine, with the label `engine` like vLLM's."""
 
     def __init__(self, metrics: Metrics, contexts: KeptContexts | None, engine: int) -> None:
-        self._metrics, self._contexts, self.engine = metrics, contexts, engine
+        self._metrics = metrics
+        self._contexts = contexts
+        self.engine = engine
 
     def collect(self) -> Iterator[Metric]:
         shared = [one for one in self._metrics.collect() if one.name.removeprefix("dspark:").startswith(_DRAFTING)]

@@ -59,8 +59,11 @@ class Options(BaseModel):
 
     @property
     def security(self) -> Security:
-        secret_key, peers = self.curve_secret_key, self.curve_server_key
-        ca, certificate, key = self.tls_ca, self.tls_certificate, self.tls_key
+        secret_key = self.curve_secret_key
+        peers = self.curve_server_key
+        ca = self.tls_ca
+        certificate = self.tls_certificate
+        key = self.tls_key
         curve = CurveFiles(secret_key, peers) if secret_key and peers else None
         return Security(self.secret_file, curve, TlsFiles(ca, certificate, key) if ca and certificate and key else None)
 

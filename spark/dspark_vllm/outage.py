@@ -28,7 +28,8 @@ class Outage:
     """The speculator's end."""
 
     def __init__(self, engine: int) -> None:
-        self._sign, self._warned = Path(_sign(engine)), False
+        self._sign = Path(_sign(engine))
+        self._warned = False
         self._up: bool | None = None
 
     def tell(self, up: bool) -> None:
@@ -67,7 +68,8 @@ def _teach_scheduler(scheduler: Any) -> None:
         config = self.vllm_config
         if not (_is_ours(config) and os.access(_sign(config.parallel_config.data_parallel_index), os.F_OK)):
             return schedule(self, *arguments, **named)
-        usual, self.dynamic_sd_lookup = self.dynamic_sd_lookup, [0] * len(self.dynamic_sd_lookup)
+        usual = self.dynamic_sd_lookup
+        self.dynamic_sd_lookup = [0] * len(self.dynamic_sd_lookup)
         try:
             return schedule(self, *arguments, **named)
         finally:

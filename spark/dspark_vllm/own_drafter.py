@@ -16,7 +16,8 @@ from dspark_vllm.recorder import Recorder, file_of
 class RecordedSpeculator(DSparkSpeculator):
     def __init__(self, vllm_config: Any, device: torch.device) -> None:
         super().__init__(vllm_config, device)
-        spec, self._recorder = vllm_config.speculative_config, None
+        spec = vllm_config.speculative_config
+        self._recorder = None
         # By vLLM's own reading of the drafter, so that a replay also shows if dspark taps other layers.
         self._tapped = [layer - 1 for layer in get_eagle3_aux_layers_from_config(spec)]
         if get_tp_group().rank_in_group == 0 and vllm_config.parallel_config.data_parallel_index == 0:

@@ -39,7 +39,8 @@ def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair
 
     Where none is named, the drafter is the one that `dspark worker` chooses, and `say` is told which.
     """
-    options, model = parse(spec.speculator_options), spec.target_model_config
+    options = parse(spec.speculator_options)
+    model = spec.target_model_config
     if options.drafter and spec.model and options.drafter != spec.model:
         raise UserError('speculator_options.drafter and "model" name two drafters: leave one out')
     name, revision = (options.target, None) if options.target else (model.model, model.revision)

@@ -43,14 +43,18 @@ class Proposer:
         adaptive: bool = False,
     ) -> None:
         self.drafter: BatchDrafter | None = None
-        self._depth, self._device, self._broadcast = depth, device, broadcast
+        self._depth = depth
+        self._device = device
+        self._broadcast = broadcast
         self._q = None if logits is None else SparseLogits(logits, support)
         self._support = support = 0 if logits is None else support
         self._download = Download(device, reach, uneven=adaptive)
         self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
         filler = torch.tensor([0] * (1 + support) + [_ONE] * support + [0] * adaptive, dtype=torch.int32, device="cpu")
-        self._filler, self._filler_on_device = filler.numpy(), filler.to(device)
-        shape, pinned = (slots, depth, len(filler)), self._download.copies
+        self._filler = filler.numpy()
+        self._filler_on_device = filler.to(device)
+        shape = (slots, depth, len(filler))
+        pinned = self._download.copies
         self._outgoing = torch.zeros(shape, dtype=torch.int32, device="cpu", pin_memory=pinned)
         self._outgoing_rows = self._outgoing.numpy().reshape(slots * depth, -1)
         self._message = self._outgoing.to(device)
@@ -86,8 +90,12 @@ class Proposer:
 
         The host waits for the device only in a step that asks for drafts. Any other is taken in during the next one.
         """
-        count, drafter, download = batch.num_reqs, self.drafter, self._download
-        depth, message, drafted = self._depth if depth is None else depth, self._message[:count], False
+        count = batch.num_reqs
+        drafter = self.drafter
+        download = self._download
+        depth = self._depth if depth is None else depth
+        message = self._message[:count]
+        drafted = False
         if drafter is not None:
             self._catch_up(drafter)
             try:
@@ -123,8 +131,11 @@ class Proposer:
                 drafter.failed()
 
     def _write(self, slots: Sequence[int], drafter: BatchDrafter, answers: Answers) -> None:
-        depth, support, proposals = self._depth, self._support, answers.proposals
-        rows, tokens = self._outgoing_rows[: len(slots) * depth], [0] * (len(slots) * depth)
+        depth = self._depth
+        support = self._support
+        proposals = answers.proposals
+        rows = self._outgoing_rows[: len(slots) * depth]
+        tokens = [0] * (len(slots) * depth)
         firsts = dict(zip(slots, range(0, len(rows), depth), strict=True))
         for slot, proposal in proposals.items():
             tokens[firsts[slot] : firsts[slot] + len(proposal.tokens)] = proposal.tokens

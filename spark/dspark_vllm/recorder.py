@@ -45,7 +45,8 @@ class Recorder:
             self._writer: recording.Writer | None = recording.Writer(path)
         except OSError as error:
             raise UserError(f"speculator_options.file {path}: {error.strerror}: name a new file") from None
-        self._path, self._download = path, Download(device, uneven=uneven)
+        self._path = path
+        self._download = Download(device, uneven=uneven)
         self._followed: dict[int, _Followed] = {}
         self._requests = self._rounds = 0
         self._begun = False
@@ -86,7 +87,8 @@ class Recorder:
         return drafts
 
     def close(self, why: str = "vLLM ends") -> None:
-        writer, self._writer = self._writer, None
+        writer = self._writer
+        self._writer = None
         if writer is not None:
             logger.info("the recording %s ends with %d rounds: %s", self._path, self._rounds, why)
             with suppress(OSError):
@@ -97,8 +99,10 @@ class Recorder:
         for i, slot in enumerate(computed.slots):
             if (followed := self._followed.get(slot)) is None:
                 continue
-            start, end = computed.starts[i], computed.starts[i + 1] - computed.rejected[i]
-            first, ended = computed.positions[start], computed.sampled[i] > 0
+            start = computed.starts[i]
+            end = computed.starts[i + 1] - computed.rejected[i]
+            first = computed.positions[start]
+            ended = computed.sampled[i] > 0
             if first != followed.computed or first + end - start > LONGEST_TEXT:
                 del self._followed[slot]
                 continue

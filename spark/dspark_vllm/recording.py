@@ -24,7 +24,8 @@ MAGIC = b"dspark recording 1\n"
 MOST_BYTES, LONGEST_TEXT = 256 << 20, 1024
 """Of a file; and the tokens of a request, which any worker's context takes."""
 NO_ANCHOR = -1
-_FRAME, _STEP = struct.Struct("<II"), struct.Struct("<5i")
+_FRAME = struct.Struct("<II")
+_STEP = struct.Struct("<5i")
 
 
 class Header(NamedTuple):
@@ -102,7 +103,8 @@ def _records(data: memoryview) -> Iterator[memoryview]:
     while data:
         if len(data) < _FRAME.size or len(data) < _FRAME.size + (frame := _FRAME.unpack_from(data))[0]:
             raise ValueError("it ends within a record")
-        body, data = data[_FRAME.size :][: frame[0]], data[_FRAME.size + frame[0] :]
+        body = data[_FRAME.size :][: frame[0]]
+        data = data[_FRAME.size + frame[0] :]
         if zlib.crc32(body) != frame[1]:
             raise ValueError("a record's checksum is wrong")
         yield body
@@ -120,7 +122,8 @@ def _texts(records: Iterator[memoryview], header: Header) -> list[Text]:
     texts: dict[int, Text] = {}
     for record in records:
         request, first, rows, anchor, depth = _STEP.unpack_from(record)
-        text, width = texts.setdefault(request, Text()), len(header.layers) * header.width
+        text = texts.setdefault(request, Text())
+        width = len(header.layers) * header.width
         if rows < 1 or depth < 0 or len(record) != _STEP.size + 4 * (rows + depth) + 2 * rows * width:
             raise ValueError("a record's sizes do not add up")
         ids = np.frombuffer(record, "<i4", rows + depth, _STEP.size).tolist()

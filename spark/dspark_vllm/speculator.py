@@ -34,17 +34,21 @@ class RemoteSpeculator(BaseSpeculator):
         versions.check_pipeline(
             vllm_config.parallel_config.pipeline_parallel_size, vllm_config.scheduler_config.async_scheduling
         )
-        spec, group = vllm_config.speculative_config, get_tp_group()
-        self._slots, depth = vllm_config.scheduler_config.max_num_seqs, spec.num_speculative_tokens
+        spec = vllm_config.speculative_config
+        group = get_tp_group()
+        self._slots = vllm_config.scheduler_config.max_num_seqs
+        depth = spec.num_speculative_tokens
         self._largest = load.largest_drafted(spec.num_speculative_tokens_per_batch_size)
         self._batches = load.batches_at_once(vllm_config.parallel_config)
         self._engine = vllm_config.parallel_config.data_parallel_index
-        self._states, self._config = req_states, vllm_config
+        self._states = req_states
+        self._config = vllm_config
         self._opened = ExitStack()
         self._pair = find_pair(spec) if group.rank_in_group == 0 else None
         self._taps = TapPlan(None, USUAL_GIB, caches=False)
         if self._pair is not None:
-            options, drafter = self._pair.options, self._pair.drafter
+            options = self._pair.options
+            drafter = self._pair.drafter
             options.check_files()
             if drafter.config.tap_width:
                 versions.check_taps(vllm_config.cache_config.kv_sharing_fast_prefill)
@@ -70,7 +74,8 @@ class RemoteSpeculator(BaseSpeculator):
         """Connect. This is vLLM's first call after loading, when the weights that HELLO names are on the disk."""
         if self._pair is None or self._proposer.drafter is not None:
             return
-        options, enter = self._pair.options, self._opened.enter_context
+        options = self._pair.options
+        enter = self._opened.enter_context
         with field_names():
             client = enter(
                 connect(

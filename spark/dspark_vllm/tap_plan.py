@@ -12,7 +12,8 @@ from dspark.drafters.reach import positions_read
 from dspark_spark.drafting.connect import GIB
 from dspark_spark.drafting.tap_store import BLOCK
 
-USUAL_GIB, TAIL_CACHE_GIB = 4.0, 0.5
+USUAL_GIB = 4.0
+TAIL_CACHE_GIB = 0.5
 HIT_REACH = 1024
 """A later request may share a prompt up to here before its end, and still finds the tail of taps that it needs."""
 _REPLAYS = "deepseek_v41"

@@ -60,11 +60,13 @@ class Meter:
     """Reads a worker from another thread than its own."""
 
     def __init__(self, worker: Worker, now_ns: Callable[[], int] = time.monotonic_ns) -> None:
-        self._worker, self._now_ns = worker, now_ns
+        self._worker = worker
+        self._now_ns = now_ns
         self._readings = deque([(now_ns(), worker.counters.answer_tokens)], maxlen=READINGS)
 
     def read(self) -> Activity:
-        counters, now = self._worker.counters, self._now_ns()
+        counters = self._worker.counters
+        now = self._now_ns()
         # The wire has no farewell, and a worker gives a verifier a minute before it frees its slots.
         peers = [
             peer
@@ -73,7 +75,8 @@ class Meter:
             and not peer.is_probe
             and now - peer.heard_ns <= SILENT_HEARTBEATS * terms.heartbeat_ms * NANOSECONDS_PER_MS
         ]
-        requests, tokens = sum(len(peer.leases) for peer in peers), counters.answer_tokens
+        requests = sum(len(peer.leases) for peer in peers)
+        tokens = counters.answer_tokens
         then, before = self._readings[0]
         if not requests:
             self._readings.clear()  # a pause is no part of the next answer's speed

@@ -37,7 +37,9 @@ class Guesses:
     """The work on one request until its next STEP. sent: the round that the target verifies meanwhile."""
 
     def __init__(self, drafter: HostDrafter, sampler: ChainSampler, sent: Draft) -> None:
-        self._drafter, self._sampler, self._sent = drafter, sampler, sent
+        self._drafter = drafter
+        self._sampler = sampler
+        self._sent = sent
         self._ready: set[tuple[int, ...]] = set()
         self._passes = self._work()
 
@@ -87,7 +89,8 @@ class Guesses:
 
     def _round_after(self, guess: list[int]) -> Draft:
         """Verifiers number rounds one by one, or by the position of the anchor. A wrong number is a miss."""
-        sent, keys = self._sent, self._sent.keys
+        sent = self._sent
+        keys = self._sent.keys
         position = sent.anchor_position + len(guess) - 1
         if sent.chain.policy.ids_only:
             keys = replace(keys, round=(position if keys.round == sent.anchor_position else keys.round + 1) % 2**32)

@@ -93,9 +93,11 @@ class Draft:
 
     def expected_length(self, belief: float | None, stop_below: float) -> int:
         """Where the chain would end, if the next draft has this belief and all later ones the usual confidence."""
-        length, survival = self.drawn + 1, self.survival * _confidence(belief) / CONFIDENCE_MAX
+        length = self.drawn + 1
+        survival = self.survival * _confidence(belief) / CONFIDENCE_MAX
         while length < self.chain.depth and survival >= stop_below:
-            length, survival = length + 1, survival * USUAL_CONFIDENCE
+            length = length + 1
+            survival = survival * USUAL_CONFIDENCE
         return length
 
     def fill(self) -> None:
@@ -109,7 +111,9 @@ class ChainSampler:
 
     def __init__(self, drafter: HostDrafter, vocab_size: int, recall: Recall | None = None) -> None:
         self._recall = recall
-        self.drafter, self._ids, self._vocab_size = drafter, drafter.draft_ids, vocab_size
+        self.drafter = drafter
+        self._ids = drafter.draft_ids
+        self._vocab_size = vocab_size
 
     def sample(self, drafts: Sequence[Draft]) -> None:
         """Finish every draft. What goes wrong with one is its `error`; what the drafter raises concerns all."""
@@ -144,7 +148,9 @@ class ChainSampler:
         if outlook is None:
             draft.fill()
             return
-        policy, row, ids = draft.chain.policy, None, self._ids if outlook.ids is None else outlook.ids
+        policy = draft.chain.policy
+        row = None
+        ids = self._ids if outlook.ids is None else outlook.ids
         if outlook.logits is None:
             token = outlook.token
         elif policy.temperature == 0:
@@ -154,7 +160,8 @@ class ChainSampler:
             if policy.ids_only or draft.chain.settled or self._settle(draft, row, outlook.belief):
                 token = draw(row, draft.word(len(draft.proposal.tokens)))
             else:
-                token, row = row.ids.item(row.counts.argmax()), None
+                token = row.ids.item(row.counts.argmax())
+                row = None
         draft.take(token, row, outlook.belief, self.drafter.stop_below)
 
     def _settle(self, draft: Draft, row: Row, belief: float | None) -> bool:
@@ -167,7 +174,8 @@ class ChainSampler:
         length = draft.expected_length(belief, drafter.stop_below)
         if length > draft.drawn + 1 and (not drafter.even_passes or (drafter.stop_below and row.counts.max() >= SURE)):
             return False
-        draft.most, draft.chain.settled = length, True
+        draft.most = length
+        draft.chain.settled = True
         return True
 
     def _row(self, logits: Logits, ids: Int32s, policy: DraftPolicy) -> Row:

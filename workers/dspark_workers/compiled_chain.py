@@ -18,7 +18,8 @@ class CompiledSampler(ChainSampler):
 
     def __init__(self, drafter: CompiledDrafter, vocab_size: int, recall: Recall | None = None) -> None:
         super().__init__(drafter, vocab_size, recall)
-        self._outlook, self._draws = drafter.compiled_outlook, ChainDraws(drafter.draft_ids, DEPTH_MAX)
+        self._outlook = drafter.compiled_outlook
+        self._draws = ChainDraws(drafter.draft_ids, DEPTH_MAX)
 
     def finish(self, drafts: Sequence[Draft]) -> None:
         if declined := [draft for draft in drafts if not self._draw_all(draft)]:
@@ -26,7 +27,8 @@ class CompiledSampler(ChainSampler):
 
     def _draw_all(self, draft: Draft) -> bool:
         """False leaves the draft as it was."""
-        chain, policy = draft.chain, draft.chain.policy
+        chain = draft.chain
+        policy = draft.chain.policy
         inputs = draft.keys.inputs(Domain.PROPOSAL, draft.anchor_position + 1)
         shape, temperature = (chain.depth, policy.entries), policy.temperature or 1.0  # any will do for one entry
         outlook = self._outlook(chain)

@@ -44,9 +44,11 @@ class DeviceSampler:
     """
 
     def __init__(self, drafter: DeviceDrafter, most_support: int, recall: Recall | None = None) -> None:
-        self._drafter, self._buffers = drafter, drafter.buffers
+        self._drafter = drafter
+        self._buffers = drafter.buffers
         self._recall = recall and DeviceRecall(recall, drafter.buffers, drafter.draft_ids)
-        device, self._vocab_size = self._buffers.device, len(drafter.draft_ids)
+        device = self._buffers.device
+        self._vocab_size = len(drafter.draft_ids)
         self._widths = sorted({min(w, self._vocab_size) for w in (1, MATCH_SUPPORT, most_support, self._vocab_size)})
         self._ids = torch.tensor(drafter.draft_ids, dtype=torch.int64, device=device)
         words = self._buffers.depth * max(shape.batch * self._result_words(shape) for shape in self._shapes())
@@ -120,7 +122,8 @@ class DeviceSampler:
 
     @torch.inference_mode()
     def _rehearse(self, shape: Shape, mode: Mode, seed: int) -> bytes:
-        random, (records, _) = np.random.default_rng(seed), self._buffers.host_records(shape.batch)
+        random = np.random.default_rng(seed)
+        records, _ = self._buffers.host_records(shape.batch)
         records[:] = random.integers(0, MASS, records.shape)
         records[:, TEMPERATURE] = random.uniform(0.5, 1.5, shape.batch).view(np.int64)
         records[:, ENTRIES] = random.integers(1, shape.width + 1, shape.batch)
@@ -135,7 +138,8 @@ class DeviceSampler:
         span = self._drafter.stage([draft.chain for draft in drafts], batch)
         records, _ = self._buffers.host_records(batch)
         temperatures = records.view(np.float64)[:, TEMPERATURE]
-        temperatures[:], records[:, ENTRIES] = 1.0, 1
+        temperatures[:] = 1.0
+        records[:, ENTRIES] = 1
         for number, draft in enumerate(drafts):
             if draft.chain.policy.temperature:
                 temperatures[number], records[number, ENTRIES] = draft.chain.policy.temperature, self._entries(draft)
@@ -152,7 +156,8 @@ class DeviceSampler:
 
     def _run(self, shape: Shape, depth: int) -> NDArray[np.int32]:
         """Results [depth, batch, words], valid until the next round."""
-        drafter, size = self._drafter, (self._buffers.depth, shape.batch, self._result_words(shape))
+        drafter = self._drafter
+        size = (self._buffers.depth, shape.batch, self._result_words(shape))
         results = self._results[: size[0] * size[1] * size[2]].view(size)
         drafter.upload(shape.batch)
         try:
@@ -177,12 +182,16 @@ class DeviceSampler:
         self._drafter.first(shape)
 
     def _draw(self, shape: Shape, results: torch.Tensor) -> None:
-        buffers, batch = self._buffers, shape.batch
-        (records, _), logits, outright = buffers.records(batch), buffers.logits[:batch], buffers.outright[:batch]
+        buffers = self._buffers
+        batch = shape.batch
+        records, _ = buffers.records(batch)
+        logits = buffers.logits[:batch]
+        outright = buffers.outright[:batch]
         if self._recall:
             self._recall.mix(batch)
         if shape.width == 1:
-            drawn, row = logits.argmax(1), []
+            drawn = logits.argmax(1)
+            row = []
         else:
             temperatures = records.view(torch.float64)[:, TEMPERATURE]
             places, counts = device_rows.rows(logits, temperatures, records[:, ENTRIES], shape.width)

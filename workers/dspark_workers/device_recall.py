@@ -26,7 +26,9 @@ class DeviceRecall:
     """`begin`, `mix` and `follow` may be captured as CUDA graphs. draft_ids: the target's id of each logit."""
 
     def __init__(self, recall: Recall, buffers: RoundBuffers, draft_ids: NDArray[np.int32]) -> None:
-        self._recall, self._buffers, self._ids = recall, buffers, draft_ids
+        self._recall = recall
+        self._buffers = buffers
+        self._ids = draft_ids
         most = buffers.batches[-1]
         self._pinned = torch.zeros(most, buffers.depth, 4, CANDIDATES, pin_memory=True)
         self._host, self._tables = self._pinned.numpy(), torch.zeros_like(self._pinned, device=buffers.device)
@@ -38,9 +40,11 @@ class DeviceRecall:
             if draft.answer is None:
                 continue
             path = self._recall.path(draft.answer, min(draft.chain.depth, len(tables)), cold=draft.chain.policy.cold)
-            own, places = tables[: len(path)], self._ids.searchsorted(path["tokens"]).clip(max=len(self._ids) - 1)
+            own = tables[: len(path)]
+            places = self._ids.searchsorted(path["tokens"]).clip(max=len(self._ids) - 1)
             has_logit = self._ids[places] == path["tokens"]
-            own[:, NEXT, 0], own[:, PLACES] = path["likeliest"], places
+            own[:, NEXT, 0] = path["likeliest"]
+            own[:, PLACES] = places
             own[:, BOOSTS], own[:, MASSES] = path["boosts"] * has_logit, path["masses"] * has_logit
 
     def rehearse(self, batch: int, random: np.random.Generator) -> None:
@@ -55,10 +59,14 @@ class DeviceRecall:
 
     def mix(self, batch: int) -> None:
         """Change the logits and beliefs of the buffers' position."""
-        logits, beliefs, table = self._buffers.logits[:batch], self._buffers.beliefs[:batch], self._table(batch)
+        logits = self._buffers.logits[:batch]
+        beliefs = self._buffers.beliefs[:batch]
+        table = self._table(batch)
         applies = self._on_path[:batch] & (self._buffers.outright[:batch] < 0)
-        counts, places = (table[:, MASSES] > 0) & applies[:, None], table[:, PLACES].long()
-        has_opinion, peak = beliefs != torch.inf, logits.amax(1, keepdim=True)
+        counts = (table[:, MASSES] > 0) & applies[:, None]
+        places = table[:, PLACES].long()
+        has_opinion = beliefs != torch.inf
+        peak = logits.amax(1, keepdim=True)
         own = beliefs.where(has_opinion, 0.0).clamp(-SUREST, SUREST).sigmoid()[:, None]
         chances = own * (logits.gather(1, places) - peak).exp()
         gains = (chances * table[:, BOOSTS] + table[:, MASSES]) * counts

@@ -87,7 +87,8 @@ class Health:
         yield GaugeMetricFamily(_PREFIX + "slots", "Requests that it can draft for at once", self._slots)
         if self.worker is None:
             return
-        counters, verifiers = self.worker.counters, _verifiers(self.worker)
+        counters = self.worker.counters
+        verifiers = _verifiers(self.worker)
         yield GaugeMetricFamily(_PREFIX + "verifiers", "Verifiers that are connected", len(verifiers))
         held: Counter[str] = Counter()
         for verifier in verifiers:
@@ -107,7 +108,8 @@ class Health:
         facts: dict[str, object] = {"version": __version__, "slots": self._slots, "alarms": self.alarms.raised}
         if self.worker is None:
             return facts
-        names, parameters = self.worker.log.names, self.worker.parameters
+        names = self.worker.log.names
+        parameters = self.worker.parameters
         return facts | {
             "target": names.target,
             "drafter": names.drafter,

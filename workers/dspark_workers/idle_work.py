@@ -34,14 +34,17 @@ class IdleWork:
     ) -> None:
         """guess: starts the work after a round that was sent; None for a drafter that cannot work ahead."""
         self.pending = False
-        self._drafter, self._guesses_after, self._counters = drafter, guess, counters
+        self._drafter = drafter
+        self._guesses_after = guess
+        self._counters = counters
         self._ahead = ahead if guess else "off"
         self._guessing: list[Lease] = []
         self._due_ns = 0
 
     def context_came(self, now_ns: int) -> None:
         if not self.pending:
-            self.pending, self._due_ns = True, now_ns + STEP_FOLLOWS_NS
+            self.pending = True
+            self._due_ns = now_ns + STEP_FOLLOWS_NS
 
     def wait_ms(self, now_ns: int, most_ms: int) -> int:
         """How long the worker may sleep before the next slice; 0 when that is due."""

@@ -27,10 +27,13 @@ PlaceOf = Callable[[int], tuple[int, int] | None]
 class InProcessWorker:
     """The verifier's `OwnDrafter`. It lives as long as the target whose memory it shares, so `stop` frees nothing."""
 
-    endpoints, is_ready = (IN_PROCESS,), True
+    endpoints = (IN_PROCESS,)
+    is_ready = True
 
     def __init__(self, settings: server.WorkerSettings, target: TargetOutline, spec: DrafterSpec) -> None:
-        self._settings, self._target, self._spec = settings, target, spec
+        self._settings = settings
+        self._target = target
+        self._spec = spec
         self._server = InprocServer()
         self._worker: Worker | None = None
 
@@ -67,7 +70,8 @@ class _Client:
     place: Place | None = None
 
     def __init__(self, own: InprocServer, turn: Callable[[], None]) -> None:
-        self._client, self._turn = own.connect(), turn
+        self._client = own.connect()
+        self._turn = turn
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         return self._client.send(frames)

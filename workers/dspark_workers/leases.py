@@ -53,7 +53,8 @@ class Leases:
         lease = peer.leases.get(slot)
         if lease is None:
             return
-        lease.drafted, lease.guesses = (0, []), None
+        lease.drafted = (0, [])
+        lease.guesses = None
         if lease.state_slot is None:
             if not self.free:
                 self._steal(now_ns)

@@ -81,17 +81,18 @@ class VerifierLog:
 
         `dspark check` learns the identities from refusals, which are no trouble.
         """
-        found, said, theirs, name = mismatch or Mismatch("", "", ""), "", "", ""
+        found = mismatch or Mismatch("", "", "")
+        said = ""
+        theirs = ""
+        name = ""
         peer.is_probe |= (found.field, found.peer) == ("vocab_size", str(PROBE_VOCABULARY))
         # These two come after authentication: a stranger learns no name.
         if hello is not None and code in (ErrorCode.INCOMPATIBLE, ErrorCode.BAD_VERSION) and self.names.target:
             with suppress(RemoteProtocolError):  # the fields of a version that is not ours
                 offered = compatibility_of(hello)
                 peer.is_probe |= offered.vocab_size == PROBE_VOCABULARY  # also where its version is refused first
-                said, theirs = (
-                    remark(peer.connection.parameters.compatibility, offered, self.names),
-                    offered.target_identity,
-                )
+                said = remark(peer.connection.parameters.compatibility, offered, self.names)
+                theirs = offered.target_identity
                 name = introduced(offered)
         if name:
             if self._targets.get(theirs) == name:

@@ -182,7 +182,8 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     plan = plan_drafter(spec, loading)
     # A verifier with the same pool may exceed it by one step of each request.
     pool = plan.pool + loading.slots * STEP_TOKENS if plan.pool and spec.footprint(loading.options).pools else None
-    context, loading = plan.context, replace(loading, length=plan.context.tokens, pool=pool)
+    context = plan.context
+    loading = replace(loading, length=plan.context.tokens, pool=pool)
     if plan.layers is not None:
         loading = replace(loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.layers))
     spec.download()
@@ -277,7 +278,8 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
     signal.signal(signal.SIGINT, ask_to_stop)
     server = _listen(settings)
     worker.log.follow(server)
-    health.turned_s, health.worker = time.monotonic(), worker
+    health.turned_s = time.monotonic()
+    health.worker = worker
     device = device_health.DeviceWatch(settings.device)
     try:
         on_ready(server.endpoint)

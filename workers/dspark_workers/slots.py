@@ -53,9 +53,13 @@ class DraftSlots:
         reads_tokens: bool = True,
         pool: int | None = None,
     ) -> None:
-        self.length, self.slots = length, slots
-        self._drafter, self._window, self._reads_tokens = drafter, window or Window.halving(length), reads_tokens
-        self._contexts, self._pool = [_Context() for _ in range(slots)], pool
+        self.length = length
+        self.slots = slots
+        self._drafter = drafter
+        self._window = window or Window.halving(length)
+        self._reads_tokens = reads_tokens
+        self._contexts = [_Context() for _ in range(slots)]
+        self._pool = pool
         self._kept: dict[int, Taps] = {}  # by slot, the taps with which its next window will begin
 
     def open(self, slot: int, start: int = 0, start_digest: bytes = b"") -> None:
@@ -78,8 +82,10 @@ class DraftSlots:
         """Append the context rows of positions `first` on; they may have no width. Raises ContextError."""
         if first != self.context_end(slot):
             raise AssertionError(f"context of slot {slot} ends at {self.context_end(slot)}, rows start at {first}")
-        context, window = self._contexts[slot], self._window
-        first, end = context.end, context.end + len(taps)
+        context = self._contexts[slot]
+        window = self._window
+        first = context.end
+        end = context.end + len(taps)
         if end > LONGEST_TEXT:
             raise ContextError(f"a request has more than {LONGEST_TEXT:,} tokens, and goes on without drafts")
         start = context.start + window.start(end - context.start)
@@ -114,8 +120,10 @@ class DraftSlots:
 
     def _moved(self, slot: int, start: int, taps: Taps) -> tuple[int, Taps]:
         """Move the window. Returns its start and all its taps, of which these are the next."""
-        context, opening = self._contexts[slot], self._window.opening
-        kept, behind = self._kept_for(slot, taps), context.start + self._window.step
+        context = self._contexts[slot]
+        opening = self._window.opening
+        kept = self._kept_for(slot, taps)
+        behind = context.start + self._window.step
         old = kept[start + opening - behind : max(0, context.end - behind)]
         parts = kept[:opening], old, taps[max(0, start + opening - context.end) :]
         self._move(slot, start)

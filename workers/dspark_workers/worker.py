@@ -93,7 +93,8 @@ class Worker:
         self._draining = False
         self._outbox: list[tuple[bytes, list[memoryview]]] = []
         self._outbox_bytes = 0
-        depth, support = parameters.max_depth, parameters.max_support
+        depth = parameters.max_depth
+        support = parameters.max_support
         width = max(support, self._vocab) if parameters.dense_rows else support
         # Flat, so that any [depth, width] of a reply is one contiguous view: replies allocate nothing.
         self._ids = np.zeros(depth * support, dtype=np.int32)
@@ -139,7 +140,8 @@ class Worker:
 
         Whoever empties it then has large replies travel while the rest of them, and other steps' replies, are written.
         """
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         live = [(p, i, _draft(p, i, s)) for p, i in pending if (s := self._leases.state_slot(p, i.slot)) is not None]
         if not live:
             return
@@ -160,7 +162,9 @@ class Worker:
 
     def outbox(self) -> list[tuple[bytes, list[memoryview]]]:
         """Frames to send, per verifier, in order; emptied by the call. They are valid until the next turn."""
-        out, self._outbox, self._outbox_bytes = self._outbox, [], 0
+        out = self._outbox
+        self._outbox = []
+        self._outbox_bytes = 0
         return out
 
     def drain(self, deadline_ms: int) -> None:
@@ -325,7 +329,8 @@ def _note_answer(lease: Lease, item: StepItem) -> None:
 
 
 def _draft(peer: Peer, item: StepItem, state_slot: int) -> Draft:
-    lease, resets = peer.leases[item.slot], peer.connection.reset_count(item.slot)
+    lease = peer.leases[item.slot]
+    resets = peer.connection.reset_count(item.slot)
     # No two replies share a key: rounds of a request only grow, and a lost generation raises the reset count.
     keys = Keys(seed=lease.seed, generation=resets, round=item.round, choice=lease.choice)
     chain = Chain(state_slot, item.depth, lease.policy, [item.anchor_token])

@@ -61,7 +61,8 @@ class Client:
 
     @contextmanager
     def _response(self, method: str, path: str, body: str | None = None) -> Iterator[http.client.HTTPResponse]:
-        connection, headers = self._connection(), {"Content-Type": b"application/json"}
+        connection = self._connection()
+        headers = {"Content-Type": b"application/json"}
         connection.response_class = _Response
         if key := (self.api_key or "").strip():
             if not key.isprintable():  # the library's own error would quote it

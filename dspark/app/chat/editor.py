@@ -28,7 +28,8 @@ def editor() -> PromptSession[str]:
 
     @keys.add("enter", filter=~is_searching)
     def enter(event: KeyPressEvent) -> None:
-        buffer, question = event.current_buffer, event.current_buffer.document
+        buffer = event.current_buffer
+        question = event.current_buffer.document
         buffer.insert_text("\n")
         if waiting:
             waiting.pop().cancel()

@@ -81,7 +81,9 @@ class _Source:
     """Finds what the parser hands out, in its order, in the text: tokens know their lines, but not their columns."""
 
     def __init__(self, text: str, drafted: bytes) -> None:
-        self.text, self.drafted, self.lines = text, drafted, text.split("\n")
+        self.text = text
+        self.drafted = drafted
+        self.lines = text.split("\n")
         self.starts = [0, *accumulate(len(line) + 1 for line in self.lines)]
         self.at = self.end = 0
 
@@ -109,7 +111,9 @@ class _Source:
         return text
 
     def inline(self, block: Token, base: str = "") -> Text:
-        text, link, depths = Text(), block, dict.fromkeys(_STYLES, 0)
+        text = Text()
+        link = block
+        depths = dict.fromkeys(_STYLES, 0)
         # The parser drops these, but small models write code without fences.
         indents = dict(enumerate(re.findall(r"^[ \t]*", block.content, re.MULTILINE), block.map[0] if block.map else 0))
         for token in block.children or ():
@@ -155,8 +159,11 @@ class Layout:
 
     def __init__(self, text: str, drafted: bytes, console: Console, width: int) -> None:
         self.lines: list[Line] = []
-        self.settled, self.done = 0, (0, 0)
-        self._source, self._console, self._width = _Source(text, drafted), console, width
+        self.settled = 0
+        self.done = (0, 0)
+        self._source = _Source(text, drafted)
+        self._console = console
+        self._width = width
         self._margins: list[tuple[Text, Text]] = []  # of each open quote or item: for the next line, and for later ones
         self._latest = 0  # the line of the text on which the latest block began
         tokens = iter(_PARSER.parse(text))
@@ -222,7 +229,8 @@ class Layout:
         self._wrap(title.append("─" * (min(self._room, 40) - title.cell_len), "dim"))
 
     def _code(self, token: Token) -> None:
-        source, first = self._source, self._latest + (token.type == "fence")
+        source = self._source
+        first = self._latest + (token.type == "fence")
         language = token.info.strip()
         self._rule(source.styled(language, "dim").append(" " * bool(language)))
         for number, code in enumerate(token.content.rstrip("\n").split("\n"), first):

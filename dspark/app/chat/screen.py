@@ -29,7 +29,9 @@ class Plain:
     """For a pipe or a file."""
 
     def __init__(self, console: Console, is_thought: bool) -> None:
-        self._console, self._is_thought, self._last = console, is_thought, ""
+        self._console = console
+        self._is_thought = is_thought
+        self._last = ""
 
     def add(self, piece: str, is_drafted: bool) -> None:
         style = "dim" if self._is_thought else DRAFT_STYLE * is_drafted
@@ -48,7 +50,8 @@ class Rendered:
     """
 
     def __init__(self, console: Console, is_thought: bool) -> None:
-        self._console, self._style = console, Style(dim=is_thought or None)
+        self._console = console
+        self._style = Style(dim=is_thought or None)
         self._pieces: list[tuple[str, bytes]] = []  # since the start of the open block, with the flags of drafts
         self._printed = 0  # the final lines of that text
         self._width = 0
@@ -67,7 +70,8 @@ class Rendered:
         self._draw(is_last=True)
 
     def _draw(self, *, is_last: bool) -> None:
-        text, drafted = "".join(piece for piece, _ in self._pieces), b"".join(flags for _, flags in self._pieces)
+        text = "".join(piece for piece, _ in self._pieces)
+        drafted = b"".join(flags for _, flags in self._pieces)
         width, height = self._console.size
         width = max(width - 1, 1)  # terminals differ in what they do at the last column
         if not self._printed:  # a new width would move the lines that are counted
@@ -79,7 +83,9 @@ class Rendered:
         changes = self._changes(layout.lines[self._printed : settled] + rows)
         characters, lines = layout.done
         self._console.print(changes, end="", crop=False)
-        self._pieces, self._printed, self._rows = [(text[characters:], drafted[characters:])], settled - lines, rows
+        self._pieces = [(text[characters:], drafted[characters:])]
+        self._printed = settled - lines
+        self._rows = rows
 
     def _changes(self, lines: list[Line]) -> Segments:
         """What turns the rows on the screen into these lines."""

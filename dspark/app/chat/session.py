@@ -77,7 +77,8 @@ class Answer:
     def summary(self) -> str:
         speed = f"{self.tokens} tokens in {self.seconds:.1f} s, {self.tokens / max(self.seconds, 1e-6):.1f} tokens/s"
         cut = "\nThe answer reached its limit: --max-tokens allows more." * self.is_cut
-        accepted, verified = self.speculation.get("accepted", 0), self.speculation.get("verified", 0)
+        accepted = self.speculation.get("accepted", 0)
+        verified = self.speculation.get("verified", 0)
         if not verified:
             return f"{speed}, no drafts{cut}"
         per_step = self.speculation.get("mean_tokens_per_step", 0)
@@ -90,7 +91,8 @@ class Answer:
         return bool(self.speculation.get("from_workers", {}).get("verified") == 0)
 
     def _sources(self) -> str:
-        workers, copies = self.speculation.get("from_workers"), self.speculation.get("from_copies")
+        workers = self.speculation.get("from_workers")
+        copies = self.speculation.get("from_copies")
         if not (workers and copies):
             return ""
         if self.has_only_copies:
@@ -142,7 +144,8 @@ class Conversation:
         if not messages:
             self._note("There is no question yet: write one after /compare.")
             return
-        seed, answers = secrets.randbits(31), []
+        seed = secrets.randbits(31)
+        answers = []
         for title, speculate in (("Without drafts:", False), ("With drafts:", True)):
             self.console.print(title, style="bold")
             # One seed makes the texts equal. A salt for each keeps the second from finding its prompt in the cache.
@@ -162,7 +165,8 @@ class Conversation:
             workers = pool_view.views(self.client.engine())
             # The own drafter rests whenever another machine drafts.
             idle = [one for one in workers if one.is_down or not (one.is_drafting or one.is_own)]
-            before, self._warned = self._warned, {(one.name, one.state, one.is_down) for one in idle}
+            before = self._warned
+            self._warned = {(one.name, one.state, one.is_down) for one in idle}
             for worker in idle:
                 if (worker.name, worker.state, worker.is_down) not in before:
                     style, head = ("yellow", "warning: ") if worker.is_down else ("dim", "")
@@ -202,7 +206,8 @@ class Conversation:
 
     def _answer(self, messages: Messages, **fields: object) -> Answer:
         """Stream one answer to the console."""
-        options, answer = self.options, Answer()
+        options = self.options
+        answer = Answer()
         fields |= {"temperature": options.temperature, "max_tokens": options.max_tokens}
         fields["messages"] = [{"role": "system", "content": options.system}] * bool(options.system) + messages
         began = self.clock()
@@ -236,7 +241,8 @@ class Conversation:
         for index, (is_thought, part) in enumerate(groupby(pieces, lambda piece: piece.is_thought)):
             if index:
                 self.console.print()
-            view, texts = (Rendered if can_redraw(self.console) else Plain)(self.console, is_thought), []
+            view = (Rendered if can_redraw(self.console) else Plain)(self.console, is_thought)
+            texts = []
             try:
                 for piece in part:
                     texts.append(piece.text)

@@ -100,7 +100,8 @@ def _of_drafter(context: typer.Context, target: str) -> tuple[int, int]:
 
 
 def _report(result: dict[str, float | None]) -> str:
-    rtt, least = result["break_even_rtt_ms"], result["break_even_acceptance"]
+    rtt = result["break_even_rtt_ms"]
+    least = result["break_even_acceptance"]
     words = {
         "verdict": "wins" if (result["speedup"] or 0) > 1 else "LOSES",
         "rtt": "on any link" if rtt is None else f"above a round trip of {rtt:.1f} ms",

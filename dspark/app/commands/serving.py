@@ -104,7 +104,8 @@ def serve(
     """
     decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
     with_defaults = partial(default_pair.choose, speculative=decoding.speculative, is_given=partial(_is_given, context))
-    place, machine = placement.place(ranks), _as_given(context, machine, model)
+    place = placement.place(ranks)
+    machine = _as_given(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
         groups.follow_spark(place, with_defaults(machine, http)[0], link.secret_file)
@@ -145,7 +146,9 @@ def _with_drafters(
     addresses: list[str],
     host: Host | None,
 ) -> Callable[..., Spark]:
-    starting, own, joined = list(started), OwnWorkers(started) if started else None, None
+    starting = list(started)
+    own = OwnWorkers(started) if started else None
+    joined = None
     if host is not None:
         from dspark.app.joining.drafting_guests import DraftingGuests
 
@@ -194,7 +197,8 @@ def spark(
     When a worker dies, its requests go on with another one, or without drafts until there is one.
     """
     decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
-    place, machine = placement.place(ranks), _as_given(context, machine, model)
+    place = placement.place(ranks)
+    machine = _as_given(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
         groups.follow_spark(place, machine, link.secret_file)
@@ -208,10 +212,8 @@ def spark(
     security = link_keys.link_security(link)
     endpoint = endpoints.open_endpoint(http)
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-    machine, host = (
-        _with_open_slots(context, machine),
-        context.with_resource(borrowing.hosting(joining, link.secret_file)),
-    )
+    machine = _with_open_slots(context, machine)
+    host = context.with_resource(borrowing.hosting(joining, link.secret_file))
     if host or not target:
         machine, target = borrowing.describe(machine, place, host, joining)
     machine, pair = roles.start(machine, target, decoding.speculative, place, has_workers=has_workers)
@@ -226,7 +228,8 @@ def spark(
 
 
 def _defaults(pair: Pair, http: Http) -> SamplingDefaults:
-    on_disk, ignored = pair.target.located.on_disk, endpoints.ignored_by_tokenizer(pair.outline)
+    on_disk = pair.target.located.on_disk
+    ignored = endpoints.ignored_by_tokenizer(pair.outline)
     return endpoints.sampling_defaults(on_disk, http.generation_config, http.override_generation_config, ignored)
 
 

@@ -56,7 +56,8 @@ class Share(dict[str, int]):
     """Two numbers in JSON, and words in a text."""
 
     def __str__(self) -> str:
-        agreed, compared = self["agreed"], self["compared"]
+        agreed = self["agreed"]
+        compared = self["compared"]
         return f"{agreed} of {compared} agree ({agreed / compared:.0%})"
 
 
@@ -64,7 +65,8 @@ def agreement(pairs: Sequence[Drafts]) -> list[tuple[int, int]]:
     """By position: how many drafts agree, of those whose predecessors all do. A draft depends on the one before it."""
     counts: list[tuple[int, int]] = []
     while pairs := [pair for pair in pairs if min(map(len, pair)) > len(counts)]:
-        compared, pairs = len(pairs), [(one, other) for one, other in pairs if one[len(counts)] == other[len(counts)]]
+        compared = len(pairs)
+        pairs = [(one, other) for one, other in pairs if one[len(counts)] == other[len(counts)]]
         counts.append((len(pairs), compared))
     return counts
 
@@ -107,7 +109,8 @@ def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: Text)
     reader = ReplyReader(link, facts["vocab_size"], audit_rate=0)
     link.lease(lease)
     for position, anchor, theirs in text.rounds:
-        lease.digest, lease.known = prefix_digest(text.tokens[lease.known : position], lease.digest), position
+        lease.digest = prefix_digest(text.tokens[lease.known : position], lease.digest)
+        lease.known = position
         until = time.monotonic() + PATIENCE_S
         link.feed(lease)
         while refusal := link.refusal(lease, ()):

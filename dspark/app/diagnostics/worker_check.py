@@ -72,7 +72,9 @@ class Probe:
 
     def __init__(self, address: str, client: ClientTransport, offer: HelloParameters, timeout_s: float) -> None:
         self.offer = offer
-        self._address, self._client, self._timeout_s = address, client, timeout_s
+        self._address = address
+        self._client = client
+        self._timeout_s = timeout_s
         self._connection = VerifierConnection(offer)
 
     def shake_hands(self, names: ModelNames | None) -> Negotiated:
@@ -162,7 +164,8 @@ def check(
 ) -> Report:
     """expected: the models that the worker must serve. Raises UserError for an address or keys that cannot be used."""
     compatibility, names = expected or (_PLACEHOLDERS, None)
-    address, (slots, in_flight) = completed(address), PROBE_OFFER
+    address = completed(address)
+    slots, in_flight = PROBE_OFFER
     try:
         check_peer(address)
         # The largest offer, so that the agreed terms are the worker's own limits.

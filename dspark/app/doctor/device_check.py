@@ -39,7 +39,9 @@ CLOSE = 1e-3
 CLOSE_IN_BF16 = 0.1
 """Of the logits' norm."""
 PROMPTS = ([100, 7, 31], [*range(20, 60)], [5], [*range(200, 212)])
-VOCAB, TOKENS, DEPTH = 151_936, 24, 5
+VOCAB = 151_936
+TOKENS = 24
+DEPTH = 5
 HEADS = ((8, 2, 128, 0, False), (8, 1, 64, 300, True), (2, 1, 512, 0, False))
 """Heads, KV heads, their size, the window, and whether there are sinks: like Qwen3, gpt-oss and Gemma 4."""
 PASSES = (
@@ -79,10 +81,12 @@ def run(device: str) -> Iterator[tuple[str, bool, str]]:
 
 def rows(device: str) -> str:
     """The same logits must give the same integers."""
-    random, compared = np.random.default_rng(0), 0
+    random = np.random.default_rng(0)
+    compared = 0
     for width, count in ((64, 8), (256, 8), (VOCAB, 2)):
         logits = np.round(16 * random.standard_normal((count, VOCAB), np.float32)) / 4  # with many ties
-        temperatures, words = random.uniform(0.2, 1.5, count), random.integers(0, MASS, count)
+        temperatures = random.uniform(0.2, 1.5, count)
+        words = random.integers(0, MASS, count)
         entries = np.append(random.integers(1, width, count - 1), width)
         *given, on_device = (torch.tensor(array, device=device) for array in (logits, temperatures, entries, words))
         made = device_rows.rows(given[0], given[1], given[2], width)
@@ -115,7 +119,9 @@ def attention_apart(
     config = DecoderConfig(1, 1, 1, heads, kv_heads, size, 1, 1e-5, 1104, True, windows=(window,))
     on_host = KVCache(config, 3, config.max_context, torch.device("cpu"), torch.float32)
     cache = KVCache(config, 3, config.max_context, torch.device(device), dtype)
-    random, apart, staging = torch.Generator().manual_seed(0), [], Staging(device, grows=True)
+    random = torch.Generator().manual_seed(0)
+    apart = []
+    staging = Staging(device, grows=True)
     for rows, copy in zip((*on_host.keys, *on_host.values), (*cache.keys, *cache.values), strict=True):
         copy.copy_(rows.normal_(generator=random))
     sinks = torch.linspace(0, 8, heads) if has_sinks else None
@@ -152,10 +158,8 @@ def _like_the_cpu(device: str, models: dict[str, DecoderConfig]) -> str:
 def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> torch.Tensor:
     """Of two prompts, and then of one row alone, which takes two back and chooses fewer experts than there are."""
     model = TargetModel(config, tiny_experts.random_weights(config), device=device, dtype=dtype)
-    cache, passes = (
-        model.new_cache(2, 16),
-        ([Segment(1, 0, range(9), firm=6), Segment(0, 0, [50])], [Segment(1, 7, [70])]),
-    )
+    cache = model.new_cache(2, 16)
+    passes = ([Segment(1, 0, range(9), firm=6), Segment(0, 0, [50])], [Segment(1, 7, [70])])
     return torch.cat([model.forward(cache, segments).logits.float().cpu() for segments in passes])
 
 
@@ -175,7 +179,8 @@ def greedy_text(target: Path, device: str) -> str:
 def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], step: int) -> np.ndarray:
     """[texts, TOKENS, vocabulary] after the prompts, `step` rows in a pass. A text that ends is continued greedily."""
     model, _ = load_for_serving(open_target(str(target)), device=device, dtype=dtype)
-    cache, found = model.new_cache(len(texts), 128), []
+    cache = model.new_cache(len(texts), 128)
+    found = []
     model.forward(cache, [Segment(slot, 0, prompt) for slot, prompt in enumerate(PROMPTS)], logit_rows=[0])
     for done in range(0, TOKENS, step):
         starts = [len(prompt) - 1 + done for prompt in PROMPTS]
@@ -189,8 +194,11 @@ def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], step:
 
 def rounds(target: Path, drafter: Path, device: str) -> str:
     """Mixed batches must draft what the CPU drafts. In bf16, where tokens may differ, they must run."""
-    outline, kind = open_outline(str(target)), kind_of(str(drafter))
-    spec, made, graphs = kind.read(str(drafter), outline.config), [], set()
+    outline = open_outline(str(target))
+    kind = kind_of(str(drafter))
+    spec = kind.read(str(drafter), outline.config)
+    made = []
+    graphs = set()
     for place, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
         # Whole chains: a CPU ends a sampled one by another rule than a GPU, which runs all passes anyway.
         loading = Loading(place, dtype, slots=5, length=64, stop_below=0.0)

@@ -18,7 +18,8 @@ from dspark_workers.samplers import sampler_for
 from dspark_workers.server import MAX_SUPPORT
 from dspark_workers.slots import DraftSlots
 
-GREEDY, SPARSE = DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(0.8, 64, Lane.RATIO)
+GREEDY = DraftPolicy(0, 1, Lane.GREEDY)
+SPARSE = DraftPolicy(0.8, 64, Lane.RATIO)
 POLICIES = (
     GREEDY,
     SPARSE,
@@ -35,9 +36,12 @@ class DraftedRounds:
     def __init__(
         self, drafter: Drafter, spec: DrafterSpec, loading: Loading, tokens: Sequence[int] = (3, 4, 5), seed: int = 0
     ) -> None:
-        self.drafter, self._tap_width, self._tokens = drafter, spec.tap_width, tokens
+        self.drafter = drafter
+        self._tap_width = spec.tap_width
+        self._tokens = tokens
         self.sampler, _ = sampler_for(drafter, spec.vocab_size, MAX_SUPPORT)
-        self.slots, self._random = DraftSlots(drafter, loading.slots, loading.length), np.random.default_rng(seed)
+        self.slots = DraftSlots(drafter, loading.slots, loading.length)
+        self._random = np.random.default_rng(seed)
         self._anchors: dict[int, int] = {}
 
     def open(self, slot: int, prompt: int) -> None:
@@ -50,7 +54,8 @@ class DraftedRounds:
 
     def commit(self, slot: int, count: int) -> None:
         """The anchor and further tokens, `count` in all, become context."""
-        first, tokens = self.slots.context_end(slot), self._random.choice(self._tokens, count).tolist()
+        first = self.slots.context_end(slot)
+        tokens = self._random.choice(self._tokens, count).tolist()
         taps = self._random.standard_normal((count, self._tap_width), np.float32).view(np.uint16)[:, 1::2]
         self.slots.extend(slot, first, np.ascontiguousarray(taps))
         self.slots.tell(slot, first, [self._anchors[slot], *tokens[:-1]])
@@ -67,7 +72,9 @@ class DraftedRounds:
 
     def mixed(self, depth: int, rounds: int) -> list[Proposal]:
         """Batches of changing size, with every form of row and depths up to `depth`. Raises what ends a draft."""
-        random, proposals, slots = self._random, [], self.slots.slots
+        random = self._random
+        proposals = []
+        slots = self.slots.slots
         for slot in range(slots):
             self.open(slot, int(random.integers(1, self.slots.length - rounds * (depth + 1))))
         for _ in range(rounds):

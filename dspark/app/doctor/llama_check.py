@@ -39,7 +39,8 @@ PASSES = {
 def run(gpu: int) -> Iterator[tuple[str, bool, str]]:
     """Each check's name, whether it passed, and what it saw. gpu: its place among llama.cpp's. Raises UserError."""
     with tempfile.TemporaryDirectory(prefix="dspark-doctor-") as folder:
-        file, like = Path(folder, "tiny.gguf"), random_gguf.named("qwen3-30b-a3b", None)
+        file = Path(folder, "tiny.gguf")
+        like = random_gguf.named("qwen3-30b-a3b", None)
         tiny = replace(like, vocab=49_152, tied=True, metadata={**like.metadata, **SIZES})
         random_gguf.write(file, tiny, "Q4_K_M", lambda line: None)
         on_cpu = _results(file, Options(LLAMA, n_gpu_layers=0))

@@ -176,7 +176,8 @@ def _check_llama(report: Report, gpu: int) -> None:
     from dspark.app.serving.unused_gpu import why_none
     from dspark.models.engines.llama_cpp import library
 
-    has_gpu, facts = llama_install.backend_here() is not llama_install.CPU, report.llama_cpp
+    has_gpu = llama_install.backend_here() is not llama_install.CPU
+    facts = report.llama_cpp
     if obstacle := llama_install.obstacle():
         facts["release"] = obstacle
         report.findings += [f"llama.cpp would run GGUFs on this machine's GPU, but {obstacle}"] * has_gpu

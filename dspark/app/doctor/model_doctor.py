@@ -38,7 +38,8 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
     report = Report()
     folder = path if path.is_dir() else path.parent
     for file in _files(path):
-        problem, has_digest = _problem(file), cache_digests.recorded_digest(file) is not None
+        problem = _problem(file)
+        has_digest = cache_digests.recorded_digest(file) is not None
         whole = "its digest matches" if has_digest else "readable; no digest is known"
         report.facts[file.relative_to(folder).as_posix()] = "DAMAGED" if problem else whole
         if problem:

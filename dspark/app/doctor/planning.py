@@ -25,7 +25,8 @@ def examine(machine: ModelOptions, memory: str | None, gpu_memory: str | None) -
     """The sizes are as the user typed them. No weights are downloaded or read. Raises UserError."""
     host = free_bytes() if memory is None else _bytes("--memory", memory)
     gpus = () if gpu_memory is None else (_gpu(gpu_memory, host),)
-    located, report = locate(machine.target), Report()
+    located = locate(machine.target)
+    report = Report()
     if gpus and machine.engine == AUTO:
         is_gguf = isinstance(located.source, GgufSource)
         machine = replace(machine, engine=LLAMA) if is_gguf else replace(machine, device="cuda")

@@ -60,7 +60,8 @@ def round_trip(endpoint: str, worker: Security | None = None, verifier: Security
 def _exchange(server: ServerTransport, client: ClientTransport) -> str:
     """Both ends in turn, until the frame is back."""
     ping = encode_frame(Ping(1, 1))
-    sent, until = False, time.monotonic() + _WAIT_S
+    sent = False
+    until = time.monotonic() + _WAIT_S
     while time.monotonic() < until:
         sent = sent or client.send([ping], 10)
         for arrived in server.poll(5):
@@ -80,8 +81,10 @@ def _curve_round_trip() -> str:
     if not zmq.has("curve"):
         return "this build of ZeroMQ has no CURVE: install pyzmq from its wheel"
     with tempfile.TemporaryDirectory() as directory:
-        worker, verifier = Path(directory) / "worker", Path(directory) / "verifier"
-        worker_public, verifier_public = write_curve_keys(worker), write_curve_keys(verifier)
+        worker = Path(directory) / "worker"
+        verifier = Path(directory) / "verifier"
+        worker_public = write_curve_keys(worker)
+        verifier_public = write_curve_keys(verifier)
         return round_trip(
             "tcp://127.0.0.1:0",
             Security(curve=CurveFiles(worker, verifier_public)),
@@ -97,5 +100,6 @@ def _ucx() -> str:
         from dspark_proto.transports.ucx_library import description
     except TransportError as error:
         return str(error)
-    answer, named = round_trip("ucx://127.0.0.1:0"), os.environ.get("UCX_TLS")
+    answer = round_trip("ucx://127.0.0.1:0")
+    named = os.environ.get("UCX_TLS")
     return f"{answer}{f', with UCX_TLS={named}' if named else ''}; {description()}"

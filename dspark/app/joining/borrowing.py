@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from dspark.pairing.host import GuestState, Host
     from dspark.startup.pair import Described
 
-LOOK_S, AGAIN_S = 0.2, 30.0
+LOOK_S = 0.2
+AGAIN_S = 30.0
 _GIB = 1 << 30
 
 
@@ -99,7 +100,10 @@ def _arrivals(host: Host, joining: Joining, why: str) -> Iterator[list[GuestStat
     from dspark.pairing.host import ARRIVAL_S
     from dspark_proto.join.messages import MEMORY
 
-    tried, named, until, again = list[bytes](), set[str](), 0.0, 0.0
+    tried = list[bytes]()
+    named = set[str]()
+    until = 0.0
+    again = 0.0
     wanted = f"{joining.lenders} lenders" if joining.lenders > 1 else "a lender"
     code = f" {host.code}" if host.code else ""
     say(f"{why}: waiting for {wanted}. On the other machine, run:  dspark join{code} --lend")

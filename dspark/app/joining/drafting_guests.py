@@ -14,7 +14,8 @@ class DraftingGuests:
     """Called from one thread at a time."""
 
     def __init__(self, host: Host) -> None:
-        self._host, self._endpoint_for = host, cache(host.endpoint_for)
+        self._host = host
+        self._endpoint_for = cache(host.endpoint_for)
 
     def __call__(self) -> list[Joined]:
         return [self._joined(guest) for guest in self._host.guests]

@@ -31,7 +31,8 @@ from dspark_workers.activity import TO_PARENT, Activity
 
 logger = logging.getLogger(__name__)
 
-PAUSE_FIRST_S, PAUSE_MAX_S = 1.0, 300.0
+PAUSE_FIRST_S = 1.0
+PAUSE_MAX_S = 300.0
 _PREFIXES = {AS_GIVEN: "", AS_HEAD: mtp.PREFIX}
 _NO_HUB = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
 """Nothing that the files say can lead a worker to a download."""
@@ -42,7 +43,10 @@ class Duty:
 
     def __init__(self, task: Task, machine: ModelOptions, cache: TaskCache, open_stream: Opener, host: Linked) -> None:
         self.task = task
-        self._machine, self._cache, self._open, self._host = machine, cache, open_stream, host
+        self._machine = machine
+        self._cache = cache
+        self._open = open_stream
+        self._host = host
         self._worker: LocalWorker | None = None
         self._context = machine.max_context or task.options.max_context
 
@@ -68,7 +72,8 @@ class Duty:
 
     def steps(self) -> Generator[Status]:
         """Never ends, and never waits long between two. Closing it stops the worker."""
-        task, pause = self.task, PAUSE_FIRST_S
+        task = self.task
+        pause = PAUSE_FIRST_S
         status = Status(task=task.number)
         if not task.target_files:
             say(f"nothing to draft for {task.target}, because on the other machine {task.reason or 'no file is named'}")
@@ -140,7 +145,8 @@ class Duty:
             say(line if line.isprintable() else shown(line))
 
     def _arguments(self, folder: Path) -> list[str]:
-        task, options = self.task, self.task.options
+        task = self.task
+        options = self.task.options
         target = _location(folder / "target", task.target_files)
         drafter = _location(folder / "drafter", task.drafter_files) if task.drafter_files else target
         machine = replace(self._machine, target=str(target), max_context=self._context, slots=options.slots)

@@ -26,7 +26,8 @@ from dspark_proto.join.task import WEIGHTS, File, Origin, Piece, Task
 logger = logging.getLogger(__name__)
 
 WAIT_S = 0.2
-HUB, LINK = "from the hub", "over the link"
+HUB = "from the hub"
+LINK = "over the link"
 
 Opener = Callable[[str, bytes, int], socket.socket]
 """`Guest.open`."""
@@ -37,13 +38,17 @@ class Fetch:
 
     def __init__(self, task: Task, cache: TaskCache, folder: Path, open_stream: Opener) -> None:
         self.came: Counter[str] = Counter()
-        self._task, self._cache, self._folder, self._open = task, cache, folder, open_stream
+        self._task = task
+        self._cache = cache
+        self._folder = folder
+        self._open = open_stream
         self._failed: set[str] = set()
         """Repositories for which the hub is not asked again."""
 
     def steps(self) -> Generator[int]:
         """Yields the bytes that are here, often, also while the link is away. Raises UserError, OSError."""
-        done, missing = 0, []
+        done = 0
+        missing = []
         for model, file in self._task.files():
             path = self._folder / model / file.name
             for piece in file.pieces:

@@ -43,8 +43,10 @@ class Joined:
     """A duty outlasts links, and ends only for another task. status: what the host was told last."""
 
     def __init__(self, store: Store, machine: ModelOptions, cache: TaskCache, more: Services | None = None) -> None:
-        self.status, self._told_s = Status(), 0.0
-        self._machine, self._cache = machine, cache
+        self.status = Status()
+        self._told_s = 0.0
+        self._machine = machine
+        self._cache = cache
         self._host: Linked | None = None
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self._duty: Duty | None = None

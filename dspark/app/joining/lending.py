@@ -31,7 +31,8 @@ def services(lend: Lend, machine: ModelOptions) -> Iterator[dict[str, Service]]:
 
     if reason := llama_install.rpc_obstacle():
         raise UserError(f"--lend: {reason}")
-    threads, device = cores.choose(machine.threads).threads, "cpu" if machine.n_gpu_layers == 0 else "auto"
+    threads = cores.choose(machine.threads).threads
+    device = "cpu" if machine.n_gpu_layers == 0 else "auto"
     most_bytes = int(min(lend.lend_cache_gib, 2**30) * 2**30)
     say(TRUST)
     with closing(Lender(Lending(threads, shelf.usual_folder(), most_bytes, device))) as lender:

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LOOK_S, AGAIN_S = 0.1, 60.0
+LOOK_S = 0.1
+AGAIN_S = 60.0
 
 
 class Offer:
@@ -57,7 +58,8 @@ class Offer:
         while not stop.wait(LOOK_S):
             if not any(guest.address for guest in host.guests):
                 continue
-            task, may_pass = Task(number=0, target=shown(pair.outline.name)), False
+            task = Task(number=0, target=shown(pair.outline.name))
+            may_pass = False
             try:
                 task = self._filled(task, pair, options())
             except Exception as error:  # its guests would otherwise wait for ever, without a word
@@ -87,7 +89,8 @@ class Offer:
         if not isinstance(spec := pair.drafter.config, Portable):
             raise _NothingToDraftError(f"{spec.location} runs on no other machine: name another with --drafter")
         # As a worker opens it, and for this while only: the verifier has let go of a GGUF's header.
-        path, whole = pair.outline.path, options.digest_whole_files
+        path = pair.outline.path
+        whole = options.digest_whole_files
         needs = spec.needs(open_outline(str(path), whole))
         target, drafter = task_files.of_pair(path, needs, whole)
         files = {"target_files": tuple(target), "drafter_files": tuple(drafter)}

@@ -34,7 +34,8 @@ class RefusedTaskError(UserError):
 
 class TaskCache:
     def __init__(self, gib: float) -> None:
-        self.root, self._gib = own_folder("joined"), gib
+        self.root = own_folder("joined")
+        self._gib = gib
 
     @contextmanager
     def folder_for(self, task: Task) -> Iterator[Path]:

@@ -68,7 +68,8 @@ def _of_model(path: Path, wanted: Wanted, whole: bool, is_outline: bool) -> Sour
         weights = {f"model-{n:05}-of-{count:05}.gguf" if count > 1 else "model.gguf": p for n, p in enumerate(parts, 1)}
     else:
         files = ModelFiles(path, hub_cache.repository_of(path))
-        listed, spare = files.weights(), "tekken.json" if (path / "tokenizer.json").is_file() else None
+        listed = files.weights()
+        spare = "tekken.json" if (path / "tokenizer.json").is_file() else None
         weights = {name: path / name for name in listed if (path / name).is_file()}
         described = {name: path / name for name in DESCRIPTIONS if (path / name).is_file() and name != spare}
         if is_outline or len(weights) < len(listed):
@@ -99,7 +100,8 @@ def _file(name: str, path: Source, read: list[tuple[int, int]] | None) -> File:
 
 def _read_by_worker(path: Path, wanted: Wanted, ends: int) -> list[tuple[int, int]]:
     """Offset and length of the header, of the ends that make the file's identity, and of tensors."""
-    places, size = places_in(path), path.stat().st_size
+    places = places_in(path)
+    size = path.stat().st_size
     header = min((offset for offset, _ in places.values()), default=size)
     tensors = [place for name, place in places.items() if wanted(name) or name in ROPE_TENSORS]
     return [(0, max(header, ends)), *([(max(0, size - ends), ends)] if ends else []), *tensors]
@@ -109,7 +111,8 @@ def _cut(spans: list[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
     """Pieces that cover the spans."""
     merged: list[list[int]] = []
     for offset, count in sorted(spans):
-        first, end = offset - offset % BLOCK_BYTES, min(size, offset + count + -(offset + count) % BLOCK_BYTES)
+        first = offset - offset % BLOCK_BYTES
+        end = min(size, offset + count + -(offset + count) % BLOCK_BYTES)
         if merged and first <= merged[-1][1]:
             merged[-1][1] = max(merged[-1][1], end)
         else:

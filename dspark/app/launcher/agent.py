@@ -25,8 +25,10 @@ from dspark.app.launcher.held_ports import HeldPorts
 from dspark.errors import UserError
 
 PROTOCOL = 1
-ORPHAN_GRACE_S, KILL_WAIT_S = 1.0, 10.0
-LINE_BYTES, QUEUED_LINES = 1 << 15, 10_000
+ORPHAN_GRACE_S = 1.0
+KILL_WAIT_S = 10.0
+LINE_BYTES = 1 << 15
+QUEUED_LINES = 10_000
 
 Message = dict[str, Any]
 
@@ -135,7 +137,8 @@ class Agent:
     def _hello(self, cluster: str, host: str, directory: str, silence_s: float) -> Message:
         folder = state.Folder(cluster).path
         file = folder / f"{host}.host-lock"
-        self._lock, self._silence_s = state.lock(file), silence_s
+        self._lock = state.lock(file)
+        self._silence_s = silence_s
         if self._lock is None:
             raise UserError(f"processes of an earlier launch are still alive: `fuser {file}` names them")
         os.chdir(os.path.expanduser(directory))

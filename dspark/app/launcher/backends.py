@@ -31,7 +31,9 @@ class ProcessChannel:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None
         assert process.stdout is not None
-        self._process, self._input, self._output = process, process.stdin, process.stdout
+        self._process = process
+        self._input = process.stdin
+        self._output = process.stdout
         self._complaint = b""
         self._complaints = asyncio.create_task(self._read_complaints())
 

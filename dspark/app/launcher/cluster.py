@@ -11,7 +11,10 @@ from typing import Any
 from dspark.process.nvidia import VISIBLE
 
 BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
-SPARK, VLLM, WORKER, LENDER = "spark", "vllm", "worker", "join"
+SPARK = "spark"
+VLLM = "vllm"
+WORKER = "worker"
+LENDER = "join"
 PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
 PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
 """Of a speculative config: those that vLLM does not know, and hands to the plugin as its options."""

@@ -39,7 +39,10 @@ from dspark.models.engines.engine import AUTO
 from dspark.models.engines.register import ENGINES
 
 TRANSPORTS = ("tcp", "plain+tcp", "tls+tcp", "ucx")
-MOST_RANKS, MOST_REPLICAS, MOST_WORKERS, MOST_LENDERS = 64, 1024, 64, 15
+MOST_RANKS = 64
+MOST_REPLICAS = 1024
+MOST_WORKERS = 64
+MOST_LENDERS = 15
 
 
 def read(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
@@ -50,7 +53,8 @@ def read(context: typer.Context, path: Path, backend: str | None = None) -> Clus
 def check(context: typer.Context, path: Path, backend: str | None = None) -> tuple[Cluster, list[str]]:
     """`read`, and the checks against those models that this machine has; also returns the names of the others."""
     reader = _Reader(context, path, backend)
-    cluster, elsewhere = reader.cluster(), []
+    cluster = reader.cluster()
+    elsewhere = []
     # Pools first: what is wrong with a drafter stands there, and not in the groups that read it too.
     for service in sorted(cluster.services.values(), key=lambda service: service.kind != WORKER):
         if service.kind == LENDER:
@@ -73,7 +77,8 @@ class _Reader:
         self._directory = top.text("directory") or ("~" if elsewhere else str(self._path.parent))
         self._env = top.environment()
         self._host_sections = top.named("hosts")
-        self._groups, self._pools = top.named("groups"), top.named("workers")
+        self._groups = top.named("groups")
+        self._pools = top.named("workers")
         self._secrets = top.section("secrets")
         self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
         self._pods: dict[str, dict[str, Any]] = {}
@@ -102,8 +107,11 @@ class _Reader:
         named = top.take("name")
         stem = re.sub(r"[^a-z0-9]+", "-", self._path.stem.lower())[:40].strip("-")
         name = checked_name(written(named), named) if named else stem or "cluster"
-        network, slurm, kubernetes = self._network(), self._slurm(), self._kubernetes()
-        deadlines, ray = top.section("deadlines").fill(Deadlines()), top.section("ray").fill(Ray())
+        network = self._network()
+        slurm = self._slurm()
+        kubernetes = self._kubernetes()
+        deadlines = top.section("deadlines").fill(Deadlines())
+        ray = top.section("ray").fill(Ray())
         restart = top.section("restart").fill(Restart(), low=0)
         top.finish([key for kind in (SPARK, WORKER, LENDER) for key in self._options[kind].by_key], role_options.hint)
         if not self._groups and not self._pools:
@@ -183,7 +191,8 @@ class _Reader:
         return host
 
     def _group(self, name: str, section: Section) -> Service:
-        named, engine = section.rest.get("engine"), section.choice("engine", ("dspark", VLLM, AUTO, *ENGINES))
+        named = section.rest.get("engine")
+        engine = section.choice("engine", ("dspark", VLLM, AUTO, *ENGINES))
         kind = VLLM if engine == VLLM else SPARK
         if named is not None and engine not in ("dspark", VLLM):
             section.rest["engine"] = named  # it is the option --engine too
@@ -228,7 +237,8 @@ class _Reader:
             raise section.error("lenders", "they serve a group of one rank and one replica, and without `rpc`")
         if not (secret := group.options.get("--secret-file")):
             raise section.error("lenders", "their link needs a secret: add `secrets: {secret_file: PATH}`")
-        name, options = f"{group.name}-lender", self._options[LENDER].read(self._top.rest, {})[0]
+        name = f"{group.name}-lender"
+        options = self._options[LENDER].read(self._top.rest, {})[0]
         options["--secret-file"], placements = secret, tuple((host,) for host in hosts)
         self._lenders[name] = Service(name, LENDER, placements, options, {}, self._env, lends_to=group.name)
 

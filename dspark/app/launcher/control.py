@@ -55,7 +55,8 @@ class Control:
         return time.monotonic() < self._queued_until or record["backend"] == "kubernetes"
 
     def status(self) -> dict[str, Any]:
-        alive, record = self.is_alive(), self.folder.record()
+        alive = self.is_alive()
+        record = self.folder.record()
         if not alive and record["state"] not in ENDED:
             left = any(map(state.is_locked, self.folder.path.glob("*.host-lock")))
             why = "its launcher is gone" + ", and processes of it are still alive" * left
@@ -87,7 +88,8 @@ class Control:
             tools.run("scancel", record["job"])
             self.folder.update(state="stopped")
         else:
-            view, until = self.view(), time.monotonic() + record["longest_stop_s"]
+            view = self.view()
+            until = time.monotonic() + record["longest_stop_s"]
             self.folder.ask("stop")
             view.follow(until=lambda: not self.is_alive() or time.monotonic() > until)
             if self.is_alive():

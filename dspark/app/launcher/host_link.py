@@ -24,7 +24,9 @@ class Process:
     _numbers = itertools.count()
 
     def __init__(self, role: str, link: HostLink, log: Callable[[str, str], None]) -> None:
-        self.role, self.link, self.log = role, link, log
+        self.role = role
+        self.link = link
+        self.log = log
         self.number = next(self._numbers)
         self.pid: int | None = None
         self.code: int | None = None
@@ -137,7 +139,8 @@ class HostLink:
             if (answer := self._calls.get(message["id"])) and not answer.done():
                 answer.set_result(message)
         elif "exit" in message:
-            ended, code = self._processes.pop(message["process"]), message["exit"]
+            ended = self._processes.pop(message["process"])
+            code = message["exit"]
             ended.code = code
             how = f"with code {code}" if code >= 0 else f"by signal {-code} ({signal.strsignal(-code)})"
             ended.ended.set_result(f"ended {how}")

@@ -60,7 +60,8 @@ _Look = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 
 def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
-    visible, lockable = nvidia.visible() if gpus else [], memlock.limit_bytes()
+    visible = nvidia.visible() if gpus else []
+    lockable = memlock.limit_bytes()
     return {
         "versions": _versions(),
         "interfaces": _interfaces(),
@@ -154,7 +155,8 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
             with suppress(UserError):  # vLLM has yet to download them
                 facts["gpu_bytes"] = _bytes_on_gpu(outline.files.directory)
         return facts
-    located, options = locate(name, whole), _options_of(demands)
+    located = locate(name, whole)
+    options = _options_of(demands)
     # `room` judges the ranks of a host together, after the download.
     if not located.files.is_whole and not (demands or {}).get("is_spread"):
         host = memory.free_memory("cpu", steady=True)
@@ -212,7 +214,8 @@ def _drafters(wanted: Facts) -> dict[str, Facts]:
 
 def _drafter(name: str, wanted: Facts) -> Facts:
     name = mtp.name_of(wanted["target"]) if name == mtp.METHOD else name
-    kind, method = kind_of(name), wanted.get("method")
+    kind = kind_of(name)
+    method = wanted.get("method")
     looks: dict[Kind, _Look] = {mtp: _mtp_head, deepseek_v4: _inside_a_model, draft_model: _draft_model}
     looks[on_llama_cpp] = _on_llama_cpp
     spec, facts = looks.get(kind, _checkpoint)(name, wanted)

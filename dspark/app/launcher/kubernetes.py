@@ -22,7 +22,8 @@ def _client(cluster: Cluster) -> list[str]:
 
 def check(cluster: Cluster) -> None:
     """The API server accepts every object, and what they mount exists. Raises UserError."""
-    client, settings = _client(cluster), cluster.kubernetes
+    client = _client(cluster)
+    settings = cluster.kubernetes
     text = manifests.text(cluster)
     for line in manifests.advice(cluster):
         print(line, flush=True)
@@ -40,8 +41,10 @@ def check(cluster: Cluster) -> None:
 def launch(cluster: Cluster, detach: bool) -> int:
     """Apply the manifests, also over those of an earlier launch, and wait for the pods unless detached."""
     check(cluster)
-    folder, client = state.Folder(cluster.name), _client(cluster)
-    control, before = KubernetesControl(folder), folder.record()
+    folder = state.Folder(cluster.name)
+    client = _client(cluster)
+    control = KubernetesControl(folder)
+    before = folder.record()
     again = control.is_alive()
     if again and before.get("kubectl") != client:
         raise folder.runs_already()
@@ -78,7 +81,8 @@ class KubernetesControl(Control):
         record = self.folder.record()
         pods = json.loads(self._kubectl("get", "pods", self._selector(), "--output=json", show=False))["items"]
         replicas = {pod["metadata"]["name"]: _pod_status(pod) for pod in pods}
-        ready, wanted = sum(one["state"] == "running" for one in replicas.values()), len(record["roles"])
+        ready = sum(one["state"] == "running" for one in replicas.values())
+        wanted = len(record["roles"])
         if record["state"] != "stopped":
             record |= {"state": "running" if ready >= wanted else "not ready", "why": f"{ready} of {wanted} pods ready"}
         return record | {"replicas": replicas, "healthy": record["state"] == "running"}

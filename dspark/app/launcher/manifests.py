@@ -17,10 +17,15 @@ from dspark.errors import UserError
 
 Object = dict[str, Any]
 
-INSTANCE, COMPONENT = "app.kubernetes.io/instance", "app.kubernetes.io/component"
+INSTANCE = "app.kubernetes.io/instance"
+COMPONENT = "app.kubernetes.io/component"
 MANAGED_BY = "app.kubernetes.io/managed-by"
-POD_INDEX, WORKER_INDEX = "apps.kubernetes.io/pod-index", "leaderworkerset.sigs.k8s.io/worker-index"
-SECRET, KEYS, WORKERS, MODELS = "/run/dspark/secret", "/run/dspark/keys", "/run/dspark/workers", "/models"
+POD_INDEX = "apps.kubernetes.io/pod-index"
+WORKER_INDEX = "leaderworkerset.sigs.k8s.io/worker-index"
+SECRET = "/run/dspark/secret"
+KEYS = "/run/dspark/keys"
+WORKERS = "/run/dspark/workers"
+MODELS = "/models"
 LONGEST_NAME = 52
 """Of a StatefulSet: its pods get a label of the name and a hash, which must fit into 63 characters."""
 GROUP = 1000
@@ -62,7 +67,8 @@ def text(cluster: Cluster) -> str:
 
 class _Service:
     def __init__(self, cluster: Cluster, service: Service) -> None:
-        self._cluster, self._settings = cluster, cluster.kubernetes
+        self._cluster = cluster
+        self._settings = cluster.kubernetes
         self._keys = {flag: posixpath.basename(path) for flag in KEY_FILES if (path := service.option(flag))}
         mounted = {flag: (f"{SECRET if flag in FOLLOWED_FILES else KEYS}/{name}",) for flag, name in self._keys.items()}
         self._service = replace(service, options={**service.options, **mounted})
@@ -79,7 +85,8 @@ class _Service:
         count = len(self._service.placements)
         # Ranks must find each other before any of them is ready.
         peers = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": self._labels}
-        found, leaders = [self._object("v1", "Service", self._name, spec=peers)], {}
+        found = [self._object("v1", "Service", self._name, spec=peers)]
+        leaders = {}
         if self._size == 1:
             found.append(self._stateful_set(self._name, count))
         elif self._in_sets:
@@ -91,7 +98,8 @@ class _Service:
             return found
         port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
         endpoint = {"selector": self._labels | leaders, "ports": [port]}
-        workers, own = self._cluster.workers_of(self._service), self._cluster.drafters(self._service)[:1]
+        workers = self._cluster.workers_of(self._service)
+        own = self._cluster.drafters(self._service)[:1]
         lines = [_Service(self._cluster, one.service).line(one, own) for one in workers]
         return [
             self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
@@ -130,7 +138,8 @@ class _Service:
         return self._object("leaderworkerset.x-k8s.io/v1", "LeaderWorkerSet", self._name, spec=spec)
 
     def _pod(self, labels: dict[str, str], rank_label: str, master: str, probed: bool) -> Object:
-        volumes, own = self._volumes(), self._cluster.pods[self._service.name]
+        volumes = self._volumes()
+        own = self._cluster.pods[self._service.name]
         container = self._container(rank_label, master) | (self._probes() if probed else {})
         container["volumeMounts"] = [{"name": one["name"], "mountPath": path} for path, one in volumes.items()]
         spec: Object = {
@@ -181,7 +190,8 @@ class _Service:
         return volumes
 
     def _container(self, rank_label: str, master: str) -> Object:
-        service, settings = self._service, self._settings
+        service = self._service
+        settings = self._settings
         anywhere, bracketed = ("::", "[::]") if ":" in (self._cluster.network or "") else ("0.0.0.0",) * 2
         instead = {
             "--node-rank": "$(DSPARK_RANK)",
@@ -211,7 +221,8 @@ class _Service:
         }
 
     def _probes(self) -> Object:
-        deadlines, ready = self._cluster.deadlines, "/health" if self._service.kind == VLLM else "/ready"
+        deadlines = self._cluster.deadlines
+        ready = "/health" if self._service.kind == VLLM else "/ready"
         return {
             "startupProbe": self._probe(ready, deadlines.load_s),
             "readinessProbe": self._probe(ready, 4),

@@ -21,7 +21,8 @@ from dspark.errors import UserError
 from dspark.process import nvidia
 from dspark.reports.tables import as_columns
 
-CLOCK_WARN_S, CLOCK_FAIL_S = 1.0, 60.0
+CLOCK_WARN_S = 1.0
+CLOCK_FAIL_S = 60.0
 
 
 class Preflight:
@@ -29,7 +30,8 @@ class Preflight:
 
     def __init__(self, cluster: Cluster, links: Mapping[str, HostLink]) -> None:
         self.layout = Layout(cluster)
-        self._cluster, self._links = cluster, links
+        self._cluster = cluster
+        self._links = links
         self._rows: dict[tuple[str, str, str], dict[str, None]] = {}
         self._facts: dict[str, dict[str, Any]] = {}
         self._salt = secrets.token_hex(16)
@@ -90,7 +92,9 @@ class Preflight:
             self._note(host, check, form.format(error), FAIL)
 
     async def _inspect(self, name: str) -> None:
-        cluster, link, host = self._cluster, self._links[name], self._cluster.hosts[name]
+        cluster = self._cluster
+        link = self._links[name]
+        host = self._cluster.hosts[name]
         advice = " (ssh must log in without a question, and `python` must have dspark)" * (cluster.backend == "ssh")
         with self._checking(name, "reachable", "{}" + advice):
             await link.connect()
@@ -118,7 +122,8 @@ class Preflight:
             return {"kind": LENDER, "keys": {"--secret-file": service.option("--secret-file")}}
         leads = any(ranks[0] == host for ranks in service.placements)
         keys = [flag for flag in (KEY_FILES if leads else ["--secret-file"]) if flag in service.options]
-        config, override = service.option("--generation-config"), service.option("--override-generation-config")
+        config = service.option("--generation-config")
+        override = service.option("--override-generation-config")
         return {
             "generation": {"config": config or "auto", "override": override} if leads and service.kind == SPARK else {},
             "kind": service.kind,
@@ -164,7 +169,8 @@ class Preflight:
                 self._note(host, check, f"{what} is {value}, on {found[0][0]} {found[0][1]}: {remedy}", verdict)
 
     def _place(self, host: str, hints: list[str]) -> None:
-        facts, hello = self._facts[host], self._links[host].hello
+        facts = self._facts[host]
+        hello = self._links[host].hello
         address = choose_address(self._cluster, host, facts["interfaces"], [*hints, *facts["reached_at"]])
         interface = facts["interfaces"][address]
         self.layout.sites[host] = Site(
@@ -181,7 +187,8 @@ class Preflight:
         self._note(host, "interface", f"{address} on {interface}")
 
     async def _hold(self, replica: Replica, key: str) -> None:
-        service, host = replica.service, replica.ranks[0]
+        service = replica.service
+        host = replica.ranks[0]
         address = (service.option("--host") if key == "port" else None) or self.layout.sites[host].address
         with self._checking(host, "ports", f"{replica.name}: {{}}"):
             port = await self._links[host].hold(address, replica.ports[key], service.transport != "ucx")

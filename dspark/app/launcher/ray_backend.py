@@ -78,7 +78,8 @@ class RayBackend(Backend):
 
     async def connect(self, host: Host) -> Channel:
         index = list(self.cluster.hosts).index(host.name)
-        bundle, where = self._bundles[index], PlacementGroupSchedulingStrategy(self._group, index)
+        bundle = self._bundles[index]
+        where = PlacementGroupSchedulingStrategy(self._group, index)
         kind = ray.remote(num_cpus=bundle["CPU"], num_gpus=bundle["GPU"])(AgentActor)
         actor = kind.options(scheduling_strategy=where).remote()
         self.hints[host.name] = [await _result(actor.start.remote(self.words(host)))]

@@ -16,7 +16,9 @@ from dspark.app.launcher.role_commands import Layout
 from dspark.app.launcher.state import POLL_S, Folder
 from dspark.errors import UserError
 
-LOOK_S, RECONNECT_S, LONGEST_PAUSE_S = 0.5, 2.0, 30.0
+LOOK_S = 0.5
+RECONNECT_S = 2.0
+LONGEST_PAUSE_S = 30.0
 FAREWELL_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
 BUSY_TRIES = 10
@@ -45,11 +47,15 @@ class ReplicaRunner:
     def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
         self.layout = layout
         self.name = replica.name
-        self.state, self.why, self.restarts = "starting", "", 0
+        self.state = "starting"
+        self.why = ""
+        self.restarts = 0
         self.listed = True
         self.engine: dict[str, Any] = {}
-        self._service, self._index = replica.service.name, replica.index
-        self._shared, self._leader = shared, shared.links[replica.ranks[0]]
+        self._service = replica.service.name
+        self._index = replica.index
+        self._shared = shared
+        self._leader = shared.links[replica.ranks[0]]
         self._processes: list[Process] = []
         self._keeper: asyncio.Task[None] | None = None
 
@@ -93,13 +99,15 @@ class ReplicaRunner:
             self.state = "stopped"
 
     async def write_workers(self) -> None:
-        group, runners = self.replica, self._shared.runners.values()
+        group = self.replica
+        runners = self._shared.runners.values()
         workers = [one.replica for one in runners if one.listed and one.replica.service.name in group.service.pools]
         text = self.layout.workers_text(group, workers)
         await self._leader.call("write", path=self.layout.workers_file(group), text=text)
 
     async def _attempt(self) -> None:
-        replica, shared = self.replica, self._shared
+        replica = self.replica
+        shared = self._shared
         self.state, began = "starting", time.monotonic()
         if replica.service.is_group:
             await self.write_workers()
@@ -113,7 +121,8 @@ class ReplicaRunner:
         if replica.service.kind != LENDER:  # it has no port; its group is not ready without it
             await self._while_alive(self._become_ready())
         self.state = "running"
-        took, hosts = time.monotonic() - began, ", ".join(replica.ranks)
+        took = time.monotonic() - began
+        hosts = ", ".join(replica.ranks)
         what = f"is ready after {took:.1f} s at {address}" if (address := self.layout.address(replica)) else "runs"
         shared.say(f"{self.name} {what} (on {hosts})")
 
@@ -139,7 +148,8 @@ class ReplicaRunner:
         return bool(status == 200)
 
     async def _become_ready(self) -> None:
-        service, deadlines = self.replica.service, self.layout.cluster.deadlines
+        service = self.replica.service
+        deadlines = self.layout.cluster.deadlines
         try:
             async with asyncio.timeout(deadlines.load_s):
                 while not await self._look("/health" if service.kind == VLLM else "/ready", deadlines.health_s):
@@ -175,7 +185,8 @@ class ReplicaRunner:
                 healthy = await self._look(routes[-1], left)
 
     async def _keep(self) -> None:
-        policy, say = self.layout.cluster.restart, self._shared.say
+        policy = self.layout.cluster.restart
+        say = self._shared.say
         failures: deque[float] = deque()
         while True:
             try:
@@ -218,7 +229,8 @@ class ReplicaRunner:
                     await self._shared.links[host].connect()
                     break
                 except UserError as error:
-                    self.state, self.why = "waiting", f"host {host}: {error}"
+                    self.state = "waiting"
+                    self.why = f"host {host}: {error}"
                     await asyncio.sleep(RECONNECT_S)
 
     async def _end(self, grace_s: float) -> None:

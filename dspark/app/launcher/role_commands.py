@@ -76,12 +76,14 @@ class Layout:
         return f"{self.sites[group.ranks[0]].state}/{group.name}.workers"
 
     def workers_text(self, group: Replica, workers: Collection[Replica]) -> str:
-        site, own = self.sites[group.ranks[0]], self.cluster.drafters(group.service)[:1]
+        site = self.sites[group.ranks[0]]
+        own = self.cluster.drafters(group.service)[:1]
         return "".join(worker_line(self.address(worker), worker.service, site, own) for worker in workers)
 
     def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
         """instead: values of the launcher's own flags that the backend knows better."""
-        service, host = replica.service, self.cluster.hosts[list(replica.roles.values())[rank]]
+        service = replica.service
+        host = self.cluster.hosts[list(replica.roles.values())[rank]]
         site = self.sites[host.name]
         # -P: a folder named dspark in the working directory must not hide the installed package.
         python = [site.expanded(host.python), "-P", "-m"]
@@ -115,7 +117,8 @@ class Layout:
         return Command(words, {**env, **service.env, **host.env})
 
     def _listening(self, replica: Replica) -> dict[str, object]:
-        address, ports = self.sites[replica.ranks[0]].address, self.ports[replica.name]
+        address = self.sites[replica.ranks[0]].address
+        ports = self.ports[replica.name]
         if replica.service.kind == WORKER:
             return {"--listen": self.address(replica), "--http-host": address, "--http-port": ports["http_port"]}
         host = replica.service.option("--host") or address
@@ -142,8 +145,10 @@ class Layout:
 
     def _share(self, replica: Replica, rank: int) -> dict[str, object]:
         """Ranks of a replica compute at the same time, so they split a host's cores. GPUs are dealt out in turn."""
-        service, host = replica.service, replica.ranks[rank]
-        site, beside = self.sites[host], replica.ranks.count(host)
+        service = replica.service
+        host = replica.ranks[rank]
+        site = self.sites[host]
+        beside = replica.ranks.count(host)
         flags: dict[str, object] = {}
         if service.kind == VLLM:
             return flags
@@ -167,7 +172,8 @@ class Layout:
 
     def _worker_slots(self, group: Service) -> int:
         """A replica's share of the slots of its pools."""
-        services, share = self.cluster.services, 0.0
+        services = self.cluster.services
+        share = 0.0
         for pool in (services[name] for name in group.pools):
             users = sum(len(one.placements) for one in services.values() if pool.name in one.pools)
             share += len(pool.placements) * int(pool.option("--slots") or WORKER_SLOTS) / users

@@ -89,7 +89,8 @@ class RoleOptions:
 
     def _fold(self, flag: str, options: Options, places: dict[str, Value]) -> None:
         """Into --speculative-config, which is what the launcher looks at, and what every release takes."""
-        (text,), name = options.pop(flag), _SHORTHANDS[flag]
+        (text,) = options.pop(flag)
+        name = _SHORTHANDS[flag]
         fields = json.loads(options.get("--speculative-config", ("{}",))[0])
         wanted = text if name == "model" else int(text)
         if fields.setdefault(name, wanted) != wanted:

@@ -78,7 +78,8 @@ async def _replace(shared: Shared, runner: ReplicaRunner, layout: Layout) -> Non
 async def _announce(shared: Shared, worker: ReplicaRunner, listed: bool) -> None:
     """Edit the workers files, and wait until the groups have followed."""
     worker.listed = listed
-    groups, address = _groups_of(shared, worker), worker.layout.address(worker.replica)
+    groups = _groups_of(shared, worker)
+    address = worker.layout.address(worker.replica)
     await asyncio.gather(*(group.write_workers() for group in groups))
     if any(group.replica.service.kind != SPARK for group in groups):
         await asyncio.sleep(UNSEEN_S)

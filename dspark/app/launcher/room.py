@@ -13,7 +13,9 @@ from dspark.app.launcher.cluster import LENDER, WORKER, Cluster, Replica
 from dspark.process import nvidia
 from dspark_proto.transports.memlock import REMEDY
 
-OK, WARN, FAIL = "ok", "warn", "FAIL"
+OK = "ok"
+WARN = "warn"
+FAIL = "FAIL"
 GIB = 1 << 30
 Facts = dict[str, Any]
 Finding = tuple[str, str, str]
@@ -24,7 +26,8 @@ def findings(cluster: Cluster, host: str, facts: Facts) -> Iterator[Finding]:
     cards, needed = facts.get("cards", []), 0.0  # older releases do not list them
     on_cards: defaultdict[int, list[tuple[str, float]]] = defaultdict(list)
     for replica, rank in cluster.ranks_on(host):
-        service, weights = replica.service, _weights(replica, facts["services"][replica.service.name])
+        service = replica.service
+        weights = _weights(replica, facts["services"][replica.service.name])
         yield from _of_links(cluster, replica, facts)
         if not service.on_gpu:
             needed += weights
@@ -68,7 +71,8 @@ def _is_named(card: Facts, name: str) -> bool:
 
 
 def _of_card(card: Facts, roles: list[tuple[str, float]], cards: list[Facts]) -> Finding:
-    needed, names = sum(weights for _, weights in roles), ", ".join(name for name, _ in roles)
+    needed = sum(weights for _, weights in roles)
+    names = ", ".join(name for name, _ in roles)
     text = f"GPU {card['index']} has {card['free'] / GIB:.1f} GiB free, {names} at least {needed / GIB:.1f} of weights"
     if needed < card["free"]:
         return "gpus", text, OK

@@ -106,7 +106,8 @@ class Demands:
 
     @classmethod
     def of(cls, service: Service) -> Demands:
-        depth, method = service.speculative.get("num_speculative_tokens"), service.method
+        depth = service.speculative.get("num_speculative_tokens")
+        method = service.method
         options = _engine_options(service)
         given = asdict(replace(options, rpc=""))  # a check must not take a server, which has one client at a time
         packed_for = options.needs_packed
@@ -140,7 +141,8 @@ class Demands:
         from dspark.targets.identity import tokenizer_hash
         from dspark.targets.outline import open_outline
 
-        outline, method = open_outline(target), self.method if self.method in METHODS else None
+        outline = open_outline(target)
+        method = self.method if self.method in METHODS else None
         for drafter in drafters:
             wanted = SpeculativeConfig(model=drafter, method=method, num_speculative_tokens=self.depth)
             if (found := resolve(wanted, target, outline.config)) is None:
@@ -167,7 +169,8 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     from dspark.startup.speculative import SHIPPED, model_mark
     from dspark.targets.outline import open_outline
 
-    host, demands = service.placements[0][0], Demands.of(service)
+    host = service.placements[0][0]
+    demands = Demands.of(service)
     name = cluster.drafted_target(service, host)
     target = _here(cluster, host, name)
     files = _check_files(cluster, service, target)

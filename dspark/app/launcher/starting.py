@@ -58,7 +58,8 @@ def begin_record(cluster: Cluster, folder: state.Folder, **fields: object) -> No
 
 def launch(cluster: Cluster, read_again: Callable[[], Cluster], detach: bool, in_allocation: bool) -> int:
     """Returns the exit code."""
-    folder, backend = state.Folder(cluster.name), backend_of(cluster)
+    folder = state.Folder(cluster.name)
+    backend = backend_of(cluster)
     job = os.environ.get("SLURM_JOB_ID") if in_allocation else None
     if not (job and job == folder.record().get("job")) and Control(folder).is_alive():
         raise folder.runs_already()

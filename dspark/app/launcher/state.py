@@ -94,7 +94,8 @@ class Folder:
 
     def write(self, **record: object) -> None:
         """Raises UserError, and then `is_stale` says so until a later one succeeds."""
-        file, text = self.path / "run.json", json.dumps(record)
+        file = self.path / "run.json"
+        text = json.dumps(record)
         try:
             try:
                 write_whole(file, text + " " * RECORD_ROOM)

@@ -17,7 +17,8 @@ from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 from dspark.errors import UserError
 
-FAILED, PREFLIGHT_FAILED = 1, 3
+FAILED = 1
+PREFLIGHT_FAILED = 3
 
 
 async def check_hosts(backend: Backend) -> Preflight:
@@ -36,11 +37,16 @@ class Supervisor:
     """`read_again` gives the cluster file as it is by then. It only writes files: a terminal may block."""
 
     def __init__(self, backend: Backend, folder: state.Folder, read_again: Callable[[], Cluster]) -> None:
-        self._backend, self._cluster, self._folder, self._read_again = backend, backend.cluster, folder, read_again
+        self._backend = backend
+        self._cluster = backend.cluster
+        self._folder = folder
+        self._read_again = read_again
         self._links = {name: HostLink(host, backend) for name, host in self._cluster.hosts.items()}
         self._shared = Shared(self._links, folder, self._say, folder.append)
         self._restarts: asyncio.Queue[tuple[str, Path]] = asyncio.Queue()
-        self._state, self._why, self._code = "starting", "", 0
+        self._state = "starting"
+        self._why = ""
+        self._code = 0
         self._written: dict[str, object] = {}
         self._began = folder.record()
 
@@ -118,7 +124,8 @@ class Supervisor:
 
     async def _stop(self) -> None:
         """Groups first: their last requests still need lenders, and get drafts."""
-        runners, errors = self._shared.runners.values(), []
+        runners = self._shared.runners.values()
+        errors = []
         if any(runner.state == "running" for runner in runners):
             self._say(f"stopping: requests have {self._cluster.deadlines.stop_s} s to end")
         for groups in (True, False):

@@ -48,7 +48,8 @@ def files(cluster: Cluster) -> dict[str, str]:
     """Texts by HOST/PATH, where PATH is the place below the host's root. Raises UserError."""
     sites = {name: _site(cluster, host) for name, host in cluster.hosts.items()}
     layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
-    found, units = {}, {host: list[str]() for host in cluster.hosts}
+    found = {}
+    units = {host: list[str]() for host in cluster.hosts}
     for replica in cluster.replicas:
         for rank, (role, host) in enumerate(replica.roles.items()):
             unit = f"dspark-{cluster.name}-{role}"
@@ -75,9 +76,11 @@ def _site(cluster: Cluster, host: Host) -> Site:
 
 
 def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -> list[str]:
-    options, lines = dict(replica.service.options), [f"RuntimeDirectory={unit}"]
+    options = dict(replica.service.options)
+    lines = [f"RuntimeDirectory={unit}"]
     for flag in (flag for flag in KEY_FILES if flag in options and flag not in FOLLOWED_FILES):
-        path, name = posixpath.join(site.directory, site.expanded(options.pop(flag)[0])), flag[2:]
+        path = posixpath.join(site.directory, site.expanded(options.pop(flag)[0]))
+        name = flag[2:]
         if rank == 0 or flag == "--secret-file":
             # systemd grants a credential by an ACL, which shows as a group's right; dspark refuses such a key.
             copy = f"install -m 600 /run/credentials/{unit}.service/{name} /run/{unit}/{name}"

@@ -19,7 +19,8 @@ def options_of(command: Any) -> dict[str, Any]:
 
 def in_own_words(context: Any, words: list[str]) -> list[str]:
     """The words with our name for every option. An unknown option is wrong usage, and gets a hint."""
-    options, rest = options_of(context.command), iter(words)
+    options = options_of(context.command)
+    rest = iter(words)
     offered = [*options, *context.help_option_names]
     result: list[str] = []
     for word in rest:
@@ -30,7 +31,9 @@ def in_own_words(context: Any, words: list[str]) -> list[str]:
             continue
         flag, equals, value = word.partition("=")
         if glued := re.fullmatch(r"(-[a-z]+)(\d+)", word):  # -c4096
-            flag, equals, value = glued[1], "=", glued[2]
+            flag = glued[1]
+            equals = "="
+            value = glued[2]
         own = aliases.own_name(flag, offered)
         if own is None and flag[:2] not in options:  # else short options of our own are written together
             context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help'}")

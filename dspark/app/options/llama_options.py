@@ -45,7 +45,8 @@ def of_local_worker(machine: ModelOptions) -> ModelOptions:
 
 
 def _with_draft_values(machine: ModelOptions) -> ModelOptions:
-    layers, experts = machine.n_gpu_layers_draft, EVERY_LAYER if machine.cpu_moe_draft else machine.n_cpu_moe_draft
+    layers = machine.n_gpu_layers_draft
+    experts = EVERY_LAYER if machine.cpu_moe_draft else machine.n_cpu_moe_draft
     return replace(
         machine,
         n_gpu_layers=machine.n_gpu_layers if layers is None else layers,

@@ -20,7 +20,8 @@ def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
     if is_local(endpoint):
         return []
     bound = parse_address(endpoint)
-    hosts, remarks = [bound.host], []
+    hosts = [bound.host]
+    remarks = []
     if bound.host in _EVERYWHERE:
         from dspark.pairing.discovery import own_addresses
 

@@ -21,7 +21,8 @@ from dspark import system
 from dspark.native import step_library
 from dspark.process import topology
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _KEEP_BYTES = 1 << 30
 _OLD_GLIBC_KEEP_BYTES = 32 << 20
 """glibc up to 2.34 refuses a larger mmap threshold."""

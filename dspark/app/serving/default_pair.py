@@ -32,7 +32,8 @@ def choose(
 
     if is_given("target") or is_given("model"):
         return machine, http
-    config, embedded = parse(speculative), replace(machine, target="embedded")
+    config = parse(speculative)
+    embedded = replace(machine, target="embedded")
     if machine.engine == LLAMA or binding.fill(Options, machine).needs_llama:  # it reads only GGUFs
         return embedded, http
     if config.enabled and config.model is not None and kind_of(config.model, config.method) is dspark_checkpoint:

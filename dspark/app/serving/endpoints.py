@@ -111,7 +111,8 @@ def read_sampling_defaults(
     from dspark.targets.generation_config import generation_config as recommended
     from dspark_spark.requests import defaults
 
-    typed, config = typed_defaults(override), recommended(generation_config, target)
+    typed = typed_defaults(override)
+    config = recommended(generation_config, target)
     return defaults.read_defaults(config, f"--generation-config {generation_config}", typed), config
 
 
@@ -147,7 +148,8 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
     if target.gguf is None:
         return []
     tokenizer = target.tokenizer()
-    by_llama_cpp, fills_gaps = type(tokenizer) is not ChatTokenizer, find_gap_marks(tokenizer) is not None
+    by_llama_cpp = type(tokenizer) is not ChatTokenizer
+    fills_gaps = find_gap_marks(tokenizer) is not None
     return ignored_keys.of_tokenizer(target.gguf.container, by_llama_cpp=by_llama_cpp, fills_gaps=fills_gaps)
 
 
@@ -239,7 +241,8 @@ def announce(http: Http, model: str, *last_lines: str) -> None:
     from dspark_proto.transports.dialer import hides
     from dspark_proto.transports.endpoint import PLAIN_TCP, Address
 
-    host, address = http.host, str(Address(PLAIN_TCP, http.host, http.port))
+    host = http.host
+    address = str(Address(PLAIN_TCP, http.host, http.port))
     if host and hides(address, address):
         say(
             f"--host {host}: on this machine the name is a loopback address, and no other machine can connect: "

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-RESTARTS, RESTARTS_WITHIN_S = 5, 600
+RESTARTS = 5
+RESTARTS_WITHIN_S = 600
 LAST_ANSWERS_S = 1.0
 """How long rank 0 answers 503 before it leaves the restart to a supervisor."""
 
@@ -83,11 +84,13 @@ def draft(place: Place, machine: ModelOptions, secret_file: Path | None, setting
         raise UserError(mtp.ONE_RANK)
     if isinstance(spec, ModelSpec):
         spec.engine(replace(loading.options, ranks=place.size))  # raises where no engine lets ranks share it
-    sizes, identity = kind.sizes(spec.location), spec.compatibility(source, tokenizer_hash(source.tokenizer()))
+    sizes = kind.sizes(spec.location)
+    identity = spec.compatibility(source, tokenizer_hash(source.tokenizer()))
     check_ranks(sizes, place.size)
     if not machine.max_context:  # nodes that choose for themselves must come to the same
         length = plan_drafter(spec, loading, place.memories(machine.device), steady=not place.owns_group).context.tokens
-        machine, settings = replace(machine, max_context=length), replace(settings, length=length)
+        machine = replace(machine, max_context=length)
+        settings = replace(settings, length=length)
     weights = spec.weights_digest(source.digest_whole_files) if isinstance(spec, CheckpointSpec) else None
     facts = {
         "--target (digest of its weights)": identity.target_identity,

@@ -32,8 +32,12 @@ def link_security(link: Link) -> Security:
     from dspark_proto.transports.security import read_secret
 
     check_key_sets(link)
-    secret, secret_key, peers = link.secret_file, link.curve_secret_key, link.curve_clients or link.curve_server_key
-    ca, certificate, key = link.tls_ca, link.tls_certificate, link.tls_key
+    secret = link.secret_file
+    secret_key = link.curve_secret_key
+    peers = link.curve_clients or link.curve_server_key
+    ca = link.tls_ca
+    certificate = link.tls_certificate
+    key = link.tls_key
     if secret:
         _readable("--secret-file", read_secret, secret)
     if secret_key and peers:

@@ -25,7 +25,8 @@ from dspark_workers.activity import Activity
 READY_PREFIX = "worker ready "
 START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
-RESTART_FIRST_S, RESTART_MAX_S = 0.5, 10.0
+RESTART_FIRST_S = 0.5
+RESTART_MAX_S = 10.0
 QUICKEST_SCHEME = "plain+ipc" if system.IS_LINUX else "plain+tcp"
 """ZeroMQ's own threads would have to be woken four times a round, on cores that are busy. And after a pass the kernel's
 code has left the caches too, of which a Unix socket needs less than TCP."""
@@ -107,7 +108,8 @@ class LocalWorker:
         environment: Mapping[str, str] | None = None,
         gives_way: bool = False,
     ) -> None:
-        self._arguments, self._gives_way = list(arguments), gives_way
+        self._arguments = list(arguments)
+        self._gives_way = gives_way
         self._environment = {"env": {**os.environ, **environment}} if environment else {}
         self._restart = restart
         self._say = log
@@ -143,7 +145,8 @@ class LocalWorker:
 
     def start(self) -> None:
         """Spawn the child, also after `stop`; returns at once (see `wait_ready`)."""
-        self._stopping, self.has_listened = threading.Event(), False
+        self._stopping = threading.Event()
+        self.has_listened = False
         self._spawn()
         threading.Thread(target=self._watch, args=(self._stopping,), name="worker-supervisor", daemon=True).start()
 

@@ -50,7 +50,8 @@ class Place:
             return machine
         if self.options.distributed_backend == "nccl" and not machine.device.startswith("cuda"):
             raise UserError("--distributed-backend nccl needs --device cuda: on CPUs use auto")
-        threads, device = machine.threads, machine.device
+        threads = machine.threads
+        device = machine.device
         if threads is None and "OMP_NUM_THREADS" not in os.environ:
             threads = max(1, cores.choose().threads // self.local_size)
         kind, _, first = device.partition(":")
@@ -64,7 +65,9 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
     if all(name in environment for name in _TORCHRUN) and environment["WORLD_SIZE"] != "1":
         systems.need_posix("a rank of torchrun")
         return _from_torchrun(options, environment)
-    nodes, node, address = options.nnodes, options.node_rank, options.master_addr
+    nodes = options.nnodes
+    node = options.node_rank
+    address = options.master_addr
     size = options.tensor_parallel_size or nodes
     if size > 1:
         systems.need_posix(f"--tensor-parallel-size {size}")
@@ -76,7 +79,8 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
         raise UserError("--headless: node 0 serves; give this node its --node-rank")
     if nodes > 1 and not address:
         raise UserError(f"--nnodes {nodes}: give every node the address of node 0 as --master-addr")
-    local_rank, local_size = options.local_rank, size // nodes
+    local_rank = options.local_rank
+    local_size = size // nodes
     return Place(
         options,
         node * local_size + local_rank,
@@ -95,8 +99,12 @@ def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> Pla
             raise UserError(f"{name}={text!r} in the environment is not a number: correct or unset it")
         return int(text)
 
-    rank, size, address, port = number("RANK"), number("WORLD_SIZE"), environment["MASTER_ADDR"], number("MASTER_PORT")
-    local_rank, local_size = number("LOCAL_RANK", "0"), max(1, number("LOCAL_WORLD_SIZE", "1"))
+    rank = number("RANK")
+    size = number("WORLD_SIZE")
+    address = environment["MASTER_ADDR"]
+    port = number("MASTER_PORT")
+    local_rank = number("LOCAL_RANK", "0")
+    local_size = max(1, number("LOCAL_WORLD_SIZE", "1"))
     if rank >= size or not address or not 0 < port < 65536:
         raise UserError("the environment needs a RANK below WORLD_SIZE, a MASTER_ADDR, and a MASTER_PORT up to 65535")
     for flag, given, name, found in (

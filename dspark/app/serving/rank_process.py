@@ -47,7 +47,8 @@ class RankProcess:
         """A new group for the block's duration. If the block outlasts the group and `is_stuck`, the process exits:
         nothing else ends a thread that hangs in a kernel.
         """
-        options, left = self.place.options, threading.Event()
+        options = self.place.options
+        left = threading.Event()
 
         def end_if_stuck(reason: str) -> None:
             if not left.wait(_FOLLOWER_GRACE_S if self.place.rank else _LEADER_GRACE_S) and is_stuck():
@@ -67,7 +68,9 @@ class RankProcess:
                 yield group
 
     def _meet(self, stack: ExitStack) -> rendezvous.Meeting:
-        place, secret, port = self.place, self.secret, self.place.port
+        place = self.place
+        secret = self.secret
+        port = self.place.port
         if place.options.local_rank:
             secret = bytes.fromhex(sys.stdin.readline())
             threading.Thread(target=_end_with_parent, daemon=True).start()

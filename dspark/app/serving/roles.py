@@ -170,7 +170,8 @@ def announce_loading(machine: ModelOptions, engine: ModelEngine) -> None:
     """Say what will compute the target, and how."""
     where = engine.options.device
     if engine.gpus and (offload := engine.footprint().offload):
-        every, names = len(offload.parts) - 1, " and ".join(gpu.name for gpu in offload.gpus)
+        every = len(offload.parts) - 1
+        names = " and ".join(gpu.name for gpu in offload.gpus)
         where = f"{every if offload.layers is None else offload.layers} of {every} layers on {names}"
     how = f"--engine {engine.name}, {engine.dtype}, {where}, {machine.threads} threads"
     how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
@@ -263,7 +264,8 @@ def local_workers(
 
 def drafting_for(pair: Pair, drafting: Drafting) -> Drafting:
     """With the reach and the block that a worker needs for this verifier."""
-    drafting, resolved = replace(drafting, draft_reach=pair.speculative.draft_reach), pair.drafter
+    drafting = replace(drafting, draft_reach=pair.speculative.draft_reach)
+    resolved = pair.drafter
     if resolved and not resolved.in_passes and resolved.depth > resolved.config.usual_depth:
         return replace(drafting, draft_block_size=drafting.draft_block_size or resolved.depth)
     return drafting

@@ -74,7 +74,9 @@ def _serve_epoch(
     stand_in: StandIn,
 ) -> None:
     conduits = [servers.conduit(name) for name in names]
-    spark, lock, is_draining = load(), threading.Lock(), False
+    spark = load()
+    lock = threading.Lock()
+    is_draining = False
     stand_in.stop()
 
     def on_signal() -> None:

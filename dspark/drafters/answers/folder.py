@@ -30,7 +30,9 @@ logger = logging.getLogger(__name__)
 SAVE_AFTER_S = 30.0
 """From a new answer to the writing of the file: a crash loses no more."""
 MOST_WORKERS = 64
-_MAGIC, _SECRET_BYTES, _CHECKSUM_BYTES = b"dspark answers 1", 16, 32
+_MAGIC = b"dspark answers 1"
+_SECRET_BYTES = 16
+_CHECKSUM_BYTES = 32
 _SCOPE = struct.Struct("<QI")
 _MOST_BYTES = len(_MAGIC) + _SECRET_BYTES + SCOPES * (_SCOPE.size + 4 * SCOPE_TOKENS) + _CHECKSUM_BYTES
 
@@ -45,7 +47,8 @@ class AnswerFile:
     def __init__(
         self, folder: Path, role: Literal["verifier", "worker"], target: str, memory: AnswerMemory | None
     ) -> None:
-        self._target, self._memory = hashlib.sha256(target.encode()).digest(), memory
+        self._target = hashlib.sha256(target.encode()).digest()
+        self._memory = memory
         self.secret = secrets.token_bytes(_SECRET_BYTES)
         self._timer: threading.Timer | None = None
         self._writing = threading.Lock()
@@ -89,7 +92,8 @@ class AnswerFile:
 
     def _write(self) -> None:
         """Under a fixed name, which the lock allows: so a crash leaves no further copies of the answers behind."""
-        new, checksum = self.path.with_suffix(".new"), hashlib.sha256(self._target)
+        new = self.path.with_suffix(".new")
+        checksum = hashlib.sha256(self._target)
         scopes = self._memory.contents() if self._memory else ()
         parts = (_SCOPE.pack(scope, len(tokens)) + tokens.astype("<i4").tobytes() for scope, tokens in scopes)
         new.unlink(missing_ok=True)
@@ -117,7 +121,8 @@ class AnswerFile:
         return True
 
     def _parsed(self, content: bytes) -> tuple[bytes, list[tuple[int, Tokens]]]:
-        body, head = content[:-_CHECKSUM_BYTES], len(_MAGIC) + _SECRET_BYTES
+        body = content[:-_CHECKSUM_BYTES]
+        head = len(_MAGIC) + _SECRET_BYTES
         if not body.startswith(_MAGIC) or len(body) < head:
             raise ValueError("it is no file of answers that this release writes")
         if hashlib.sha256(self._target + body).digest() != content[-_CHECKSUM_BYTES:]:

@@ -38,7 +38,8 @@ class AnswerMemory:
     """
 
     def __init__(self, most_answers: int | None = None, scopes: int = SCOPES, tokens: int = SCOPE_TOKENS) -> None:
-        self.room, self._most_answers = tokens, most_answers or tokens
+        self.room = tokens
+        self._most_answers = most_answers or tokens
         self.on_change: Callable[[], None] = lambda: None
         # Filled, and so resident from the start: what is remembered later takes no further memory.
         self._free = [Row(row[MARGIN:]) for row in np.full((scopes, MARGIN + tokens), GAP, np.int32)]

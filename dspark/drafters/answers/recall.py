@@ -23,7 +23,10 @@ from dspark.errors import UserError
 from dspark.native.kernels import address_of
 
 # As in answers.c.
-RECENT, CANDIDATES, LONGEST_PATH, SUREST = 16, 8, 32, 8.0
+RECENT = 16
+CANDIDATES = 8
+LONGEST_PATH = 32
+SUREST = 8.0
 FOUND = np.dtype(
     [
         *(("count", "i4"), ("likeliest", "i4"), ("chance", "f4")),
@@ -50,7 +53,8 @@ class Answer:
     """
 
     def __init__(self, scope: int, longest: int) -> None:
-        self.scope, self.longest = scope, longest
+        self.scope = scope
+        self.longest = longest
         self.tokens = array("i", [START])
         self._end: int | None = None
 
@@ -80,8 +84,10 @@ class Recall:
         choice = native.choice()
         if choice.library is None:
             raise UserError(f"remembering answers needs the compiled library ({choice.reason}): see `dspark doctor`")
-        self.memory, self._library = memory, choice.library
-        self._mixed, self._found = np.empty(vocab, np.float32), np.zeros(LONGEST_PATH, FOUND)
+        self.memory = memory
+        self._library = choice.library
+        self._mixed = np.empty(vocab, np.float32)
+        self._found = np.zeros(LONGEST_PATH, FOUND)
         look = ctypes.cast(self._library.dspark_recall_outlook, ctypes.c_void_p)
         self._native = _Native(look, mixed=address_of(self._mixed), found=address_of(self._found), vocab=vocab)
         self._address = ctypes.addressof(self._native)
@@ -105,7 +111,8 @@ class Recall:
         """A drafter's outlook after the chain, with what is remembered. ids: the target's of its logits, ascending."""
         if outlook.logits is None or not self._point_at(answer, chain.policy.cold, ids):
             return outlook
-        logits, tokens = np.ascontiguousarray(outlook.logits, np.float32), array("q", chain.tokens)
+        logits = np.ascontiguousarray(outlook.logits, np.float32)
+        tokens = array("q", chain.tokens)
         if logits.shape != ids.shape:
             raise ValueError(f"{len(ids)} tokens have logits of the shape {logits.shape}")
         mix = self._library.dspark_recall_mix
@@ -125,7 +132,9 @@ class Recall:
         if (row := self.memory.rows.get(answer.scope)) is None:
             return False
         own = self._native
-        own.answers, own.length, own.sampled = address_of(row.tokens), row.length, not cold
+        own.answers = address_of(row.tokens)
+        own.length = row.length
+        own.sampled = not cold
         own.text, known = answer.tokens.buffer_info()
         own.known = known - 1
         if ids is not None:

@@ -29,7 +29,8 @@ def load_drafter(
 ) -> DrafterNetwork | PackedDrafter:
     """The drafter of a worker, with the target's embedding. share: load only this rank's part."""
     DecoderEngine.check_options(options := Options(device=device, dtype=dtype))
-    config, stored = checkpoint.config_beside(source), checkpoint.with_embedding(source)
+    config = checkpoint.config_beside(source)
+    stored = checkpoint.with_embedding(source)
     with naming(checkpoint.directory):
         check_drafter(config, stored, embedding=True)
     if options.packed and packed_drafter.is_supported(config, max_positions):

@@ -21,5 +21,6 @@ class CompiledBlockDrafter(BlockDrafter):
         self._compiled = BlockOutlook(network, phrases)
 
     def compiled_outlook(self, chain: Chain) -> int:
-        slot, cold = chain.slot, chain.policy.cold
+        slot = chain.slot
+        cold = chain.policy.cold
         return self._compiled.of(self._blocks[slot], self._histories[slot].tokens, self._ends[slot], cold=cold)

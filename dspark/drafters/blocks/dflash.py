@@ -10,7 +10,9 @@ from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 
 METHOD = "dflash"
 
-load, sizes, follow = dspark_checkpoint.load, dspark_checkpoint.sizes, dspark_checkpoint.follow
+load = dspark_checkpoint.load
+sizes = dspark_checkpoint.sizes
+follow = dspark_checkpoint.follow
 
 
 def claims(where: str) -> bool:

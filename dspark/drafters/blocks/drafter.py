@@ -40,12 +40,15 @@ class BlockTexts:
     copy: continue what that text has said.
     """
 
-    stop_below, works_ahead = 0.0, False
+    stop_below = 0.0
+    works_ahead = False
     even_passes = True  # a block, with any experts in it, is computed before the first draw
 
     def __init__(self, draft_ids: ArrayLike, slots: int, *, copy: bool) -> None:
-        self.draft_ids, self._copy = np.asarray(draft_ids, dtype=np.int32), copy
-        self._starts, self._ends = [0] * slots, [0] * slots
+        self.draft_ids = np.asarray(draft_ids, dtype=np.int32)
+        self._copy = copy
+        self._starts = [0] * slots
+        self._ends = [0] * slots
         self._histories: dict[int, TokenHistory] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
@@ -82,7 +85,8 @@ class BlockDrafter(BlockTexts):
     ) -> None:
         super().__init__(draft_ids, slots, copy=copy)
         self._phrases = phrases
-        self._network, self._contexts = network, network.new_contexts(slots, length)
+        self._network = network
+        self._contexts = network.new_contexts(slots, length)
         self._places = {token: place for place, token in enumerate(self.draft_ids.tolist())}
         self._blocks: dict[int, Block] = {}
 
@@ -119,10 +123,13 @@ class BlockDrafter(BlockTexts):
         return map(self._outlook, chains)
 
     def _outlook(self, chain: Chain) -> Outlook:
-        block, tokens, policy = self._blocks[chain.slot], chain.tokens, chain.policy
+        block = self._blocks[chain.slot]
+        tokens = chain.tokens
+        policy = chain.policy
         head = self._network.confidence_logit(block[1][len(tokens) - 1], tokens[-1])
         if self._phrases is not None and (history := self._histories.get(chain.slot)) is not None:
-            logits, end = self._network.draft_logits(block, tokens), self._ends[chain.slot]
+            logits = self._network.draft_logits(block, tokens)
+            end = self._ends[chain.slot]
             return Outlook(*self._phrases.outlook(logits, history.tokens, end, tokens, head or 0.0, cold=policy.cold))
         repeated, matched = self._repetition(chain)
         place = self._places.get(repeated, -1)
@@ -144,6 +151,8 @@ class BlockDrafter(BlockTexts):
 def _cold_belief(head: float, logits: Logits) -> float:
     """Logit of the confidence in the likeliest token."""
     best = logits.argmax()
-    peak, logits[best] = float(logits[best]), -np.inf
-    lead, logits[best] = peak - float(logits[logits.argmax()]), peak
+    peak = float(logits[best])
+    logits[best] = -np.inf
+    lead = peak - float(logits[logits.argmax()])
+    logits[best] = peak
     return COLD_OFFSET + COLD_HEAD * head + COLD_LEAD * log1p(lead)

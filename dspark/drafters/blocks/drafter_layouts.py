@@ -11,7 +11,9 @@ from typing import Any, NoReturn
 from dspark.models.config import ModelConfigError, integer
 
 ARCHITECTURE = "Qwen3DSparkModel"
-DFLASH, DFLASH2, GEMMA4 = "DFlashDraftModel", "DFlash2DraftModel", "Gemma4DSparkModel"
+DFLASH = "DFlashDraftModel"
+DFLASH2 = "DFlash2DraftModel"
+GEMMA4 = "Gemma4DSparkModel"
 _ANY_DSPARK = "DSparkDraftModel"
 _SPECFORGE_ARCHITECTURES = (ARCHITECTURE, _ANY_DSPARK, DFLASH)
 _NO_HEADS = {"markov_rank": 0, "enable_confidence_head": False, "sample_from_anchor": False}
@@ -56,7 +58,8 @@ def _speculators(raw: Fields) -> Fields:
 def _drafts_from_anchor(raw: Fields) -> bool:
     """Speculators and vLLM have opposite defaults; the number of drafts that the trainer wrote down tells."""
     methods = (raw.get("speculators_config") or {}).get("proposal_methods") or [{}]
-    drafts, rows = methods[0].get("speculative_tokens"), integer(raw, "block_size")
+    drafts = methods[0].get("speculative_tokens")
+    rows = integer(raw, "block_size")
     if drafts not in (rows, rows - 1):
         raise ModelConfigError(
             f"sample_from_anchor is missing, and speculative_tokens {drafts} with block_size {rows} does not tell: "

@@ -74,7 +74,8 @@ class CheckpointSpec:
 
     def footprint(self, options: Options) -> Footprint:
         """Packed weights are taken to have 16 bits, which a compact checkpoint's are below."""
-        own, width = self.network, 4 if options.dtype == "fp32" else 2
+        own = self.network
+        width = 4 if options.dtype == "fp32" else 2
         numbers = sum(map(math.prod, drafter_shapes(own).values())) + own.vocab_size * own.hidden_size
         position_bytes = 2 * own.layers * own.kv_heads * own.head_dim * width
         whole = Footprint(

@@ -29,7 +29,8 @@ from dspark.native import step_library
 from dspark.native.kernels import address_of
 from dspark.native.step_library import BLOCK, PANEL_COLUMNS, padded
 
-_MARKOV_IN, _MARKOV_OUT = "markov_head.markov_w1.weight", "markov_head.markov_w2.weight"
+_MARKOV_IN = "markov_head.markov_w1.weight"
+_MARKOV_OUT = "markov_head.markov_w2.weight"
 _CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
 _NARROW = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
 WAITING_PROMPT_ROWS = 256
@@ -76,7 +77,8 @@ class PackedDrafter:
     ) -> None:
         check_drafter(config, stored, embedding=True)
         if share is not None:
-            config, stored = share.sizes(config), share.packed(stored)
+            config = share.sizes(config)
+            stored = share.packed(stored)
         self.config = config
         packed = {name: _in_bytes(name, tensor) for name, tensor in stored.items() if name not in _CONFIDENCE}
         self._network = PackedNetwork(
@@ -115,7 +117,9 @@ class PackedDrafter:
 
         A place is a slot, where its context ends, and the anchor, which stands there.
         """
-        size, first, mask = self.config.block_rows, self.config.first_row, self.config.mask_token_id
+        size = self.config.block_rows
+        first = self.config.first_row
+        mask = self.config.mask_token_id
         segments = [Segment(slot, end, [anchor] + [mask] * (size - 1)) for slot, end, anchor in places]
         wanted = [index * size + first + row for index, depth in enumerate(depths) for row in range(depth)]
         found = self._network.run(cache, segments, logit_rows=wanted)
@@ -143,9 +147,12 @@ class _MarkovHead:
     """base + W2 . W1[previous] in one native call, in memory that stays."""
 
     def __init__(self, network: PackedNetwork) -> None:
-        self._panels, self._threads = network.panels, network.threads
+        self._panels = network.panels
+        self._threads = network.threads
         self._table, weight = self._panels.matrix(_MARKOV_IN), self._panels.matrix(_MARKOV_OUT, narrow=True)
-        self._row, self._scratch, out = Buffer(np.float32), Buffer(np.uint8), Buffer(np.float32)
+        self._row = Buffer(np.float32)
+        self._scratch = Buffer(np.uint8)
+        out = Buffer(np.float32)
         self._row.take(weight.inputs)
         self._logits = out.take(padded(weight.outputs))[: weight.outputs]
         self._whole_panels = (padded(weight.outputs),)
@@ -159,7 +166,8 @@ class _MarkovHead:
         else:
             self._logits[:], base_at = base, self._work.y
         # The team is still awake from the call before, and each member finds its share of W2 in its own cache.
-        markov, code = self._panels.native.dspark_step_markov, self._panels.code
+        markov = self._panels.native.dspark_step_markov
+        code = self._panels.code
         while needed := markov(code, self._table, previous, base_at, self._work, self._threads):
             self._scratch.lend(self._work, needed)
         return self._logits
@@ -193,7 +201,9 @@ class PackedContexts:
     """
 
     def __init__(self, drafter: PackedDrafter, cache: PackedCache, length: int) -> None:
-        self._drafter, self._cache, self._length = drafter, cache, length
+        self._drafter = drafter
+        self._cache = cache
+        self._length = length
         rows = cache.slots * (drafter.config.block_rows + 1) + WAITING_PROMPT_ROWS
         self._taps = np.empty((rows, drafter.config.tap_width), np.uint16)
         self._waiting: dict[int, tuple[int, int, int]] = {}
@@ -228,7 +238,8 @@ class PackedContexts:
         """Take in the rows that wait."""
         if self._waiting:
             self._drafter.extend(self._cache, list(self._waiting.values()), self._taps[: self._rows])
-            self._waiting, self._rows = {}, 0
+            self._waiting = {}
+            self._rows = 0
 
 
 def _in_bytes(name: str, tensor: StoredTensor) -> StoredTensor:

@@ -32,8 +32,14 @@ from dspark.native.kernels import address_of
 Floats = NDArray[np.float32]
 
 # As in phrases.c.
-ORDERS, NEARBY, CANDIDATES, FEATURES, HIDDEN, OUTPUTS = 4, 16, 32, 28, 32, 4
-UNDRAFTED, LOWEST = -8.0, -16.0
+ORDERS = 4
+NEARBY = 16
+CANDIDATES = 32
+FEATURES = 28
+HIDDEN = 32
+OUTPUTS = 4
+UNDRAFTED = -8.0
+LOWEST = -16.0
 
 BREAK = -1
 """Stands between two stretches of text."""
@@ -85,7 +91,8 @@ def read(directory: Path, vocab_size: int) -> Phrases | None:
 
 
 def _unpacked(file: Path) -> bytes:
-    decoder, most = lzma.LZMADecompressor(memlimit=_DECODER_BYTES), 4 * MOST_TOKENS + (1 << 16)
+    decoder = lzma.LZMADecompressor(memlimit=_DECODER_BYTES)
+    most = 4 * MOST_TOKENS + (1 << 16)
     with file.open("rb") as opened:
         content = decoder.decompress(opened.read(most), most)
     if not decoder.eof:
@@ -94,7 +101,8 @@ def _unpacked(file: Path) -> bytes:
 
 
 def _arrays(content: bytes) -> dict[str, NDArray[Any]]:
-    tensors, arrays = safetensors_file.parsed(np.frombuffer(content, np.uint8)), {}
+    tensors = safetensors_file.parsed(np.frombuffer(content, np.uint8))
+    arrays = {}
     for name, (dtype, kind) in _ARRAYS_IN_FILE.items():
         if (tensor := tensors.pop(name, None)) is None or tensor.dtype != dtype:
             raise ValueError(f"it has no tensor {name} in {dtype}")
@@ -154,13 +162,15 @@ class PhraseIndex:
         rarity[vocab] = 0
         draft_places = np.full(vocab, -1, np.int32)
         draft_places[draft_ids] = np.arange(len(draft_ids))
-        self._tokens, self._features = np.zeros(CANDIDATES, np.int32), np.zeros((CANDIDATES, FEATURES), np.float32)
+        self._tokens = np.zeros(CANDIDATES, np.int32)
+        self._features = np.zeros((CANDIDATES, FEATURES), np.float32)
         tables = keys, corpus[positions], positions, corpus, rarity, draft_places, draft_ids.astype(np.int32)
         scratch = np.zeros(vocab + 1, np.uint16), np.zeros(vocab + 1, np.float32), self._tokens, self._features
         weights = phrases.first, phrases.second, phrases.leads
         self._arrays = [np.require(part, requirements=["C", "A"]) for part in (*tables, *weights, *scratch)]
         self._native = _Native(*(part.ctypes.data for part in self._arrays), len(keys), vocab, len(draft_ids))
-        self._address, self._shape = ctypes.addressof(self._native), (len(draft_ids),)
+        self._address = ctypes.addressof(self._native)
+        self._shape = (len(draft_ids),)
 
     def addresses(self) -> tuple[int, int]:
         """Of its `Phrases` in C, and of the belief in that."""
@@ -175,7 +185,8 @@ class PhraseIndex:
         self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float, *, cold: bool
     ) -> tuple[Logits | None, float, int]:
         """The fields of a drafter's `Outlook`. It changes `logits`."""
-        arguments, sampled = self._arguments(logits, text, end, chain), not cold
+        arguments = self._arguments(logits, text, end, chain)
+        sampled = not cold
         token = self._library.dspark_phrase_correct(*arguments, head, sampled, MARGINS[sampled])
         return logits if token < 0 else None, self._native.belief, token
 
@@ -191,7 +202,8 @@ def _sorted_places(corpus: NDArray[np.int32], gap: int) -> tuple[NDArray[np.uint
 
     A key has the low 16 bits of each: in a larger vocabulary a few foreign places match, which costs only acceptance.
     """
-    keys, low = np.zeros(len(corpus), np.uint64), np.where(corpus == gap, 0xFFFF, corpus).astype(np.uint16)
+    keys = np.zeros(len(corpus), np.uint64)
+    low = np.where(corpus == gap, 0xFFFF, corpus).astype(np.uint16)
     for back in range(1, ORDERS + 1):
         keys <<= 16
         keys[back:] |= low[:-back]

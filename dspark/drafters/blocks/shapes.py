@@ -16,7 +16,9 @@ _COMPUTED = ("layers.", "markov_head.", "fc.", "candidate_selector.")
 
 
 def _draft_layer_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
-    d, q_rows, kv_rows = c.hidden_size, c.heads * c.head_dim, c.kv_heads * c.head_dim
+    d = c.hidden_size
+    q_rows = c.heads * c.head_dim
+    kv_rows = c.kv_heads * c.head_dim
     shapes: dict[str, tuple[int, ...]] = {
         "input_layernorm.weight": (d,),
         "post_attention_layernorm.weight": (d,),

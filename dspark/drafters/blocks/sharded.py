@@ -57,7 +57,9 @@ class ShardedNetwork:
     """
 
     def __init__(self, group: RankGroup, share: BlockNetwork, config: BlockSizes) -> None:
-        self.config, self._group, self._share = config, group, share
+        self.config = config
+        self._group = group
+        self._share = share
         self._shards = Shards.even(config.draft_vocab_size, group.size)
         self._logits = np.empty(config.draft_vocab_size, np.float32)
         self._contexts: Contexts

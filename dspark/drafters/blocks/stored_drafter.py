@@ -46,7 +46,8 @@ class StoredDrafter:
 
     def config_beside(self, source: TargetOutline) -> DrafterConfig:
         """An embedding that is borrowed from a Gemma comes with Gemma's factor, the root of its width."""
-        target, root = source.config, source.config.hidden_size**0.5
+        target = source.config
+        root = source.config.hidden_size**0.5
         gemma = target.gemma if isinstance(target, TargetSizes) else target.embedding_scale == root
         if gemma and self.config.scales_like_target and EMBED not in self.tensors():
             return replace(self.config, embedding_scale=root)

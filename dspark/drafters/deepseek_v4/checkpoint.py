@@ -30,7 +30,8 @@ class V4Checkpoint:
     """Raises ModelConfigError for a config of no use, and for a tensor that the list of tensors lacks."""
 
     def __init__(self, files: ModelFiles) -> None:
-        self.files, self._name = files, files.repository or files.directory
+        self.files = files
+        self._name = files.repository or files.directory
         places = files.tensors()
         with naming(file := files.directory / "config.json"):
             self.config = config.from_json(stated := read_json(file), tensors.stage_count(places))

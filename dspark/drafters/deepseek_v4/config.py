@@ -139,8 +139,10 @@ class V4Config:
     swiglu_limit: float
 
     def __post_init__(self) -> None:
-        first, run = int(self.design.taps_inputs), self.design.rounded_run
-        taps, last = [layer + first for layer in self.target_layer_ids], self.target_layers - 1
+        first = int(self.design.taps_inputs)
+        run = self.design.rounded_run
+        taps = [layer + first for layer in self.target_layer_ids]
+        last = self.target_layers - 1
         for holds, rule in (
             (
                 taps and taps == sorted(set(taps)) and first <= taps[0] <= taps[-1] <= last,
@@ -192,7 +194,8 @@ class V4Config:
 def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
     """stages: how many `mtp.N.` the checkpoint has. Raises ModelConfigError naming the missing or refused field."""
     with fields_of("config.json"):
-        kind, raw = raw.get("model_type"), {**raw, **(raw.get("text_config") or {})}
+        kind = raw.get("model_type")
+        raw = {**raw, **(raw.get("text_config") or {})}
         design = V41 if str(kind).startswith("deepseek_v41") or _COUNTS_OF_V41["experts"] in raw else V4
         _check_arithmetic(raw, stages, design)
         counts = _COUNTS_OF_V41 if design is V41 else _COUNTS

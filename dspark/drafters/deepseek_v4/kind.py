@@ -58,7 +58,8 @@ class V4Spec:
 
     def footprint(self, options: Options) -> Footprint:
         """Its cache is a small window. Its weights keep their published formats, but a GPU holds FP8 in bf16."""
-        on_gpu, entries = options.device != "cpu", tensors.table(self.checkpoint.config).values()
+        on_gpu = options.device != "cpu"
+        entries = tensors.table(self.checkpoint.config).values()
         sizes = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}
         weight_bytes = sum(math.prod(one.shape) * sizes[one.format] for one in entries)
         return within_reach(self, Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu))

@@ -48,17 +48,22 @@ class V4Network(TorchBlockNetwork[Tensor]):
         ranks: Ranks | None = None,
         narrow: bool = False,
     ) -> None:
-        c, (rank, size) = config, (ranks.rank, ranks.size) if ranks else (0, 1)
+        c = config
+        rank, size = (ranks.rank, ranks.size) if ranks else (0, 1)
         if size > c.experts:
             raise ModelConfigError(f"--tensor-parallel-size {size}: each rank needs one of the {c.experts} experts")
-        self._tokens, held = part_of(c.vocab_size, rank, size), part_of(c.experts, rank, size)
+        self._tokens = part_of(c.vocab_size, rank, size)
+        held = part_of(c.experts, rank, size)
         self.config = replace(c, draft_vocab_size=len(self._tokens))
-        self.device, self.dtype = torch.device(device), dtype
+        self.device = torch.device(device)
+        self.dtype = dtype
         self._summed = ranks.sum_tensor if ranks else lambda whole: whole
-        weights, last = Weights(stored, self.device, dtype, c.design.tile, narrow), f"mtp.{c.stages - 1}."
+        weights = Weights(stored, self.device, dtype, c.design.tile, narrow)
+        last = f"mtp.{c.stages - 1}."
         self._embedding = weights.table(EMBEDDING, self._tokens)
         self._noise = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
-        self._main, self._main_norm = weights.matrix("mtp.0.main_proj.weight"), weights.floats("mtp.0.main_norm.weight")
+        self._main = weights.matrix("mtp.0.main_proj.weight")
+        self._main_norm = weights.floats("mtp.0.main_norm.weight")
         steps = small_steps(c, self.device)
         self._stages = [Stage(c, weights, f"mtp.{number}.", held, self._summed, steps) for number in range(c.stages)]
         self._last_mixer = None if c.design.reads_late else StreamMixer(c, weights, f"{last}hc_head", steps)
@@ -82,7 +87,8 @@ class V4Network(TorchBlockNetwork[Tensor]):
 
     def write_context(self, memory: Tensor, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
         context = normed(self._main(taps), self.config, self._main_norm).to(self.dtype)
-        rotation, places = self._rotation(positions), positions % self.config.tail
+        rotation = self._rotation(positions)
+        places = positions % self.config.tail
         for stage, ring in zip(self._stages, memory.unbind(), strict=True):
             ring[slots, places] = stage.attention.keys(context, rotation).to(self.dtype)
 

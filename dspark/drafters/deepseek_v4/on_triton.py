@@ -16,8 +16,10 @@ AT_ONCE = 16
 
 @triton.jit(do_not_specialize=["rows"])  # one compilation, at load, serves every call
 def sinkhorn(logits, out, rows, eps, STREAMS: tl.constexpr, STEPS: tl.constexpr, AT_ONCE: tl.constexpr):
-    row, stream = tl.program_id(0) * AT_ONCE + tl.arange(0, AT_ONCE), tl.arange(0, STREAMS)
-    at, present = row[:, None] * ((2 + STREAMS) * STREAMS) + stream[None, :], (row < rows)[:, None]
+    row = tl.program_id(0) * AT_ONCE + tl.arange(0, AT_ONCE)
+    stream = tl.arange(0, STREAMS)
+    at = row[:, None] * ((2 + STREAMS) * STREAMS) + stream[None, :]
+    present = (row < rows)[:, None]
     tl.store(out + at, tl.sigmoid(tl.load(logits + at, present, 0.0)) + eps, present)
     tl.store(out + at + STREAMS, 2 * tl.sigmoid(tl.load(logits + at + STREAMS, present, 0.0)), present)
     square = at[:, None, :] + (2 + stream[None, :, None]) * STREAMS
@@ -36,8 +38,10 @@ def through_fp8(
     keys, out, rows, least_peak, WIDTH: tl.constexpr, ROUNDED: tl.constexpr, RUN: tl.constexpr, AT_ONCE: tl.constexpr
 ):
     """Powers of two are read from the bits of floats, because a card's logarithm and division are not exact."""
-    row, place = tl.program_id(0) * AT_ONCE + tl.arange(0, AT_ONCE), tl.program_id(1) * RUN + tl.arange(0, RUN)
-    at, present = row[:, None] * WIDTH + place[None, :], (row < rows)[:, None] & (place < WIDTH)[None, :]
+    row = tl.program_id(0) * AT_ONCE + tl.arange(0, AT_ONCE)
+    place = tl.program_id(1) * RUN + tl.arange(0, RUN)
+    at = row[:, None] * WIDTH + place[None, :]
+    present = (row < rows)[:, None] & (place < WIDTH)[None, :]
     x = tl.load(keys + at, present, 0.0)
     peak = tl.maximum(tl.max(tl.abs(x), 1, keep_dims=True), least_peak)
     # The largest code is 1.75 * 2^8, and a mantissa above 1.75 carries into the exponent here.
@@ -59,7 +63,8 @@ def rounding_sizes(c: V4Config) -> dict[str, int]:
 @torch.overrides.wrap_torch_function(lambda c, logits: (logits,))
 def coefficients(c: V4Config, logits: Tensor) -> Tensor:
     logits = logits.contiguous()
-    out, rows = torch.empty_like(logits), logits.shape[:-1].numel()
+    out = torch.empty_like(logits)
+    rows = logits.shape[:-1].numel()
     with torch.cuda.device(logits.device):  # Triton launches on the current one
         sinkhorn[(triton.cdiv(rows, AT_ONCE),)](logits, out, rows, c.stream_eps, **sinkhorn_sizes(c), **OPTIONS)
     return out
@@ -68,7 +73,8 @@ def coefficients(c: V4Config, logits: Tensor) -> Tensor:
 @torch.overrides.wrap_torch_function(lambda c, keys: (keys,))
 def rounded(c: V4Config, keys: Tensor) -> Tensor:
     keys = keys.contiguous()
-    out, rows = torch.empty_like(keys), keys.shape[:-1].numel()
+    out = torch.empty_like(keys)
+    rows = keys.shape[:-1].numel()
     grid = triton.cdiv(rows, AT_ONCE), triton.cdiv(c.head_dim, c.design.rounded_run)
     with torch.cuda.device(keys.device):
         through_fp8[grid](keys, out, rows, LEAST_PEAK, **rounding_sizes(c), **OPTIONS)

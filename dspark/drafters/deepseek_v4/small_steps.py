@@ -12,7 +12,9 @@ from torch import Tensor
 from dspark.drafters.deepseek_v4.config import LEAST_PEAK, V4Config
 from dspark.models.engines.on_torch.triton_trial import objection
 
-_FP8_LARGEST, _FP8_MANTISSA_BITS, _FP8_LOWEST_POWER = 448.0, 3, -9
+_FP8_LARGEST = 448.0
+_FP8_MANTISSA_BITS = 3
+_FP8_LOWEST_POWER = -9
 
 
 def coefficients(c: V4Config, logits: Tensor) -> Tensor:

@@ -48,8 +48,10 @@ class StreamMixer:
     """Weighs the streams of a row by what they hold (`hc_*`). V4's heads use `logits` alone, a sublayer `around`."""
 
     def __init__(self, c: V4Config, weights: Weights, name: str, steps: SmallSteps) -> None:
-        self._c, self._coefficients = c, steps.coefficients
-        self._fn, self._base = weights.floats(f"{name}_fn"), weights.floats(f"{name}_base")
+        self._c = c
+        self._coefficients = steps.coefficients
+        self._fn = weights.floats(f"{name}_fn")
+        self._base = weights.floats(f"{name}_base")
         scales = weights.floats(f"{name}_scale")
         self._sizes = [c.streams, c.streams, c.streams**2][: len(scales)]
         self._scale = torch.cat([scale.expand(size) for scale, size in zip(scales, self._sizes, strict=True)])
@@ -72,7 +74,8 @@ class LatentAttention:
     """One vector for each position is key and value of all heads."""
 
     def __init__(self, c: V4Config, weights: Weights, prefix: str, steps: SmallSteps) -> None:
-        self._c, self._rounded = c, steps.rounded
+        self._c = c
+        self._rounded = steps.rounded
         self._q_down, self._q_up, self._kv, self._out = (
             weights.matrix(f"{prefix}{name}.weight") for name in ("wq_a", "wq_b", "wkv", "wo_b")
         )
@@ -104,15 +107,19 @@ class ExpertMixture:
     def __init__(
         self, c: V4Config, weights: Weights, prefix: str, held: range, summed: Callable[[Tensor], Tensor]
     ) -> None:
-        self._c, self._summed, self._dtype = c, summed, weights.dtype
-        self._router, self._bias = weights.floats(f"{prefix}gate.weight"), weights.floats(f"{prefix}gate.bias")
+        self._c = c
+        self._summed = summed
+        self._dtype = weights.dtype
+        self._router = weights.floats(f"{prefix}gate.weight")
+        self._bias = weights.floats(f"{prefix}gate.bias")
         self._routed = weights.experts(f"{prefix}experts.", held, c.swiglu_limit)
         self._gate, self._up, self._down = (
             weights.matrix(f"{prefix}shared_experts.{name}.weight") for name in EXPERT_MATRICES
         )
 
     def __call__(self, x: Tensor) -> Tensor:
-        c, rows = self._c, x.flatten(0, -2)
+        c = self._c
+        rows = x.flatten(0, -2)
         affinity = F.softplus(F.linear(rows, self._router)).sqrt()
         chosen = (affinity + self._bias).topk(c.chosen_experts).indices  # the bias chooses, and does not weigh
         shares = affinity.gather(-1, chosen)

@@ -40,7 +40,8 @@ def stage_count(names: Iterable[str]) -> int:
 
 def table(c: V4Config) -> dict[str, Entry]:
     """Every tensor that the network reads, scales apart."""
-    d, last = c.hidden_size, f"mtp.{c.stages - 1}."
+    d = c.hidden_size
+    last = f"mtp.{c.stages - 1}."
     entries = {
         EMBEDDING: Entry((c.vocab_size, d), "BF16"),
         HEAD: Entry((c.vocab_size, d), "BF16"),
@@ -79,7 +80,9 @@ def scale_of(name: str) -> str:
 
 
 def _stage(c: V4Config) -> dict[str, Entry]:
-    d, all_heads, all_groups = c.hidden_size, c.heads * c.head_dim, c.groups * c.group_rank
+    d = c.hidden_size
+    all_heads = c.heads * c.head_dim
+    all_groups = c.groups * c.group_rank
     tile = c.design.tile
     expert = dict(zip(EXPERT_MATRICES, ((c.expert_size, d), (c.expert_size, d), (d, c.expert_size)), strict=True))
     return {

@@ -29,7 +29,11 @@ class Weights:
     def __init__(
         self, stored: Mapping[str, RawTensor], device: torch.device, dtype: torch.dtype, tile: int, narrow: bool
     ) -> None:
-        self._stored, self.device, self.dtype, self._tile, self._narrow = stored, device, dtype, tile, narrow
+        self._stored = stored
+        self.device = device
+        self.dtype = dtype
+        self._tile = tile
+        self._narrow = narrow
 
     def floats(self, name: str, rows: range | None = None) -> Tensor:
         """A small tensor, in fp32."""
@@ -41,7 +45,8 @@ class Weights:
 
     def matrix(self, name: str, rows: range | None = None) -> Product:
         """The product with a matrix, or with some of its rows. It takes fp32 or `dtype`, and gives fp32."""
-        product, dtype = self._product(name, rows or range(self._stored[name].shape[0])), self.dtype
+        product = self._product(name, rows or range(self._stored[name].shape[0]))
+        dtype = self.dtype
         return product if dtype is torch.float32 else lambda x: product(x.to(dtype)).float()
 
     def in_groups(self, name: str, groups: int) -> Product:
@@ -69,7 +74,8 @@ class Weights:
         return Experts(coded, held.start, limit, self.device, self.dtype, self._narrow)
 
     def _product(self, name: str, rows: range) -> Product:
-        part, tile = self._stored[name].rows(rows), self._tile
+        part = self._stored[name].rows(rows)
+        tile = self._tile
         if part.dtype == "BF16":
             return bf16_linear(part.data, self.device, self.dtype)
         if part.dtype in FLOATS:

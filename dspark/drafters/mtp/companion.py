@@ -102,7 +102,8 @@ def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
 def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
     """model: within a folder that is named after its commit. Once it is known, the hub is not asked again."""
     at = len(model.parts) - model.parts[::-1].index("snapshots")
-    commit, name = model.parts[at], "/".join(model.parts[at + 1 :])
+    commit = model.parts[at]
+    name = "/".join(model.parts[at + 1 :])
     snapshot = hub_api.folder_of(repository) / "snapshots" / commit
     cached = (file.relative_to(snapshot).as_posix() for file in snapshot.rglob("*.gguf"))
     # Notes that begin with `mtp-` are of releases that did not look into `MTP/`.

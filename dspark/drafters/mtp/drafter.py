@@ -59,7 +59,8 @@ class _Joined:
     """The network as a `contexts.Model`. requests: those of the next pass's segments. ids: what it gives logits for."""
 
     def __init__(self, network: MtpNetwork, width: int) -> None:
-        self._network, self._width = network, width
+        self._network = network
+        self._width = width
         self.requests: list[_Request] = []
         self.ids: Sequence[range] = ()
 
@@ -91,7 +92,8 @@ class _Joined:
         if segment.tokens[0] < 0:
             assert request.hidden is not None
             return request.hidden
-        size, rows = 2 * self._width, len(segment.tokens)
+        size = 2 * self._width
+        rows = len(segment.tokens)
         start = (segment.start - request.first) * size
         return widened(np.frombuffer(request.taps[start : start + rows * size], np.uint16).reshape(rows, self._width))
 
@@ -107,7 +109,8 @@ class _Contexts(ModelContexts):
 
     def __init__(self, joined: _Joined, requests: dict[int, _Request], slots: int, room: int, pool: int | None) -> None:
         super().__init__(joined, slots, room, pool=pool)
-        self._joined, self._requests = joined, requests
+        self._joined = joined
+        self._requests = requests
 
     def compute(self, slot: int, count: int) -> None:
         self._joined.requests = [self._requests[slot]]
@@ -135,11 +138,14 @@ class MtpDrafter(ModelSlots[None]):
         pool: int | None = None,
     ) -> None:
         self._requests: dict[int, _Request] = {}
-        self._width, self._joined = config.hidden_size, _Joined(network, config.hidden_size)
+        self._width = config.hidden_size
+        self._joined = _Joined(network, config.hidden_size)
         super().__init__(_Contexts(self._joined, self._requests, slots, room, pool))
         self.draft_ids = np.arange(config.vocab_size, dtype=np.int32)
-        self.stop_below, self.even_passes = stop_below, config.experts is None
-        self._shortlists, self._scratch = Shortlists(config.vocab_size, shortlist), np.empty(config.vocab_size, "f4")
+        self.stop_below = stop_below
+        self.even_passes = config.experts is None
+        self._shortlists = Shortlists(config.vocab_size, shortlist)
+        self._scratch = np.empty(config.vocab_size, "f4")
         self._shared = self._shortlists.least
 
     def open(self, slot: int, scope: Hashable) -> None:
@@ -153,7 +159,8 @@ class MtpDrafter(ModelSlots[None]):
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         request = self._requests[slot]
         if not taps.shape[1]:
-            request.first, request.owed = first + len(taps) - request.start, True
+            request.first = first + len(taps) - request.start
+            request.owed = True
             request.taps.clear()
             self._behind.pop(slot, None)
             return
@@ -166,7 +173,8 @@ class MtpDrafter(ModelSlots[None]):
 
     def move(self, slot: int, start: int) -> None:
         old = self._requests[slot]
-        tokens, count = [old.token, *self._contexts.text(slot)], start - old.start
+        tokens = [old.token, *self._contexts.text(slot)]
+        count = start - old.start
         self.open(slot, old.scope)
         request = self._requests[slot]
         request.start, request.digest = start, prefix_digest(tokens[:count], old.digest)  # its taps depend on those
@@ -188,7 +196,8 @@ class MtpDrafter(ModelSlots[None]):
     def begin(self, chains: Sequence[Chain]) -> None:
         super().begin(chains)
         for chain in chains:
-            request, recent = self._requests[chain.slot], self._contexts.text(chain.slot)[-RECENT:] + chain.tokens
+            request = self._requests[chain.slot]
+            recent = self._contexts.text(chain.slot)[-RECENT:] + chain.tokens
             request.shortlist = self._shortlists.after(recent, request.shortlist)
         # For the whole round, or one request's passes would get shorter when another's chain ends.
         self._shared = self._shortlists.union([self._requests[chain.slot].shortlist for chain in chains])

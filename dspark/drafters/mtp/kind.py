@@ -142,5 +142,6 @@ def _spec(where: str, head: StoredHead, target: DecoderConfig | TargetSizes) -> 
                 f"the MTP head of {head.model.name} has {field} {getattr(own, field)}, and the target "
                 f"{getattr(target, field)}: a head drafts only for its own model and for fine-tunes of that"
             )
-    digest, sizes = head.identity(False), replace(own, tied_embeddings=target.tied_embeddings)
+    digest = head.identity(False)
+    sizes = replace(own, tied_embeddings=target.tied_embeddings)
     return MtpSpec(Path(where), head.place, own.vocab_size, own.hidden_size, own.max_context, digest, sizes)

@@ -42,7 +42,8 @@ def head_config(target: DecoderConfig) -> DecoderConfig:
 
 def in_checkpoint(stated: Fields, files: Iterable[Path]) -> dict[str, StoredTensor]:
     """stated: the target's config.json. files: at least those that have tensors of the head."""
-    family, raw = families.of_directory(stated), {}
+    family = families.of_directory(stated)
+    raw = {}
     for file in files if family.mtp else ():
         for name, tensor in safetensors_file.raw(file).items():
             before, found, own = name.partition(DRAFTER_PREFIX)
@@ -54,10 +55,14 @@ def in_checkpoint(stated: Fields, files: Iterable[Path]) -> dict[str, StoredTens
 
 def in_gguf(file: GgufFile) -> dict[str, StoredTensor]:
     """Of a whole model, or of a file with the head alone."""
-    target, container, found = file.config(), file.container, {}
-    config, prefix = head_config(target), f"blk.{target.layers}."
+    target = file.config()
+    container = file.container
+    found = {}
+    config = head_config(target)
+    prefix = f"blk.{target.layers}."
     for name in (name for name in container.tensors if name.startswith(prefix) and not file.is_scale(name)):
-        own, whole = name.removeprefix(prefix), container.stored(name)
+        own = name.removeprefix(prefix)
+        whole = container.stored(name)
         if own in _IN_GGUF:
             found[_IN_GGUF[own]] = file.with_factors(name, whole)
         else:

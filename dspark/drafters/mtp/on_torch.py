@@ -30,15 +30,20 @@ class TorchMtp:
     def __init__(
         self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int
     ) -> None:
-        self._config, self._device, self._dtype = config, torch.device(options.device), DTYPES[options.dtype]
+        self._config = config
+        self._device = torch.device(options.device)
+        self._dtype = DTYPES[options.dtype]
         of_decoder = ((name, as_tensor(one)) for name, one in stored.items() if not name.startswith(_JOIN))
         weights = joined_weights(config, of_decoder, self._device, self._dtype)
         for name in (name for name in stored if name.startswith(_JOIN)):
             weights[name] = as_tensor(stored[name]).to(device=self._device, dtype=self._dtype)
-        self._embedding, own = weights[EMBEDDING], LayerWeights(weights, "model.", config.rms_eps)
+        self._embedding = weights[EMBEDDING]
+        own = LayerWeights(weights, "model.", config.rms_eps)
         self._head = weights.get(HEAD, self._embedding)
-        self._embedding_norm, self._hidden_norm = own.norm("join_embedding_norm"), own.norm("join_hidden_norm")
-        self._join, self._norm = own.linear("join"), own.norm("norm")
+        self._embedding_norm = own.norm("join_embedding_norm")
+        self._hidden_norm = own.norm("join_hidden_norm")
+        self._join = own.linear("join")
+        self._norm = own.norm("norm")
         self._layer = DecoderLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps), lambda x: x)
         self._rope = RopeTable(
             config.rotated_numbers, config.rope_theta, positions, self._device, self._dtype, config.rope_scaling
@@ -62,7 +67,8 @@ class TorchMtp:
         if self._device.type == "cpu":
             ids = torch.tensor([token for segment in segments for token in segment.tokens])
             positions = torch.tensor([s.start + i for s in segments for i in range(len(s.tokens))])
-            attention, rows = RaggedAttention(cache, segments), torch.tensor(wanted, dtype=torch.int64)
+            attention = RaggedAttention(cache, segments)
+            rows = torch.tensor(wanted, dtype=torch.int64)
         else:
             ids, positions, attention, places, rows, _ = lay_out(cache, segments, wanted, self._for_logits)
             given = torch.empty_like(given).index_copy_(0, places, given)

@@ -46,7 +46,9 @@ class PackedMtp(PackedNetwork):
         self._head = Matrix.from_buffer_copy(self._network.head)
         self._network.head.outputs = self._network.vocabulary = min(BLOCK, config.vocab_size)
         self._product = Product(self._head)
-        self._part_scratch, self._parts, self._joined = Buffer(np.uint8), Buffer(np.float32), Buffer(np.float32)
+        self._part_scratch = Buffer(np.uint8)
+        self._parts = Buffer(np.float32)
+        self._joined = Buffer(np.float32)
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
         columns = PANEL_COLUMNS[self.panels.code]
@@ -67,10 +69,14 @@ class PackedMtp(PackedNetwork):
         return hidden
 
     def logits(self, ids: Sequence[range]) -> Logits:
-        work, head, multiply = self._product, self._head, self.panels.native.dspark_step_product
-        rows, part = work.rows, work.weight
+        work = self._product
+        head = self._head
+        multiply = self.panels.native.dspark_step_product
+        rows = work.rows
+        part = work.weight
         starts = [0, *accumulate(rows * padded(len(run)) for run in ids)]
-        parts, width = self._parts.take(starts[-1]), sum(map(len, ids))
+        parts = self._parts.take(starts[-1])
+        width = sum(map(len, ids))
         for run, start in zip(ids, starts, strict=False):
             part.panels, part.outputs = head.panels + run.start * head.column_bytes, len(run)
             work.y = self._parts.address + 4 * start

@@ -19,7 +19,8 @@ USUAL = 32_768
 """The first ids that every request has, in a vocabulary of more than twice as many."""
 RECENT = 512
 """Tokens of a text whose pages count."""
-_MOST_PAGES, _SMALLEST_PAGE = 256, 32
+_MOST_PAGES = 256
+_SMALLEST_PAGE = 32
 
 
 class Shortlist(NamedTuple):

@@ -106,7 +106,8 @@ def with_ends(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor
 
 def needs_of(head: StoredHead, target: TargetOutline) -> Needs:
     """What `with_ends` reads."""
-    ends, prefixes = list(_ends(head, head.tensors(), target)), head.prefixes
+    ends = list(_ends(head, head.tensors(), target))
+    prefixes = head.prefixes
     of_target, of_model = (
         is_among(one, [wanted for _, wanted, model, _ in ends if model is one]) for one in (target, head.model)
     )
@@ -118,7 +119,8 @@ def _ends(
     head: StoredHead, tensors: Collection[str], target: TargetOutline
 ) -> Iterator[tuple[str, str, TargetOutline, StoredTensor]]:
     """Each matrix that the head lacks: its names in the network and in the model that has it, that model, itself."""
-    shape, tied = (head.config.vocab_size, head.config.hidden_size), is_tied(target)
+    shape = (head.config.vocab_size, head.config.hidden_size)
+    tied = is_tied(target)
     one_matrix = tied and EMBEDDING not in tensors
     for name in (name for name in (EMBEDDING, HEAD) if name not in tensors and not (name == HEAD and one_matrix)):
         wanted = EMBEDDING if tied else name

@@ -17,11 +17,15 @@ from dspark.models.segments import Taps
 
 
 class Assistant:
-    works_ahead, even_passes = False, True
+    works_ahead = False
+    even_passes = True
 
     def __init__(self, context: DraftContext, beside: Beside, vocab_size: int, stop_below: float) -> None:
-        self._context, self._beside, self.stop_below = context, beside, stop_below
-        self.draft_ids, self._scratch = np.arange(vocab_size, dtype=np.int32), np.empty(vocab_size, np.float32)
+        self._context = context
+        self._beside = beside
+        self.stop_below = stop_below
+        self.draft_ids = np.arange(vocab_size, dtype=np.int32)
+        self._scratch = np.empty(vocab_size, np.float32)
         self._taps: dict[int, Hidden] = {}
         self._places: dict[int, tuple[int, int]] = {}
         self._states: dict[int, Hidden] = {}
@@ -46,14 +50,16 @@ class Assistant:
         return False
 
     def begin(self, chains: Sequence[Chain]) -> None:
-        beside, self._places = self._beside, {}
+        beside = self._beside
+        self._places = {}
         for slot in (chain.slot for chain in chains if chain.slot in self._taps):
             if (place := beside.place(slot)) is not None:
                 beside.target.free_slot(beside.cache, *place)  # the rows of rejected drafts
                 self._places[slot], self._states[slot] = place, self._taps[slot]
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
-        context, rows = self._context, {}
+        context = self._context
+        rows = {}
         if ready := [chain for chain in chains if chain.slot in self._places]:
             parts = [Rows(*self._places[chain.slot], chain.tokens[-1:], [0]) for chain in ready]
             context.run_with(parts, np.stack([self._states[chain.slot] for chain in ready]))

@@ -28,13 +28,18 @@ class BlockDrafter:
     which makes a sampled chain take just those tokens, and draw only its last.
     """
 
-    stop_below, works_ahead = 0.0, False
+    stop_below = 0.0
+    works_ahead = False
 
     def __init__(self, context: DraftContext, graph: Graph) -> None:
-        tensors, self._context, self._size = graph.file.container.tensors, context, block_rows(graph)
-        self.draft_ids, self.even_passes = np.arange(graph.vocab_size, dtype=np.int32), graph.form is not Form.DSPARK
+        tensors = graph.file.container.tensors
+        self._context = context
+        self._size = block_rows(graph)
+        self.draft_ids = np.arange(graph.vocab_size, dtype=np.int32)
+        self.even_passes = graph.form is not Form.DSPARK
         self._masks = [graph.file.container.required("tokenizer.ggml.mask_token_id")] * (self._size - 1)
-        self._first, self._has_beliefs = self._size - graph.depth, "conf_proj.weight" in tensors
+        self._first = self._size - graph.depth
+        self._has_beliefs = "conf_proj.weight" in tensors
         is_lattice = graph.form is Form.DFLASH and "selector_hidden.weight" in tensors
         self._candidates = cast(int, graph.stated("selector_top_k", 0)) if is_lattice else 0
         self._starts: dict[int, int] = {}
@@ -63,14 +68,17 @@ class BlockDrafter:
             self.catch_up()
 
     def catch_up(self) -> bool:
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         if waiting:
             self._context.take_in([part for part, _ in waiting], np.concatenate([rows for _, rows in waiting]))
         return False
 
     def begin(self, chains: Sequence[Chain]) -> None:
         self.catch_up()
-        context, size, self._blocks = self._context, self._size, {}
+        context = self._context
+        size = self._size
+        self._blocks = {}
         parts = [
             Rows(one.slot, self._ends[one.slot] - self._starts[one.slot], [one.tokens[0], *self._masks], range(size))
             for one in chains
@@ -82,16 +90,19 @@ class BlockDrafter:
             finally:
                 for part in some:
                     context.cut(part.sequence, part.start)
-            logits, states = context.logits(size * len(some)), context.states(size * len(some))
+            logits = context.logits(size * len(some))
+            states = context.states(size * len(some))
             if at + step < len(parts):  # the next pass writes over them
-                logits, states = logits.copy(), states.copy()
+                logits = logits.copy()
+                states = states.copy()
             for place, part in enumerate(some):
                 rows = slice(place * size + self._first, (place + 1) * size)
                 self._blocks[part.sequence] = logits[rows], states[rows]
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook]:
         for chain in chains:
-            (logits, states), row = self._blocks[chain.slot], len(chain.tokens) - 1
+            logits, states = self._blocks[chain.slot]
+            row = len(chain.tokens) - 1
             if self._candidates:
                 yield self._of_lattice(states, row, chain.tokens[-1])
             else:

@@ -26,7 +26,9 @@ class _Network:
     """The rows before a line's first."""
 
     def __init__(self, context: DraftContext, *, shares: bool = True) -> None:
-        self._context, self._shares, self._wanted = context, shares, 0
+        self._context = context
+        self._shares = shares
+        self._wanted = 0
 
     def new_cache(self, slots: int, length: int) -> None:
         """It is the context's."""
@@ -51,7 +53,8 @@ class _Network:
 
         Those get a pass of their own, since most graphs give the states of a pass's first rows, whichever are wanted.
         """
-        context, self._wanted = self._context, len(parts) * (wanted and not is_silent)
+        context = self._context
+        self._wanted = len(parts) * (wanted and not is_silent)
         for part in parts:
             context.cut(part.sequence, part.start)
         if not wanted:
@@ -136,13 +139,15 @@ class EagleDrafter(MtpDrafter):
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, object())  # without that tap the wire names no scope either, so no rows may be shared
-        self._ends[slot], self._anchors[slot] = 0, {}
+        self._ends[slot] = 0
+        self._anchors[slot] = {}
 
     def move(self, slot: int, start: int) -> None:
         self._fill(slot, start)
         anchors = self._anchors[slot]
         super().move(slot, start)
-        self._ends[slot], self._anchors[slot] = start, anchors
+        self._ends[slot] = start
+        self._anchors[slot] = anchors
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         super().add_taps(slot, first, taps)

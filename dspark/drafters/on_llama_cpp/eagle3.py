@@ -6,7 +6,10 @@ from dspark.drafters.on_llama_cpp import kind
 
 METHOD = "eagle3"
 
-read, load, sizes, follow = kind.read, kind.load, kind.sizes, kind.follow
+read = kind.read
+load = kind.load
+sizes = kind.sizes
+follow = kind.follow
 
 
 def claims(where: str) -> bool:

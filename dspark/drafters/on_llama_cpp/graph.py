@@ -16,7 +16,8 @@ from dspark.models.files.stored_tensor import stored_bytes
 from dspark.models.segments import FINAL_NORM
 from dspark_proto.limits import DEPTH_MAX
 
-EMBEDDING, LAST_MATRIX = "token_embd.weight", "output.weight"
+EMBEDDING = "token_embd.weight"
+LAST_MATRIX = "output.weight"
 MOST_PASSES = 16
 _BLOCK = re.compile(r"blk\.(\d{1,9})\.")
 
@@ -125,7 +126,8 @@ def architecture_of(file: GgufFile) -> str:
 
 def form_of(file: GgufFile) -> Form | None:
     """None where llama.cpp has no graph for a drafter in it."""
-    architecture, tensors = architecture_of(file), file.container.tensors
+    architecture = architecture_of(file)
+    tensors = file.container.tensors
     if architecture in WITH_HEADS:
         return Form.HEAD if any(name.endswith(".nextn.eh_proj.weight") for name in tensors) else None
     return Form.DSPARK if architecture == "dflash" and "markov_w1.weight" in tensors else _FORMS.get(architecture)
@@ -133,7 +135,8 @@ def form_of(file: GgufFile) -> Form | None:
 
 def read(file: GgufFile) -> Graph:
     """Raises ModelConfigError."""
-    architecture, container = architecture_of(file), file.container
+    architecture = architecture_of(file)
+    container = file.container
     if (form := form_of(file)) is None:
         raise ModelConfigError(f"{file.path} is a GGUF of {architecture}, in which llama.cpp finds no drafter")
 
@@ -142,16 +145,21 @@ def read(file: GgufFile) -> Graph:
         return int(container.required(key) if default is None else container.optional(key, default))
 
     with naming(file.path), fields_of("the GGUF metadata"):
-        hidden, blocks, depth = number("embedding_length"), range(number("block_count")), MOST_PASSES
+        hidden = number("embedding_length")
+        blocks = range(number("block_count"))
+        depth = MOST_PASSES
         taps: tuple[int, ...] = (FINAL_NORM,)
         if form is Form.HEAD:
-            blocks, width = blocks[-number("nextn_predict_layers") :], file.head_width()
+            blocks = blocks[-number("nextn_predict_layers") :]
+            width = file.head_width()
             depth = len(blocks) if len(blocks) > 1 else depth  # each draft then has a head of its own
         elif form is Form.ASSISTANT:
             hidden = width = number("embedding_length_out")
         else:
-            hidden, taps = number("target_hidden_size") if form is Form.EAGLE else hidden, _taps(file, architecture)
-            width, depth = len(taps) * hidden, depth if form is Form.EAGLE else _block_drafts(file, form)
+            hidden = number("target_hidden_size") if form is Form.EAGLE else hidden
+            taps = _taps(file, architecture)
+            width = len(taps) * hidden
+            depth = depth if form is Form.EAGLE else _block_drafts(file, form)
         vocab = len(container.optional("tokenizer.ggml.token_type", ())) or number("vocab_size")
         return Graph(file, architecture, form, blocks, taps, width, hidden, vocab, number("context_length"), depth)
 
@@ -168,7 +176,8 @@ def _block_drafts(file: GgufFile, form: Form) -> int:
     container = file.container
     if container.keys_under("lilicorr."):
         raise ModelConfigError("it is a LiliCorr drafter, which dspark does not run: name a DSpark or DFlash drafter")
-    size, mask = int(container.optional("dflash.block_size", 16)), container.required("tokenizer.ggml.mask_token_id")
+    size = int(container.optional("dflash.block_size", 16))
+    mask = container.required("tokenizer.ggml.mask_token_id")
     drafts = size - (form is Form.DFLASH or not container.optional("dflash.sample_from_anchor", True))
     if not 1 <= drafts <= DEPTH_MAX or mask < 0:
         raise ModelConfigError(f"a block of {size} with the mask token {mask} gives no 1 to {DEPTH_MAX} drafts")

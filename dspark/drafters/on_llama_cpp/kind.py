@@ -97,7 +97,8 @@ class GraphSpec:
 
     def put_beside(self, target: ModelEngine) -> GraphSpec:
         """For the process of a target on llama.cpp. Raises ModelConfigError unless the library can run the two."""
-        spec, own = replace(self, beside=target), self.graph
+        spec = replace(self, beside=target)
+        own = self.graph
         if missing := [layer for layer in own.taps if layer not in target.description.tap_layers]:
             raise ModelConfigError(f"it reads layers {missing}, of which the engine {LLAMA} gives no taps")
         paths = target.source.path, own.file.path
@@ -116,7 +117,8 @@ class GraphSpec:
     def needs(self, target: TargetOutline) -> Needs:
         self.check_apart()
         self.download()
-        own, located = self.graph, self.found.located
+        own = self.graph
+        located = self.found.located
         # A machine without llama.cpp computes Qwen's head itself, with the target's matrices.
         lent = (graph.EMBEDDING, graph.LAST_MATRIX) if families.has_mtp(own.architecture) else own.lacks
         of_target = is_among(target, [OUTSIDE_LAYERS[own_file.source_of(name, target)] for name in lent])
@@ -124,7 +126,8 @@ class GraphSpec:
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self.download()
-        whole, located = target.digest_whole_files, self.found.located
+        whole = target.digest_whole_files
+        located = self.found.located
         is_partial = whole and self.found.model is not None
         file = finding.named(str(self.location), in_parts=False).file if is_partial else self.graph.file
         return Compatibility(

@@ -94,9 +94,12 @@ def footprint(graph: Graph, options: Options, beside: ModelEngine | None, ends_b
 
 def load(graph: Graph, target: TargetOutline, loading: Loading) -> Drafter:
     """Raises ModelConfigError."""
-    model, slots, beside = _model(graph, target, loading), loading.slots, loading.beside
+    model = _model(graph, target, loading)
+    slots = loading.slots
+    beside = loading.beside
     lent = beside.cache.context if beside else None
-    rows, stop_below = _rows(graph), loading.stop_below
+    rows = _rows(graph)
+    stop_below = loading.stop_below
     if stop_below is None:  # only with the final norm's tap does a verifier know the fillers of a chain that has ended
         stop_below = STOP_BELOW if graph.is_head else 0.0
     if graph.form is Form.ASSISTANT:
@@ -111,7 +114,8 @@ def load(graph: Graph, target: TargetOutline, loading: Loading) -> Drafter:
         context = library.DraftContext(model, slots, cells, rows=rows, is_causal=is_causal, target=lent)
         return BlockDrafter(context, graph)
     experts = next(filter(_EXPERTS.match, graph.tensor_bytes()), None)
-    sizes, room = _Sizes(graph.tap_width, graph.vocab_size, experts), loading.length + MOST_PASSES
+    sizes = _Sizes(graph.tap_width, graph.vocab_size, experts)
+    room = loading.length + MOST_PASSES
     drafter: MtpDrafter
     if graph.form is Form.EAGLE:
         context = library.DraftContext(model, slots + 1, cells, rows=rows, target=lent)
@@ -127,7 +131,8 @@ def load(graph: Graph, target: TargetOutline, loading: Loading) -> Drafter:
 
 def _model(graph: Graph, target: TargetOutline, loading: Loading) -> library.Model:
     """A file of its own goes to the device that has the target's last matrix."""
-    setup, beside = setup_of(loading.options), loading.beside
+    setup = setup_of(loading.options)
+    beside = loading.beside
     own = cast("LlamaCppTarget", beside.target).model if beside else None
     if own is not None and is_inside(graph, target):
         return own.with_cache_of(setup)

@@ -82,7 +82,8 @@ def _of_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
 
 def _write(path: Path, graph: Graph, tensors: dict[str, Tensor]) -> None:
     """Without a tokenizer, and without the tables that only the target's layers look tokens up in."""
-    container, prefix = graph.file.container, f"{graph.architecture}."
+    container = graph.file.container
+    prefix = f"{graph.architecture}."
     with closing(gguf.GGUFWriter(path, graph.architecture)) as writer:
         for key in container.keys_under(prefix):
             if not key.removeprefix(prefix).startswith(("ple.", "vocab_size")):

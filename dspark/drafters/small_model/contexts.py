@@ -94,13 +94,17 @@ class ModelContexts:
         eos_ids: Collection[int] | None = None,
         pool: int | None = None,
     ) -> None:
-        self.room, self.rollback, self._copies_prefixes = room, room if rollback is None else rollback, copies_prefixes
-        self._model, self._pool = model, pool
+        self.room = room
+        self.rollback = room if rollback is None else rollback
+        self._copies_prefixes = copies_prefixes
+        self._model = model
+        self._pool = pool
         if pool is None:
             self.cache = model.new_cache(slots + spare, room)
         else:
             self.cache = cast(PoolingModel, model).new_cache(slots + spare, room, pool + slots * _BEYOND_TEXT)
-        self._settling, self._window = None if rollback is None else Settling(slots, rollback, window), window
+        self._settling = None if rollback is None else Settling(slots, rollback, window)
+        self._window = window
         self._eos_ids = None if eos_ids is None else frozenset(eos_ids)
         self._lines = [_Line(number) for number in range(slots)]
         self._free = list(self._lines)  # the one that has been free for longest comes first
@@ -148,7 +152,9 @@ class ModelContexts:
 
     def logits(self, tails: Sequence[tuple[int, Sequence[int]]], counts: Sequence[int] = ()) -> ForwardResult:
         """One pass, with logits for each (slot, tokens after its text): after the last token, or the last `counts`."""
-        segments, ends, rows = [], list[int](), 0
+        segments = []
+        ends = list[int]()
+        rows = 0
         for (slot, tail), count in zip(tails, counts or [1] * len(tails), strict=True):
             context = self._contexts[slot]
             line = self._line(context)
@@ -158,7 +164,9 @@ class ModelContexts:
             wanted = [*context.text[agreed:], *tail]
             same = min(_common(line.tokens[agreed:], wanted), len(wanted) - count)  # the last ones give the logits
             if (start := self._go_back(line, agreed + same)) < agreed + same:
-                agreed, same, wanted = 0, start, [*context.text, *tail]
+                agreed = 0
+                same = start
+                wanted = [*context.text, *tail]
             context.agreed = min(agreed + same, len(context.text))
             segments.append(_segment(context, line, agreed + same, wanted[same:]))
             rows += len(wanted) - same
@@ -168,7 +176,8 @@ class ModelContexts:
     def rewind(self, slots: Sequence[int]) -> list[int]:
         """For passes that the caller runs itself: the numbers of lines that hold each text but for its last token."""
         contexts = [self._contexts[slot] for slot in slots]
-        lines, segments = list(map(self._line, contexts)), []
+        lines = list(map(self._line, contexts))
+        segments = []
         for context, line in zip(contexts, lines, strict=True):
             end = max(len(context.text) - 1, 0)
             start = context.agreed = min(_common(line.tokens, context.text, context.agreed), end)
@@ -194,9 +203,11 @@ class ModelContexts:
         if self._settling is None or self._settling.allows(line.number, position):
             return position
         self._settling.place(line.number)
-        start, model = _saved(line, position), cast(RecurrentTarget, self._model)
+        start = _saved(line, position)
+        model = cast(RecurrentTarget, self._model)
         if start and not if_memory_allows(model.restore_state, self.cache, line.states[start], line.number):
-            start, line.states = 0, {}
+            start = 0
+            line.states = {}
         self._settling.restored(line.number, start)
         return start
 
@@ -241,9 +252,11 @@ class ModelContexts:
             keep = 0 if is_free else len(line.tokens)
             if lack > 0 and (spare := line.written - max(keep, ends.get(line, 0))) > (0 if is_free else _BEYOND_TEXT):
                 cast(PoolingModel, self._model).free_slot(self.cache, line.number, keep)
-                lack, line.written = lack - spare, line.written - spare
+                lack = lack - spare
+                line.written = line.written - spare
                 if is_free:
-                    line.tokens, line.states = [], {}
+                    line.tokens = []
+                    line.states = {}
                 if is_free and self._settling is not None:
                     self._settling.place(line.number)
 
@@ -267,7 +280,9 @@ class ModelContexts:
                 if self._window and count > _saved(source, count):
                     self._save_state(source, count)
                 count = count if self._settling is None else _saved(source, count)
-                line.scope, line.tokens, line.states = context.scope, [], {}
+                line.scope = context.scope
+                line.tokens = []
+                line.states = {}
                 if self._settling is not None:
                     self._settling.place(line.number)
                 if count and self._pool is not None:
@@ -277,7 +292,8 @@ class ModelContexts:
                     line.states = {at: state for at, state in source.states.items() if at <= count}
                 count = len(line.tokens)
             self._free.remove(line)
-            context.line, context.agreed = line, count
+            context.line = line
+            context.agreed = count
         return context.line
 
     def _longest_prefix(self, context: _Context) -> tuple[_Line, int]:

@@ -57,7 +57,8 @@ class ModelSlots(Generic[Known]):
     """Of a prompt in one pass: enough for the products to run at full speed, and few enough not to hold up a STEP."""
 
     def __init__(self, contexts: ModelContexts) -> None:
-        self._contexts, self._opening = contexts, min(OPENING, contexts.room // 8)
+        self._contexts = contexts
+        self._opening = min(OPENING, contexts.room // 8)
         self._remembered: dict[int, _Remembered[Known]] = {}
         self._behind: dict[int, None] = {}  # slots that may have a backlog, in turn
         self._unready: set[int] = set()  # of this round
@@ -112,8 +113,11 @@ class ModelDrafter(ModelSlots[Outlook]):
         self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float, *, even_passes: bool = True
     ) -> None:
         super().__init__(contexts)
-        self.draft_ids, self.stop_below, self.even_passes = np.arange(drafted, dtype=np.int32), stop_below, even_passes
-        self._vocab_size, self._scratch = vocab_size, np.empty(drafted, np.float32)
+        self.draft_ids = np.arange(drafted, dtype=np.int32)
+        self.stop_below = stop_below
+        self.even_passes = even_passes
+        self._vocab_size = vocab_size
+        self._scratch = np.empty(drafted, np.float32)
         self._left_out: dict[int, int] = {}  # by slot, the tokens behind the opening
 
     def open(self, slot: int, scope: Hashable) -> None:

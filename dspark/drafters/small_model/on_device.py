@@ -26,12 +26,16 @@ LINE, END, LAST, ANCHOR, COLD, DEPTH, WORDS = range(7)
 class DeviceModelDrafter(rules.ModelDrafter):
     """A `DeviceDrafter`. Line `slots` of the cache takes the padding."""
 
-    works_ahead, eager_because, slice_tokens = False, None, rules.GPU_SLICE
+    works_ahead = False
+    eager_because = None
+    slice_tokens = rules.GPU_SLICE
 
     def __init__(self, model: TorchTarget, drafted: int, slots: int, room: int, stop_below: float, depth: int) -> None:
-        contexts, own = ModelContexts(model, slots, room, spare=1), model.description
+        contexts = ModelContexts(model, slots, room, spare=1)
+        own = model.description
         super().__init__(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
-        self._network, self._spare = model.network, slots
+        self._network = model.network
+        self._spare = slots
         self._cache: KVCache = self._contexts.cache
         self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)
         self.spans = doublings(SHORTEST_SPAN, room)
@@ -46,7 +50,8 @@ class DeviceModelDrafter(rules.ModelDrafter):
         _, records = self.buffers.host_records(batch)
         records[:] = self._spare, 0, 0, 0, 0, 1
         for record, chain, line in zip(records, chains, lines, strict=False):
-            text, (anchor,) = self._contexts.text(chain.slot), self._known(chain.tokens)
+            text = self._contexts.text(chain.slot)
+            (anchor,) = self._known(chain.tokens)
             depth = min(chain.depth, self._contexts.room - len(text))
             record[:] = line, len(text), text[-1] if text else anchor, anchor, chain.policy.cold, depth
         return rounded_up(int((records[:, END] + records[:, DEPTH]).max()), self.spans)
@@ -69,7 +74,8 @@ class DeviceModelDrafter(rules.ModelDrafter):
 
     def next(self, shape: Shape) -> None:
         """A chain that is shorter than the batch's longest goes on as padding."""
-        buffers, (_, records) = self.buffers, self.buffers.records(shape.batch)
+        buffers = self.buffers
+        _, records = self.buffers.records(shape.batch)
         grows = buffers.position < records[:, DEPTH]
         positions = (records[:, END] + buffers.position) * grows
         self._pass(
@@ -83,7 +89,9 @@ class DeviceModelDrafter(rules.ModelDrafter):
 
     def _pass(self, shape: Shape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
         """positions [requests, rows of each]; the last row gives the outlook."""
-        network, buffers, width = self._network, self.buffers, positions.shape[1]
+        network = self._network
+        buffers = self.buffers
+        width = positions.shape[1]
         attention = even_attention(self._cache, lines, positions, shape.span)
         x = network.run_layers(tokens.flatten(), positions.flatten(), attention, ())[0][width - 1 :: width]
         logits = buffers.logits[: shape.batch].copy_(network.head(x)[0][:, : len(self.draft_ids)])

@@ -64,7 +64,9 @@ class ShardedModel:
     """On the leader a `Model` with one cache; a peer calls `follow`. share: this rank's part of the model."""
 
     def __init__(self, group: RankGroup, share: Model, vocab_size: int) -> None:
-        self._group, self._share, self._shards = group, share, Shards.even(vocab_size, group.size)
+        self._group = group
+        self._share = share
+        self._shards = Shards.even(vocab_size, group.size)
         self._cache: Any = None
         self._states: dict[int, Any] = {}
         self._wanted: WeakValueDictionary[int, _State] = WeakValueDictionary()

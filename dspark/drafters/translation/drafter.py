@@ -35,10 +35,12 @@ class TranslatingDrafter(ModelSlots[Odds]):
 
     def __init__(self, contexts: ModelContexts, translator: Translator, stop_below: float) -> None:
         super().__init__(contexts)
-        self._translator, self.stop_below = translator, stop_below
+        self._translator = translator
+        self.stop_below = stop_below
         self.draft_ids = np.arange(len(translator.target.pieces), dtype=np.int32)
         self._views: dict[int, View] = {}
-        self._logits, self._likely = np.full(len(self.draft_ids), -np.inf, np.float32), list[int]()
+        self._logits = np.full(len(self.draft_ids), -np.inf, np.float32)
+        self._likely = list[int]()
         self._scratch = np.empty(len(translator.own.pieces), np.float32)
         translator.target.longer_share(b" ")  # sorts the vocabulary, which no round should wait for
 
@@ -97,7 +99,8 @@ class TranslatingDrafter(ModelSlots[Odds]):
             self._rewritten(slot)
 
     def _chances(self, chain: Chain) -> Generator[Question, None, Odds]:
-        view, translator = self._views[chain.slot], self._translator
+        view = self._views[chain.slot]
+        translator = self._translator
         tail, unfinished = view.tail(chain.tokens)
         length = len(view.own) + len(tail)
         if chain.slot in self._unready or not 0 < length < self._contexts.room - LOOK_AHEAD:
@@ -110,7 +113,8 @@ class TranslatingDrafter(ModelSlots[Odds]):
         if not questions:
             return []
         tails, counts = zip(*(((slot, tail), count) for slot, (tail, count) in questions.items()), strict=True)
-        rows, broken = iter(self._contexts.logits(tails, counts).logits), set()
+        rows = iter(self._contexts.logits(tails, counts).logits)
+        broken = set()
         for slot, (tail, count) in questions.items():
             for end in range(len(tail) - count + 1, len(tail) + 1):
                 if odds := odds_of(next(rows), self._scratch):
@@ -125,7 +129,8 @@ class TranslatingDrafter(ModelSlots[Odds]):
         if not self._likely:
             return None
         self._logits[self._likely] = [log(chances[token]) for token in self._likely]
-        best, (offset, slope) = max(chances.values()), _fit(chain)
+        best = max(chances.values())
+        offset, slope = _fit(chain)
         return Outlook(self._logits, offset + slope * max(min(log(best / max(1 - best, 1e-9)), SUREST), -SUREST))
 
 

@@ -30,7 +30,10 @@ _CALLS = {
     **dict.fromkeys(("<tool_call>", "[TOOL_CALLS]", "<|tool_call|>", "<|tool_call>"), b"<tool_call>"),
     **dict.fromkeys(("</tool_call>", "<tool_call|>"), b"</tool_call>"),
 }
-_SYSTEM, _USER, _ANSWER, _LATER = "Qsystemq", "Quserq", "Qanswerq", "Qlaterq"
+_SYSTEM = "Qsystemq"
+_USER = "Quserq"
+_ANSWER = "Qanswerq"
+_LATER = "Qlaterq"
 _PLAIN = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
 """The turns of a model without a template."""
 
@@ -42,7 +45,8 @@ class Frames:
     """
 
     def __init__(self, target: Vocabulary, own: Vocabulary, turns: Sequence[str] | None = None) -> None:
-        self._target, self._own = target, own
+        self._target = target
+        self._own = own
         self.marks = {token: target.controls.get(token, "") for token, piece in enumerate(target.pieces) if not piece}
         self.marks |= {target.ids[text.encode()]: text for text in _THOUGHTS if text.encode() in target.ids}
         self._own_controls = {text: token for token, text in own.controls.items()}

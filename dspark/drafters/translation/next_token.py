@@ -28,7 +28,8 @@ LOOK_AHEAD = 6
 """Passes for one of the target's tokens, beyond its first."""
 LIKELY_LONGER = 0.35
 """After a chain's last draft a look ahead serves no further draft, and pays only from this `longer_share` on."""
-_KEPT, _FOLLOWED = 64, 16
+_KEPT = 64
+_FOLLOWED = 16
 _SIGNS = re.compile(rb"\s+|[!-/:-@\[-`{-~]{2,}\n?")
 """Runs whose end a tokenizer may give to what follows: a blank to the next word, a sign to the line breaks after it."""
 
@@ -63,7 +64,10 @@ class NextToken:
 
     def __init__(self, target: Vocabulary, own: Vocabulary, known: Mapping[Tail, Odds], last: int) -> None:
         """last: the target's token before the position."""
-        self._target, self._own, self._known, self._last = target, own, known, target.pieces[last]
+        self._target = target
+        self._own = own
+        self._known = known
+        self._last = target.pieces[last]
 
     def chances(self, tail: Tail, unfinished: int, ends_below: float) -> Generator[Question, None, Odds]:
         """By the target's tokens, in no order; none where the drafter would end its turn.
@@ -85,7 +89,8 @@ class NextToken:
         if best is None or best.chance <= weight * ending:
             return {}
         unseen = sum(chance for chance, _ in spellings) - weight * (sum(odds.values()) - ending)
-        total, chances = max(unseen, 0.0) + sum(way.chance for way in ways), defaultdict[int, float](float)
+        total = max(unseen, 0.0) + sum(way.chance for way in ways)
+        chances = defaultdict[int, float](float)
         for way in ways:
             chances[way.token] += 0.0 if way is best else way.chance / total
         is_last = chances[best.token] + best.chance / total < ends_below
@@ -94,9 +99,13 @@ class NextToken:
 
     def _healed(self, tail: Tail, first: int) -> tuple[list[_Way], list[tuple[float, Tail]]]:
         """The continuations that replace tokens from `first` on, and the likely spellings of the text as it is."""
-        pieces, ways, spellings, weight = self._own.pieces, list[_Way](), [], 1.0
+        pieces = self._own.pieces
+        ways = list[_Way]()
+        spellings = []
+        weight = 1.0
         for at in range(first, len(tail)):
-            odds, written = self._known[tail[:at]], b"".join([pieces[token] for token in tail[at:]])
+            odds = self._known[tail[:at]]
+            written = b"".join([pieces[token] for token in tail[at:]])
             ways += self._ways(tail[:at], written, weight)
             if at < len(tail) - 1 and (whole := self._own.ids.get(written, -1)) in odds:
                 spellings.append((weight * odds[whole], (*tail[:at], whole)))
@@ -114,7 +123,8 @@ class NextToken:
 
     def _would_join(self, token: int) -> bool:
         """Had the target meant this token to follow, it would have taken the one that spells both."""
-        both, target = self._last + self._target.pieces[token], self._target
+        both = self._last + self._target.pieces[token]
+        target = self._target
         if both.isspace():
             return self._joins(both + b"a")
         is_token = both in target.ids
@@ -127,7 +137,8 @@ class NextToken:
 
     def _follow(self, way: _Way, least_share: float, chances: Odds) -> Generator[Question, None, None]:
         """Share out a way's chance among the target's tokens that its likely continuations begin with."""
-        (chance, tail, text, token), pieces = way, self._own.pieces
+        chance, tail, text, token = way
+        pieces = self._own.pieces
         for _ in range(LOOK_AHEAD):
             if self._target.longer_share(text) <= least_share and (least_share or not _SIGNS.fullmatch(text)):
                 break
@@ -137,7 +148,9 @@ class NextToken:
             chance /= sum(other for _, other in likely)
             for own, other in others:
                 chances[self._cut(text + pieces[own], is_exact=bool(_SIGNS.fullmatch(text)))] += chance * other
-            chance, tail, text = chance * share, (*tail, best), text + pieces[best]
+            chance = chance * share
+            tail = (*tail, best)
+            text = text + pieces[best]
             if not pieces[best]:
                 break
         chances[token if text == self._target.pieces[token] else self._cut(text, is_exact=True)] += chance

@@ -29,7 +29,9 @@ class Translator:
     """What all slots share."""
 
     def __init__(self, target: Vocabulary, own: Vocabulary, turns: Sequence[str] | None = None) -> None:
-        self.target, self.own, self.frames = target, own, Frames(target, own, turns)
+        self.target = target
+        self.own = own
+        self.frames = Frames(target, own, turns)
 
     def words(self, word: Word, tokens: Iterable[int]) -> Iterator[Word]:
         """The words of an unfinished word and the tokens after it. The last is unfinished."""
@@ -70,8 +72,12 @@ class View:
     """
 
     def __init__(self, translator: Translator, own: list[int], room: int, opening: int = 0) -> None:
-        self.own, self.told, self.untranslated = own, 0, list[int]()
-        self._translator, self._room, self._word = translator, room, Word()
+        self.own = own
+        self.told = 0
+        self.untranslated = list[int]()
+        self._translator = translator
+        self._room = room
+        self._word = Word()
         self._opening = max(opening, len(translator.frames.start))
 
     def add(self, first: int, tokens: Sequence[int]) -> None:

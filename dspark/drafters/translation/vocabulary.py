@@ -53,7 +53,8 @@ class Vocabulary:
         SentencePiece puts a space before a text, which a line break in front keeps away from it.
         """
         for lead in ("", "\n"):
-            tokens, left = self.tokenizer.encode(lead + text), data
+            tokens = self.tokenizer.encode(lead + text)
+            left = data
             for at in reversed(range(len(tokens))):
                 piece = self.pieces[tokens[at]] if tokens[at] < len(self.pieces) else b""
                 if not (piece and left.endswith(piece)):
@@ -63,7 +64,8 @@ class Vocabulary:
         return []
 
     def _longest_matches(self, data: bytes) -> list[int]:
-        tokens, at = [], 0
+        tokens = []
+        at = 0
         while at < len(data):
             token = self._first(data[at : at + self._longest])
             tokens += [] if token is None else [token]

@@ -193,7 +193,9 @@ def _text(pair: Pair, prompt: str, temperature: float, max_tokens: int, seed: in
 def _answer(
     pair: Pair, cache: KVCache, asked: Sequence[int], policy: SamplingPolicy, max_tokens: int, seed: int
 ) -> list[int]:
-    fed, start, answer = list(asked), 0, list[int]()
+    fed = list(asked)
+    start = 0
+    answer = list[int]()
     keys = Keys(seed=seed, generation=0, round=1)
     while len(answer) < max_tokens:
         logits = pair.target.forward(cache, [Segment(0, start, fed)], logit_rows=[len(fed) - 1]).logits
@@ -208,7 +210,8 @@ def _answer(
 
 def _draft_logits(pair: Pair, taps: Tensor, tokens: list[int], first: int) -> Float32s:
     """Draft logits of every whole block of the answer [anchors, block, Vd]; anchors sit at first, first + 1, ..."""
-    network, block = pair.drafter, pair.drafter.config.block_size
+    network = pair.drafter
+    block = pair.drafter.config.block_size
     count = len(tokens) - first - block
     if count <= 0:
         return np.zeros((0, block, len(pair.draft_ids)), dtype=np.float32)
@@ -233,7 +236,8 @@ def _draft_logits(pair: Pair, taps: Tensor, tokens: list[int], first: int) -> Fl
 def _add(pair: Pair, text: Text, temperature: float, lanes: dict[str, Survival]) -> None:
     policy = SamplingPolicy(temperature)
     p = [target_row(row, policy) / TOTAL for row in text.logits]
-    ids, vocab = pair.draft_ids.to(torch.int32).numpy(), pair.target.config.vocab_size
+    ids = pair.draft_ids.to(torch.int32).numpy()
+    vocab = pair.target.config.vocab_size
     for anchor, logits in enumerate(text.base):
         truth = p[anchor : anchor + len(logits)]
         tokens = text.answer[anchor : anchor + len(logits)]
@@ -253,7 +257,8 @@ def ratio_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[
 
     Its mean over texts drawn from p is the survival itself.
     """
-    reached, out = 1.0, np.zeros(len(rows))
+    reached = 1.0
+    out = np.zeros(len(rows))
     for j, (truth, row, token) in enumerate(zip(p, rows, tokens, strict=True)):
         q = row.counts / MASS
         out[j] = reached * float(np.minimum(truth[row.ids], q).sum())
@@ -263,7 +268,9 @@ def ratio_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[
 
 def block_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[int]) -> Float64s:
     """The same as a block, where a prefix is kept with weight w and q w / p is its least product of q / p."""
-    product, least, out = 1.0, 1.0, np.zeros(len(rows))
+    product = 1.0
+    least = 1.0
+    out = np.zeros(len(rows))
     for j, (truth, row, token) in enumerate(zip(p, rows, tokens, strict=True)):
         q = row.counts / MASS
         out[j] = float(np.minimum(least * truth[row.ids], product * q).sum())
@@ -274,7 +281,8 @@ def block_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[
 
 def match_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[int]) -> Float64s:
     """The same in the match lane, where a draft survives when the target's own sample equals it."""
-    reached, out = 1.0, np.zeros(len(rows))
+    reached = 1.0
+    out = np.zeros(len(rows))
     for j, (truth, row, token) in enumerate(zip(p, rows, tokens, strict=True)):
         out[j] = reached * float((truth[row.ids] * (row.counts / MASS)).sum())
         reached *= row.count(token) / MASS

@@ -19,7 +19,8 @@ from dspark.lab.bench.speculation import BenchOptions
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.reports import tables
 
-THIS, OTHER = "this", "other"
+THIS = "this"
+OTHER = "other"
 _FIGURES: dict[str, tuple[str, Callable[[Turn], tuple[float, float]]]] = {
     "tok_s": ("tokens/s, whole request", lambda turn: turn.work),
     "decode_tok_s": ("tokens/s after the first", lambda turn: (turn.decoded, turn.decoded / (turn.decode_rate or 1))),
@@ -46,7 +47,8 @@ def other_build(path: Path) -> Path:
 def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
     served = options.target, options.speculative, options.room, [*options.of_verifiers, *options.local_arguments]
-    ours, theirs = DsparkServer("this build", *served), DsparkServer(f"the other build ({other})", *served, other)
+    ours = DsparkServer("this build", *served)
+    theirs = DsparkServer(f"the other build ({other})", *served, other)
     with Turns(log) as turns:
         turns.start(theirs, ours)  # first the one that may refuse an option
         builds = {THIS: ours.facts(), OTHER: theirs.facts() | {"program": str(other)}}
@@ -62,7 +64,8 @@ def compared(ours: Sequence[Turn], theirs: Sequence[Turn]) -> dict[str, dict[str
     """Every figure of both builds, and ours over theirs with its standard error."""
     found = {}
     for key, (_, shares) in _FIGURES.items():
-        this, other = [shares(turn) for turn in ours], [shares(turn) for turn in theirs]
+        this = [shares(turn) for turn in ours]
+        other = [shares(turn) for turn in theirs]
         ratio, error = pooled_ratio(this, other)
         found[key] = {THIS: pooled(this), OTHER: pooled(other), "ratio": ratio, "error": error}
     return found

@@ -50,7 +50,8 @@ def prompts(kind: str, count: int) -> list[str]:
     """No two have the same template and topic. Raises UserError."""
     if kind not in KINDS:
         raise UserError(f"--traffic {kind}: use {', '.join(KINDS)}")
-    pairs, dice = list(product(*KINDS[kind])), random.Random(1)
+    pairs = list(product(*KINDS[kind]))
+    dice = random.Random(1)
     if count > len(pairs):
         raise UserError(f"the traffic {kind} has {len(pairs)} prompts: give fewer --earlier and --prompts")
     chosen = dice.sample(pairs, count)
@@ -66,7 +67,8 @@ def likeness(new: Sequence[str], earlier: Sequence[str]) -> float:
 
 def repeated(new: Sequence[str], earlier: Sequence[str]) -> float:
     """The share of the new texts' runs of four words that stand in an earlier text."""
-    known, runs = {run for text in earlier for run in _runs(text)}, [run for text in new for run in _runs(text)]
+    known = {run for text in earlier for run in _runs(text)}
+    runs = [run for text in new for run in _runs(text)]
     return sum(run in known for run in runs) / max(1, len(runs))
 
 

@@ -22,7 +22,9 @@ from dspark.training.held_out import chat
 WAVE = 10
 """Earlier prompts that are asked at once. Each wave is a point of the plot."""
 PROMPT_ROOM = 384
-REMEMBERS, FORGETS, NO_DRAFTS = "remembers", "forgets", "no drafts"
+REMEMBERS = "remembers"
+FORGETS = "forgets"
+NO_DRAFTS = "no drafts"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +72,10 @@ def _measure(
             raise server.failed(failures[0])
         return answers
 
-    old, new, earlier, curve = prompts[: options.earlier], prompts[options.earlier :], list[Answer](), []
+    old = prompts[: options.earlier]
+    new = prompts[options.earlier :]
+    earlier = list[Answer]()
+    curve = []
     for seen in range(0, len(old), WAVE):
         log(f"{kind}: after {seen} answers")
         earlier += ask(REMEMBERS, old[seen : seen + WAVE])
@@ -81,7 +86,8 @@ def _measure(
     for turn, questions in enumerate([[one] for one in new] if options.timed else [new]):
         for arm in [*arms, *arms][turn % len(arms) :][: len(arms)]:
             found[arm] += ask(arm, questions)
-    steps, texts = {arm: _tokens_per_step(found[arm]) for arm in arms}, [one.text for one in found[REMEMBERS]]
+    steps = {arm: _tokens_per_step(found[arm]) for arm in arms}
+    texts = [one.text for one in found[REMEMBERS]]
     result = {
         "tokens_per_step": steps,
         "gain": round(steps[REMEMBERS] / steps[FORGETS], 3),

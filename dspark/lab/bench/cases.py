@@ -16,7 +16,8 @@ WHOLE_LAW = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 TARGET_ONLY: dict[str, object] = {"dspark_speculate": False}
 WARM_UP_TOKENS = 16
 """Of a warm-up's prompt, and of its answer."""
-MOST_STREAMS, HOTTEST = 256, 2.0
+MOST_STREAMS = 256
+HOTTEST = 2.0
 _ANSWERS = re.compile(rf"(?:({'|'.join(PROMPT_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?t([0-9](?:\.[0-9]+)?)")
 _PREFILL = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
 _HISTORY = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
@@ -113,9 +114,12 @@ class Prompts:
         """tokenize: makes a chat of a question. texts: for cases that name no set.
         after_prefill: tokens that answer a prompt whose reading is measured. tokenize_chat: for cases with a history.
         """
-        self._texts, self._max_tokens, self._ignore_eos = texts, max_tokens, ignore_eos
+        self._texts = texts
+        self._max_tokens = max_tokens
+        self._ignore_eos = ignore_eos
         self._after_prefill = after_prefill
-        self._tokens, self._tokenize_chat = cache(tokenize), tokenize_chat
+        self._tokens = cache(tokenize)
+        self._tokenize_chat = tokenize_chat
         self._histories: dict[int, Messages] = {}
 
     def tokenize_all(self, cases: Sequence[Case]) -> None:
@@ -142,7 +146,8 @@ class Prompts:
             excerpt = [whole[at % len(whole)] for at in range(61 * turn, 61 * turn + case.prefill)]
             length = self._max_tokens if case.answered else self._after_prefill
             return [Request(excerpt, length, case.temperature, ignore_eos=True)]
-        count, seed = case.requests or case.streams, turn if case.seeded else None
+        count = case.requests or case.streams
+        seed = turn if case.seeded else None
         chosen = [texts[number % len(texts)] for number in range(turn * count, (turn + 1) * count)]
         return [Request(self._tokens(t), self._max_tokens, case.temperature, self._ignore_eos, t, seed) for t in chosen]
 
@@ -164,6 +169,7 @@ class Prompts:
 
     def warm_up(self, case: Case) -> list[Request]:
         """The ends of the chat prompts that are measured last: a large model takes long over whole ones."""
-        texts, tokens = PROMPT_SETS["people"], min(WARM_UP_TOKENS, self._max_tokens)
+        texts = PROMPT_SETS["people"]
+        tokens = min(WARM_UP_TOKENS, self._max_tokens)
         ends = [self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)]
         return [Request(end, tokens, case.temperature, ignore_eos=True) for end in ends]

@@ -57,7 +57,8 @@ class Touched:
     def __init__(self, checkpoint: V4Checkpoint) -> None:
         c = self._config = checkpoint.config
         self._network = V4Network(c, checkpoint.tensors(), narrow=True)
-        self._memory, self._end = self._network.new_memory(1, c.tail), 0
+        self._memory = self._network.new_memory(1, c.tail)
+        self._end = 0
         sizes = {name: size_in_file(name, entry) for name, entry in tensors.table(c).items()}
         self._expert = sum(size for name, size in sizes.items() if name.startswith("mtp.0.ffn.experts.0."))
         looked_up, multiplied = tensors.markov(c)
@@ -87,7 +88,8 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
         raise UserError("this measures the compiled kernels: install with a C compiler, and without DSPARK_NATIVE=0")
     checkpoint = V4Checkpoint(ModelFiles(directory))
     files = sorted((np.memmap(path, np.uint8, "r") for path in checkpoint.paths()), key=len)
-    steps, turns = _steps(checkpoint, WARM_UP + rounds), []
+    steps = _steps(checkpoint, WARM_UP + rounds)
+    turns = []
     log("counting the experts of each round")
     touched = list(map(Touched(checkpoint).by, steps))
     gc.collect()  # that network has as much memory as the worker's, and mocks hold it in a circle
@@ -105,7 +107,8 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
     with _worker(directory, group) as (ask, memory):
         shared = [ask(step) for step in steps][WARM_UP:]
         ranks = memory()
-    counted, stored = turns[WARM_UP:], sum(map(len, files))
+    counted = turns[WARM_UP:]
+    stored = sum(map(len, files))
     ratios = [turn["round"] / turn["reading"] for turn in counted]
     return {
         "instructions": best_instructions(),
@@ -131,7 +134,8 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
 
 def _steps(checkpoint: V4Checkpoint, count: int) -> list[Step]:
     """The first fills the window."""
-    c, random = checkpoint.config, np.random.default_rng(0)
+    c = checkpoint.config
+    random = np.random.default_rng(0)
     return [
         Step(
             random.integers(c.vocab_size, size=1 if number else rows + 1).tolist(),

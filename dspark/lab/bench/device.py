@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 
-REQUESTS, DEPTH = 16, 5
+REQUESTS = 16
+DEPTH = 5
 SIDES = ("device_worker", "device_deepseek", "device_verifier")
 """Modules of this package, each with a function `figures(folder)`."""
 

@@ -39,7 +39,8 @@ def figures(folder: Path) -> Iterator[Figure]:
 
 def _launches(checkpoint: str) -> int:
     """Of a round that brings three context rows."""
-    outline, loading = open_outline(checkpoint), Loading("cuda", "bf16", 1, 256)
+    outline = open_outline(checkpoint)
+    loading = Loading("cuda", "bf16", 1, 256)
     # No graphs: capturing and checking them would take the interpreter ten more rounds.
     with FakeCuda() as gpu, mock.patch.object(DeviceSampler, "_capture", return_value=None):
         drafter = kind.load(Path(checkpoint), outline, loading)

@@ -44,7 +44,8 @@ def figures(folder: Path) -> Iterator[Figure]:
     with FakeCuda() as gpu:
         model, _ = load_for_serving(source, device="cuda", dtype="bf16", max_positions=_LENGTH, keep_logits=True)
         peak = gpu.peak
-        one, many = _pass(gpu, model, 1, 0), _pass(gpu, model, REQUESTS, DEPTH)
+        one = _pass(gpu, model, 1, 0)
+        many = _pass(gpu, model, REQUESTS, DEPTH)
     yield Figure("verifier, 36 layers: launches for one request without drafts", one.launches, 691)
     yield Figure("verifier: launches for 16 requests with drafts", many.launches, 4107)
     yield Figure("verifier: launches for 16 requests over those for one", many.launches / one.launches, 4107 / 691, 1.5)

@@ -28,7 +28,8 @@ def figures(folder: Path) -> Iterator[Figure]:
     """folder: room for a pair."""
     target = write_target(folder / "drafted for")
     drafter = write_drafter(folder / "drafter", target, layers=5, block_size=DEPTH)
-    outline, loading = open_outline(str(target)), Loading("cuda", "bf16", REQUESTS, 128)
+    outline = open_outline(str(target))
+    loading = Loading("cuda", "bf16", REQUESTS, 128)
     with FakeCuda() as gpu:
         spec = dspark_checkpoint.read(str(drafter), outline.config)
         rounds = DraftedRounds(dspark_checkpoint.load(drafter, outline, loading), spec, loading)
@@ -36,7 +37,8 @@ def figures(folder: Path) -> Iterator[Figure]:
             rounds.open(slot, 20 + 5 * slot)
         assert isinstance(rounds.sampler, DeviceSampler)
         with rounds.sampler.graphs.mode("eager"):
-            one, many = _round(gpu, rounds, 1), _round(gpu, rounds, REQUESTS)
+            one = _round(gpu, rounds, 1)
+            many = _round(gpu, rounds, REQUESTS)
         in_graphs = _round(gpu, rounds, REQUESTS)
     yield Figure("worker, 5 layers, without graphs: launches for one request", one.launches, 237)
     yield Figure("worker: launches for 16 requests", many.launches, 2097)

@@ -47,16 +47,20 @@ class FarSide:
     """Of one server, since an RPC server takes one client. is_lender: `dspark join --lend`, for a `dspark spark`."""
 
     def __init__(self, spreading: Spreading, *, is_lender: bool = False) -> None:
-        self._spreading, self._is_lender, self._stack = spreading, is_lender, ExitStack()
+        self._spreading = spreading
+        self._is_lender = is_lender
+        self._stack = ExitStack()
 
     @contextmanager
     def started(self, near: Child) -> Iterator[None]:
         """The block starts the near side, which then has the options and the cores for this."""
-        own, enter = self._spreading, self._stack.enter_context
+        own = self._spreading
+        enter = self._stack.enter_context
         port = enter(closing(ReservedPort())).number
         self._link = enter(DelayedLink(f"tcp://127.0.0.1:{port}"))
         self._link.delay(own.link_ms)
-        delayed, threads = self._link.endpoint.removeprefix("tcp://"), ["--threads", str(len(own.cores.worker))]
+        delayed = self._link.endpoint.removeprefix("tcp://")
+        threads = ["--threads", str(len(own.cores.worker))]
         if self._is_lender:
             secret = ["--secret-file", str(Path(enter(tempfile.TemporaryDirectory()), "secret"))]
             with open(secret[1], "x", encoding="ascii", opener=system.open_private) as file:

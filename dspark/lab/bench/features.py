@@ -88,7 +88,8 @@ def _prefix_cache(server: DsparkServer, options: FeatureOptions) -> dict[str, An
         tokens = [*background, *server.tokenize(text)][-options.long_prompt :]
         body = Request(tokens, options.max_tokens, 0.0, ignore_eos=True).body() | {"cache_salt": text}
         turns += [Turn.of(*server.ask([body])) for _ in range(2)]
-    fresh, cached = turns[::2], turns[1::2]
+    fresh = turns[::2]
+    cached = turns[1::2]
     share = median(ratios(cached, fresh, "first_s"))
     return {"fresh": _medians(fresh), "cached": _medians(cached), "first_s_ratio": share}
 
@@ -107,7 +108,8 @@ def _resident_mib(server: DsparkServer, options: FeatureOptions) -> list[float]:
 
 def as_table(result: Mapping[str, Any]) -> str:
     """The same figures for people."""
-    cache, gone = result["prefix_cache"], result["abandoned"]
+    cache = result["prefix_cache"]
+    gone = result["abandoned"]
     arms = result["arms"] | {f"long prompt, {name}": cache[name] for name in ("fresh", "cached")}
     medians = [["medians, T = 0", *arms["plain"]], *([name, *arm.values()] for name, arm in arms.items())]
     quartiles = [[name, *(cuts or "---")] for name, cuts in result["ratio_quartiles"].items()]

@@ -55,7 +55,8 @@ def draw(figures: Mapping[str, Any], file: Path, figures_file: Path | None) -> N
     figure = plots.new_figure(7.5, 4.0)
     axes = figure.subplots()
     for arm, points in figures["curves"].items():
-        (label, colour), is_own = _LINES[arm], arm == SPECULATIVE
+        label, colour = _LINES[arm]
+        is_own = arm == SPECULATIVE
         axes.plot(*zip(*points, strict=True), "o-", color=colour, label=label, zorder=2 + is_own)
         place = {"xytext": (0, 8 if is_own else -15), "textcoords": "offset points", "ha": "center"}
         for point in points:

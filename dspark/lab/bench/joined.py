@@ -28,7 +28,9 @@ from dspark.lab.relay import DelayedLink
 from dspark.pairing.store import FOLDER, Store
 from dspark.reports import tables
 
-ALONE, TARGET, GUEST = "serve alone", "the target alone", "second"
+ALONE = "serve alone"
+TARGET = "the target alone"
+GUEST = "second"
 
 
 class JoinedPair(ServerOnShare):
@@ -37,13 +39,16 @@ class JoinedPair(ServerOnShare):
     def __init__(
         self, target: str, speculative: str, room: Room, arguments: Sequence[str], cores: Split, delay_ms: float
     ) -> None:
-        self._address, self._delay_ms, self._stack = f"127.0.0.1:{free_port()}", delay_ms, ExitStack()
+        self._address = f"127.0.0.1:{free_port()}"
+        self._delay_ms = delay_ms
+        self._stack = ExitStack()
         arguments = [*arguments, "--join-listen", self._address]
         super().__init__(f"joined, {delay_ms:g} ms", target, speculative, room, arguments, cores)
 
     def start(self) -> None:
         folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-")))
-        host, guest = Store(folder / "host"), Store(folder / "guest")
+        host = Store(folder / "host")
+        guest = Store(folder / "guest")
         host.add("guest", guest.keys[0], GUEST)
         guest.add("host", host.keys[0], "first")
         self.child.environment[FOLDER] = str(host.folder)
@@ -80,7 +85,8 @@ class JoinedPair(ServerOnShare):
 
 def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
-    target, rest = options.target, (options.room, options.of_verifiers, split_cores())
+    target = options.target
+    rest = (options.room, options.of_verifiers, split_cores())
     alone, bare = (
         ServerOnShare(name, target, config, *rest)
         for name, config in ((ALONE, options.speculative), (TARGET, NO_DRAFTS))
@@ -88,7 +94,8 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     pairs = [JoinedPair(target, options.speculative, *rest, ms) for ms in options.delays_ms]
     with Turns(log) as turns:
         turns.start(alone, bare)
-        facts, prompts = alone.facts(), options.prompts_for(alone)
+        facts = alone.facts()
+        prompts = options.prompts_for(alone)
         if facts["worker"] == "none":
             raise UserError("--joined: these drafts need no worker: name a drafter in --speculative-config")
         for case in options.cases:

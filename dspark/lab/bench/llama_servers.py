@@ -97,7 +97,8 @@ def peer_modes(kind: Kind, named: Sequence[str], draft_model: Path | None) -> di
     """A peer's options for each way to speculate: a `--spec-type`, and perhaps more options. Raises UserError."""
     if draft_model is not None and not draft_model.is_file():
         raise UserError(f"--peer-draft-model {draft_model}: no such file: give the draft model as a GGUF")
-    modes, option = {}, f"{kind.prefix}-spec"
+    modes = {}
+    option = f"{kind.prefix}-spec"
     for mode in named or (kind.usual_modes if draft_model else ()):
         words = _words(option, mode)
         if not words or words[0].startswith("-"):
@@ -126,7 +127,10 @@ class LlamaServer(ChildServer):
     def __init__(
         self, peer: Peer, model: Path, threads: int, room: Room, setting: str = "", mode: str = "", alone: bool = False
     ) -> None:
-        self.kind, self.model, self.drafts, self.version = peer.kind, model, bool(mode), ""
+        self.kind = peer.kind
+        self.model = model
+        self.drafts = bool(mode)
+        self.version = ""
         self.one_slot = self.drafts and peer.kind.one_slot
         slots = 1 if self.one_slot else room.slots
         self.tuning = ["-fa", "on", *peer.kind.settings[setting], *peer.arguments, *peer.modes.get(mode, ())]

@@ -44,7 +44,8 @@ def run(target: str, speculative: str, options: LoadOptions, log: Callable[[str]
     """One row for each number of streams and each server."""
     tokenizer = open_target(target).tokenizer()
     longest = max(len(tokenizer.encode_chat([{"role": "user", "content": text}])) for text in PROMPTS)
-    room, configs = Room(max(options.streams), longest + options.max_tokens), {"on": speculative, "off": NO_DRAFTS}
+    room = Room(max(options.streams), longest + options.max_tokens)
+    configs = {"on": speculative, "off": NO_DRAFTS}
     arms = [Arm(n, DsparkServer(f"speculation {n}", target, c, room, options.arguments)) for n, c in configs.items()]
     levels = {}
     with Turns(log, counts_failures=True) as turns:
@@ -68,7 +69,8 @@ def rows_of(levels: Mapping[int, Mapping[str, Sequence[Turn]]]) -> list[dict[str
 
 
 def _row(streams: int, name: str, turns: Sequence[Turn]) -> dict[str, Any]:
-    answers, failures = [a for turn in turns for a in turn.answers], [f for turn in turns for f in turn.failures]
+    answers = [a for turn in turns for a in turn.answers]
+    failures = [f for turn in turns for f in turn.failures]
     return {
         "speculation": name,
         "streams": streams,

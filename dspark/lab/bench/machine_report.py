@@ -31,7 +31,8 @@ from dspark.process.host_memory import free_bytes
 from dspark.reports.tables import Rows, as_markdown
 from dspark.training.held_out import PROMPT_SETS, chat
 
-PROMPT_ROWS, ANSWER_TOKENS = 128, 96
+PROMPT_ROWS = 128
+ANSWER_TOKENS = 96
 Log = Callable[[str], None]
 
 
@@ -80,7 +81,8 @@ def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     text = engine.source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))[: PROMPT_ROWS + 6]
     if not isinstance(model := engine.load(len(text)), PackedTarget):
         raise UserError("the compiled kernels are missing: `dspark doctor` says how to get them")
-    cache, weights = model.new_cache(1, len(text)), model.read_weights()
+    cache = model.new_cache(1, len(text))
+    weights = model.read_weights()
     cases: list[Callable[[], object]] = [
         lambda: model.forward(cache, [Segment(0, 0, text[:PROMPT_ROWS])], logit_rows=()),
         lambda: model.forward(cache, [Segment(0, PROMPT_ROWS, text[PROMPT_ROWS:][:1])]),

@@ -42,7 +42,8 @@ def run(
     tokens = [text[at % len(text)] for at in range(room)]
     drafter = mtp.load(mtp.inside(name, outline).location, outline, loading)
     sampler, _ = sampler_for(drafter, model.description.vocab_size, 1)
-    slots, cache = DraftSlots(drafter, 1, room), model.new_cache(2, room)
+    slots = DraftSlots(drafter, 1, room)
+    cache = model.new_cache(2, room)
     slots.open(0)
     for start in range(0, context, _CHUNK):
         chunk = tokens[start : min(start + _CHUNK, context)]
@@ -52,9 +53,11 @@ def run(
         slots.tell(0, start, chunk)
     while drafter.catch_up():
         pass
-    timed, end = [], context
+    timed = []
+    end = context
     for turn in range(turns + 1):
-        kept, clock = turn % (DEPTH + 1) + 1, [time.perf_counter()]
+        kept = turn % (DEPTH + 1) + 1
+        clock = [time.perf_counter()]
         model.forward(cache, [Segment(_PLAIN, context + turn, [tokens[context + turn]])])
         clock.append(time.perf_counter())
         sampler.sample([draft := Draft(Chain(0, DEPTH, GREEDY, [tokens[end]]), end, Keys(0, 0, turn))])

@@ -63,9 +63,11 @@ class _Engine(Server):
     def _answer(self, body: Body) -> Answer:
         params = SamplingParams(temperature=0.0, max_tokens=body["max_tokens"], ignore_eos=True)
         sink: queue.SimpleQueue[Delta] = queue.SimpleQueue()
-        began, salt = time.perf_counter(), body["cache_salt"]
+        began = time.perf_counter()
+        salt = body["cache_salt"]
         self._spark.engine.submit(GenerateRequest(salt, tuple(body["prompt"]), params, cache_salt=salt), sink.put)
-        deltas, first_s = [sink.get()], time.perf_counter() - began
+        deltas = [sink.get()]
+        first_s = time.perf_counter() - began
         while deltas[-1].finish_reason is None:
             deltas.append(sink.get())
         if deltas[-1].finish_reason in (FINISH_ERROR, FINISH_ABORT):
@@ -86,7 +88,8 @@ def run(
     with Turns(log) as turns:
         link = turns.enter_context(DelayedLink(worker))
         spark = build(link.endpoint)
-        engine, server = spark.engine, _Engine(spark)
+        engine = spark.engine
+        server = _Engine(spark)
         engine.start()
         turns.callback(engine.stop)
         if engine.link is not None and not engine.link.wait_up(LINK_TIMEOUT_S):

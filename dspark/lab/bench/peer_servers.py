@@ -45,7 +45,8 @@ class Server:
     """A dspark server that runs already, and the parent of those that a benchmark starts."""
 
     def __init__(self, name: str, url: str = "") -> None:
-        self.name, self.url = name, url
+        self.name = name
+        self.url = url
 
     def ask(self, bodies: Sequence[Body], streams: int = 1) -> tuple[float, list[Answer], list[str]]:
         """Seconds until the last request has ended, answers and failures. Raises UserError if none is answered."""
@@ -167,7 +168,8 @@ class DsparkServer(ChildServer):
 
     def facts(self) -> dict[str, Any]:
         """Its version and model, and what it really computes in: without its compiled pass, it falls back to fp32."""
-        about, models = call(self.url, "/version"), call(self.url, "/v1/models")
+        about = call(self.url, "/version")
+        models = call(self.url, "/v1/models")
         return {**about["engine"], "version": about["version"], "model": models["data"][0]["id"]}
 
 

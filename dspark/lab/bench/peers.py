@@ -119,7 +119,8 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
     }
     plan = {case: _arms(case, own[case.alone], peers) for case in sorted(options.cases, key=lambda case: case.alone)}
     lent = _spread(options, [*own.values(), *peers], plan)
-    first, peers = own[next(iter(plan)).alone], [peer for peer in peers if _cases_of(peer, plan)]
+    first = own[next(iter(plan)).alone]
+    peers = [peer for peer in peers if _cases_of(peer, plan)]
     with Turns(log) as turns:
         turns.start(*([] if options.starts else peers), first)
         dtype = first.facts()["dtype"]
@@ -171,7 +172,8 @@ def _cases_of(server: Server, plan: Mapping[Case, Sequence[Arm]]) -> list[Case]:
 
 
 def _facts(options: PeersOptions, servers: Sequence[LlamaServer]) -> dict[str, object]:
-    flags, first = cores.cpu_flags(), options.peers[0]
+    flags = cores.cpu_flags()
+    first = options.peers[0]
     versions = {server.kind.engine: server.version for server in servers}
     return {
         "target": options.target,

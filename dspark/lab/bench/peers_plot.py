@@ -55,7 +55,8 @@ class Panel:
         model = result["peer_models"][0] if result["target"] == "embedded" else Path(result["target"]).name
         pairs = {}
         for case, arms in result["raw"].items():
-            own, best = arms.get(OWN) or arms[OWN_ALONE], result[f"peer_{case}"]
+            own = arms.get(OWN) or arms[OWN_ALONE]
+            best = result[f"peer_{case}"]
             server, _, how = best.partition(" with ")
             how = _without_common_start(how.removeprefix(model).removeprefix(", "), model)
             slower = {
@@ -116,7 +117,8 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
     import matplotlib
     from matplotlib.patches import Patch
 
-    columns, caption = min(2, len(panels)), _caption(panels)
+    columns = min(2, len(panels))
+    caption = _caption(panels)
     rows = [panels[first : first + columns] for first in range(0, len(panels), columns)]
     names = [list(dict.fromkeys(case for panel in row for case in panel.pairs)) for row in rows]
     heights = [_ROW * len(cases) * (1 + 0.45 * _has_three_bars(row)) for row, cases in zip(rows, names, strict=True)]
@@ -128,8 +130,10 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
         inches = figure.dpi_scale_trans
         for number, panel in enumerate(panels):
             row, column = divmod(number, columns)
-            cases, height = names[row], heights[row]
-            left, bottom = _LABELS + column * width, total - _HEAD - (row + 1) * _TITLE - sum(heights[: row + 1])
+            cases = names[row]
+            height = heights[row]
+            left = _LABELS + column * width
+            bottom = total - _HEAD - (row + 1) * _TITLE - sum(heights[: row + 1])
             axes = figure.add_axes((left / _WIDTH, bottom / total, (width - 0.25) / _WIDTH, height / total))
             _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
             axes.set_yticks(range(len(cases)), [""] * len(cases) if column else [*map(_label, cases)], color=_INK)

@@ -9,8 +9,11 @@ from typing import Any
 from dspark.lab.bench.record import Record, Turn, median, pooled, ratios, remarks, shown
 from dspark.lab.bench.report import spread
 
-OWN, OWN_ALONE, OWN_PREDICTED = "dspark", "dspark, target alone", "dspark with prediction"
-OWN_LENT, ROUND_TRIPS = "dspark, target alone, with a lender", "round_trips"
+OWN = "dspark"
+OWN_ALONE = "dspark, target alone"
+OWN_PREDICTED = "dspark with prediction"
+OWN_LENT = "dspark, target alone, with a lender"
+ROUND_TRIPS = "round_trips"
 _LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
 

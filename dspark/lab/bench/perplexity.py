@@ -29,7 +29,8 @@ from dspark_proto.transports.text_file import TextFileError, decode
 
 OWN_TEXT = Path(__file__).with_name("perplexity.txt")
 """Written for this purpose by a language model, so that no target has it by heart."""
-WINDOW, PASS = 1024, 256
+WINDOW = 1024
+PASS = 256
 PEER_WINDOW = 512
 
 Prediction = tuple[NDArray[np.float64], int]
@@ -86,7 +87,8 @@ def run(
     judged = partial(second_halves if like_peer else predictions, ids=ids, window=window)
     losses = [-float(log_p[token]) for log_p, token in judged(model)]
     seconds = time.perf_counter() - started
-    perplexity, divergence = math.exp(statistics.fmean(losses)), None
+    perplexity = math.exp(statistics.fmean(losses))
+    divergence = None
     if exact is not None:  # the passes run again, since a long text's rows would not fit into memory
         pairs = zip(judged(exact), judged(model), strict=True)
         divergence = statistics.fmean(float((np.exp(right) * (right - own)).sum()) for (right, _), (own, _) in pairs)

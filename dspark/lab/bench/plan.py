@@ -23,7 +23,8 @@ from dspark.training.held_out import PROMPT_SETS
 from dspark_spark.build import Spark
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 
-ROUNDS, SEVERAL = 16, 4
+ROUNDS = 16
+SEVERAL = 4
 PREDICTED = ((1, 20.0), (2, 0.0), (3, 5.0), (6, 0.0))
 """Requests, and milliseconds added to a round trip."""
 _FLEET = Setup(25, 0.05, 4, 0.5, 0, 4, rtt_ms=0.3, gbit_s=1e9, worker_slots=256)
@@ -118,7 +119,8 @@ def _decode(spark: Spark, requests: int, speculate: bool) -> Rounds:
         spark.engine.cancel(f"plan-{number}")
         ends.get()
     first, *rest = seen[2:]  # the first round carries the prompt's taps
-    ms, wait_ms = 1000 * (rest[-1][0] - first[0]), 1000 * sum(step[1] for step in rest)
+    ms = 1000 * (rest[-1][0] - first[0])
+    wait_ms = 1000 * sum(step[1] for step in rest)
     return Rounds(ms / len(rest), wait_ms / len(rest), (rest[-1][2] - first[2]) / len(rest) / requests)
 
 

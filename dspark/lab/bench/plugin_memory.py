@@ -50,10 +50,12 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
     torch.set_num_threads(1)
     with ExitStack() as stack:
         name, checkpoint = _write_pair(Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        address, target = stack.enter_context(_worker(name, checkpoint)), open_outline(name)
+        address = stack.enter_context(_worker(name, checkpoint))
+        target = open_outline(name)
         drafter = resolve(SpeculativeConfig(model=checkpoint), name, target.config)
         assert drafter is not None
-        gpu, pinned = stack.enter_context(FakeCuda()), stack.enter_context(_resident_pins())
+        gpu = stack.enter_context(FakeCuda())
+        pinned = stack.enter_context(_resident_pins())
         row = torch.ones(1, WIDTH, dtype=torch.bfloat16, device="cuda")
         taps = [row.expand(CHUNK, -1)] * len(drafter.config.target_layer_ids)
         _trim()
@@ -63,22 +65,27 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
         client = stack.enter_context(connect(target, drafter, [address], **sizes))  # type: ignore[arg-type]
         proposer = Proposer(SLOTS, drafter.depth, torch.device("cuda"), lambda message: None, reach=plan.reach)
         proposer.rehearse(taps)
-        metrics, running = Metrics(drafter.depth), {str(slot): slot for slot in range(requests)}
+        metrics = Metrics(drafter.depth)
+        running = {str(slot): slot for slot in range(requests)}
         proposer.drafter = BatchDrafter(client, metrics, running, lambda *_: [], rows=False)
         stack.enter_context(proposer.drafter.heartbeats(lambda workers: None))
         client.link.wait_up(PATIENCE_S)
         for _ in _steps(proposer, taps, requests, tokens):
             most = max(most, _private_bytes())
         assert client.taps is not None
-        held, downloaded = client.taps.store.held_bytes, gpu.counts.bytes_down
+        held = client.taps.store.held_bytes
+        downloaded = gpu.counts.bytes_down
     parts = {"host": most - before, "pinned": sum(map(len, pinned)), "taps": held, "downloaded": downloaded}
     return {"requests": requests, "tokens": tokens} | {f"{name}_mib": size / 2**20 for name, size in parts.items()}
 
 
 def _steps(proposer: Proposer, taps: list[torch.Tensor], requests: int, tokens: int) -> Iterator[None]:
     """One prompt after the other, in chunks, beside the rounds of the earlier ones. Every draft is accepted."""
-    random, drafts, ends = np.random.default_rng(0), dict[int, list[int]](), dict[int, int]()
-    anchors, temperature = torch.ones(SLOTS, dtype=torch.int64, device="cuda"), torch.zeros(SLOTS, device="cuda")
+    random = np.random.default_rng(0)
+    drafts = dict[int, list[int]]()
+    ends = dict[int, int]()
+    anchors = torch.ones(SLOTS, dtype=torch.int64, device="cuda")
+    temperature = torch.zeros(SLOTS, device="cuda")
 
     def step(*chunk: tuple[int, int, list[int]]) -> None:
         scheduled = [*((slot, ends[slot], [1, *own]) for slot, own in drafts.items()), *chunk]
@@ -98,7 +105,8 @@ def _steps(proposer: Proposer, taps: list[torch.Tensor], requests: int, tokens: 
         for first in range(0, tokens, size):
             step((slot, first, prompt[first : first + size].tolist()))
             yield
-    rounds, until = 0, time.monotonic() + PATIENCE_S
+    rounds = 0
+    until = time.monotonic() + PATIENCE_S
     while rounds < ROUNDS:
         step()
         yield

@@ -33,7 +33,11 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.proposer import Proposer
 
-DEPTH, ACCEPTED, VOCAB, WINDOW, WARM_STEPS = 5, 2, 128_000, 128, 60
+DEPTH = 5
+ACCEPTED = 2
+VOCAB = 128_000
+WINDOW = 128
+WARM_STEPS = 60
 KEYS = Keys(1, generation=0, round=1)
 
 
@@ -45,7 +49,8 @@ class _InstantLink:
         self.spent_s = 0.0
         self.up = True
         self.pump = self.pace = self.lease = self.feed = self.refusal = lambda *_: ""
-        self.depth_limit, self.proposal_keys = lambda _: DEPTH, lambda _: KEYS
+        self.depth_limit = lambda _: DEPTH
+        self.proposal_keys = lambda _: KEYS
         self.collect = lambda round_: round_.ready
 
     def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
@@ -57,7 +62,8 @@ class _InstantLink:
 
 def _reply(request: DraftRequest) -> Any:
     """Uniform rows over scattered ids, and drafts that pass the audit."""
-    support, first = request.lease.support, request.anchor_position + 1
+    support = request.lease.support
+    first = request.anchor_position + 1
     ids = np.arange(support, dtype=np.int32) * 1000 + (first + 37 * request.lease.slot) % 1000
     row = Row(ids, np.full(support, MASS // support))
     return SimpleNamespace(
@@ -75,7 +81,8 @@ def _reply(request: DraftRequest) -> Any:
 
 def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Iterator[float]:
     config = replace(drafter_config.read(EMBEDDED_DRAFTER), vocab_size=VOCAB)
-    link, positions = _InstantLink(), requests * (WINDOW + 2 * BLOCK)
+    link = _InstantLink()
+    positions = requests * (WINDOW + 2 * BLOCK)
     drafter = ResolvedDrafter(CheckpointSpec(EMBEDDED_DRAFTER, config), DEPTH, None, USUAL_SUPPORT)
     store = TapStore(positions, layers * hidden_size, positions)
     client = DraftClient(drafter, cast(DraftSource, link), store, window=WINDOW)
@@ -86,8 +93,11 @@ def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Ite
     for slot in range(requests):
         proposer.drafter.add(slot, request_data(str(slot), [slot], temperature=1.0))
     taps = [torch.ones(requests * (DEPTH + 1), hidden_size, dtype=torch.bfloat16) for _ in range(layers)]
-    sampled, rejected = torch.full((requests,), ACCEPTED + 1), torch.full((requests,), DEPTH - ACCEPTED)
-    anchors, temperature, drafts = torch.arange(requests), torch.ones(requests), proposer.fillers(requests)
+    sampled = torch.full((requests,), ACCEPTED + 1)
+    rejected = torch.full((requests,), DEPTH - ACCEPTED)
+    anchors = torch.arange(requests)
+    temperature = torch.ones(requests)
+    drafts = proposer.fillers(requests)
     for first in count(0, ACCEPTED + 1):
         batch = input_batch([(slot, first, [slot, *tokens]) for slot, tokens in enumerate(drafts.tolist())])
         started = time.thread_time()

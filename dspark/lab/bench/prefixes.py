@@ -42,7 +42,8 @@ def run(
                     _leave_page_cache(Path(folder))
                 answers[start] = _ask(server, prompt, ANSWER_TOKENS)
                 if start == STARTS[-1]:
-                    model, stream = server.facts()["model"], _stream(server, prompt, stream_tokens)
+                    model = server.facts()["model"]
+                    stream = _stream(server, prompt, stream_tokens)
         stored_mib = sum(path.stat().st_size for path in Path(folder).iterdir()) / 2**20
     computed = answers[STARTS[0]]
     starts = {
@@ -101,7 +102,8 @@ def _rounded(figures: Mapping[str, Any]) -> list[Any]:
 
 def as_table(result: Mapping[str, Any]) -> str:
     """The same figures for people."""
-    starts, stream = result["starts"], result["stream"]
+    starts = result["starts"]
+    stream = result["stream"]
     rows = [["prompt", *starts[STARTS[0]]], *([name, *_rounded(start)] for name, start in starts.items())]
     beside = [["stream beside a save and a restore", *stream], ["", *_rounded(stream)]]
     head = f"{result['model']}, {result['stored_mib']:.0f} MiB stored"

@@ -29,10 +29,12 @@ def run(
     """Start `dspark serve` with these arguments twice, on one rank and on `size`, and compare the two."""
 
     def server(ranks: int) -> ChildServer:
-        name, words = f"--tp {ranks}", ["serve", "--port", "0", "--tp", str(ranks), *arguments]
+        name = f"--tp {ranks}"
+        words = ["serve", "--port", "0", "--tp", str(ranks), *arguments]
         return ChildServer(name, dspark_child(name, words, "ready: "))
 
-    one, group = server(1), server(size)
+    one = server(1)
+    group = server(size)
     with Turns(log) as turns:
         turns.start(one)
         began = time.monotonic()
@@ -43,9 +45,12 @@ def run(
 
 def compare(servers: Sequence[Server], prompts: int, tokens: int, log: Callable[[str], None]) -> dict[str, Any]:
     """One rank and the group, which both run, answer each prompt (see `turns`)."""
-    names, fields = ("one rank", "group"), {"dspark_token_origins": True}
+    names = ("one rank", "group")
+    fields = {"dspark_token_origins": True}
     arms = [Arm(name, server, fields) for name, server in zip(names, servers, strict=True)]
-    requests, turns, result = Prompts(servers[0].tokenize, PROMPTS, tokens, ignore_eos=True), Turns(log), {}
+    requests = Prompts(servers[0].tokenize, PROMPTS, tokens, ignore_eos=True)
+    turns = Turns(log)
+    result = {}
     for case in CASES:
         one, group = turns.measure(case, arms, requests, prompts).values()
         result[case.name] = {
@@ -59,7 +64,9 @@ def compare(servers: Sequence[Server], prompts: int, tokens: int, log: Callable[
 
 def _fault(group: ChildServer, number: int) -> dict[str, float]:
     """Seconds from the signal to a client's error, to /ready's 503, and to its next 200."""
-    server, url, body = group.child, group.url, {"prompt": PROMPTS[0], "max_tokens": 8, "ignore_eos": True}
+    server = group.child
+    url = group.url
+    body = {"prompt": PROMPTS[0], "max_tokens": 8, "ignore_eos": True}
     rank = next(pid for pid in family(server.pid) if b"--master-port" in Path(f"/proc/{pid}/cmdline").read_bytes())
     began = time.monotonic()
     os.kill(rank, number)

@@ -43,7 +43,8 @@ class Turn:
         *,
         prefill: bool = False,
     ) -> Turn:
-        written, firsts = sum(answer.completion_tokens for answer in answers), [answer.first_s for answer in answers]
+        written = sum(answer.completion_tokens for answer in answers)
+        firsts = [answer.first_s for answer in answers]
         rate = sum(answer.prompt_tokens for answer in answers) / max(firsts) if prefill else written / seconds
         decode_rate = (written - len(answers)) / (seconds - min(firsts))
         return Turn(rate, statistics.median(firsts), decode_rate, seconds, answers, counts or {}, failures)
@@ -170,7 +171,8 @@ def shown(value: float | None, digits: int = 2) -> str:
 
 def remarks(result: Mapping[str, Any]) -> list[str]:
     """The lines for people about `Record.shared_keys`."""
-    differences, others = result["text_differences"], result["other_programs_cores"]
+    differences = result["text_differences"]
+    others = result["other_programs_cores"]
     found = [f"greedy texts: {result['greedy_texts_compared']} compared, {len(differences)} differ"]
     found += ["  {case}, turn {turn}: '{arm}' leaves '{from}' at character {at}".format(**one) for one in differences]
     found += [

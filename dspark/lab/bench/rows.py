@@ -108,8 +108,11 @@ def _numpy_softmax(logits: Float32s) -> Float64s:
 
 def _row_kernels(vocab: int) -> list[Kernel]:
     """The softmax, a target row, and what a dense proposal row goes through, in order."""
-    logits, policy = _logits(1, vocab, seed=0)[0], SamplingPolicy()
-    weights, row, case = softmax64(logits), dense_row(logits, None, 1.0, vocab), str(vocab)
+    logits = _logits(1, vocab, seed=0)[0]
+    policy = SamplingPolicy()
+    weights = softmax64(logits)
+    row = dense_row(logits, None, 1.0, vocab)
+    case = str(vocab)
     return [
         Kernel("softmax64", case, lambda: _numpy_softmax(logits), 12 * vocab),
         Kernel("target_row", case, lambda: target_row(logits, policy), 12 * vocab),
@@ -122,7 +125,8 @@ def _row_kernels(vocab: int) -> list[Kernel]:
 
 def _dense_wire_kernels(row: Row, vocab: int) -> list[Kernel]:
     """Writing one dense row to the wire, and checking it there."""
-    written, q = np.zeros((1, vocab), np.float32), np.zeros((1, vocab), np.float32)
+    written = np.zeros((1, vocab), np.float32)
+    q = np.zeros((1, vocab), np.float32)
     pack_dense_rows([row], vocab, q)
     token = np.array([draw(row, MASS // 2)], np.int32)
     moved = 4 * vocab + 12 * len(row)
@@ -148,7 +152,9 @@ def _sparse_reader(support: int, vocab: int) -> Kernel:
     """Checking a whole sparse reply."""
     rows = sparse_rows(_logits(READ_ROWS, vocab, seed=support), None, [1.0] * READ_ROWS, support)
     shape = (READ_ROWS, support)
-    ids, q, entries = np.zeros(shape, np.int32), np.zeros(shape, np.float32), np.zeros(READ_ROWS, np.int32)
+    ids = np.zeros(shape, np.int32)
+    q = np.zeros(shape, np.float32)
+    entries = np.zeros(READ_ROWS, np.int32)
     pack_rows(rows, support, ids, q, entries)
     tokens = np.array([draw(row, MASS // 2) for row in rows], np.int32)
     return Kernel(

@@ -91,7 +91,8 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
         arms += _remote_arms(options)
     with Turns(log) as turns:
         turns.start(*(arm.server for arm in arms))
-        facts, prompts = local.facts(), options.prompts_for(local)
+        facts = local.facts()
+        prompts = options.prompts_for(local)
         for case in options.cases:
             count = min(options.prompts, len(prompts.texts(case))) if case.one_by_one else options.turns
             turns.measure(case, arms, prompts, count)
@@ -100,7 +101,8 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
 
 
 def _remote_arms(options: BenchOptions) -> list[Arm]:
-    cores, drafter = split_cores(), roles.resolve_drafter(options.target, options.speculative)
+    cores = split_cores()
+    drafter = roles.resolve_drafter(options.target, options.speculative)
     if drafter is None:
         raise UserError(
             "--link-ms: these drafts need no worker, and so no link: name a drafter in --speculative-config"
@@ -111,9 +113,11 @@ def _remote_arms(options: BenchOptions) -> list[Arm]:
         worker = ["--drafter", str(drafter.directory), "--work-ahead", work_ahead, *options.worker_arguments]
         return RemotePair(name, options.target, options.speculative, options.room, options.of_verifiers, worker, cores)
 
-    in_turn, ahead = pair("off"), pair("on")
+    in_turn = pair("off")
+    ahead = pair("on")
     share = f"on {len(cores.target)} of {len(cores.target) + len(cores.worker)} cores"
-    alone, local = f"alone {share}", f"local {share}"
+    alone = f"alone {share}"
+    local = f"local {share}"
     served = options.target, options.speculative, options.room, options.of_verifiers
     arms = [
         Arm(alone, in_turn, TARGET_ONLY),

@@ -12,7 +12,9 @@ from dspark.lab.bench.record import Record, Turn, median, pooled, pooled_ratio, 
 from dspark.lab.bench.report import three_quartiles
 from dspark.lab.chaos.endpoint_view import Metrics
 
-ALONE, SPECULATIVE, WHOLE_TEXT = "alone", "speculative", "whole text"
+ALONE = "alone"
+SPECULATIVE = "speculative"
+WHOLE_TEXT = "whole text"
 DRAFT_COUNTS = ("drafted", "verified", "accepted")
 OVERHEAD = ("send", "link", "validate", "sample")
 """The stages of a round beside the target's pass and the drafter."""
@@ -39,7 +41,8 @@ def result_of(record: Record, versus: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _figures(name: str, of_case: Mapping[str, Sequence[Turn]], versus: str | None) -> dict[str, Any]:
-    turns, alone = of_case[name], of_case[ALONE]
+    turns = of_case[name]
+    alone = of_case[ALONE]
     speedups = ratios(turns, alone, "rate")
     figures = {
         "tok_s": round(_pooled_rate(turns), 2),
@@ -77,7 +80,8 @@ def _drafts(turns: Sequence[Turn]) -> dict[str, Any]:
     accepted_at: list[float] = []
     while count := grown.total("spec_decode_num_accepted_tokens_per_pos_total", position=str(len(accepted_at))):
         accepted_at.append(round(count / max(1, said["rounds"]), 3))
-    hits, misses = grown.total("worker_ahead_hits_total"), grown.total("worker_ahead_misses_total")
+    hits = grown.total("worker_ahead_hits_total")
+    misses = grown.total("worker_ahead_misses_total")
     return {
         **{key: said[key] for key in DRAFT_COUNTS},
         "tokens_per_step": pooled([(turn.decoded, turn.steps) for turn in turns]) or 0.0,
@@ -124,7 +128,8 @@ def as_table(result: Mapping[str, Any]) -> str:
 def _row(name: str, figures: Mapping[str, Any]) -> str:
     notes = []
     if versus := figures.get("versus"):
-        whole, behind = shown(versus["speedup_median"]), shown(versus["decode_speedup"])
+        whole = shown(versus["speedup_median"])
+        behind = shown(versus["decode_speedup"])
         notes.append(f"over '{versus['arm']}' {whole}, after the first {behind}")
         if drafter_ms := figures["round_ms"].get("drafter"):
             notes.append(f"drafter {drafter_ms:.1f} ms, pass {figures['round_ms']['verify']:.1f} ms")

@@ -20,7 +20,8 @@ from dspark.models.segments import Segment, Target
 ROWS = (1, 2, 4, 6)
 STREAMS = 16
 PROMPT_ROWS = 64
-READING, MULTIPLYING = "reading the weights", "multiplying 6 rows"
+READING = "reading the weights"
+MULTIPLYING = "multiplying 6 rows"
 
 
 def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[str, object]:
@@ -29,7 +30,8 @@ def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[st
     Raises UserError for a target on torch.
     """
     model = _packed(model, context)
-    forward, segment = partial(model.forward, model.new_cache(STREAMS, context + max(ROWS))), partial(_segment, text)
+    forward = partial(model.forward, model.new_cache(STREAMS, context + max(ROWS)))
+    segment = partial(_segment, text)
 
     def cases(slot: int) -> dict[str, Callable[[], object]]:
         return {
@@ -72,8 +74,10 @@ def slowed(model: Target, context: int, turns: int, text: Sequence[int]) -> dict
 
     def turn(segment: Segment) -> dict[str, float]:
         work_ns = ctypes.c_int64()
-        two, uneven = timed(segment, 2), timed(segment, 2, work_ns)
-        one, slow = timed(segment, 1), timed(segment, 1, ctypes.c_int64())
+        two = timed(segment, 2)
+        uneven = timed(segment, 2, work_ns)
+        one = timed(segment, 1)
+        slow = timed(segment, 1, ctypes.c_int64())
         return {
             "ms": two,
             "over ideal": uneven / (work_ns.value / 1e6 * 2 / 3),

@@ -121,7 +121,9 @@ def _response(url: str, path: str, body: Body | None, timeout_s: float) -> Itera
 
 def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
     """The times and counts of a stream whose pieces came at these times."""
-    text, rest, arrivals = b"".join(piece for _, piece in pieces), b"", []
+    text = b"".join(piece for _, piece in pieces)
+    rest = b""
+    arrivals = []
     for at, piece in pieces:
         rest = (rest + piece).replace(b"\r\n", b"\n")
         if any(_has_token(event) for event in _events(rest)):

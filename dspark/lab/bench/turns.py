@@ -49,7 +49,8 @@ class Turns(ExitStack):
     def __init__(self, log: Callable[[str], None], *, counts_failures: bool = False) -> None:
         super().__init__()
         self.record = Record()
-        self._log, self._counts_failures = log, counts_failures
+        self._log = log
+        self._counts_failures = counts_failures
         self._servers: list[ChildServer] = []
         self._warm: set[tuple[Server, int, bool]] = set()
 
@@ -68,7 +69,8 @@ class Turns(ExitStack):
 
     def stop(self, server: ChildServer) -> None:
         """End a server, and note its memory: the most of all its starts."""
-        record, name = self.record, server.name
+        record = self.record
+        name = server.name
         record.memory[name] = max(server.resident_mib(), record.memory.get(name, []), key=sum)
         record.peaks[name] = max(server.peak_mib(), record.peaks.get(name, 0.0))
         self._warm = {kind for kind in self._warm if kind[0] is not server}
@@ -94,7 +96,8 @@ class Turns(ExitStack):
         everyone = dict.fromkeys(arm.server for arms in plan.values() for arm in arms)
         servers = [server for server in everyone if isinstance(server, ChildServer)]
         for start in range(starts):
-            first, numbers = start % len(servers), range(start * turns // starts, (start + 1) * turns // starts)
+            first = start % len(servers)
+            numbers = range(start * turns // starts, (start + 1) * turns // starts)
             for server in (*servers[first:], *servers[:first]):
                 self.start(server)
                 for case, arms in plan.items():
@@ -109,7 +112,8 @@ class Turns(ExitStack):
         self._warm_up(case, arms, prompts)
         found = {arm.name: self.record.turns[case.name].setdefault(arm.name, []) for arm in arms}
         for turn in turns:
-            requests, first = prompts.requests(case, turn), turn % len(arms)
+            requests = prompts.requests(case, turn)
+            first = turn % len(arms)
             for arm in (*arms[first:], *arms[:first]):
                 found[arm.name].append(self._turn(case, arm, requests))
             rates = ", ".join(f"{name} {of_arm[-1].rate:.1f}" for name, of_arm in found.items())
@@ -150,11 +154,13 @@ class Turns(ExitStack):
     @contextmanager
     def _cores_watched(self, working: Server) -> Iterator[None]:
         """Account the processor time that is used by anything but the server that works."""
-        began, machine = time.perf_counter(), _machine_cpu_seconds()
+        began = time.perf_counter()
+        machine = _machine_cpu_seconds()
         before = [server.cpu_seconds() for server in self._servers]
         yield
         used = [server.cpu_seconds() - earlier for server, earlier in zip(self._servers, before, strict=True)]
-        machine, seconds = _machine_cpu_seconds() - machine, time.perf_counter() - began
+        machine = _machine_cpu_seconds() - machine
+        seconds = time.perf_counter() - began
         self.record.others.add(machine - sum(used), seconds)
         for server, cpu_s in zip(self._servers, used, strict=True):
             if server is not working:

@@ -162,7 +162,10 @@ class Verifier:
         encoded = time.perf_counter()
         self._tell(frame)
         sent = now = time.perf_counter()
-        waited, stub_us, received, ready = 0.0, 0, 0, 0
+        waited = 0.0
+        stub_us = 0
+        received = 0
+        ready = 0
         while ready < len(items):
             frames = self._client.poll(1000)
             arrived = time.perf_counter()
@@ -171,12 +174,14 @@ class Verifier:
             for one in frames:
                 for event in self.connection.receive(one, time.monotonic_ns()):
                     if isinstance(event, ProposalReady):
-                        ready, stub_us = ready + 1, event.draft_us
+                        ready = ready + 1
+                        stub_us = event.draft_us
                         event.lease.release()
             now = time.perf_counter()
             if now - began > _WAIT_S:
                 raise TimeoutError(f"{ready} of {len(items)} proposals came")
-        self.step_bytes, self.reply_bytes = len(frame), received
+        self.step_bytes = len(frame)
+        self.reply_bytes = received
         return Round(now - began, encoded - began, sent - encoded, waited, now - sent - waited, stub_us / 1e6)
 
 
@@ -187,7 +192,8 @@ class PlainEnd:
         self._socket = socket.create_connection(("127.0.0.1", port))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket.sendall(SIZES.pack(up_bytes, down_bytes))
-        self._request, self._reply = memory_of(up_bytes), memory_of(down_bytes)
+        self._request = memory_of(up_bytes)
+        self._reply = memory_of(down_bytes)
 
     def round(self) -> float:
         """Seconds of one exchange."""
@@ -266,7 +272,8 @@ def _measure_case(
         for _ in range(_WARM_UP_TURNS):
             verifier.round(verifier.prepare())
     one = next(iter(verifiers.values()))
-    up_bytes, down_bytes = one.step_bytes, one.reply_bytes
+    up_bytes = one.step_bytes
+    down_bytes = one.reply_bytes
     result[f"{layout.name}_bytes_up_{requests}"] = up_bytes
     result[f"{layout.name}_bytes_down_{requests}"] = down_bytes
     plain = PlainEnd(port, up_bytes, down_bytes)
@@ -309,7 +316,8 @@ def _trace(result: dict[str, object], key: str, verifier: Verifier) -> None:
     the caller gets. Frames, taps and rows are in memory that was taken before. A collection empties the interpreter's
     own lists of freed objects, which would count as kept until they are full.
     """
-    peaks, first = array("q", bytes(8 * (_WARM_UP_TURNS + _TRACED_TURNS))), 0
+    peaks = array("q", bytes(8 * (_WARM_UP_TURNS + _TRACED_TURNS)))
+    first = 0
     tracemalloc.start()
     for turn in range(_WARM_UP_TURNS + _TRACED_TURNS):
         if turn == _WARM_UP_TURNS:

@@ -110,7 +110,8 @@ class Layout:
         q = np.full((DEPTH, self.support or self.vocab_size), 0.0, np.float32)
         ids = np.zeros((DEPTH, self.support), np.int32)
         if self.support:
-            ids[:, 0], q[:, 0] = TOKEN, 1.0
+            ids[:, 0] = TOKEN
+            q[:, 0] = 1.0
         else:
             q[:, TOKEN] = 1.0
         entries = [1 if self.support else self.vocab_size] * DEPTH
@@ -164,7 +165,8 @@ class StubDrafter:
                 is_large = is_large or waiting_bytes >= LARGE_SEND_BYTES
                 if is_large:
                     self._send(server, peer, frames)
-                    frames, waiting_bytes = [], 0
+                    frames = []
+                    waiting_bytes = 0
         self._send(server, peer, frames)
 
     @staticmethod
@@ -187,7 +189,8 @@ class MemoryServer:
         return True
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
-        arrived, self.up = self.up, []
+        arrived = self.up
+        self.up = []
         return [PeerFrame(b"verifier", memoryview(frame)) for frame in arrived]
 
     def close(self) -> None:
@@ -204,7 +207,8 @@ class MemoryClient:
     place: Place | None = None
 
     def __init__(self, layout: Layout, slots: int) -> None:
-        self._stub, self._server = StubDrafter(layout, slots), MemoryServer()
+        self._stub = StubDrafter(layout, slots)
+        self._server = MemoryServer()
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         self._server.up += frames
@@ -212,7 +216,8 @@ class MemoryClient:
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         self._stub.turn(self._server)
-        arrived, self._server.down = self._server.down, []
+        arrived = self._server.down
+        self._server.down = []
         return [memoryview(frame) for frame in arrived]
 
     def close(self) -> None:
@@ -242,7 +247,8 @@ def _ping_pong(accepted: socket.socket) -> None:
     with accepted:
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         up, down = SIZES.unpack(receive_exactly(accepted, memoryview(bytearray(SIZES.size))))
-        request, reply = memory_of(up), memory_of(down)
+        request = memory_of(up)
+        reply = memory_of(down)
         while receive_exactly(accepted, request):
             accepted.sendall(reply)
 

@@ -14,7 +14,9 @@ from enum import StrEnum
 
 LAW_PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
 """Longer than a block of the prefix cache, so that requests begin with a hit."""
-LAW_TOKENS, LAW_TOP_K, LAW_SEED = 3, 3, 1_000_000
+LAW_TOKENS = 3
+LAW_TOP_K = 3
+LAW_SEED = 1_000_000
 LONG_PROMPT = tuple(32 + i * 7 % 200 for i in range(272))
 """Longer than a prefill chunk, which is the shortest hit where the target runs on torch."""
 LETTERS = (65, 66, 67)

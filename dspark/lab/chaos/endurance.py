@@ -15,7 +15,8 @@ from dspark.lab.chaos.acceptance import acceptance, fading, thirds
 from dspark.lab.chaos.timeline import Moment, Timeline
 
 WARM_UP_S = 20 * 60.0
-BOUND_MIB, BOUND_SHARE = 8.0, 0.02
+BOUND_MIB = 8.0
+BOUND_SHARE = 0.02
 PARTS = 6
 """Workers must have drafts accepted in each of so many parts: copies alone would keep acceptance high."""
 CALM_MIN = 30
@@ -58,9 +59,14 @@ def usual_files(counts: Sequence[int]) -> int:
 
 
 def _figures(name: str, calm: Sequence[Moment], concurrency: int) -> dict[str, float]:
-    times, held = [moment.at_s for moment in calm], [moment.processes[name] for moment in calm]
-    sizes, files, third = [one.mib for one in held], [one.open_files for one in held], len(calm) // 3
-    mib, first, last = statistics.fmean(sizes), usual_files(files[:third]), usual_files(files[-third:])
+    times = [moment.at_s for moment in calm]
+    held = [moment.processes[name] for moment in calm]
+    sizes = [one.mib for one in held]
+    files = [one.open_files for one in held]
+    third = len(calm) // 3
+    mib = statistics.fmean(sizes)
+    first = usual_files(files[:third])
+    last = usual_files(files[-third:])
     return {
         "mib": round(mib, 1),
         "growth_mib": round(statistics.linear_regression(times, sizes).slope * (times[-1] - times[0]), 2),

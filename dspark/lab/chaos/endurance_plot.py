@@ -56,7 +56,8 @@ def _lines(name: str, moments: Sequence[Moment], length_s: float) -> list[tuple[
         for part in _parts(list(life), length_s):
             held = [moment.processes[name] for moment in part]
             middle = (part[0].at_s + part[-1].at_s) / 120
-            mib, files = statistics.median(one.mib for one in held), usual_files([one.open_files for one in held])
+            mib = statistics.median(one.mib for one in held)
+            files = usual_files([one.open_files for one in held])
             points.append((middle, mib, files))
         points.append((math.nan, math.nan, math.nan))
     return list(zip(*points, strict=True))

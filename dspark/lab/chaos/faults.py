@@ -24,8 +24,12 @@ from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.processes import Child, process_state
 from dspark.lab.chaos.proxy_handle import ProxyError
 
-EFFECT_S, HEALED_S, EXIT_S, START_S = 25.0, 60.0, 20.0, 120.0
-FRAMES_HOLD_S, STOPPED_HOLD_S = (1.0, 4.0), (0.0, 2.0)
+EFFECT_S = 25.0
+HEALED_S = 60.0
+EXIT_S = 20.0
+START_S = 120.0
+FRAMES_HOLD_S = (1.0, 4.0)
+STOPPED_HOLD_S = (0.0, 2.0)
 PAUSE_S = 0.1
 FEWEST_FRAMES = 3
 Evidence = dict[str, Any]
@@ -56,7 +60,10 @@ class Fault(ABC):
     kind: ClassVar[str]
 
     def __init__(self, cluster: Cluster, link: Link, load: Load, random: Random) -> None:
-        self.cluster, self.link, self.load, self.random = cluster, link, load, random
+        self.cluster = cluster
+        self.link = link
+        self.load = load
+        self.random = random
         self._before: Metrics | None = None
 
     def hold_s(self) -> float:
@@ -301,7 +308,9 @@ class Frames(Fault):
 class Delay(Frames):
     """Every frame comes later than the watchdog waits."""
 
-    kind, action, probability = "delay", "delay", 1.0
+    kind = "delay"
+    action = "delay"
+    probability = 1.0
     must_notice = ("late", "step_timed_out")
 
     def rule_fields(self) -> dict[str, Any]:
@@ -311,14 +320,18 @@ class Delay(Frames):
 class Drop(Frames):
     """Some frames are lost, both ways."""
 
-    kind, action, probability = "drop", "drop", 0.25
+    kind = "drop"
+    action = "drop"
+    probability = 0.25
     must_notice = ("step_timed_out", "rows_missing", "context_gap")
 
 
 class Partition(Frames):
     """Every frame is lost, both ways or one way."""
 
-    kind, action, probability = "partition", "drop", 1.0
+    kind = "partition"
+    action = "drop"
+    probability = 1.0
 
     def rule_fields(self) -> dict[str, Any]:
         way = self.random.choice((None, "up", "down"))
@@ -331,7 +344,9 @@ class Partition(Frames):
 class Duplicate(Frames):
     """Some answers come three times."""
 
-    kind, action, probability = "duplicate", "duplicate", 0.5
+    kind = "duplicate"
+    action = "duplicate"
+    probability = 0.5
     fields: ClassVar[dict[str, Any]] = {"copies": 3, "dir": "down"}
     must_notice = ("duplicate",)
 
@@ -339,21 +354,27 @@ class Duplicate(Frames):
 class DuplicateUp(Frames):
     """Some requests come twice: the worker answers each once, or repeats its answer."""
 
-    kind, action, probability = "duplicate_up", "duplicate", 0.5
+    kind = "duplicate_up"
+    action = "duplicate"
+    probability = 0.5
     fields: ClassVar[dict[str, Any]] = {"copies": 2, "dir": "up"}
 
 
 class Reorder(Frames):
     """Some frames are overtaken by two later ones."""
 
-    kind, action, probability = "reorder", "reorder", 0.3
+    kind = "reorder"
+    action = "reorder"
+    probability = 0.3
     fields: ClassVar[dict[str, Any]] = {"behind": 2}
 
 
 class Corrupt(Frames):
     """One bit of some answers is flipped, anywhere."""
 
-    kind, action, probability = "corrupt", "corrupt", 0.25
+    kind = "corrupt"
+    action = "corrupt"
+    probability = 0.25
     fields: ClassVar[dict[str, Any]] = {"dir": "down"}
     must_notice = ("bad_prefix_crc", "bad_control_crc", "bad_body_checksum")
 
@@ -361,14 +382,18 @@ class Corrupt(Frames):
 class CorruptUp(Frames):
     """One bit of some requests is flipped, anywhere."""
 
-    kind, action, probability = "corrupt_up", "corrupt", 0.25
+    kind = "corrupt_up"
+    action = "corrupt"
+    probability = 0.25
     fields: ClassVar[dict[str, Any]] = {"dir": "up"}
 
 
 class Truncate(Frames):
     """Some answers are cut short."""
 
-    kind, action, probability = "truncate", "truncate", 0.25
+    kind = "truncate"
+    action = "truncate"
+    probability = 0.25
     fields: ClassVar[dict[str, Any]] = {"dir": "down"}
     must_notice = ("wrong_size",)
 

@@ -13,7 +13,9 @@ from dspark.lab.chaos.endurance_plot import draw
 from dspark.lab.chaos.timeline import read_timeline
 from dspark.reports import plots
 
-HISTORY, RESULT, PLOT = "history.ndjson", "result.json", "endurance.svg"
+HISTORY = "history.ndjson"
+RESULT = "result.json"
+PLOT = "endurance.svg"
 _MARK = "endurance: "
 
 

@@ -26,7 +26,8 @@ from dspark.lab.chaos.processes import Child, family
 from dspark.lab.relay import RelayThread
 from dspark.pairing.store import FOLDER, Store
 
-OWN, JOINED = "own", "joined"
+OWN = "own"
+JOINED = "joined"
 
 
 @dataclass(eq=False, kw_only=True)
@@ -73,7 +74,8 @@ def running_joined(pair: Pair, slots: int, report: Path, say: Callable[[str], No
     """All processes up, for the block's duration. `report`: directory for their logs. Raises UserError."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-chaos-")))
-        host, guest = Store(folder / "host"), Store(folder / "guest")
+        host = Store(folder / "host")
+        guest = Store(folder / "guest")
         host.add("guest", guest.keys[0], "second")
         guest.add("host", host.keys[0], "first")
         port, closed = (stack.enter_context(closing(ReservedPort())).number for _ in range(2))

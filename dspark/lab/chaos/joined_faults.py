@@ -100,11 +100,15 @@ class Ended(Change):
 
 
 class KillJoined(Ended):
-    kind, sent, status = "kill_joined", signal.SIGKILL, -signal.SIGKILL
+    kind = "kill_joined"
+    sent = signal.SIGKILL
+    status = -signal.SIGKILL
 
 
 class DrainJoined(Ended):
-    kind, sent, status = "drain_joined", signal.SIGTERM, 128 + signal.SIGTERM
+    kind = "drain_joined"
+    sent = signal.SIGTERM
+    status = 128 + signal.SIGTERM
 
 
 class StopJoined(Change):

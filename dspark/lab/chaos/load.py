@@ -51,7 +51,10 @@ class Load:
         pause_s: float = 0.0,
     ) -> None:
         self.answers: list[Answer] = []
-        self._cases, self._on_end, self._mix, self._pause_s = list(cases), on_end, mix, pause_s
+        self._cases = list(cases)
+        self._on_end = on_end
+        self._mix = mix
+        self._pause_s = pause_s
         self._lock = threading.Condition()
         self._stop = threading.Event()
         self._to_leave = self._left = self._laws = self._hurries = 0
@@ -95,7 +98,8 @@ class Load:
             thread.join(max(0.0, until - time.monotonic()))
 
     def _run(self, make_client: Callable[[], Client], random: Random) -> None:
-        client, cases = make_client(), self._dealt(random)
+        client = make_client()
+        cases = self._dealt(random)
         while not self._stop.is_set():
             case = next(cases) if random.random() >= self._mix.law else self._next_law()
             if random.random() < self._mix.uncached:

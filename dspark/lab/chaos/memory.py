@@ -11,8 +11,10 @@ from __future__ import annotations
 import statistics
 from dataclasses import dataclass, field
 
-WARM_UP_S, SHORTEST_S = 45.0, 45.0
-BOUND_MIB, BOUND_SHARE = 24.0, 0.05
+WARM_UP_S = 45.0
+SHORTEST_S = 45.0
+BOUND_MIB = 24.0
+BOUND_SHARE = 0.05
 
 
 @dataclass(frozen=True)
@@ -51,13 +53,15 @@ class MemoryTable:
 
 
 def _row(name: str, pid: int, samples: list[tuple[float, int]]) -> MemoryRow:
-    start, end = samples[0][0], samples[-1][0]
+    start = samples[0][0]
+    end = samples[-1][0]
     warm_up = max(WARM_UP_S, (end - start) / 3)
     warm = [(at, kib / 1024) for at, kib in samples if at - start >= warm_up]
     slope = growth = None
     if warm and end - warm[0][0] >= SHORTEST_S:
         per_second = statistics.linear_regression(*zip(*warm, strict=True)).slope
-        slope, growth = per_second * 60, per_second * (end - warm[0][0])
+        slope = per_second * 60
+        growth = per_second * (end - warm[0][0])
     mean = statistics.fmean(kib for _, kib in samples) / 1024
     bound = max(BOUND_MIB, BOUND_SHARE * mean)
     return MemoryRow(name, pid, end - start, samples[0][1] / 1024, samples[-1][1] / 1024, slope, growth, bound)

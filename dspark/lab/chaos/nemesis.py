@@ -45,7 +45,9 @@ class Nemesis:
         self, faults: Sequence[Planned], make: Callable[[Planned], Fault], on_inject: Observer, on_end: Observer
     ) -> None:
         self.injected: list[Injected] = []
-        self._make, self._on_inject, self._on_end = make, on_inject, on_end
+        self._make = make
+        self._on_inject = on_inject
+        self._on_end = on_end
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(fault,), daemon=True) for fault in faults]
 

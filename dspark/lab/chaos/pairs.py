@@ -16,8 +16,11 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-DSPARK, DRAFT_MODEL, COPIES = "dspark", "draft_model", "suffix"
-LARGER, SIBLING = "HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct"
+DSPARK = "dspark"
+DRAFT_MODEL = "draft_model"
+COPIES = "suffix"
+LARGER = "HuggingFaceTB/SmolLM2-360M-Instruct"
+SIBLING = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 @dataclass(frozen=True)
@@ -69,7 +72,8 @@ def _write_hybrid(directory: Path) -> Path:
     from dspark.random_models import tiny_hybrid
 
     file = tiny_hybrid.write(directory, mtp=False, wrapped=False) / "model.safetensors"
-    weights, outputs = load(file.read_bytes()), ("out_proj.weight", "o_proj.weight", "down_proj.weight")
+    weights = load(file.read_bytes())
+    outputs = ("out_proj.weight", "o_proj.weight", "down_proj.weight")
     save_file({name: w / 4 if name.endswith(outputs) else w for name, w in weights.items()}, str(file))
     return directory
 

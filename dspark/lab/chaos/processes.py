@@ -40,8 +40,11 @@ class Child:
         environment: Mapping[str, str] | None = None,
     ) -> None:
         """`on_line` gets every line but the ready one; `log` is appended to; `environment` is added to this one's."""
-        self.name, self.command = name, list(command)
-        self._prefix, self._log, self._on_line = ready_prefix, log, on_line
+        self.name = name
+        self.command = list(command)
+        self._prefix = ready_prefix
+        self._log = log
+        self._on_line = on_line
         self.environment = {**os.environ, **(environment or {})}
         self._ready = threading.Event()
         self._ready_text = ""

@@ -16,8 +16,11 @@ from dspark.lab.chaos.joined_faults import JOINED_FAULTS
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.schedule import Planned, plan
 
-LEAD_S, APART_S, KILLS = 5.0, 20.0, 3
-ENDURANCE, JOINED = "endurance", "joined"
+LEAD_S = 5.0
+APART_S = 20.0
+KILLS = 3
+ENDURANCE = "endurance"
+JOINED = "joined"
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,8 @@ class Proxy:
 
     def __init__(self, worker: str, seed: int) -> None:
         """`worker`: address of the worker. `seed`: of which frames a rule with a probability hurts."""
-        self._worker, self._seed = worker, seed
+        self._worker = worker
+        self._seed = seed
         self._rules = {action: Rule(action, p=0.0) for action in Action}
         self._harmed: Counter[str] = Counter()
         self._passed_before = self._undeliverable_before = 0

@@ -11,7 +11,8 @@ import time
 from dspark.lab.chaos.cluster import Cluster, Link
 from dspark.lab.chaos.proxy_handle import ProxyError
 
-QUIET_S, STATS_S = 15.0, 3.0
+QUIET_S = 15.0
+STATS_S = 3.0
 _GAUGES = ("num_requests_running", "num_requests_waiting", "pool_leases")
 
 

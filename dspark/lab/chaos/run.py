@@ -137,8 +137,12 @@ class _Run:
     def __init__(
         self, options: Options, program: Program, cluster: Cluster, history: History, law: Law, say: Say
     ) -> None:
-        self._options, self._program, self._cluster, self._history = options, program, cluster, history
-        self._law, self._say = law, say
+        self._options = options
+        self._program = program
+        self._cluster = cluster
+        self._history = history
+        self._law = law
+        self._say = say
         self._cases = fixed_cases(cluster.pair.max_tokens)
         self._model = cluster.view.model()
 
@@ -160,10 +164,13 @@ class _Run:
             self._program.mix,
             self._options.pause_s,
         )
-        make, announce, ended = partial(self._fault, load), partial(self._announce, load), partial(self._ended, load)
+        make = partial(self._fault, load)
+        announce = partial(self._announce, load)
+        ended = partial(self._ended, load)
         nemesis = Nemesis(self._program.faults, make, announce, ended)
         sampler = Sampler(self._cluster, self._history)
-        before, started = self._cluster.view.metrics(), time.monotonic()
+        before = self._cluster.view.metrics()
+        started = time.monotonic()
         interrupt.gentle = True
         self._history.write("load", seconds=self._options.seconds, **self._facts())
         sampler.start()
@@ -208,7 +215,8 @@ class _Run:
     def _ended(self, load: Load, fault: Injected) -> None:
         load.hurry(False)
         self._history.fault(fault)
-        planned, state = fault.planned, "verified" if fault.ok else f"NOT verified: {fault.problem}"
+        planned = fault.planned
+        state = "verified" if fault.ok else f"NOT verified: {fault.problem}"
         self._say(f"fault {planned.number}: {planned.kind} on link {planned.link}: {state}")
 
     def _wait(self, interrupt: Interrupt, nemesis: Nemesis) -> None:

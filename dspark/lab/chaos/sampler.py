@@ -30,7 +30,8 @@ class Sampler:
         self.memory = MemoryTable()
         self.alarm: float | None = None
         self.guesses: dict[int, Counter[str]] = {}
-        self._cluster, self._history = cluster, history
+        self._cluster = cluster
+        self._history = history
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="sampler", daemon=True)
 

@@ -26,8 +26,10 @@ from dspark.lab.chaos.catalogue import PROMPTS
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.soak_report import Sample, judge
 
-SAMPLES, SAMPLE_MAX_S = 60, 60.0
-SILENCE_S, RETRY_S = 120.0, 1.0
+SAMPLES = 60
+SAMPLE_MAX_S = 60.0
+SILENCE_S = 120.0
+RETRY_S = 1.0
 _FAILURES = (OSError, HTTPException, ValueError, LookupError)
 _OPENER = build_opener(ProxyHandler({}))
 

@@ -53,7 +53,8 @@ def read_timeline(history: Path) -> Timeline:
             load = next((event for event in events if event["event"] == "load"), None)
             if load is None or load["program"] != "endurance":
                 raise UserError(f"{history} has no samples to judge: {remedy}")
-            timeline, under_way = Timeline(float(load["seconds"]), int(load["concurrency"])), 0
+            timeline = Timeline(float(load["seconds"]), int(load["concurrency"]))
+            under_way = 0
             for event in events:
                 at_s, kind = event["at"] - load["at"], event["event"]
                 under_way += (kind == "inject") - (kind == "fault")

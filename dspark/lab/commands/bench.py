@@ -149,7 +149,8 @@ def bench_spec(
     from dspark.lab.bench import speculation, speculation_report
     from dspark.lab.bench.cases import named_case
 
-    cases, delays_ms = [named_case(name) for name in dict.fromkeys(case or ())], _delays_ms(link_ms)
+    cases = [named_case(name) for name in dict.fromkeys(case or ())]
+    delays_ms = _delays_ms(link_ms)
     _check_arms(speculative, has_delays=bool(delays_ms), joined=joined, against=bool(against), whole_text=whole_text)
     every_role = ["--device", device, "--dtype", dtype, "--copy" if copy else "--no-copy"]
     depth = "--adaptive-depth" if adaptive_depth else "--fixed-depth"
@@ -169,11 +170,14 @@ def bench_spec(
         whole_text=whole_text,
     )
     if against:
-        result, as_table = two_builds.run(options, two_builds.other_build(against), progress), two_builds.as_table
+        result = two_builds.run(options, two_builds.other_build(against), progress)
+        as_table = two_builds.as_table
     elif joined:
-        result, as_table = two_machines.run(options, progress), two_machines.as_table
+        result = two_machines.run(options, progress)
+        as_table = two_machines.as_table
     else:
-        result, as_table = speculation.run(options, progress), speculation_report.as_table
+        result = speculation.run(options, progress)
+        as_table = speculation_report.as_table
     typer.echo(json.dumps(result, indent=1) if as_json else as_table(result))
 
 
@@ -224,7 +228,8 @@ def bench_step(
     from dspark.targets.outline import SourceOutline
     from dspark.targets.source import open_target
 
-    source, room = open_target(target), mtp_round.positions(context, turns) if mtp else context + max(step.ROWS)
+    source = open_target(target)
+    room = mtp_round.positions(context, turns) if mtp else context + max(step.ROWS)
     text = source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))
     model, _ = load_for_serving(
         source,

@@ -13,7 +13,9 @@ import typer
 from dspark.app.options.common import Json
 from dspark.errors import UserError
 
-SOAK_MINUTES, SOAK_CONCURRENCY, SOAK_FAULT_EVERY_S = 30.0, 16, 10.0
+SOAK_MINUTES = 30.0
+SOAK_CONCURRENCY = 16
+SOAK_FAULT_EVERY_S = 10.0
 
 
 class PairName(StrEnum):

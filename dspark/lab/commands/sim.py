@@ -63,7 +63,8 @@ class Progress:
         if seconds - self._shown < self._every:
             return
         self._shown = seconds
-        faults, hours = sum(tally.injected.values()), tally.virtual_ns / 3.6e12
+        faults = sum(tally.injected.values())
+        hours = tally.virtual_ns / 3.6e12
         typer.echo(
             f"{tally.rounds:,} rounds, {tally.worlds} worlds, {faults:,} faults, {hours:.2f} virtual hours, "
             f"{tally.rounds / seconds:,.0f} rounds/s, {sum(tally.violations.values())} violations",
@@ -126,7 +127,8 @@ def sim(
         raise typer.Exit(0)
     if plant is not None and plant not in (*plants.PLANTS, *plants.RENAMED):
         raise typer.BadParameter(f"no bug is called {plant!r}; `--plant list` names all", param_hint="--plant")
-    kept, chosen = _indexes(faults), _known(kinds)
+    kept = _indexes(faults)
+    chosen = _known(kinds)
     if seed is None:
         seed = secrets.randbits(_SEED_BITS)
         typer.echo(f"seed {seed}", err=True)  # now, and not only with the result: a run that is killed has none

@@ -205,11 +205,9 @@ def selftest(cases: tuple[str, ...], *, as_json: bool, say: Say) -> ExitCode:
     """Planted bugs against the cases; see `dspark_proto.conformance.selftest`."""
     found = run_selftest(_chosen(cases), tell=tell)
     killed = len(found.mutants) - len(found.survivors)
-    idle, survivors, wrong = (
-        [case.id for case in found.idle],
-        [mutant.name for mutant in found.survivors],
-        [result.case.id for result in found.wrong],
-    )
+    idle = [case.id for case in found.idle]
+    survivors = [mutant.name for mutant in found.survivors]
+    wrong = [result.case.id for result in found.wrong]
     counts = {
         "cases": len(found.cases),
         "mutants": len(found.mutants),

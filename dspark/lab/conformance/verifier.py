@@ -31,7 +31,10 @@ DEADLINE_MS = 2000
 PATIENCE_MS = 15_000
 """The link rests up to 5 s after a lost generation, and as long again while the worker takes the context."""
 
-REQUESTS, ROUNDS, PROMPT, TEXT_MAX = 2, 12, 6, 256
+REQUESTS = 2
+ROUNDS = 12
+PROMPT = 6
+TEXT_MAX = 256
 TARGET_ONLY_TURNS = 8
 """After so many turns a request that the worker has no place for has ended."""
 
@@ -83,7 +86,8 @@ class _Request:
 
     def extend(self) -> None:
         """The context covers everything before the anchor."""
-        lease, end = self.lease, len(self.tokens) - 1
+        lease = self.lease
+        end = len(self.tokens) - 1
         lease.digest = prefix_digest(self.tokens[lease.known : end], lease.digest)
         lease.known = end
 
@@ -156,7 +160,8 @@ class Requests:
 
     def _ask(self, request: _Request) -> Any:
         request.round += 1
-        accepted, request.accepted = request.accepted, None
+        accepted = request.accepted
+        request.accepted = None
         return self._parts.request(
             lease=request.lease,
             round=request.round,
@@ -196,14 +201,16 @@ class LinkMachine:
     place: Place | None = None
 
     def __init__(self, parts: VerifierParts, facts: Facts) -> None:
-        self._parts, self._offer = parts, parameters(facts)
+        self._parts = parts
+        self._offer = parameters(facts)
         self._requests: Requests | None = None
         self._now_ns = 0
         self._arrived: deque[memoryview] = deque()
         self._sent: list[bytes] = []
         self._crash: Exception | None = None
         self._stopped = False
-        self._turns, self._rests = threading.Semaphore(0), threading.Semaphore(0)
+        self._turns = threading.Semaphore(0)
+        self._rests = threading.Semaphore(0)
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -223,7 +230,8 @@ class LinkMachine:
         self._rests.acquire()
         if self._crash is not None:
             raise self._crash
-        sent, self._sent = self._sent, []
+        sent = self._sent
+        self._sent = []
         return sent
 
     def held(self) -> dict[str, int]:
@@ -268,7 +276,8 @@ class LinkMachine:
         until = self._now_ns + timeout_ms * 1_000_000
         while not self._arrived and self._now_ns < until:
             self._rest()
-        frames, self._arrived = list(self._arrived), deque()
+        frames = list(self._arrived)
+        self._arrived = deque()
         return frames
 
     def close(self) -> None:

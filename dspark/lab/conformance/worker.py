@@ -99,7 +99,8 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
         root = Path(folder)
         target = write_target(root / "target", scale=0.04)
         drafter = write_drafter(root / "drafter", target)
-        source, checkpoint = open_target(str(target)), DrafterCheckpoint(drafter)
+        source = open_target(str(target))
+        checkpoint = DrafterCheckpoint(drafter)
         network = checkpoint.network(load_embedding(source), max_positions=512)
         identity = CheckpointSpec(drafter, checkpoint.config).compatibility(source, tokenizer_hash(source.tokenizer()))
         spec = draft_model.read(str(target), source.config)
@@ -138,7 +139,8 @@ def _tiny_head() -> _Tiny:
 
 def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
     """Our worker, without a secret, with one, with a draft model and with an MTP head; one for each connection."""
-    (blocks, chains), head = _tiny(), _tiny_head()
+    blocks, chains = _tiny()
+    head = _tiny_head()
 
     def opened(transport: str, facts: Facts) -> Testee:
         def make() -> WorkerMachine:

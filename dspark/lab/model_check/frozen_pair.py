@@ -28,7 +28,8 @@ from dspark_proto.staging import Lease
 from .ledger_events import Event
 from .ledger_watch import DrafterWatch, Origin, VerifierWatch
 
-VERIFIER, WORKER = "verifier", "worker"
+VERIFIER = "verifier"
+WORKER = "worker"
 EPOCHS: Final = (200, 201)
 """Process epochs of the worker, before and after its restart."""
 
@@ -114,12 +115,15 @@ class LivePair:
 
     def reply(self, item: StepItem, token: int) -> list[bytes]:
         """The worker's frames for ``item``, the draft being ``token``."""
-        q, ids = memoryview(array("f", [1.0])).cast("B"), memoryview(array("i", [token])).cast("B")
+        q = memoryview(array("f", [1.0])).cast("B")
+        ids = memoryview(array("i", [token])).cast("B")
         return [bytes(frame) for frame in self.drafter.reply(item, [token], [1], ids, q)]
 
     def save(self) -> FrozenPair:
         """The present state as a value."""
-        slot, staging, terms = self.slot, self.verifier.staging, self.verifier.negotiated
+        slot = self.slot
+        staging = self.verifier.staging
+        terms = self.verifier.negotiated
         assert staging is not None
         assert terms is not None
         held = slot.lease
@@ -137,13 +141,17 @@ class LivePair:
 
     def load(self, frozen: FrozenPair) -> None:
         """Put ``frozen`` back; the watches take it as what was."""
-        verifier, staging = self.verifier, self.verifier.staging
+        verifier = self.verifier
+        staging = self.verifier.staging
         assert staging is not None
         verifier.state, verifier.negotiated = frozen.verifier_state, self._terms[frozen.peer_epoch]
         _fill(self.slot, _VERIFIER_FIELDS, frozen.verifier_slot)
         self.slot.lease = None if frozen.lease is None else staging.leases[frozen.lease]
         for lease, (state, key, layout, consumers, content) in zip(staging.leases, frozen.leases, strict=True):
-            lease.state, lease.key, lease.layout, lease.consumers = state, key, layout, consumers
+            lease.state = state
+            lease.key = key
+            lease.layout = layout
+            lease.consumers = consumers
             lease.storage[: len(content)] = content
         self.worker = frozen.worker
         _fill(self.drafter._slots[0], _DRAFTER_FIELDS, frozen.drafter_slot)

@@ -19,7 +19,10 @@ from dspark_proto.states import SlotState, VerifierState
 
 from .ledger_events import Event, Kind
 
-_FREE, _READY, _AWAITING, _DORMANT = SlotState.FREE, SlotState.READY, SlotState.AWAITING, SlotState.DORMANT
+_FREE = SlotState.FREE
+_READY = SlotState.READY
+_AWAITING = SlotState.AWAITING
+_DORMANT = SlotState.DORMANT
 
 _L = LeaseState
 
@@ -41,7 +44,9 @@ class _SlotWatch:
 
     def keep(self) -> None:
         slot = self.slot
-        self.state, self.generation, self.round = slot.state, slot.generation, slot.round
+        self.state = slot.state
+        self.generation = slot.generation
+        self.round = slot.round
         self.committed = slot.committed
 
     def changed(self) -> bool:
@@ -55,7 +60,8 @@ class _SlotWatch:
 
     def moves(self) -> Iterator[tuple[Kind, int]]:
         """(what happened, round it concerns); a reply is ACCEPTED on either side."""
-        slot, was = self.slot, self.state
+        slot = self.slot
+        was = self.state
         if slot.state is _FREE and was is not _FREE:
             yield Kind.CLOSED, 0
         elif slot.state is _DORMANT and (was is not _DORMANT or self.generation != slot.generation):
@@ -77,7 +83,8 @@ class VerifierWatch:
     """``place`` names the ledger in the events; ``origin`` tells what each accepted reply really is."""
 
     def __init__(self, connection: VerifierConnection, place: Hashable, origin: Origin | None = None) -> None:
-        self._connection, self._place = connection, place
+        self._connection = connection
+        self._place = place
         self._origin = origin or self._as_the_ledger_says
         self._slots = [_SlotWatch(slot) for slot in connection._slots]
         self._terms: Negotiated | None = None
@@ -111,7 +118,8 @@ class VerifierWatch:
             return Event(kind, self._place, slot.index, *self._origin(slot))
         expired = slot.expired
         if kind is Kind.KILLED and expired is not None and expired.generation == watch.generation:
-            kind, round_ = Kind.TIMED_OUT, expired.round
+            kind = Kind.TIMED_OUT
+            round_ = expired.round
         session = slot.session if kind is Kind.OPENED else 0
         return Event(kind, self._place, slot.index, slot.generation, round_, session)
 
@@ -127,7 +135,8 @@ class VerifierWatch:
             self._first_block += len(self._blocks)
             self._staging, self._blocks = staging, [_EMPTY] * len(staging.leases)
         for index, lease in enumerate(staging.leases):
-            was, now = self._blocks[index], _block(lease)
+            was = self._blocks[index]
+            now = _block(lease)
             if was != now:
                 self._blocks[index] = now
                 found += self._block_events(self._first_block + index, was, now)
@@ -149,7 +158,8 @@ class DrafterWatch:
     """The worker's side; ``drawn`` tells the random number key of each reply that was made."""
 
     def __init__(self, connection: DrafterConnection, place: Hashable, drawn: Drawn | None = None) -> None:
-        self._connection, self._place = connection, place
+        self._connection = connection
+        self._place = place
         self._drawn = drawn or _session_key
         self._source: tuple[DrafterSlot, ...] = ()
         self._slots: list[_SlotWatch] = []

@@ -95,7 +95,10 @@ class SlotLedger:
         self.goals = frozenset(goals)
         self._bounds = generations, rounds, reconnects
         self._without = frozenset(without)
-        self._pairs, self._tokens, self._events, self._laws = Numbers(), Numbers(), Numbers(), Numbers()
+        self._pairs = Numbers()
+        self._tokens = Numbers()
+        self._events = Numbers()
+        self._laws = Numbers()
         self._changes: dict[Hashable, Change | None] = {}
         self._verdicts: dict[Hashable, tuple[int, str]] = {}
         self._checker = TraceChecker()
@@ -227,9 +230,12 @@ class _Actions:
     """
 
     def __init__(self, verifier: type[VerifierConnection], drafter: type[DrafterConnection]) -> None:
-        self.frames, self.items, self.memory = Numbers(), Numbers(), Numbers()
+        self.frames = Numbers()
+        self.items = Numbers()
+        self.memory = Numbers()
         self.context: tuple[int, ...] = _START
-        self.added, self.dropped = [0] * 5, [0] * 5
+        self.added = [0] * 5
+        self.dropped = [0] * 5
         self._drawn_token = 0
         self.pair = LivePair(verifier, drafter, self._origin)
         self.pair.connect()
@@ -237,7 +243,8 @@ class _Actions:
     def run(self, name: str, argument: int, context: tuple[int, ...]) -> None:
         """Raises LocalProtocolError when an end refuses the action."""
         self.context = context
-        self.added, self.dropped = [0] * 5, [0] * 5
+        self.added = [0] * 5
+        self.dropped = [0] * 5
         _ACTIONS[name](self, argument)
 
     def _open(self, _: int) -> None:
@@ -259,8 +266,10 @@ class _Actions:
         self.pair.verifier.expire(STEP_DEADLINE_NS)
 
     def _step(self, _: int, accepted_count: int = NO_COMMIT) -> None:
-        slot, tokens = self.pair.slot, self.context
-        anchor, rows = len(tokens) - 1, len(tokens) - 1 - slot.context_end
+        slot = self.pair.slot
+        tokens = self.context
+        anchor = len(tokens) - 1
+        rows = len(tokens) - 1 - slot.context_end
         item = StepItem(
             slot.session,
             0,

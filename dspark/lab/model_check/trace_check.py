@@ -19,7 +19,9 @@ from dspark_proto.states import SLOT, SlotState
 
 from .ledger_events import Event, Kind
 
-_FREE, _READY, _AWAITING = SlotState.FREE, SlotState.READY, SlotState.AWAITING
+_FREE = SlotState.FREE
+_READY = SlotState.READY
+_AWAITING = SlotState.AWAITING
 _NEVER: Final = (-1, -1, -1)
 
 Frozen: TypeAlias = tuple[tuple[Any, ...], tuple[Any, ...]]
@@ -179,7 +181,9 @@ class TraceChecker:
             return f"the slot is {slot.state.value}: a second unresolved round, or no lease"
         if event.generation != slot.generation or event.round <= slot.round:
             return f"the slot is at generation {slot.generation}, round {slot.round}"
-        slot.round, slot.replied, slot.committed = event.round, False, False
+        slot.round = event.round
+        slot.replied = False
+        slot.committed = False
         return _move(slot, "step")
 
     def _accepted(self, event: Event) -> str:
@@ -250,7 +254,8 @@ class _StagingRules:
         following = LEASE[block.state].get(_BLOCK_ACTIONS[event.kind])
         if following is None or block.key != event[2:5]:
             return f"the block is {block.state.value} for {block.key}"
-        block.state, block.consumers = following, 1
+        block.state = following
+        block.consumers = 1
         return ""
 
     def retained(self, event: Event) -> str:
@@ -317,7 +322,10 @@ def _move(slot: SlotRecord, action: str) -> str:
 
 
 def _begin(slot: SlotRecord, generation: int) -> str:
-    slot.generation, slot.round, slot.replied, slot.committed = generation, -1, False, False
+    slot.generation = generation
+    slot.round = -1
+    slot.replied = False
+    slot.committed = False
     return ""
 
 

@@ -39,7 +39,8 @@ from dspark.sampling.stopping_rules import (
 from dspark.sampling.tickets import Grid
 from dspark.sampling.verify import Verdict
 
-ALONE, TOGETHER = Load(requests=1, rows=1), Load(requests=2, rows=2)
+ALONE = Load(requests=1, rows=1)
+TOGETHER = Load(requests=2, rows=2)
 CURVE = StepCurve({1: Fraction(10), 2: Fraction(12), 3: Fraction(14), 4: Fraction(19)})
 Confidence = Callable[[Toy, Prefix], Fraction]
 Depth = Callable[[Sequence[Fraction]], int]
@@ -176,7 +177,8 @@ def peek_at_the_first(chain: Sequence[Fraction]) -> int:
 
 # --- two requests --------------------------------------------------------------------------------------------------
 
-FIRST, SECOND = Toy("first", SMALL, vocab=2), Toy("second", SMALL, vocab=2, draft_temperature=0.3)
+FIRST = Toy("first", SMALL, vocab=2)
+SECOND = Toy("second", SMALL, vocab=2, draft_temperature=0.3)
 
 
 def shared_budget(chains: Sequence[Sequence[Fraction]]) -> list[int]:

@@ -45,7 +45,8 @@ def expected_accepted(toy: Toy, depth: int, *, block: bool) -> Fraction:
         for case, share in proposals(toy, (), length):
             kept = Fraction(1)
             for index, token in enumerate(case.tokens):
-                p, q = toy.p(case.tokens[:index])[token], toy.q(case.tokens[:index])[token]
+                p = toy.p(case.tokens[:index])[token]
+                q = toy.q(case.tokens[:index])[token]
                 kept = oracle.block_weight(kept, p, q, toy.grid.total) if block else kept * min(Fraction(1), p / q)
             found += share * kept
     return found
@@ -144,7 +145,8 @@ class BlockParts:
 
     def __call__(self, case: Case, draws: Draws) -> Verdict:
         weights = list(self._weights(case))
-        kept, depth = self.keep(case, weights, draws), len(case.tokens)
+        kept = self.keep(case, weights, draws)
+        depth = len(case.tokens)
         position = case.anchor_position + 1 + kept
         if kept == depth:
             return Verdict(

@@ -18,7 +18,8 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 
 FEWEST = 10.0
-_TINY, _CLOSE = 1e-300, 1e-15
+_TINY = 1e-300
+_CLOSE = 1e-15
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,8 @@ def _series(shape: float, x: float) -> float:
 def _fraction(shape: float, x: float) -> float:
     """Lentz's evaluation of the continued fraction."""
     below = x + 1 - shape
-    numerator, denominator = 1 / _TINY, 1 / below
+    numerator = 1 / _TINY
+    denominator = 1 / below
     value = denominator
     for step in range(1, 10_000):
         factor = -step * (step - shape)
@@ -90,13 +92,16 @@ def merged_cells(counts: Mapping[Hashable, int], law: Mapping[Hashable, float]) 
     if impossible:
         raise ImpossibleError(f"{impossible[0]!r} was seen and has no probability")
     total = sum(counts.values())
-    cells, rare_seen, rare = [], 0.0, 0.0
+    cells = []
+    rare_seen = 0.0
+    rare = 0.0
     for cell, probability in law.items():
         expected = probability * total
         if expected >= FEWEST:
             cells.append((float(counts.get(cell, 0)), expected))
         else:
-            rare_seen, rare = rare_seen + counts.get(cell, 0), rare + expected
+            rare_seen = rare_seen + counts.get(cell, 0)
+            rare = rare + expected
     if rare >= FEWEST:
         cells.append((rare_seen, rare))
     elif rare and cells:

@@ -28,7 +28,8 @@ from dspark.sampling.processors import SamplingPolicy, process
 from dspark.sampling.tickets import target_tickets
 from dspark.sampling.verify import Draws, Verdict, verify_ratio
 
-HALF, QUARTER = Fraction(1, 2), Fraction(1, 4)
+HALF = Fraction(1, 2)
+QUARTER = Fraction(1, 4)
 
 
 @dataclass(frozen=True)
@@ -195,7 +196,8 @@ def _one_row_late(case: Case, states: BlockStates, index: int) -> Int64s:
 
 
 def _prompt_forgotten(case: Case, states: BlockStates, index: int) -> Int64s:
-    toy, text = _toy_of(case), case.prefix + case.tokens[:index]
+    toy = _toy_of(case)
+    text = case.prefix + case.tokens[:index]
     return production_row(toy, text, committed_state(replace(toy, prompt=()), text))
 
 

@@ -32,7 +32,9 @@ from dspark.sampling.tickets import STANDARD, TOTAL, Grid, residual
 from dspark.sampling.verify import Verdict
 
 TicketsAt = Callable[[int], Int64s]
-RATIO, BLOCK, MATCH = "ratio", "block", "match"
+RATIO = "ratio"
+BLOCK = "block"
+MATCH = "match"
 
 
 @dataclass(frozen=True)
@@ -82,7 +84,9 @@ class Observer:
 
     def clear(self) -> None:
         """Forget the records."""
-        self.judged, self.committed, self.corrected = [], [], []
+        self.judged = []
+        self.committed = []
+        self.corrected = []
 
     def verify_ratio(
         self,
@@ -190,14 +194,16 @@ def _served_case(tickets_at: TicketsAt, rows: Sequence[Row], tokens: Sequence[in
 
 def _judged(place: int, tickets: Int64s, row: Row, token: int, accepted: bool) -> Judged:
     chance = int(np.minimum(tickets[row.ids], row.counts * STANDARD.scale).sum()) / TOTAL
-    p, q = tickets[row.ids] / TOTAL, row.counts / STANDARD.mass
+    p = tickets[row.ids] / TOTAL
+    q = row.counts / STANDARD.mass
     mean = float(p @ q)
     return Judged(place, chance, accepted, row.count(token) / STANDARD.mass, mean, float(p @ (q * q)) - mean**2)
 
 
 # --- tests over records ----------------------------------------------------------------------------------------------
 
-_CELLS, _SIDE = 16, 8
+_CELLS = 16
+_SIDE = 8
 
 
 def acceptance_test(judged: Sequence[Judged]) -> Outcome:

@@ -156,7 +156,8 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
 def settle(proof: Proof, evidence: Evidence, declared: Sequence[tuple[str, str]], seconds: tuple[float, float]) -> None:
     """Judge all tests together and add both tiers. seconds: of Tier 2 and of Tier 3."""
     proof.tests = judge(in_declared_order(evidence.trials, declared))
-    proof.facts, proof.rates = evidence.facts, evidence.rates
+    proof.facts = evidence.facts
+    proof.rates = evidence.rates
     for tier, took in zip(("2", "3"), seconds, strict=True):
         tests = [test for test in proof.tests if test.trial.tier == tier]
         facts = [fact for fact in proof.facts if fact.tier == tier]

@@ -13,7 +13,8 @@ from typing import Any
 from dspark.lab.proof.verdicts import ALPHA, Proof
 from dspark.reports import plots, tables
 
-MARKDOWN, PAGE = "losslessness.md", "losslessness.html"
+MARKDOWN = "losslessness.md"
+PAGE = "losslessness.html"
 Rows = list[tuple[str, ...]]
 Table = tuple[str, tuple[str, ...], Rows]
 
@@ -21,7 +22,8 @@ Table = tuple[str, tuple[str, ...], Rows]
 def write(proof: Proof, directory: Path) -> list[Path]:
     """Write both files, and return their paths."""
     directory.mkdir(parents=True, exist_ok=True)
-    markdown, page = directory / MARKDOWN, directory / PAGE
+    markdown = directory / MARKDOWN
+    page = directory / PAGE
     markdown.write_text(as_markdown(proof), "utf-8")
     page.write_text(as_page(proof), "utf-8")
     return [markdown, page]
@@ -88,7 +90,8 @@ def _tables(proof: Proof) -> list[Table]:
 def _test_rows(proof: Proof) -> Rows:
     rows: Rows = []
     for test in proof.tests:
-        trial, outcome = test.trial, test.trial.outcome
+        trial = test.trial
+        outcome = test.trial.outcome
         statistic = f"{outcome.kind} = {outcome.statistic:.2f}" if outcome else trial.error
         df = str(outcome.df) if outcome and outcome.df else ""
         result = "passed" if test.passed else "FAILED"

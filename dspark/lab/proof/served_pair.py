@@ -37,7 +37,9 @@ if TYPE_CHECKING:
 
 PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
 """Longer than a block of the prefix cache, so that requests begin with a hit."""
-SLOTS, CONTEXT, CLIENTS = 8, 384, 8
+SLOTS = 8
+CONTEXT = 384
+CLIENTS = 8
 WAIT_S = 90.0
 _LOCAL = "127.0.0.1"
 
@@ -215,7 +217,8 @@ class Served:
 
     def configuration(self) -> str:
         """What runs, in words."""
-        settings, facts = self.spark.engine.settings, self.spark.facts
+        settings = self.spark.engine.settings
+        facts = self.spark.facts
         return (
             f"{self.pair.method} drafts with copies beside them, "
             f"{facts['dtype']} weights ({facts['kernels']} kernels), "

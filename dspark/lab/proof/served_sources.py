@@ -98,7 +98,8 @@ class Run:
         """
         with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
             self.series(replace(served, clients=2), REMEMBERING)
-        learned, name = worker.count("remembered_answers"), f"{REMEMBERING.name}: the worker has learned"
+        learned = worker.count("remembered_answers")
+        name = f"{REMEMBERING.name}: the worker has learned"
         self.evidence.fact(TIER, name, learned >= self.sizes.long, f"{learned:.0f} answers")
 
     def without_a_worker(self, pair: Pair) -> None:
@@ -123,7 +124,9 @@ class Run:
 
     def series(self, served: Served, series: Series) -> None:
         """Short texts under the block rule, which is the served one; long ones under both rules."""
-        sizes, evidence, name = self.sizes, self.evidence, series.name
+        sizes = self.sizes
+        evidence = self.evidence
+        name = series.name
         self.log(f"tier 2: {sizes.short} requests and {sizes.long} texts, {name}")
         seeds = tier2.request_seeds(self.seed, 10 + SERIES.index(series), sizes.short + sizes.long)
         sampling, prompt, fields = _requests(served, series)
@@ -158,7 +161,8 @@ def _requests(served: Served, series: Series) -> tuple[Sampling, list[int], dict
     """How a series samples, its prompt, and the fields of its requests. Only a chat takes a prediction."""
     if not series.copied:
         return tier2.PLAIN, list(PROMPT), tier2.PLAIN.body()
-    tokenizer, fields = byte_tokenizer(0), _FEW.body()
+    tokenizer = byte_tokenizer(0)
+    fields = _FEW.body()
     if not series.predicted:
         prompt = tokenizer.encode(_QUESTION).ids
         return _FEW, prompt, {**fields, "prompt": prompt}

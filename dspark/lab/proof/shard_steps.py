@@ -82,7 +82,8 @@ class ShardParts:
         self, group: Group, shards: Shards, part_at: Callable[[int], Int64s], case: Case, draws: Draws
     ) -> Verdict:
         for index, (row, token) in enumerate(zip(case.rows, case.tokens, strict=True)):
-            position, tickets = case.anchor_position + 1 + index, part_at(index)
+            position = case.anchor_position + 1 + index
+            tickets = part_at(index)
             ticket = ticket_of(group, shards, tickets, token)
             if not accepts(draws.draw64(Domain.ACCEPTANCE, position), row.count(token), ticket, case.grid):
                 held = shards.of(group.rank)

@@ -49,7 +49,8 @@ TakesCopy = Callable[[int, Prefix, Prefix], bool]
 """Whether the copy is verified, from its planned depth, its tokens and the worker's drafts. Only the depth counts."""
 _Rows = tuple[tuple[tuple[int, Fraction], ...], ...]
 
-_WIDTH, _FIRST_ROUND = 16, 100
+_WIDTH = 16
+_FIRST_ROUND = 100
 _SHORT, _LONG = 0.5, 0.4
 """Values of `stop_below`. A chain is settled at two drafts after a row of two tokens, and leaves a filler; or at three,
 where a second such row would have ended it."""
@@ -67,7 +68,8 @@ class _TableModel:
     """
 
     def __init__(self, experts: bool) -> None:
-        self._experts, self.time = experts, 0
+        self._experts = experts
+        self.time = 0
 
     def new_cache(self, slots: int, length: int) -> list[list[int]]:
         return [[] for _ in range(slots)]
@@ -102,7 +104,8 @@ def _explored(run: Callable[[Script], Found], given: Script) -> Iterator[tuple[S
     scripts = [dict(given)]
     while scripts:
         script = scripts.pop()
-        known, found = len(script), run(script)
+        known = len(script)
+        found = run(script)
         asked = list(script.items())
         scripts += [dict([*asked[:new], (asked[new][0], MASS // 2)]) for new in range(known, len(asked))]
         yield script, found, Fraction(1, 2 ** (len(script) - len(given)))
@@ -117,7 +120,8 @@ class _Worker:
         self.drafter = ModelDrafter(contexts, _WIDTH, _WIDTH, stop_below, even_passes=not experts)
         self.sampler = ChainSampler(self.drafter, _WIDTH)
         self.drafter.open(0, None)
-        self._script, self._depth = script, depth
+        self._script = script
+        self._depth = depth
 
     def step(self, prefix: Prefix, round_: int) -> Draft:
         *context, anchor = 0, *prefix
@@ -227,7 +231,8 @@ def stops_at_its_own_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
 def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
     """The chain ends by the confidences behind its draws, as in the other lanes. Without deadlines that is exact."""
     sampler.drafter.begin([draft.chain])
-    draft.chain.settled, draft.most = True, inf
+    draft.chain.settled = True
+    draft.most = inf
     while draft.grows:
         sampler.extend([draft])
         if draft.survival < sampler.drafter.stop_below:
@@ -306,7 +311,8 @@ def branch_by_its_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
 
 # --- copies ----------------------------------------------------------------------------------------------------------
 
-_PROMPT, _PREDICTED = (0, 1, 2, 0, 0, 1, 1, 0, 1, 2), (1, 2, 2, 0, 1)
+_PROMPT = (0, 1, 2, 0, 0, 1, 1, 0, 1, 2)
+_PREDICTED = (1, 2, 2, 0, 1)
 
 
 def copies_law(toy: Toy, takes_copy: TakesCopy, step: Step, *, predicted: bool, beside: bool) -> SequenceLaw:

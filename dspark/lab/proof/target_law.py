@@ -33,7 +33,8 @@ class Sampling:
 
     def body(self) -> dict[str, object]:
         """Fields of POST /v1/completions."""
-        policy, edits = self.policy, self.edits
+        policy = self.policy
+        edits = self.edits
         return {
             "temperature": policy.temperature,
             "top_k": policy.top_k,
@@ -53,7 +54,8 @@ def checked_dtype() -> str:
 
 def target_law(target: Path, prompt: Sequence[int], sampling: Sampling, length: int) -> TokenLaw:
     """Joint law of the first ``length`` tokens behind a prompt, in ``checked_dtype``."""
-    dtype, positions = checked_dtype(), len(prompt) + length + 1
+    dtype = checked_dtype()
+    positions = len(prompt) + length + 1
     model, _ = load_for_serving(open_target(str(target)), device="cpu", dtype=dtype, max_positions=positions, threads=1)
     cache = model.new_cache(1, positions)
     first = first_state(sampling.edits, prompt, model.description.vocab_size)

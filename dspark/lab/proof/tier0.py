@@ -157,7 +157,8 @@ def _acceptance(subject: Subject) -> str | None:
     """An exact but slow lane would keep every law and fail this."""
     pairs = []
     for toy in (PLAIN, TOP_K):
-        p, q = toy.p(()), toy.q(())
+        p = toy.p(())
+        q = toy.q(())
         wanted = sum(map(min, p, q)), sum((a * b for a, b in zip(p, q, strict=True)), Fraction(0))
         for lane, rate in zip(("ratio", "match"), wanted, strict=True):
             pairs.append((f"{lane}, {toy.name}", _accepted(toy, getattr(subject, lane)), rate))
@@ -402,13 +403,18 @@ def _seed_regressions(_: Subject) -> str | None:
     """The wrong rules give the wrong numbers of the documents, to the fraction; the right ones the right numbers."""
     pairs: list[tuple[str, object, object]] = []
     for v in (2, 3, 4):
-        toy, keep_zero = uniform_toy(v), (lambda chain: int(chain[1]))
+        toy = uniform_toy(v)
+
+        def keep_zero(chain):
+            return int(chain[1])
+
         biased = _first(admitted_law(toy, 2, 1, keep_zero, only_zero_head), v)
         wanted = [Fraction(2 * v - 1, v * v)] + [Fraction(v - 1, v * v)] * (v - 1)
         pairs.append((f"admit only token 0 of {v}", biased, wanted))
         fixed = _first(admitted_law(toy, 2, 1, stopping(FixedDepth(1)), only_zero_head), v)
         pairs.append((f"fixed depth on {v}", fixed, [Fraction(1, v)] * v))
-    wrong, right = [Fraction(17, 20), Fraction(3, 20)], [Fraction(7, 10), Fraction(3, 10)]
+    wrong = [Fraction(17, 20), Fraction(3, 20)]
+    right = [Fraction(7, 10), Fraction(3, 10)]
     search = _first(admitted_law(APPENDIX_A, 2, 1, global_argmax(A_CURVE), appendix_a_head), 2)
     pairs.append(("appendix A, global search", search, wrong))
     stops = _first(admitted_law(APPENDIX_A, 2, 1, _early_stop_of_appendix_a, appendix_a_head), 2)

@@ -51,7 +51,8 @@ Pair = tuple[str, object, object]
 
 def claims(rounds: int = 150, seed: int = 0) -> list[Claim]:
     """All of Tier 1. rounds: random rounds per lane; seed: where their seeds start."""
-    seeds, rows = range(seed, seed + rounds), len(_LOGITS) * len(_POLICIES)
+    seeds = range(seed, seed + rounds)
+    rows = len(_LOGITS) * len(_POLICIES)
     ends = "coins at the edge of acceptance, corrections at the edges of the residual"
     return [
         FactClaim("rounds of the ratio lane", parts("ratio"), lambda s: first_difference(_ratio(s, seeds)), rounds),
@@ -100,7 +101,8 @@ def _random_toy(seed: int, temperature: float | None = None) -> RandomToy:
     rng = np.random.default_rng(seed)
     warm = float(rng.choice([0.0, 0.5, 1.0, 2.0])) if temperature is None else temperature
     policy = SamplingPolicy(warm, int(rng.choice([0, 3])), 0.9)
-    vocab, draft_temperature = _VOCABS[seed % 4], float(rng.choice([0.0, 0.7, 1.5]))
+    vocab = _VOCABS[seed % 4]
+    draft_temperature = float(rng.choice([0.0, 0.7, 1.5]))
     return RandomToy("random", STANDARD, vocab, 8, policy, draft_temperature, seed)
 
 
@@ -143,7 +145,8 @@ def _block(subject: Subject, seeds: range) -> Iterator[Pair]:
     for seed in seeds:
         keys = Keys(seed, 1, seed % 9)
         case = _case(_random_toy(seed), keys, seed % 7)
-        first, rows = case.anchor_position + 1, [_as_dict(row) for row in case.rows]
+        first = case.anchor_position + 1
+        rows = [_as_dict(row) for row in case.rows]
         wanted = oracle.verify_block(
             _target_lists(case),
             rows,
@@ -249,7 +252,8 @@ def _edge(subject: Subject, case: Case, name: str, coins: dict[str, int]) -> Ite
 def _random_edges(seeds: range) -> Iterator[Pair]:
     for seed in seeds:
         rng = np.random.default_rng([seed, 7])
-        count, ticket = int(rng.integers(1, MASS)), int(rng.integers(0, TOTAL))
+        count = int(rng.integers(1, MASS))
+        ticket = int(rng.integers(0, TOTAL))
         turn = min(-(-ticket * COIN // (count * _SCALE)), COIN - 1)
         for coin in (max(turn - 1, 0), turn):
             wanted = oracle.accepts(Fraction(coin, COIN), Fraction(count, MASS), Fraction(ticket, TOTAL))
@@ -329,7 +333,9 @@ def _wanted(logits: Float32s, values: list[Fraction], temperature: float, suppor
 
 def _sparse_trip(name: str, row: Row, support: int, vocab: int) -> Iterator[Pair]:
     token = np.array([draw(row, MASS // 2)], np.int32)
-    ids, q, entries = np.zeros((1, support), np.int32), np.zeros((1, support), np.float32), np.zeros(1, np.int32)
+    ids = np.zeros((1, support), np.int32)
+    q = np.zeros((1, support), np.float32)
+    entries = np.zeros(1, np.int32)
     pack_rows([row], support, ids, q, entries)
     (read,) = validate_reply(token, entries, ids, q, vocab, 1, support)
     yield f"{name}, support {support}, over the wire", _as_dict(read), _as_dict(row)
@@ -387,7 +393,11 @@ def _sharded_rounds(seeds: range) -> Iterator[Pair]:
 
             def rank(group: Group, shards: Shards = shards, case: Case = case, keys: Keys = keys) -> object:
                 held = slice(shards.bounds[group.rank], shards.bounds[group.rank + 1])
-                part_at, anchor = lambda i: case.tickets_at(i)[held], case.anchor_position
+
+                def part_at(i):
+                    return case.tickets_at(i)[held]
+
+                anchor = case.anchor_position
                 verdict = sharded_verify(group, shards, part_at, case.rows, case.tokens, anchor, keys)
                 return verdict.accepted, verdict.token, verdict.kind.value
 
@@ -400,7 +410,8 @@ def _sharded_rounds(seeds: range) -> Iterator[Pair]:
 def _audits(seeds: range) -> Iterator[Pair]:
     """A sound draw passes; the draw of another round's key fails where it is another token."""
     for seed in seeds:
-        keys, other = Keys(seed, 0, 1), Keys(seed, 0, 2)
+        keys = Keys(seed, 0, 1)
+        other = Keys(seed, 0, 2)
         row = _random_toy(seed).draft((seed % 2,))
         token, wrong = (draw(row, k.draw24(Domain.PROPOSAL, 50)) for k in (keys, other))
         yield f"seed {seed}, sound", audit_draw(row, token, 50, keys).passed, True

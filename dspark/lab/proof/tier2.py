@@ -203,7 +203,9 @@ def _long(served: Served, sizes: Sizes, seed: int, evidence: Evidence) -> None:
     """Every position of long texts, each against its own target row."""
     served.observer.clear()
     served.many(request_seeds(seed, 3, sizes.long), max_tokens=sizes.length, temperature=1.0)
-    committed, judged, corrected = served.observer.committed, served.observer.judged, served.observer.corrected
+    committed = served.observer.committed
+    judged = served.observer.judged
+    corrected = served.observer.corrected
     evidence.test(TIER, _TESTS[12], len(judged), lambda: likeness_test(judged))
     evidence.test(TIER, _TESTS[13 + _DEPTH], len(corrected), lambda: correction_test(corrected))
     for name, test in zip(_TESTS[9:12], (place_test, neighbour_test, best_token_test), strict=True):

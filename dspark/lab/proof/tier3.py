@@ -21,7 +21,8 @@ from dspark.lab.proof.trials import Evidence
 
 TIER = "3"
 DEADLINE_MS = 250
-_RUNNING_S, _STOPPED_S = 0.6, 0.4
+_RUNNING_S = 0.6
+_STOPPED_S = 0.4
 _MOST_SERIES = 50
 _LATE = "deadlines missed: "
 _KILLED = "worker killed and restarted: "
@@ -84,7 +85,8 @@ def _late(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evid
 
 
 def _tests(served: Served, fault: str, short: Sequence[Tokens], law: TokenLaw, evidence: Evidence) -> None:
-    committed, judged = list(served.observer.committed), list(served.observer.judged)
+    committed = list(served.observer.committed)
+    judged = list(served.observer.judged)
     joint_tests(evidence, TIER, fault, short, law, ("chi2",))
     names = [f"{fault}places in the target rows, chi2", f"{fault}places of consecutive tokens, chi2"]
     for name, test in zip(names, (place_test, neighbour_test), strict=True):

@@ -187,7 +187,10 @@ def _last_of_run(outcome: Callable[[int], object], start: int, coin: int) -> int
     Most runs end at a simple fraction of the coin, so now and then both sides of the nearest one are tried too. A wrong
     guess costs only those two steps.
     """
-    first, low, high, halvings = outcome(start), start, coin - 1, 0
+    first = outcome(start)
+    low = start
+    high = coin - 1
+    halvings = 0
     while low < high:
         probes = [(low + high + 1) // 2]
         halvings += 1

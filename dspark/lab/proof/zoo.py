@@ -42,7 +42,8 @@ def _coin_of(domain: Domain) -> Coin:
     return lambda case, index, draws: draws.draw64(domain, case.anchor_position + 1 + index)
 
 
-_ACCEPTANCE, _CORRECTION = _coin_of(Domain.ACCEPTANCE), _coin_of(Domain.CORRECTION)
+_ACCEPTANCE = _coin_of(Domain.ACCEPTANCE)
+_CORRECTION = _coin_of(Domain.CORRECTION)
 
 
 @dataclass(frozen=True)
@@ -67,7 +68,8 @@ class Parts:
 
 def _proposal_number(case: Case, index: int, draws: Draws) -> int:
     """The number that the worker drew the token with, as a coin: uniform over the token's own tickets."""
-    row, token = case.rows[index], case.tokens[index]
+    row = case.rows[index]
+    token = case.tokens[index]
     below = int(row.counts[row.ids < token].sum())
     inside = _coin_of(Domain.PROPOSAL)(case, index, draws)
     return (below * case.grid.coin + inside * row.count(token)) // case.grid.mass
@@ -145,7 +147,8 @@ def _or_p(case: Case, index: int, masses: Int64s) -> Int64s:
 
 def _accept_or_equal(case: Case, index: int, coin: int) -> bool:
     token = case.tokens[index]
-    count, ticket = case.rows[index].count(token), int(case.tickets_at(index)[token])
+    count = case.rows[index].count(token)
+    ticket = int(case.tickets_at(index)[token])
     return coin * count * case.grid.scale <= ticket * case.grid.coin
 
 
@@ -157,7 +160,8 @@ def _accept_raw(case: Case, index: int, coin: int) -> bool:
 
 def _accept_inverted(case: Case, index: int, coin: int) -> bool:
     token = case.tokens[index]
-    p, q = int(case.tickets_at(index)[token]), case.rows[index].count(token) * case.grid.scale
+    p = int(case.tickets_at(index)[token])
+    q = case.rows[index].count(token) * case.grid.scale
     return coin * p < q * case.grid.coin
 
 

@@ -113,7 +113,8 @@ def run(
     kinds: tuple[str, ...] = (),
 ) -> Tally:
     """Run worlds until `rounds` rounds are complete or `stopped()`; `show` is told after each, with the seconds."""
-    tally, started = Tally(given_kinds=bool(kinds)), time.monotonic()
+    tally = Tally(given_kinds=bool(kinds))
+    started = time.monotonic()
     while tally.rounds < rounds and not stopped():
         wanted = min(world_rounds(seed, tally.worlds), max(1, rounds - tally.rounds))
         tally.add(World(seed, tally.worlds, wanted, None, lines, kinds).run(), wanted)

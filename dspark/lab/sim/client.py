@@ -55,8 +55,13 @@ class SimClient:
         self.inbox: deque[tuple[bytes, Fault | None]] = deque()
         self.connection: VerifierConnection | None = None
         self.staging_of: VerifierConnection | None = None
-        self._send, self._after, self._wake = send, after, wake
-        self._refusals, self._ledger, self._rng, self._slow = refusals, ledger, rng, slow
+        self._send = send
+        self._after = after
+        self._wake = wake
+        self._refusals = refusals
+        self._ledger = ledger
+        self._rng = rng
+        self._slow = slow
         self._probe: tuple[Fault, int] | None = None
         self._behind: deque[tuple[bytes, Fault | None]] = deque()
         self._writing: Write | None = None
@@ -85,7 +90,8 @@ class SimClient:
         """Whether the damaged frame that was handed over last has been refused."""
         if self._probe is None:
             return
-        (fault, before), self._probe = self._probe, None
+        fault, before = self._probe
+        self._probe = None
         fault.verified = self._refusals() > before
         if not fault.verified:
             self._ledger.accepted_damage(fault)
@@ -131,7 +137,8 @@ class SimClient:
         return None
 
     def _second_half(self) -> None:
-        write, self._writing = self._writing, None
+        write = self._writing
+        self._writing = None
         assert write is not None
         write.block[:] = write.rest
         self.direct_writes += 1

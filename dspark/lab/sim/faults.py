@@ -87,8 +87,10 @@ def program(rng: Random, rounds: int, every: int, kinds: Sequence[str], groups: 
 
 def _fault(rng: Random, index: int, at: int, kinds: Sequence[str], groups: int, workers: int) -> Fault:
     kind = rng.choices(kinds, [_WEIGHTS.get(kind, 1) for kind in kinds])[0]
-    group, worker = rng.randrange(groups), rng.randrange(workers)
-    message, amount = _message(rng, kind), _amount(rng, kind)
+    group = rng.randrange(groups)
+    worker = rng.randrange(workers)
+    message = _message(rng, kind)
+    amount = _amount(rng, kind)
     return Fault(index, kind, at, group, worker, message, amount)
 
 

@@ -39,7 +39,9 @@ def forged(frame: bytes, rng: Random) -> tuple[bytes, bool]:
     names another round than the one that is awaited, by whatever field, is none.
     """
     decoded = decode_frame(frame)
-    message, key, bodies = decoded.message, decoded.prefix.key, list(decoded.bodies)
+    message = decoded.message
+    key = decoded.prefix.key
+    bodies = list(decoded.bodies)
     choice = rng.randrange(3)
     certain = isinstance(message, Row | Completion)
     try:
@@ -47,7 +49,8 @@ def forged(frame: bytes, rng: Random) -> tuple[bytes, bool]:
             name = _KEY_FIELDS[rng.randrange(3)]
             key = replace(key, **{name: max(0, getattr(key, name) + _nudge(rng))})
         elif choice == 1 and bodies:
-            message, certain = _with_other_body(message, bodies, rng), False
+            message = _with_other_body(message, bodies, rng)
+            certain = False
         else:
             message = _with_other_field(message, rng)
         return bytes(encode_frame(message, key, bodies)), certain

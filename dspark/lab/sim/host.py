@@ -80,7 +80,10 @@ class Host(Process):
         self.excused_ns: dict[int, int] = {}
         self.open_at_healing: frozenset[str] = frozenset()
         self.looks: list[Callable[[], None]] = []
-        self._rng, self._options, self._ledger, self._trace = rng, options, ledger, trace
+        self._rng = rng
+        self._options = options
+        self._ledger = ledger
+        self._trace = trace
         self._asked_ns: dict[object, int] = {}  # of the rounds under way
         self._drawn: dict[int, int] = {}  # by slot, the drafts of this turn's replies
         self._last_session = (index + 1) * SESSIONS_PER_HOST  # one ledger for all groups
@@ -136,7 +139,8 @@ class Host(Process):
             return (options.forward_us[0] + rows * options.row_us) / 1e6
 
         target = self.ranks.form() if self.ranks else self.target
-        drafter, copies = toy_drafter(options), CopySettings(own_text=options.copies_own_text)
+        drafter = toy_drafter(options)
+        copies = CopySettings(own_text=options.copies_own_text)
         if options.rollback is not None:
             complain = partial(self._ledger.violate, "wrong_context")
             target = StrictStates(target, STATE_BYTES, options.rollback, complain)
@@ -163,7 +167,8 @@ class Host(Process):
             self._last_session = engine.contexts.client.last_session
 
     def _turn(self, engine: Engine) -> None:
-        traffic, options = self.traffic, self._options
+        traffic = self.traffic
+        options = self._options
         self.system.wait(lambda: traffic.open or not traffic.closing)
         stage = self._step(engine, Stage.ADMIT, traffic.events()).stage
         traffic.admitted(engine.scheduler.sequences())
@@ -215,7 +220,8 @@ class Host(Process):
             if not sequence.decoding and sequence.request.request_id in self.open_at_healing:
                 self.excused_ns[sequence.slot] = self._world_clock.now_ns
             # The link would refuse such a STEP and start over, which costs drafts and shows in no token.
-            lease, contexts = sequence.lease, engine.contexts
+            lease = sequence.lease
+            contexts = engine.contexts
             if lease is None or contexts is None or self._options.source is not Source.TAPS:
                 continue
             if contexts.client.given(lease) != sequence.computed:
@@ -229,7 +235,9 @@ class Host(Process):
 
     def _read(self, engine: Engine) -> dict[int, int]:
         """Let the engine read the replies, and overwrite their memory. Returns the generations of their keys."""
-        generations, blocks, self._drawn = {}, [], {}
+        generations = {}
+        blocks = []
+        self._drawn = {}
         for round_ in engine.turn.due:
             for slot, reply in round_.replies.ready.items() if round_.replies else ():
                 request = round_.asked[slot]
@@ -248,7 +256,9 @@ class Host(Process):
     def _commit(self, engine: Engine, generations: dict[int, int]) -> None:
         consumed = self.traffic.consumed = {}
         for outcome in engine.turn.outcomes:
-            sequence, proposal, slot = outcome.sequence, outcome.proposal, outcome.sequence.slot
+            sequence = outcome.sequence
+            proposal = outcome.proposal
+            slot = outcome.sequence.slot
             if sequence.lease is None or (proposal is not None and not proposal.copied):
                 self.progress_ns[slot] = self._world_clock.now_ns
             elif proposal is not None:

@@ -36,8 +36,11 @@ class Nemesis:
         self.up: list[list[Channel]] = []
         self.down: list[list[Channel]] = []
         self.over = False
-        self._clock, self._trace, self._program = clock, trace, program
-        self._sparks, self._workers = sparks, workers
+        self._clock = clock
+        self._trace = trace
+        self._program = program
+        self._sparks = sparks
+        self._workers = workers
         self._ranks = [spark.ranks for spark in sparks if spark.ranks]
         self._next = 0
 
@@ -125,7 +128,8 @@ class Nemesis:
         self._until(fault, mend)
 
     def _partition(self, fault: Fault) -> None:
-        up, down = self.up[fault.group][fault.worker], self.down[fault.group][fault.worker]
+        up = self.up[fault.group][fault.worker]
+        down = self.down[fault.group][fault.worker]
         self._cut(fault, {"partition": [up, down], "partition_up": [up], "partition_down": [down]}[fault.kind])
 
     def _clog(self, fault: Fault) -> None:

@@ -46,9 +46,12 @@ class Channel:
         self.exposed: Callable[[Frame], bool] = lambda _frame: True
         self.cut: Fault | None = None
         self.clog: Fault | None = None
-        self._clock, self._rng = clock, rng
-        self._lowest_ns, self._spread_ns = 1000 * delay_us[0], 1000 * (delay_us[1] - delay_us[0])
-        self._sink, self._taint = sink, taint
+        self._clock = clock
+        self._rng = rng
+        self._lowest_ns = 1000 * delay_us[0]
+        self._spread_ns = 1000 * (delay_us[1] - delay_us[0])
+        self._sink = sink
+        self._taint = taint
         self._last_ns = 0
         self._connection = 0
         self._arriving = 0
@@ -92,7 +95,8 @@ class Channel:
         """
         self._connection += 1
         if self._behind is not None:
-            (_, fault, _), self._behind = self._behind, None
+            _, fault, _ = self._behind
+            self._behind = None
             fault.verified = True
             self.counts["lost"] += 1
 
@@ -105,7 +109,8 @@ class Channel:
     def release(self) -> None:
         """The clog is gone: what was held arrives."""
         self.clog = None
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for frames, connection in held:
             self._on_way += len(frames)
             self._arrive(frames, connection)
@@ -151,7 +156,8 @@ class Channel:
     def _let_go(self) -> None:
         """A frame that was held back to be overtaken arrives after all, while its connection lives."""
         if self._behind is not None:
-            (frame, fault, connection), self._behind = self._behind, None
+            frame, fault, connection = self._behind
+            self._behind = None
             fault.verified = fault.injected
             self._deliver_late(frame, connection)
 

@@ -16,9 +16,15 @@ from dspark.lab.sim.options import Source
 from dspark.lab.sim.toy_models import ToyModels
 from dspark_proto import Lane
 
-N, M, COIN = 1 << 60, 1 << 24, 1 << 64
+N = 1 << 60
+M = 1 << 24
+COIN = 1 << 64
 K = N // M
-PROPOSAL, ACCEPTANCE, CORRECTION, BONUS, TARGET_ONLY = 1, 2, 3, 4, 5
+PROPOSAL = 1
+ACCEPTANCE = 2
+CORRECTION = 3
+BONUS = 4
+TARGET_ONLY = 5
 
 Counts = tuple[tuple[int, ...], tuple[int, ...]]
 """Ids and counts of a draft row."""
@@ -26,11 +32,17 @@ Counts = tuple[tuple[int, ...], tuple[int, ...]]
 
 def philox(c0: int, c1: int, c2: int, c3: int, seed: int) -> int:
     """Philox4x32-10: the first two output words as one 64-bit number, the first word high."""
-    k0, k1 = seed & 0xFFFFFFFF, seed >> 32 & 0xFFFFFFFF
+    k0 = seed & 0xFFFFFFFF
+    k1 = seed >> 32 & 0xFFFFFFFF
     for _ in range(10):
-        left, right = 0xD2511F53 * c0, 0xCD9E8D57 * c2
-        c0, c1, c2, c3 = right >> 32 ^ c1 ^ k0, right & 0xFFFFFFFF, left >> 32 ^ c3 ^ k1, left & 0xFFFFFFFF
-        k0, k1 = k0 + 0x9E3779B9 & 0xFFFFFFFF, k1 + 0xBB67AE85 & 0xFFFFFFFF
+        left = 0xD2511F53 * c0
+        right = 0xCD9E8D57 * c2
+        c0 = right >> 32 ^ c1 ^ k0
+        c1 = right & 0xFFFFFFFF
+        c2 = left >> 32 ^ c3 ^ k1
+        c3 = left & 0xFFFFFFFF
+        k0 = k0 + 0x9E3779B9 & 0xFFFFFFFF
+        k1 = k1 + 0xBB67AE85 & 0xFFFFFFFF
     return c0 << 32 | c1
 
 
@@ -74,7 +86,10 @@ class Oracle:
 
     def __init__(self, models: ToyModels, ledger: Ledger, rule: str, source: Source) -> None:
         self.sessions: dict[int, Committed] = {}
-        self._models, self._ledger, self._rule, self._source = models, ledger, rule, source
+        self._models = models
+        self._ledger = ledger
+        self._rule = rule
+        self._source = source
 
     def opened(
         self, session: int, seed: int, lane: Lane, prompt: Sequence[int], salt: int, prediction: Sequence[int]
@@ -126,7 +141,8 @@ class Oracle:
         """A copy stands in the request's prediction, or earlier in its text behind the last token, where it may run on
         into itself. Returns its source, None where it could be of both.
         """
-        copy, text = bytes(consumed.tokens), bytes(one.tokens)
+        copy = bytes(consumed.tokens)
+        text = bytes(one.tokens)
         predicted = copy in bytes(one.prediction)
         own = (text + copy).find(text[-1:] + copy) < len(text) - 1
         if not (predicted or own):
@@ -171,7 +187,10 @@ class Oracle:
 
     def _ideal(self, one: Committed, round_: int, generation: int, depth: int) -> tuple[list[int], list[Counts]]:
         """What an honest worker with the right context drafts under this key, without its fillers."""
-        previous, survival, tokens, rows = one.tokens[-1], 1.0, [], []
+        previous = one.tokens[-1]
+        survival = 1.0
+        tokens = []
+        rows = []
         for position in range(len(one.tokens), len(one.tokens) + depth):
             if not self._models.goes_on(one.context, survival):
                 break
@@ -220,7 +239,8 @@ class Oracle:
         drafts = consumed.tokens
         for index, (draft, row) in enumerate(zip(drafts, consumed.rows, strict=True)):
             position = len(one.tokens) + index
-            target, count = self._target(one, drafts[:index]), dict(zip(*row, strict=True))
+            target = self._target(one, drafts[:index])
+            count = dict(zip(*row, strict=True))
             if self._number(one, ACCEPTANCE, position, round_) * count[draft] * K >= target[draft] << 64:
                 left = [max(mass - K * count.get(token, 0), 0) for token, mass in enumerate(target)]
                 return [*drafts[:index], self._pick(left, one, CORRECTION, position, round_)]
@@ -228,7 +248,8 @@ class Oracle:
 
     def _block(self, one: Committed, round_: int, consumed: Consumed) -> list[int]:
         """The longest prefix that its weight keeps; see `dspark.lab.oracle.verify_block` for the same in fractions."""
-        drafts, start = consumed.tokens, len(one.tokens)
+        drafts = consumed.tokens
+        start = len(one.tokens)
         targets = [self._target(one, drafts[:index]) for index in range(len(drafts) + 1)]
         counts = [dict(zip(*row, strict=True)) for row in consumed.rows]
         weights = [N]

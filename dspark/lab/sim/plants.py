@@ -162,7 +162,9 @@ def _repeated_step() -> list[Change]:
     def redraw(self: drafter_rounds.Rounds, item: StepItem, *more: Any) -> Any:
         slot = self._table.get(item.slot)
         if slot.item is not None and item.round == slot.round and slot.state is not SlotState.DORMANT:
-            slot.state, slot.round, slot.context_end = SlotState.READY, item.round - 1, item.tap_first
+            slot.state = SlotState.READY
+            slot.round = item.round - 1
+            slot.context_end = item.tap_first
             slot.known_tokens = ()  # else the digest check, which has moved on, would refuse the STEP
         return take(self, item, *more)
 
@@ -189,7 +191,8 @@ def _no_round_in_key() -> list[Change]:
 
 def _early_reuse() -> list[Change]:
     def drop(self: Leases, slot: Any) -> None:
-        lease, slot.lease = slot.lease, None
+        lease = slot.lease
+        slot.lease = None
         if lease is not None and lease.state is LeaseState.LEASED:
             lease.abandon()
 
@@ -311,7 +314,8 @@ def _hasty_choice() -> list[Change]:
         for seat in self._seats.values():
             if seat.worker is not None and self._reason_to_go(seat, seat.worker, now) == "chosen":
                 seat.worker.link.release(seat.lease)
-                seat.worker, seat.cause = None, "chosen"
+                seat.worker = None
+                seat.cause = "chosen"
         vacate(self, now)
 
     return [(DraftPool, "_vacate_seats", at_once)]
@@ -343,7 +347,8 @@ def _unsure_copy() -> list[Change]:
 
 
 def _foreign_prediction() -> list[Change]:
-    make, first = Prediction.__init__, []
+    make = Prediction.__init__
+    first = []
 
     def shared(self: Prediction, predicted: Any, text: list[int], prompt_length: int) -> None:
         first.append(predicted)
@@ -450,7 +455,8 @@ def _uncopied_rows() -> list[Change]:
 
 
 def _any_step() -> list[Change]:
-    write, read = Connection._write, Connection._read_header
+    write = Connection._write
+    read = Connection._read_header
     return [
         (Connection, "_write", lambda self, kind, _step, body: write(self, kind, 0, body)),
         (Connection, "_read_header", lambda self, kind, _step: read(self, kind, 0)),

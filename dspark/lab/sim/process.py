@@ -48,12 +48,15 @@ class Process:
 
     def pause(self, on_held: Callable[[], None]) -> None:
         """Stop; `on_held` is told of everything that has to wait."""
-        self._paused, self.on_held = True, on_held
+        self._paused = True
+        self.on_held = on_held
 
     def resume(self) -> None:
         """Go on with what has waited."""
-        self._paused, self.on_held = False, None
-        held, self._held = self._held, []
+        self._paused = False
+        self.on_held = None
+        held = self._held
+        self._held = []
         for number, act in enumerate(held):
             if self._paused:
                 self._held += held[number:]
@@ -64,4 +67,6 @@ class Process:
         """The process is gone, with all that it knew."""
         self.alive = False
         self.incarnation += 1
-        self._paused, self.on_held, self._held = False, None, []
+        self._paused = False
+        self.on_held = None
+        self._held = []

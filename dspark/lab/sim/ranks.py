@@ -28,7 +28,8 @@ from dspark.parallel.group import RankGroup
 from dspark.parallel.rendezvous import Meeting
 from dspark_spark.ranks import group_target
 
-LOAD_DEADLINE_S, EXIT_S = 5.0, 30.0
+LOAD_DEADLINE_S = 5.0
+EXIT_S = 30.0
 SLACK_MS = 250
 """A heartbeat's interval and its way: a group may end this much before a hindrance has lasted for its deadline."""
 
@@ -62,7 +63,11 @@ class Ranks:
         self.plans.exposed = lambda packet: packet.data.startswith(MESSAGE)
         self.slow: Fault | None = None
         self._systems = system, SimSystem(self.follower)
-        self._clock, self._options, self._target, self._ledger, self._trace = clock, options, target, ledger, trace
+        self._clock = clock
+        self._options = options
+        self._target = target
+        self._ledger = ledger
+        self._trace = trace
         self._sockets: list[SimSocket] = []  # of rank 1
         self._leader: RankGroup | None = None
         self._following = self._ended = False
@@ -71,13 +76,17 @@ class Ranks:
 
     def form(self) -> Target:
         """In rank 0's thread: start rank 1, meet it, and load. Raises GroupBrokenError."""
-        work, beats = self._connect(*self.channels[:2]), self._connect(*self.channels[2:])
+        work = self._connect(*self.channels[:2])
+        beats = self._connect(*self.channels[2:])
         self._sockets, self._killed, self._hurt_before = [work[1], beats[1]], None, self.plans.hurt.total()
-        self.follower.alive, self._following, self._ended = True, True, False
+        self.follower.alive = True
+        self._following = True
+        self._ended = False
         self._systems[1].spawn(lambda: self._follow(self._group(1, work[1], beats[1])), "rank 1")
         group = self._leader = self._group(0, work[0], beats[0])
         group.connect("tcp", "cpu")
-        config, sampler = self._target.config, self._options.sampler
+        config = self._target.config
+        sampler = self._options.sampler
         return group_target.lead(group, config, sampler, self._load, self._options.context_max)
 
     def disband(self) -> None:
@@ -110,7 +119,8 @@ class Ranks:
         return self._clock.now_ns < self._hindered_until_ns + (2 * self._options.rank_deadline_ms + SLACK_MS) * MS
 
     def _connect(self, down: Channel, up: Channel) -> tuple[SimSocket, SimSocket]:
-        first, second = SimSocket(self._systems[0], down.send), SimSocket(self._systems[1], up.send)
+        first = SimSocket(self._systems[0], down.send)
+        second = SimSocket(self._systems[1], up.send)
         first.peer, second.peer = second, first
         return first, second
 

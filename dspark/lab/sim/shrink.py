@@ -36,7 +36,11 @@ class Shrinker:
     ) -> None:
         self.runs = 0
         self._kinds = kinds
-        self._seed, self._world, self._rounds, self._kind, self._plant = seed, world, rounds, kind, plant
+        self._seed = seed
+        self._world = world
+        self._rounds = rounds
+        self._kind = kind
+        self._plant = plant
 
     def fails(self, kept: list[int] | None) -> tuple[Violation, tuple[Fault, ...]] | None:
         """The violation that is left with these faults, and they themselves; None when all is well."""
@@ -54,7 +58,8 @@ class Shrinker:
             for start in range(0, len(indexes), size):
                 fewer = indexes[:start] + indexes[start + size :]
                 if self.fails(fewer):
-                    indexes, parts = fewer, max(2, parts - 1)
+                    indexes = fewer
+                    parts = max(2, parts - 1)
                     break
             else:
                 if size == 1:

@@ -79,7 +79,8 @@ class SimSystem(System):
 
     def stop(self) -> None:
         """End all threads where they wait."""
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for thread in waiting:
             thread.throw()
 
@@ -90,7 +91,8 @@ class SimSystem(System):
 
 class _Flag:
     def __init__(self, system: SimSystem) -> None:
-        self._system, self._is_set = system, False
+        self._system = system
+        self._is_set = False
 
     def set(self) -> None:
         self._is_set = True
@@ -138,7 +140,8 @@ class SimSocket:
     peer: SimSocket
 
     def __init__(self, system: SimSystem, send: Callable[[list[Packet]], None]) -> None:
-        self._system, self._send = system, send
+        self._system = system
+        self._send = send
         self._received = bytearray()
         self._timeout_s: float | None = None
         self._shut = self._at_end = False

@@ -20,7 +20,8 @@ from dspark.sampling.tickets import TOTAL
 from dspark_proto import Buffer
 
 ROWS = 64
-TAP_LAYERS, TAP_WIDTH = (1,), 8
+TAP_LAYERS = (1,)
+TAP_WIDTH = 8
 STOP_BELOW = 0.3
 
 _TAPS = Struct("<IIII")
@@ -69,7 +70,9 @@ class ToyModels:
         tokens: bool = False,
         translated: bool = False,
     ) -> None:
-        self.vocab, self.taps, self._period = vocab, taps, period
+        self.vocab = vocab
+        self.taps = taps
+        self._period = period
         self.tokens = tokens or not taps
         self.translated = translated and not taps
         with np.errstate(divide="ignore"):
@@ -87,7 +90,8 @@ class ToyModels:
         """The `context_row` of each position that a message brings."""
         if not (self.taps and self.tokens):
             return taps if self.taps else token_ids or b""
-        rows, ids = np.frombuffer(taps, "<u4").reshape(-1, _TAPS.size // 4), np.frombuffer(token_ids or b"", "<u4")
+        rows = np.frombuffer(taps, "<u4").reshape(-1, _TAPS.size // 4)
+        ids = np.frombuffer(token_ids or b"", "<u4")
         return np.column_stack([rows, ids]).tobytes()
 
     def target_index(self, previous: int, position: int) -> int:

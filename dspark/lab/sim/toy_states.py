@@ -58,7 +58,9 @@ class StrictStates:
             saves_states=True,
         )
         self.copies: Counter[str] = Counter()
-        self._inner, self._rollback, self._complain = cast(SavingTarget, inner), rollback, complain
+        self._inner = cast(SavingTarget, inner)
+        self._rollback = rollback
+        self._complain = complain
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> _Cache:
         inner = self._inner.new_cache(slots, length, pool)
@@ -105,7 +107,8 @@ class StrictStates:
     ) -> ForwardResult:
         befores = []
         for segment in segments:
-            digest, slot = self._checked(cache, segment.slot, segment.start), cache.slots[segment.slot]
+            digest = self._checked(cache, segment.slot, segment.start)
+            slot = cache.slots[segment.slot]
             if not cache.settling.allows(segment.slot, segment.start):  # it has complained, and must go on somehow
                 self.restore_state(cache, [saved.head(segment.start, digest)], segment.slot)
                 slot = cache.slots[segment.slot]

@@ -65,15 +65,21 @@ class ToyTarget:
             qk_norm=False,
         )
         self.description = Description.of_decoder(self.config, 1, compiled=True)
-        self._models, self._text, self._ledger = models, text, ledger
-        self._rank, self._predicted = 0, slice(None)
-        self.moved, self.lacks_memory, self._pieces = 0, False, 0
+        self._models = models
+        self._text = text
+        self._ledger = ledger
+        self._rank = 0
+        self._predicted = slice(None)
+        self.moved = 0
+        self.lacks_memory = False
+        self._pieces = 0
         self._is_stale: Callable[[], bool] = lambda: False
         self._meet: Callable[[], None] = lambda: None
 
     def share(self, share: Share, compute: Callable[[int], None], is_stale: Callable[[], bool]) -> ToyTarget:
         """One rank's part. compute: takes a rank's time. is_stale: rank 0 may have given up the pass, and its texts."""
-        part, group = copy(self), cast(RankGroup, share.ranks)
+        part = copy(self)
+        group = cast(RankGroup, share.ranks)
 
         def meet() -> None:
             compute(group.rank)
@@ -128,7 +134,8 @@ class ToyTarget:
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
     ) -> ForwardResult:
-        rows, taps = [], []
+        rows = []
+        taps = []
         for segment in segments:
             salt = self._attend(segment.slot, cache.rows[segment.slot][: segment.start])
             self._put(cache, segment.slot, segment.start, [(salt, token) for token in segment.tokens])

@@ -38,7 +38,8 @@ class ToyView:
 
     def read(self, token_ids: Buffer) -> int:
         """Take in more tokens. Returns the checksum of all the target's tokens that the worker's own spell."""
-        view, pieces = self._view, _translator().own.pieces
+        view = self._view
+        pieces = _translator().own.pieces
         view.add(view.told, array("i", bytes(token_ids)).tolist())
         view.translate(len(view.untranslated))
         text = b"".join(pieces[token] for token in (*view.own, *view.tail(())[0]))

@@ -39,7 +39,11 @@ class Traffic:
         self.closing = self.failing = False
         self.first_tokens = 0
         self.on_ended: list[Callable[[int], None]] = [oracle.closed, ledger.forget]
-        self._rng, self._options, self._oracle, self._ledger, self._trace = rng, options, oracle, ledger, trace
+        self._rng = rng
+        self._options = options
+        self._oracle = oracle
+        self._ledger = ledger
+        self._trace = trace
         self._models = models
         self._sessions: dict[int, int] = {}
         self._texts: dict[str, Committed] = {}  # the oracle's, of each request's last session
@@ -73,7 +77,8 @@ class Traffic:
                 session = self._sessions[sequence.slot] = sequence.lease.session if sequence.lease else self._unused()
                 before = self._texts.get(request.request_id)
                 tokens = before.tokens if before else request.prompt_ids
-                lane, salt = Lane[request.lane.upper()], int(request.cache_salt)
+                lane = Lane[request.lane.upper()]
+                salt = int(request.cache_salt)
                 self._oracle.opened(session, request.params.seed, lane, tokens, salt, request.prediction)
                 self._recent.append(self._oracle.sessions[session].tokens)
                 self._texts[request.request_id] = self._oracle.sessions[session]
@@ -93,7 +98,8 @@ class Traffic:
 
     def _prompt(self) -> tuple[int, ...]:
         rng = self._rng
-        most, prompt = self._options.prompt_max, []
+        most = self._options.prompt_max
+        prompt = []
         if self._recent and rng.randrange(4):
             prompt = rng.choice(self._recent)[: rng.randint(most // 3, most - 1)]
         prompt += [rng.randrange(self._options.vocab) for _ in range(rng.randint(not prompt, most - len(prompt)))]
@@ -102,7 +108,9 @@ class Traffic:
 
     def _prediction(self, prompt: tuple[int, ...], length: int) -> tuple[int, ...]:
         """One request in four expects the likeliest text, of which a token here and there is wrong, or left out."""
-        rng, models, text = self._rng, self._models, list(prompt)
+        rng = self._rng
+        models = self._models
+        text = list(prompt)
         if not self._options.predictions or rng.randrange(4):
             return ()
         for _ in range(length):
@@ -111,16 +119,19 @@ class Traffic:
         return tuple(token if rng.randrange(30) else rng.randrange(models.vocab) for token in kept)
 
     def _submit(self) -> Submit:
-        rng, options = self._rng, self._options
+        rng = self._rng
+        options = self._options
         self._count += 1
-        name, lane = str(self._count), rng.choice(_LANES)
+        name = str(self._count)
+        lane = rng.choice(_LANES)
         params = SamplingParams(
             temperature=0.0 if lane == "greedy" else 1.0,
             seed=rng.getrandbits(64) - (1 << 63),
             max_tokens=rng.randint(2, options.tokens_max),
             ignore_eos=True,
         )
-        priority, salt = self._count % options.priorities, str(rng.choice(_SALTS))
+        priority = self._count % options.priorities
+        salt = str(rng.choice(_SALTS))
         prompt = self._prompt()
         expected = self._prediction(prompt, params.max_tokens)
         request = GenerateRequest(
@@ -157,7 +168,8 @@ class Traffic:
             tell(self._texts[name].session)
 
     def _judge(self, sequence: Sequence, run: list[int]) -> None:
-        session, consumed = self._texts[sequence.request.request_id].session, self.consumed.get(sequence.slot)
+        session = self._texts[sequence.request.request_id].session
+        consumed = self.consumed.get(sequence.slot)
         self._ledger.rounds += 1
         self._oracle.judge(session, sequence.round, consumed, run)
         self._trace.emit("commit", session, sequence.round, len(run) - 1, run[-1], int(consumed is not None))

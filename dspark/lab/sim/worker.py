@@ -100,8 +100,12 @@ class ToyWorker(Process):
         self.watch: ModelWatch | None = None
         self.death: Fault | None = None
         self._unread: list[Fault] = []
-        self._rng, self._models, self._ledger, self._send = rng, models, ledger, send
-        self._parameters, self._draft_us = parameters, draft_us
+        self._rng = rng
+        self._models = models
+        self._ledger = ledger
+        self._send = send
+        self._parameters = parameters
+        self._draft_us = draft_us
         self._step_ns = parameters.heartbeat_ms * MS
         self.start()
 
@@ -111,7 +115,10 @@ class ToyWorker(Process):
         if self.watch is not None:
             for group in self.peers:
                 self.watch.restarted(f"w{self.index}<g{group}")
-        self.peers, self.slots, self.lie, self._unread = {}, {}, None, []
+        self.peers = {}
+        self.slots = {}
+        self.lie = None
+        self._unread = []
         self._parameters = replace(self._parameters, epoch=(self.index + 1) * 1_000_000 + self.incarnation)
         self.after(self._step_ns, self._tick)
 
@@ -243,9 +250,11 @@ class ToyWorker(Process):
 
     def _draft(self, item: StepItem, slot: ToySlot, context: int, keys: Keys) -> Draft:
         draft = Draft([], [], [])
-        previous, survival = item.anchor_token, 1.0
+        previous = item.anchor_token
+        survival = 1.0
         for position in range(item.anchor_position + 1, item.anchor_position + 1 + item.depth):
-            confidence, row = 0.0, self._models.fillers[previous]
+            confidence = 0.0
+            row = self._models.fillers[previous]
             if self._models.goes_on(context, survival):
                 confidence = self._models.confidence(context, previous, position)
                 row = self._models.drafts[self._models.draft_index(context, previous, position)]
@@ -269,14 +278,17 @@ class ToyWorker(Process):
     def _tell_a_lie(self, fault: Fault, item: StepItem, slot: ToySlot, draft: Draft, keys: Keys) -> None:
         """Send what no checksum finds: a token that is not the draw, a draw of another round, a row that is none."""
         truth = list(draft.tokens)
-        row, kind = draft.sent[0], fault.amount % 3
+        row = draft.sent[0]
+        kind = fault.amount % 3
         if slot.lane is not Lane.RATIO:
             return  # ids alone: whatever is sent is a guess
         if kind == 0 and len(row.ids) > 1:
             draft.tokens[0] = next(token for token in row.ids if token != truth[0])
         elif kind == 1:
             old = self._draft(item, slot, slot.context, replace(keys, round=max(0, item.round - 1)))
-            draft.tokens, draft.sent, draft.confidences = old.tokens, old.sent, old.confidences
+            draft.tokens = old.tokens
+            draft.sent = old.sent
+            draft.confidences = old.confidences
         elif kind == 2 and row.counts[0] > 1:
             nothing = bytes(len(row.dense_bytes))
             draft.sent[0] = replace(row, q_bytes=bytes(4) + row.q_bytes[4:], dense_bytes=nothing)

@@ -113,7 +113,8 @@ class World:
         kinds: tuple[str, ...] = (),
         options: Options | None = None,
     ) -> None:
-        self.number, self.rounds = world, rounds
+        self.number = world
+        self.rounds = rounds
         self.options = options = options or draw_options(seed, world, kinds)
         self.clock = VirtualClock()
         self.trace = Trace(self.clock, lines, world)
@@ -219,7 +220,8 @@ class World:
 
     def _join(self) -> None:
         """Channels between all processes, and the draft source of every group."""
-        nemesis, delay_us = self.nemesis, self.options.delay_us
+        nemesis = self.nemesis
+        delay_us = self.options.delay_us
         for spark in self.sparks:
             group = spark.index
             nemesis.up.append([self._up(group, worker, delay_us) for worker in self.workers])
@@ -315,8 +317,11 @@ class World:
     def _run(self) -> None:
         for spark in self.sparks:
             spark.begin()
-        ledger, nemesis, clock = self.ledger, self.nemesis, self.clock
-        under_faults, limit_ns = int(self.rounds * PHASE_ONE), self.rounds * 1000 * MS
+        ledger = self.ledger
+        nemesis = self.nemesis
+        clock = self.clock
+        under_faults = int(self.rounds * PHASE_ONE)
+        limit_ns = self.rounds * 1000 * MS
         while ledger.rounds < under_faults and not ledger.violations and clock.step():
             nemesis.advance(ledger.rounds)
             if clock.now_ns > limit_ns:
@@ -428,7 +433,8 @@ class World:
             target_only += spark.target_only + Counter(first_token=spark.traffic.first_tokens)
             discards += spark.discards
         proposals = sum(spark.proposals for spark in self.sparks)
-        options, exercised = self.options, self.ledger.counts.copy()
+        options = self.options
+        exercised = self.ledger.counts.copy()
         exercised["moves_by_choice"] = sum(spark.source.takeovers["chosen"] for spark in self.sparks)
         alone = options.source is Source.COPIES
         allowed = {

@@ -22,10 +22,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-AUTO, LLAMA = "auto", "llama.cpp"
+AUTO = "auto"
+LLAMA = "llama.cpp"
 AUTO_LAYERS, ALL_LAYERS = -1, -2
 """llama.cpp's numbers for `--n-gpu-layers auto` and `all`."""
-PACKED, PACKED16 = "packed", "packed16"
+PACKED = "packed"
+PACKED16 = "packed16"
 
 
 class OutOfScopeError(ModelConfigError):
@@ -81,7 +83,8 @@ class Options:
     @property
     def needs_llama(self) -> str | None:
         """The option that no other engine could honour, if any. A draft model gets its target's split unasked."""
-        usual, layers = Options(), self.n_gpu_layers
+        usual = Options()
+        layers = self.n_gpu_layers
         if layers not in (None, 0, AUTO_LAYERS) and not self.rpc:
             return f"--n-gpu-layers {'all' if layers == ALL_LAYERS else layers}"
         names = ["rpc", "n_cpu_moe", "cache_type_k", "cache_type_v", *["tensor_split"] * (self.role != "draft model")]
@@ -107,7 +110,8 @@ class ModelEngine(ABC):
     """The register fills these in: its name there, and why the engines before it refused the files."""
 
     def __init__(self, source: TargetSource, options: Options) -> None:
-        self.source, self.options = source, options
+        self.source = source
+        self.options = options
 
     @staticmethod  # noqa: B027
     def check_machine() -> None:

@@ -37,7 +37,9 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
     """The first engine that serves these files with these options. Raises ModelConfigError with the reasons."""
     if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
         options = _without_llama(options, source.name)
-    names, reasons, why = candidates(options), Reasons(), None
+    names = candidates(options)
+    reasons = Reasons()
+    why = None
     if options.engine == AUTO and LLAMA in names:
         why = f"{options.needs_llama} needs it" if options.needs_llama else _gpu_reason(source, options)
         names.sort(key=lambda name: not (why and name == LLAMA))

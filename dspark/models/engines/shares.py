@@ -155,7 +155,8 @@ class Share:
     @classmethod
     def of(cls, config: DecoderConfig | DrafterSizes, ranks: Ranks, *, whole_head: bool = False) -> Share:
         """Raises ModelConfigError as `check_ranks` does."""
-        rank, size = ranks.rank, ranks.size
+        rank = ranks.rank
+        size = ranks.size
         check_ranks(config, size)
         vocabulary = config.draft_vocab_size if isinstance(config, DrafterSizes) else config.vocab_size
         predicted = range(vocabulary) if whole_head else part_of(vocabulary, rank, size)
@@ -177,7 +178,8 @@ class Share:
                 f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
                 "each rank: give fewer ranks, or --dtype fp32"
             )
-        own, stream = dict(stored), slice(*self.bounds[2][self.ranks.rank :][:2])
+        own = dict(stored)
+        stream = slice(*self.bounds[2][self.ranks.rank :][:2])
         for name, whole in stored.items():
             outputs, inputs = self._cut(name)
             if len(whole.shape) == 2:

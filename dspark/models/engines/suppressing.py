@@ -20,7 +20,8 @@ class _Suppressing:
     """All but `forward` is the target's own."""
 
     def __init__(self, target: Target, ids: tuple[int, ...], predicted: range) -> None:
-        self._target, self.description = target, replace(target.description, suppressed_ids=ids)
+        self._target = target
+        self.description = replace(target.description, suppressed_ids=ids)
         self._own = frozenset(token - predicted.start for token in ids if token in predicted)
         self._columns = np.array(sorted(self._own), np.int64)
 
@@ -29,7 +30,8 @@ class _Suppressing:
 
     def forward(self, *arguments: Any, **options: Any) -> ForwardResult:
         result = self._target.forward(*arguments, **options)
-        logits, best = result.logits, result.best or []
+        logits = result.logits
+        best = result.best or []
         if not self._own:
             return result
         if isinstance(logits, DeviceLogits):

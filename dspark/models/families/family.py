@@ -111,7 +111,8 @@ def refuse_windows(raw: Fields) -> None:
 
 
 def _sizes(raw: Fields) -> DecoderConfig:
-    heads, hidden = integer(raw, "num_attention_heads"), integer(raw, "hidden_size")
+    heads = integer(raw, "num_attention_heads")
+    hidden = integer(raw, "hidden_size")
     if heads < 1:
         raise ModelConfigError(f"num_attention_heads {heads} must be positive")
     return DecoderConfig(

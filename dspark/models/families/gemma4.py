@@ -24,7 +24,8 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         raise ModelConfigError("use_bidirectional_attention is not supported: use a model that generates text")
     config = gemma3.configure(config, raw)
     config = replace(config, windows=(*config.windows[:-1], 0) if any(config.windows[:-1]) else ())
-    local, (kv_heads, head_dim) = (config.kv_heads, config.head_dim), _full_heads(config, raw)
+    local = (config.kv_heads, config.head_dim)
+    kv_heads, head_dim = _full_heads(config, raw)
     unified = "unified" in raw.get("model_type", "")
     config = replace(
         config,

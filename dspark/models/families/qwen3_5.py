@@ -9,7 +9,8 @@ from dataclasses import replace
 from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError, check_sizes, integer
 from dspark.models.families.family import Family, Fields
 
-_LINEAR, _FULL = "linear_attention", "full_attention"
+_LINEAR = "linear_attention"
+_FULL = "full_attention"
 _DELTA_NET = {
     "linear_num_key_heads": 16,
     "linear_num_value_heads": 32,
@@ -26,7 +27,8 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     if raw.get("output_gate_type") not in (None, "silu", "swish"):
         raise ModelConfigError(f"output_gate_type {raw['output_gate_type']!r} is not supported: only swish is")
     key_heads, value_heads, key_dim, value_dim, convolution = (integer(raw, field) for field in _DELTA_NET)
-    layers, tiled = _recurrent_layers(config, raw), bool(raw.get("tiled_value_heads"))
+    layers = _recurrent_layers(config, raw)
+    tiled = bool(raw.get("tiled_value_heads"))
     net = DeltaNet(layers, key_heads, value_heads, key_dim, value_dim, convolution, tiled) if layers else None
     return replace(config, qk_norm=True, attention_gate=True, delta_net=net)
 

@@ -10,7 +10,8 @@ from dspark.models.families.family import Family, Fields, refuse_windows
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     refuse_windows(raw)
-    layers, interval = range(config.layers), positive(raw, "no_rope_layer_interval", 4)
+    layers = range(config.layers)
+    interval = positive(raw, "no_rope_layer_interval", 4)
     # Despite its name, the list has 1 for a layer that rotates.
     rotates = raw.get("no_rope_layers") or [(layer + 1) % interval for layer in layers]
     if len(rotates) < config.layers:

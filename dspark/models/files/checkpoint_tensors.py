@@ -32,7 +32,8 @@ def converted(
 
 def _stacked(family: Family, located: Located) -> dict[str, StoredTensor]:
     """Under the family's own names, with all experts of a layer in one."""
-    raw, tensors = dict(located), {}
+    raw = dict(located)
+    tensors = {}
     for stem in [name.removesuffix("_blocks") for name in raw if name.endswith("_blocks")]:
         if f"{stem}_scales" in raw:
             tensors[stem] = expert_tensors.from_mxfp4(stem, [raw.pop(stem + end)[1] for end in ("_blocks", "_scales")])

@@ -35,7 +35,8 @@ def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> St
     if len(tensor.shape) == 2:
         return from_floats(as_floats(tensor).reshape(tensor.shape)[:, outputs].flatten())
     rows = len(range(tensor.shape[1])[outputs])
-    shape, matrix = (count * rows, tensor.shape[2]), _matrices(tensor)
+    shape = (count * rows, tensor.shape[2])
+    matrix = _matrices(tensor)
     if rows == tensor.shape[1] and not isinstance(tensor.held, Stack):
         return replace(tensor, held=tensor.held.reshape(shape[0], -1), shape=shape)
     return replace(tensor, held=Stack(count, rows, lambda index: matrix(index)[outputs]), shape=shape)
@@ -45,7 +46,8 @@ def outputs_first(tensor: StoredTensor) -> StoredTensor:
     """Of a family whose experts are [experts, inputs, outputs] where they are floats."""
     if len(tensor.shape) != 3 or tensor.kind not in _FLOATS:
         return tensor
-    (count, inputs, outputs), matrix = tensor.shape, _matrices(tensor)
+    count, inputs, outputs = tensor.shape
+    matrix = _matrices(tensor)
     item = np.uint32 if tensor.kind == Kind.F32 else np.uint16
 
     def transposed(index: int) -> np.ndarray:
@@ -73,7 +75,8 @@ def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
         own = experts.get(index)
         if own is None or first is None or len(own.shape) != 2 or (own.kind, own.shape) != (first.kind, first.shape):
             raise ModelConfigError(f"{name} of expert {index} is missing or unlike the others: fetch the weights again")
-    count, (outputs, inputs) = len(experts), experts[0].shape
+    count = len(experts)
+    outputs, inputs = experts[0].shape
     return StoredTensor(
         experts[0].kind, Stack(count, outputs, lambda index: experts[index].data), (count, outputs, inputs)
     )
@@ -95,10 +98,12 @@ def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
 
 def mxfp4_rows(codes: np.ndarray, scales: np.ndarray) -> np.ndarray:
     """GGUF's blocks [blocks, 17]. A byte of `codes` has two neighbours, and one of a GGUF numbers that are 16 apart."""
-    low, out = np.uint64(0x0F0F0F0F0F0F0F0F), np.empty((scales.size, 17), np.uint8)
+    low = np.uint64(0x0F0F0F0F0F0F0F0F)
+    out = np.empty((scales.size, 17), np.uint8)
     with read_once(codes, scales):
         first, second = codes.view("<u8").reshape(-1, 2).T
-        even, odd = (first & low) | (second & low) << 4, (first >> 4 & low) | (second & ~low)
+        even = (first & low) | (second & low) << 4
+        odd = (first >> 4 & low) | (second & ~low)
         out[:, 0] = scales.reshape(-1)
     out[:, 1::2], out[:, 2::2] = even.view(np.uint8).reshape(-1, 8), odd.view(np.uint8).reshape(-1, 8)
     return out

@@ -12,7 +12,8 @@ from dspark.models import rotary
 from dspark.models.config import DecoderConfig, ModelConfigError, fields_of, number
 from dspark.models.families.family import Family, Fields
 
-_FREQUENCIES, _SHORT = "rope_freqs.weight", "rope_factors_short.weight"
+_FREQUENCIES = "rope_freqs.weight"
+_SHORT = "rope_factors_short.weight"
 ROPE_TENSORS = frozenset({_FREQUENCIES, _SHORT, "rope_factors_long.weight"})
 """Tensors that belong to the configuration."""
 

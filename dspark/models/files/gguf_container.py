@@ -23,7 +23,9 @@ from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, check_f
 from dspark.models.files.weight_files import gguf_files
 
 # Far above any model's. Without them, a damaged count in a file of gigabytes takes minutes and all memory.
-_MOST_ENTRIES, _MOST_ITEMS, _LONGEST_HEADER = 1 << 17, 1 << 23, 1 << 28
+_MOST_ENTRIES = 1 << 17
+_MOST_ITEMS = 1 << 23
+_LONGEST_HEADER = 1 << 28
 _MOST_DIMENSIONS = 4
 _PREFIX = struct.Struct("<4sIQQ")
 _length = struct.Struct("<Q").unpack_from
@@ -107,7 +109,8 @@ class _Reader(gguf.GGUFReader):
         return end - orig_offs, [np.array([orig_offs])], [0], [_Type.ARRAY, _Type(kind)]
 
     def _build_tensors(self, start_offs: int, fields: list[gguf.ReaderField]) -> None:
-        self._end, spans = len(self.data), []
+        self._end = len(self.data)
+        spans = []
         for field in fields:
             *_, dimensions, (kind,), (offset,) = field.parts
             if not 1 <= len(dimensions) <= _MOST_DIMENSIONS:
@@ -129,7 +132,8 @@ class _Reader(gguf.GGUFReader):
     def _newer(self, start: int, field: gguf.ReaderField) -> gguf.ReaderTensor:
         """In a format that the library does not know."""
         *_, dimensions, (kind,), (offset,) = field.parts
-        shape, place = tuple(dimensions[::-1].tolist()), int(start) + int(offset)
+        shape = tuple(dimensions[::-1].tolist())
+        place = int(start) + int(offset)
         data = self._get(place, np.uint8, stored_bytes(int(kind), shape) or 0).reshape(*shape[:-1], -1)
         named: Any = NewerFormat(int(kind))
         return gguf.ReaderTensor(field.name, named, dimensions, math.prod(shape), data.size, place, data, field)
@@ -151,7 +155,9 @@ def _end_of_strings(data: memoryview, begin: int, count: int) -> int:
 
 
 def _strings(data: bytes) -> list[str]:
-    items, end, size = [], 0, len(data)
+    items = []
+    end = 0
+    size = len(data)
     while end < size:
         begin = end + 8
         end = begin + _length(data, end)[0]
@@ -199,7 +205,8 @@ class GgufContainer:
     def __init__(self, path: Path) -> None:
         self.path = path
         parts = [_read(part) for part in gguf_paths(path)]
-        self._reader, listed = parts[0], [tensor for part in parts for tensor in part.tensors]
+        self._reader = parts[0]
+        listed = [tensor for part in parts for tensor in part.tensors]
         self.tensors = {tensor.name: tensor for tensor in listed}
         if (count := self.optional("split.count", 0) or 1) != len(parts):
             raise ModelConfigError(

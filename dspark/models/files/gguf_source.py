@@ -146,7 +146,8 @@ class GgufFile:
     def _scale_of(self, matrix: str) -> str | None:
         """An NVFP4 matrix has a factor beside it, or one for each expert. Gemma 4 reads those of its experts' outputs
         in any format, as a tensor of its own."""
-        tensors, name = self.container.tensors, matrix.removesuffix("weight") + "scale"
+        tensors = self.container.tensors
+        name = matrix.removesuffix("weight") + "scale"
         if (
             name not in tensors
             or matrix not in tensors
@@ -159,7 +160,8 @@ class GgufFile:
         """part: some rows of the tensor of this name, or of each of its experts. Raises ModelConfigError."""
         if (scale := self._scale_of(name)) is None:
             return part
-        factors, shape = as_floats(self.container.stored(scale)).reshape(-1), self.container.tensors[name].shape
+        factors = as_floats(self.container.stored(scale)).reshape(-1)
+        shape = self.container.tensors[name].shape
         if (
             len(part.shape) != 2
             or len(factors) != (shape[2] if len(shape) > 2 else 1)

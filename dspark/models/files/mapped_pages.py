@@ -50,5 +50,6 @@ def _mapped(data: np.ndarray, unit: int) -> tuple[mmap.mmap, int, int, int] | No
     whole = np.frombuffer(owner, np.uint8)
     if whole.flags.writeable:
         return None
-    (begin, end), base = np.lib.array_utils.byte_bounds(data), whole.ctypes.data
+    begin, end = np.lib.array_utils.byte_bounds(data)
+    base = whole.ctypes.data
     return owner, base, max(0, begin - begin % unit - base), min(len(owner), end + -end % unit - base)

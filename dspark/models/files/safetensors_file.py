@@ -102,9 +102,11 @@ def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
     """With the bytes that they have; a `StoredTensor` must be in floats."""
     raws = {name: one if isinstance(one, RawTensor) else RawTensor.of(one) for name, one in tensors.items()}
     raws = dict(sorted(raws.items(), key=lambda item: -_ITEM_BYTES.get(item[1].dtype, 8)))  # so that all are aligned
-    header, end = {}, 0
+    header = {}
+    end = 0
     for name, tensor in raws.items():
-        begin, end = end, end + tensor.data.nbytes
+        begin = end
+        end = end + tensor.data.nbytes
         header[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": [begin, end]}
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)

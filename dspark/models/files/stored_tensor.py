@@ -85,7 +85,8 @@ class StoredTensor:
         """Some rows of a matrix, without a copy unless it is a stack."""
         if len(self.shape) != 2 or rows == slice(None):
             return self
-        data, factors = self.held[rows], None if self.factors is None else self.factors[rows]
+        data = self.held[rows]
+        factors = None if self.factors is None else self.factors[rows]
         return replace(self, held=data, shape=(len(data), self.shape[1]), factors=factors)
 
 

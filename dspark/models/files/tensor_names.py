@@ -56,7 +56,9 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
     match = _IN_LAYER.fullmatch(name)
     if match is None or int(match[1]) >= config.layers or not (match[3] or match[2] in renamed):
         return {renamed.get(name, name): _rows(_ALL)}
-    layer, stem, kind = int(match[1]), renamed.get(match[2], match[2]), match[3] or "weight"
+    layer = int(match[1])
+    stem = renamed.get(match[2], match[2])
+    kind = match[3] or "weight"
     if stem.endswith(".bias"):
         stem, kind = stem.rsplit(".", 1)
     if stem == "linear_attn.dt":  # a GGUF calls it a bias
@@ -88,7 +90,8 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
     if stem == "mlp.shared_gate":
         return {stem: lambda row: replace(row, shape=row.shape[1:]) if row.shape[:1] == (1,) else row}
     if config.experts and stem.startswith("mlp.experts."):
-        count, width = config.experts.count, config.experts.width
+        count = config.experts.count
+        width = config.experts.width
         both = {
             "gate_up_proj": (slice(width), slice(width, None)),
             "alternating": (slice(0, None, 2), slice(1, None, 2)),
@@ -103,7 +106,8 @@ def _of_queries(config: DecoderConfig, rows: slice) -> dict[str, Part]:
     """Where attention has a gate, each head has its rows behind those of the queries."""
     if not config.attention_gate:
         return {"self_attn.q_proj": _rows(rows)}
-    heads, size = config.heads, config.head_dim
+    heads = config.heads
+    size = config.head_dim
 
     def half(which: int, whole: StoredTensor) -> StoredTensor:
         both = whole.rows(rows)

@@ -10,7 +10,8 @@ from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
 
-SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
+SINGLE = "model.safetensors"
+INDEX = "model.safetensors.index.json"
 MASK_EMBEDDING = "mask_embedding.pt"
 """Some DFlash checkpoints keep the mask token's embedding in this file, and draft badly without it."""
 PHRASES = "phrases.safetensors.xz"

@@ -39,7 +39,9 @@ class ChatTemplate:
     """
 
     def __init__(self, source: str, special_tokens: Mapping[str, Any], uncover: Callable[[str], str] = str) -> None:
-        self._source, self._special_tokens, self._uncover = source, dict(special_tokens), uncover
+        self._source = source
+        self._special_tokens = dict(special_tokens)
+        self._uncover = uncover
 
     @cached_property
     def _template(self) -> Template:

@@ -14,7 +14,8 @@ from itertools import groupby
 from os.path import commonprefix
 from typing import Any
 
-_FIRST_COVER, _LAST_COVER = 0xD800, 0xDFFF
+_FIRST_COVER = 0xD800
+_LAST_COVER = 0xDFFF
 _COVERS = re.compile("[\ud800-\udfff]")
 # Roles whose text the operator or the model wrote: there a token that is plain text by its flag stays a token.
 _OWN_ROLES = frozenset({"system", "developer", "assistant"})
@@ -46,7 +47,8 @@ class ControlText:
     def __init__(self, special: Iterable[str], flagless: Iterable[str] = ()) -> None:
         always = {token for token in special if token.strip()}
         everything = always | set(flagless)
-        self._special, self._all = re.compile(any_of(always)), re.compile(any_of(everything))
+        self._special = re.compile(any_of(always))
+        self._all = re.compile(any_of(everything))
         # A token may also come about where two texts meet. Words are left out: any text may end with a letter.
         starts = [token for token in everything if not token[0].isalnum()]
         self._beginnings = {token[:length] for token in starts for length in range(1, len(token))}

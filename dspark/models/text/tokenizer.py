@@ -58,7 +58,8 @@ class ChatTokenizer:
         eos_ids: Sequence[int],
         file_digest: bytes | None = None,
     ) -> None:
-        self._tokenizer, self.file_digest = tokenizer, file_digest
+        self._tokenizer = tokenizer
+        self.file_digest = file_digest
         self._added = tokenizer.get_added_tokens_decoder()
         self.special_texts = {i: added.content for i, added in self._added.items() if added.special}
         self.vocab_size = tokenizer.get_vocab_size()
@@ -69,7 +70,8 @@ class ChatTokenizer:
         vocabulary = {token: text for text, token in tokenizer.get_vocab().items()}
         self.pieces = [self._piece(token, vocabulary.get(token)) for token in range(self.vocab_size)]
         self.max_token_bytes = self._longest_token()
-        self.named_tokens, self.template_source = dict(special_tokens), template
+        self.named_tokens = dict(special_tokens)
+        self.template_source = template
         self.has_chat_template = bool(template)
         marks = marks_among((added.content for added in self._added.values()), template, special_tokens.values())
         self._control = ControlText(self.special_texts.values(), marks)
@@ -85,7 +87,8 @@ class ChatTokenizer:
     def with_template(self, template: str) -> ChatTokenizer:
         """The same vocabulary under another chat template. Raises ModelConfigError."""
         ends = (*self.eos_ids, *_turn_ends(self._tokenizer, template))
-        named, digest = self.named_tokens, self.file_digest
+        named = self.named_tokens
+        digest = self.file_digest
         return ChatTokenizer(self._tokenizer, template, special_tokens=named, eos_ids=ends, file_digest=digest)
 
     def _piece(self, token: int, text: str | None) -> bytes:
@@ -162,12 +165,14 @@ class ChatTokenizer:
         found = self._tokenizer.encode_batch([blank_covers(text)], add_special_tokens=False)[0]
         tokens = found.ids  # each access copies
         ids: list[int] = []
-        start, first = 0, 0
+        start = 0
+        first = 0
         for index, (token, (left, right)) in enumerate(zip(tokens, found.offsets, strict=True)):
             if token in self._added:
                 ids += self._stretch(text[start:left], tokens[first:index], start == 0)
                 ids.append(token)
-                start, first = right, index + 1
+                start = right
+                first = index + 1
         return ids + self._stretch(text[start:], tokens[first:], start == 0)
 
     def _stretch(self, text: str, ids: list[int], at_start: bool) -> list[int]:
@@ -219,8 +224,11 @@ def from_gguf(meta: GgufTokenizer) -> ChatTokenizer:
 
 def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
     """A Hugging Face directory. `eos_ids` are those of the model's configuration; the tokenizer's own are added."""
-    config, file, digest = tokenizer_config(path), path / "tokenizer.json", None
-    template, named = chat_template(path, config), special_tokens(config)
+    config = tokenizer_config(path)
+    file = path / "tokenizer.json"
+    digest = None
+    template = chat_template(path, config)
+    named = special_tokens(config)
     if not file.is_file() and (path / tekken.FILE).is_file():
         file = path / tekken.FILE
         tokenizer, template, named = tekken.converted(file, template)

@@ -92,10 +92,12 @@ class XmlWriter(_RawWriter):
 
     def __init__(self, book: Book, schema: Schema, shapes: Shapes, lost: list[Path]) -> None:
         super().__init__(book, schema, shapes, lost)
-        self._tags, self._special = TAGS[schema.notation], dict(schema.special)
+        self._tags = TAGS[schema.notation]
+        self._special = dict(schema.special)
         self._signs = {"{": "", ",": "", "}": self._frame((BREAKS, self._tags.end))}
         self._key_start = self._frame((BREAKS, self._tags.key_start))
-        self._json, self._kinds = JsonWriter(book, schema, shapes, lost), xml_values.kinds_in(shapes)
+        self._json = JsonWriter(book, schema, shapes, lost)
+        self._kinds = xml_values.kinds_in(shapes)
 
     def _frame(self, pieces: Pieces) -> str:
         return self._book.rule([as_lark(pieces, self._special)]) if pieces else ""

@@ -78,7 +78,8 @@ class PartReader:
     """Reads one document. forgiving: a malformed keyword is lost; otherwise it raises ValueError."""
 
     def __init__(self, root: object, forgiving: bool) -> None:
-        self._root, self._forgiving = root, forgiving
+        self._root = root
+        self._forgiving = forgiving
         self._known: dict[Path, Parts] = {}
 
     def at(self, path: Path, schema: object) -> Parts:
@@ -142,9 +143,11 @@ class PartReader:
         for text in unquote(fragment).split("/")[1:]:
             step = text.replace("~1", "/").replace("~0", "~")
             if isinstance(schema, list) and step.isdecimal() and int(step) < len(schema):
-                path, schema = (*path, int(step)), schema[int(step)]
+                path = (*path, int(step))
+                schema = schema[int(step)]
             elif isinstance(schema, dict) and step in schema:
-                path, schema = (*path, step), schema[step]
+                path = (*path, step)
+                schema = schema[step]
             else:
                 return None
         return path, schema

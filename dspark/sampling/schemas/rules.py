@@ -19,7 +19,8 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
 
     Raises ValueError, which begins with the schema's name and a colon where it has one.
     """
-    book, unenforced = Book(), []
+    book = Book()
+    unenforced = []
     for index, schema in enumerate(schemas):
         try:
             shapes, lost = read_shapes(schema)

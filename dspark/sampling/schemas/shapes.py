@@ -96,7 +96,8 @@ Option = Scalar | Node | Array | Object
 
 def read_shapes(schema: Schema) -> tuple[Shapes, list[Path]]:
     """With the empty path where all of the schema is given up. Raises ValueError."""
-    document, forgiving = json.loads(schema.source), schema.arguments and not schema.strict
+    document = json.loads(schema.source)
+    forgiving = schema.arguments and not schema.strict
     if not isinstance(document, dict) and document is not True:
         raise ValueError("a schema must be a JSON object")
     shapes = Shapes(document, forgiving)
@@ -122,7 +123,8 @@ class Shapes:
         left = list(reversed(self._nodes.values()))  # children first, so that few passes are needed
         before = None
         while before != len(left):
-            before, left = len(left), [node for node in left if not self._settle(node)]
+            before = len(left)
+            left = [node for node in left if not self._settle(node)]
 
     def is_possible(self, option: Option) -> bool:
         possible = self.possible
@@ -145,7 +147,8 @@ class Shapes:
 
     def unions(self, node: Node, options: Callable[[Node], list[Option]] = lambda node: node.options) -> list[Node]:
         """The node, and those that its `options` lead to without a container between them."""
-        found, seen = [node], {node}
+        found = [node]
+        seen = {node}
         for one in found:
             new = dict.fromkeys(option for option in options(one) if isinstance(option, Node) and option not in seen)
             found += new

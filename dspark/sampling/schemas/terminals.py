@@ -88,7 +88,9 @@ def raw_condition(condition: Mapping[str, Any]) -> str | None:
 
 def _containing(pattern: str, anything: str) -> str:
     """Of whole texts in which the pattern is found. An anchor that is not at an end of it is left to be refused."""
-    options, depth, start = [], 0, 0
+    options = []
+    depth = 0
+    start = 0
     for found in re.finditer(r"\\.|\[(?:\\.|[^]\\])*\]|[()|]", pattern):
         depth += {"(": 1, ")": -1}.get(found[0], 0)
         if found[0] == "|" and not depth:
@@ -123,7 +125,8 @@ def _is_lower(keyword: str) -> bool:
 
 
 def _within(keyword: str, bound: Decimal) -> str:
-    lower, exclusive = _is_lower(keyword), keyword.startswith("exclusive")
+    lower = _is_lower(keyword)
+    exclusive = keyword.startswith("exclusive")
     if not bound and not lower:
         return "/-.*/" if exclusive else r"/-.*|0(\.0*)?/"
     sign = "-" if bound < 0 else ""
@@ -136,7 +139,8 @@ def _within(keyword: str, bound: Decimal) -> str:
 def _larger(decimal: str, or_equal: bool) -> Iterator[str]:
     """Patterns of the unsigned numbers above this one, among those without leading zeros."""
     whole, _, fraction = decimal.partition(".")
-    fraction, rest = fraction.rstrip("0"), r"(\.[0-9]*)?"
+    fraction = fraction.rstrip("0")
+    rest = r"(\.[0-9]*)?"
     yield f"[0-9]{{{len(whole) + 1},}}{rest}"
     for index, digit in enumerate(whole):
         if digit != "9":

@@ -64,7 +64,10 @@ class JsonWriter:
     """Adds one schema to the book. lost: gets its keywords that are not enforced."""
 
     def __init__(self, book: Book, schema: Schema, shapes: Shapes, lost: list[Path]) -> None:
-        self._book, self._schema, self._shapes, self.lost = book, schema, shapes, lost
+        self._book = book
+        self._schema = schema
+        self._shapes = shapes
+        self.lost = lost
         self._signs = {sign: body and book.terminal(body) for sign, body in self._sign_bodies().items()}
         self._names: dict[Node, str] = {}
         self._open: list[Node] = []
@@ -129,7 +132,8 @@ class JsonWriter:
         return [self._name(option)] if isinstance(option, Node) else self._scalar(option)
 
     def _array(self, array: Array) -> list[str]:
-        possible, signs = self._shapes.possible, self._signs
+        possible = self._shapes.possible
+        signs = self._signs
         first = list(takewhile(possible.__contains__, array.first))[: array.most]
         most = array.most if len(first) == len(array.first) and array.rest in possible else len(first)
         empty = [f'{signs["["]} "]"'] if not array.least else []
@@ -155,7 +159,8 @@ class JsonWriter:
         return "" if most == 0 else self._book.rule([f"({self._signs[',']} {item}){{{max(least, 0)},{most or ''}}}"])
 
     def _object(self, shape: Object) -> list[str]:
-        possible, signs = self._shapes.possible, self._signs
+        possible = self._shapes.possible
+        signs = self._signs
         listed = {name: node for name, node in shape.listed.items() if node in possible}
         if len(listed) > MOST_PROPERTIES:
             raise ValueError(f"an object has {len(listed)} properties: at most {MOST_PROPERTIES} can be enforced")
@@ -177,14 +182,18 @@ class JsonWriter:
         """None is lost by the order. In an answer a property waits for the required ones before it, since a schema may
         put reasons before a result. An optional argument waits for one of them, so that a call begins with one.
         """
-        names, least, most = list(members), shape.least, shape.most
+        names = list(members)
+        least = shape.least
+        most = shape.most
         if self._schema.arguments and len(names) > _BITS:
             names.sort(key=lambda name: name not in shape.required)
         if len(names) > _BITS:
             counted = least > max(1, len(shape.required)) or (most is not None and most < len(names))
             self.lost += shape.counts if counted else []
-            least, most = 0, None
-        later, may_end = None, True
+            least = 0
+            most = None
+        later = None
+        may_end = True
         for start in reversed(range(0, len(names), _BITS)):
             required: list[tuple[str, list[str]]] = []
             optional: list[tuple[str, list[str]]] = []
@@ -215,7 +224,8 @@ class JsonWriter:
         items: each with the conditions that it waits for; the first `required` must all come. others:
         may come any number of times. end: None where it cannot end before `later`, the rule of the next run.
         """
-        pick, more = self._book.new_name(), self._book.new_name()
+        pick = self._book.new_name()
+        more = self._book.new_name()
         size = len(items)
         most = size if most is None else min(most, size)
         options = []

@@ -83,7 +83,8 @@ class AnswerBuilder:
     def take(self, frame: bytes) -> Answer | None:
         """The answer that ``frame`` completes; None when it completes none."""
         found = examine(frame)
-        message, prefix = found.message, found.prefix
+        message = found.message
+        prefix = found.prefix
         if found.fault is not None or message is None or prefix is None:
             return None
         if isinstance(message, Row):
@@ -97,12 +98,14 @@ class AnswerBuilder:
     def _reply(self, frame: bytes, key: Key, completion: Completion) -> Answer:
         parts = self._parts.pop(key, [])
         frames = tuple(part for part, _, _ in parts)
-        rows, bodies = tuple(row for _, row, _ in parts), tuple(body for _, _, body in parts)
+        rows = tuple(row for _, row, _ in parts)
+        bodies = tuple(body for _, _, body in parts)
         return Answer("reply", key, 0, (*frames, frame), completion, rows, bodies)
 
 
 def _single(frame: bytes, found: Examination) -> Answer | None:
-    message, prefix = found.message, found.prefix
+    message = found.message
+    prefix = found.prefix
     assert prefix is not None
     if isinstance(message, Pong) and message.nonce:
         return Answer("PONG", prefix.key, message.nonce, (frame,), message)
@@ -140,7 +143,8 @@ def compare(expected: Answer, found: Answer, same_rows: bool = False) -> Iterato
         return
     name = str(expected)
     for attribute, anchor in _ECHOED.get(type(expected.last), ()):
-        before, after = getattr(expected.last, attribute), getattr(found.last, attribute, None)
+        before = getattr(expected.last, attribute)
+        after = getattr(found.last, attribute, None)
         if before != after:
             yield Difference(name, f"{attribute} was {before!r}, is {after!r}", anchor)
     if isinstance(expected.last, ErrorMessage):
@@ -161,7 +165,8 @@ def _compare_errors(name: str, expected: ErrorMessage, found: Message) -> Iterat
 
 def _compare_stats(name: str, expected: Stats, found: Message) -> Iterator[Difference]:
     for attribute in _HELD:
-        before, after = getattr(expected, attribute), getattr(found, attribute)
+        before = getattr(expected, attribute)
+        after = getattr(found, attribute)
         if before != after:
             yield Difference(name, f"{attribute} was {before}, is {after}", "" if before else "REQ-STA-1")
 

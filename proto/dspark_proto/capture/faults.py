@@ -168,12 +168,14 @@ def _corrupt(rule: Rule, frame: bytes, found: Examination, random: Random) -> Ou
     if not names:
         return None
     name = random.choice(names)
-    place, bit = random.choice(parts[name]), random.randrange(8)
+    place = random.choice(parts[name])
+    bit = random.randrange(8)
     damaged = bytearray(frame)
     damaged[place] ^= 1 << bit
     text = f"bit {bit} of byte {place} ({name}) flipped"
     if rule.fix and name in _FIXABLE and found.fault is None:
-        damaged, text = _fixed(damaged, found, name), text + ", checksums made to fit"
+        damaged = _fixed(damaged, found, name)
+        text = text + ", checksums made to fit"
     return Outcome((bytes(damaged),), text)
 
 
@@ -193,7 +195,8 @@ def _parts(frame: bytes, found: Examination) -> dict[str, range]:
 def _body_ranges(found: Examination) -> list[range]:
     """Where each body lies in the frame, without its padding."""
     assert found.prefix is not None
-    start, ranges = found.prefix.frame_bytes - found.prefix.body_bytes, []
+    start = found.prefix.frame_bytes - found.prefix.body_bytes
+    ranges = []
     for body in found.bodies:
         ranges.append(range(start, start + len(body)))
         start += aligned(len(body))

@@ -86,10 +86,14 @@ class Middle:
         log: Callable[[Fault], None] = lambda fault: None,
         clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
-        self._server, self._connect = server, connect
-        self._rules, self._random = tuple(rules), Random(seed)
-        self._writer, self._transport = writer, transport
-        self._log, self._clock = log, clock
+        self._server = server
+        self._connect = connect
+        self._rules = tuple(rules)
+        self._random = Random(seed)
+        self._writer = writer
+        self._transport = transport
+        self._log = log
+        self._clock = clock
         self._connections: dict[bytes, _Connection] = {}
         self.faults = self.passed = self.undeliverable = 0
 
@@ -159,7 +163,8 @@ class Middle:
 
     def _deliver(self, connection: _Connection, direction: Direction) -> None:
         """Send what is due, in order; a frame that nobody takes is tried again, and given up in the end."""
-        lane, now_ns = connection.lanes[direction], self._clock()
+        lane = connection.lanes[direction]
+        now_ns = self._clock()
         self._release(lane, 0, now_ns)
         while lane.queue and lane.queue[0].due_ns <= now_ns:
             waiting = lane.queue[0]

@@ -59,7 +59,8 @@ class OwnDrafter:
 
     def receive(self, timeout_ms: int) -> list[bytes]:
         """What it has answered; never waits."""
-        frames, self._outbox = self._outbox, []
+        frames = self._outbox
+        self._outbox = []
         return frames
 
     def _propose(self, item: StepItem) -> list[memoryview]:
@@ -97,7 +98,8 @@ def _layout(answer: Answer) -> ReplyLayout | None:
     """Layout of a whole reply; None when its ROWs are not all there or do not fit each other."""
     if not answer.rows or not answer.content:
         return None
-    depth, support = answer.rows[0].depth, answer.rows[0].support
+    depth = answer.rows[0].depth
+    support = answer.rows[0].support
     tokens_only = answer.rows[0].representation is Representation.TOKENS
     layout = ReplyLayout(depth, support, len(answer.content[-1]) // (ENTRY_BYTES * depth), tokens_only)
     sizes = [length for _, length in layout.spans(0, depth)]

@@ -22,8 +22,10 @@ class RecordingClient:
     def __init__(
         self, inner: ClientTransport, writer: CaptureWriter, transport: TransportKind, connection: int = 0
     ) -> None:
-        self._inner, self._writer = inner, writer
-        self._transport, self._connection = transport, connection
+        self._inner = inner
+        self._writer = writer
+        self._transport = transport
+        self._connection = connection
 
     @property
     def place(self) -> Place | None:
@@ -59,7 +61,9 @@ class RecordingServer:
     """A worker's end of ``inner``, recorded; ``connections`` maps peers to their numbers in the capture."""
 
     def __init__(self, inner: ServerTransport, writer: CaptureWriter, transport: TransportKind) -> None:
-        self._inner, self._writer, self._transport = inner, writer, transport
+        self._inner = inner
+        self._writer = writer
+        self._transport = transport
         self.connections: dict[bytes, int] = {}
 
     @property

@@ -42,7 +42,8 @@ class LiveDrafter:
     """A drafter behind a transport. ``connect_ms`` bounds the wait for its connection."""
 
     def __init__(self, client: ClientTransport, connect_ms: int = 5000) -> None:
-        self._client, self._connect_ms = client, connect_ms
+        self._client = client
+        self._connect_ms = connect_ms
 
     def send(self, frame: bytes) -> None:
         """Send ``frame``. Raises ``ConnectionError`` when nobody takes it in time."""
@@ -96,7 +97,9 @@ class _Run:
     """One replay: what was sent, what was answered, what is still unmatched."""
 
     def __init__(self, target: Target, timeout_ms: int, same_rows: bool) -> None:
-        self._target, self._timeout_ms, self._same_rows = target, timeout_ms, same_rows
+        self._target = target
+        self._timeout_ms = timeout_ms
+        self._same_rows = same_rows
         self._builder = AnswerBuilder()
         self._unmatched: dict[Identity, list[Answer]] = defaultdict(list)
         self._first_replies: dict[Key, Answer] = {}

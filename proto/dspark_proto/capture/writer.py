@@ -45,7 +45,8 @@ class CaptureWriter:
     ) -> None:
         header = write_header(Description(start_unix_ns=time.time_ns(), tool=tool, comment=comment))
         self._file = system.open_private(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND)
-        self._clock, self._start_ns = clock, clock()
+        self._clock = clock
+        self._start_ns = clock()
         self._room_bytes = max_bytes
         self.entries = 0
         self.dropped = 0

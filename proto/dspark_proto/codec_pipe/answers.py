@@ -100,7 +100,8 @@ def _checksum(request: Object) -> Answer:
 
 
 def _validate_row(request: Object) -> Answer:
-    block, vocab_size = bytes.fromhex(request["hex"]), request["vocab_size"]
+    block = bytes.fromhex(request["hex"])
+    vocab_size = request["vocab_size"]
     support = request["support"]
     if not 1 <= request["depth"] <= DEPTH_MAX or not 0 <= support <= SUPPORT_MAX:
         raise ValueError("depth or support")

@@ -85,7 +85,8 @@ def _padding_fault(block: Buffer, layout: ReplyLayout, index: int, entries: int)
 
 def _count(bits: int) -> int:
     """q * 2^24 of an FP32 bit pattern; -1 when that is no integer in 0 .. 2^24, or -0.0."""
-    exponent, fraction = bits >> 23, bits & 0x7F_FFFF
+    exponent = bits >> 23
+    fraction = bits & 0x7F_FFFF
     if bits == 0:
         return 0
     # A normal number is (2^23 + fraction) * 2^(exponent - 150); times 2^24 the last factor is 2^(exponent - 126).

@@ -131,7 +131,8 @@ class PipeProcess:
 
     def stop(self) -> None:
         """End the process, if it runs."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return
         with contextlib.suppress(ProcessLookupError):

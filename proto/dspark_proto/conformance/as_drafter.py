@@ -135,7 +135,8 @@ class StandInDrafter:
 
     def __init__(self, wire: Traffic) -> None:
         self._wire = wire
-        self.link, self.facts = wire.link, wire.facts
+        self.link = wire.link
+        self.facts = wire.facts
         self.step_ms = REAL_MS if wire.link.clock.real else FAST_MS
         self.epoch = next(_EPOCHS)
         self.left = False
@@ -160,14 +161,18 @@ class StandInDrafter:
             except ProtocolError as error:
                 raise Unmet("a well-formed frame", str(error), actual_frame=raw) from None
             if isinstance(message, Hello):
-                self.hello, self.hello_frame = message, raw
+                self.hello = message
+                self.hello_frame = raw
                 self.step_ms = min(self.step_ms, message.step_deadline_ms)
                 self._forget()
                 return message
         raise AssertionError("the loop ends by a result or by TimedOut")
 
     def _forget(self) -> None:
-        self.steps, self.outcomes, self.replied, self.log = [], {}, {}, []
+        self.steps = []
+        self.outcomes = {}
+        self.replied = {}
+        self.log = []
         self.left = False
 
     def parameters(self, hello: Hello, **changes: Any) -> HelloParameters:
@@ -194,7 +199,9 @@ class StandInDrafter:
         capacities of the harness, ``before`` gives frames that are sent just before the ACCEPT.
         """
         hello = self.hello or self.await_hello()
-        self._agreed, self._heard, self.left = changes, False, False
+        self._agreed = changes
+        self._heard = False
+        self.left = False
         self._book = DrafterConnection(self.parameters(hello, **changes))
         self._greet(self.hello_frame)
         while challenges := self._book.frames_to_send():
@@ -288,7 +295,8 @@ class StandInDrafter:
         """The testee begins again. Before it has said anything else, its HELLO crossed our ACCEPT; after that it has
         left, with every round unresolved.
         """
-        self.hello, self.hello_frame = hello, raw
+        self.hello = hello
+        self.hello_frame = raw
         if not self._heard:
             self.connect(**self._agreed)
             return
@@ -439,12 +447,14 @@ class VerifierUnderTest(Remarks):
         """A right reply to ``item``, booked as sent."""
         vocab_size, support = self._size(item)
         rows = rows or self.rows_for(item)
-        packed, confidences = pack(rows, support, vocab_size), [row.confidence for row in rows]
+        packed = pack(rows, support, vocab_size)
+        confidences = [row.confidence for row in rows]
         frames = self.peer.book.reply(item, packed.tokens, packed.entries, packed.ids, packed.q, 0, confidences)
         if len(frames) != 2:
             raise Unsupported("the round ended before it was answered")
         self.peer.replied[item.slot] = Key(item.slot, item.generation, item.round)
-        row, completion = decode_frame(bytes(frames[0])), decode_frame(bytes(frames[1]))
+        row = decode_frame(bytes(frames[0]))
+        completion = decode_frame(bytes(frames[1]))
         assert isinstance(row.message, Row)
         assert isinstance(completion.message, Completion)
         bodies = tuple(bytes(body) for body in row.bodies)

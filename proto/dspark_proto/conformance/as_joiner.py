@@ -20,7 +20,8 @@ from .record import Role
 from .verdicts import Remarks, Unmet
 
 CODE: Final = Code(7, ("copper", "violin"))
-TESTEE, HARNESS = Party(b"t" * 32, "testee"), Party(b"h" * 32, "harness")
+TESTEE = Party(b"t" * 32, "testee")
+HARNESS = Party(b"h" * 32, "harness")
 OFFERED, ASKED = "of-testee", "of-harness"
 """The service of each end."""
 ENDED: Final = "the end of the attempt or link"
@@ -54,7 +55,8 @@ def read(frame: bytes | None) -> dict[str, Any]:
 
 
 def expect(frame: bytes | None, kind: str, **fields: object) -> dict[str, Any]:
-    found, wanted = read(frame), {"type": kind, **fields}
+    found = read(frame)
+    wanted = {"type": kind, **fields}
     if any(found.get(name) != value for name, value in wanted.items()):
         raise Unmet(str(wanted), str(found), actual_frame=frame or b"")
     return found
@@ -97,7 +99,8 @@ class JoinerUnderTest(Remarks):
     """sent: the link's messages that the testee has sent and no case has taken. told: what its owner was told last."""
 
     def __init__(self, joiner: Joiner, role: Role) -> None:
-        self.joiner, self.is_host = joiner, role is Role.HOST
+        self.joiner = joiner
+        self.is_host = role is Role.HOST
         self.invitation = joiner.invitation(CODE, TESTEE, 0)
         self.stream = 2 if self.is_host else 1
         """The first that the harness may open."""
@@ -111,7 +114,9 @@ class JoinerUnderTest(Remarks):
         """A new link, on which the harness has said nothing."""
         self.sent: list[bytes] = []
         self.told: object = None
-        self.count, self.now_s, self._heard = 0, 0.0, 0
+        self.count = 0
+        self.now_s = 0.0
+        self._heard = 0
         self.session = self.joiner.session(self._hear, [OFFERED], 0, is_host=self.is_host)
 
     def link(self) -> None:
@@ -139,7 +144,8 @@ class JoinerUnderTest(Remarks):
         return _result(self.session.tick, now_s) != []
 
     def _survives(self, one: bytes) -> bool:
-        frame, self.count = self.count.to_bytes(4, "little") + one, self.count + 1
+        frame = self.count.to_bytes(4, "little") + one
+        self.count = self.count + 1
         if result := _result(self.session.receive, frame, self.now_s):
             self.told = result[0]
         return result != []

@@ -18,7 +18,9 @@ from ..rows import ReplyLayout
 from .as_drafter import HonestReply
 from .drafted_rows import TOTAL, one_hot, pack
 
-_INT, _WORD, _FLOAT = Struct("<i"), Struct("<I"), Struct("<f")
+_INT = Struct("<i")
+_WORD = Struct("<I")
+_FLOAT = Struct("<f")
 _SPAN = 16
 
 
@@ -97,7 +99,8 @@ def opened(reply: HonestReply, vocab_size: int) -> Block:
 
 def redrawn(reply: HonestReply, token: int, vocab_size: int) -> tuple[bytes, bytes]:
     """Another right reply under the same key: every draft is ``token``."""
-    block, depth = opened(reply, vocab_size), reply.row.depth
+    block = opened(reply, vocab_size)
+    depth = reply.row.depth
     packed = pack([one_hot(token)] * depth, reply.row.support, vocab_size)
     block.data[block.layout.ids_offset :] = packed.ids + packed.q
     for row in range(depth):

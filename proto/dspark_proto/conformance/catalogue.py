@@ -93,7 +93,8 @@ def all_cases() -> tuple[Case, ...]:
 def select(role: Role | None = None, patterns: Iterable[str] = (), exclude: Iterable[str] = ()) -> tuple[Case, ...]:
     """Cases of a role whose id matches one of ``patterns`` (``DSP2-ROW-*``, or just ``ROW``) and none of
     ``exclude``."""
-    wanted, unwanted = [_glob(one) for one in patterns], [_glob(one) for one in exclude]
+    wanted = [_glob(one) for one in patterns]
+    unwanted = [_glob(one) for one in exclude]
     return tuple(
         case
         for case in all_cases()

@@ -35,7 +35,8 @@ class RealClock:
 
     def now_ns(self) -> int:
         """Nanoseconds since some start."""
-        before, self._read_ns = self._read_ns, time.monotonic_ns()
+        before = self._read_ns
+        self._read_ns = time.monotonic_ns()
         self.stall_ns = max(self.stall_ns, self._read_ns - before)
         return self._read_ns
 

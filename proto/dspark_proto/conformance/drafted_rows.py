@@ -48,8 +48,10 @@ def pack(rows: Sequence[DraftedRow], support: int, vocab_size: int) -> RowArrays
     tokens = [row.token for row in rows]
     if support == 0:
         return RowArrays(tokens, [vocab_size] * len(rows), b"", b"".join(_dense(row, vocab_size) for row in rows))
-    ids, q = bytearray(), bytearray()
-    int_row, float_row = Struct(f"<{support}i"), Struct(f"<{support}f")
+    ids = bytearray()
+    q = bytearray()
+    int_row = Struct(f"<{support}i")
+    float_row = Struct(f"<{support}f")
     for row in rows:
         padding = [0] * (support - len(row.ids))
         ids += int_row.pack(*row.ids, *padding)

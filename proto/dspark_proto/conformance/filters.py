@@ -60,7 +60,8 @@ class Shell:
     def _out(self, frames: list[bytes]) -> list[bytes]:
         if self._outgoing is not None:
             frames = [out for frame in frames for out in self._outgoing(self, frame)]
-        injected, self.inject = self.inject, []
+        injected = self.inject
+        self.inject = []
         return injected + frames
 
 

@@ -45,7 +45,8 @@ class LockstepServer:
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
         """Never waits: what was sent has arrived."""
-        arrived, self.arrived = self.arrived, []
+        arrived = self.arrived
+        self.arrived = []
         return arrived
 
     def close(self) -> None:
@@ -86,7 +87,8 @@ class LockstepClient:
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         """Never waits: what was sent has arrived."""
-        arrived, self.arrived = self.arrived, []
+        arrived = self.arrived
+        self.arrived = []
         return arrived
 
     def close(self) -> None:

@@ -111,7 +111,8 @@ def hex_lines(frame: bytes, other: bytes) -> str:
     """A hex dump in which the bytes that differ from ``other`` are marked; nothing is marked against nothing."""
     lines = []
     for start in range(0, len(frame), _BYTES_PER_LINE):
-        ours, theirs = frame[start : start + _BYTES_PER_LINE], other[start : start + _BYTES_PER_LINE]
+        ours = frame[start : start + _BYTES_PER_LINE]
+        theirs = other[start : start + _BYTES_PER_LINE]
         cells = [
             f"<mark>{byte:02x}</mark>" if other and byte != partner else f"{byte:02x}"
             for byte, partner in zip_longest(ours, theirs[: len(ours)])

@@ -113,7 +113,8 @@ class VerifierHost:
         """See :class:`Host`. What the transport does not take is offered again: the peer may still be connecting."""
         if self._unsent is None:
             self._unsent = self._machine.start(now_ns)
-        outgoing, self._unsent = self._unsent, []
+        outgoing = self._unsent
+        self._unsent = []
         for frame in self._client.poll(0 if outgoing else wait_ms):
             outgoing += self._machine.receive(bytes(frame), now_ns)
         outgoing += self._machine.expire(now_ns)

@@ -55,10 +55,12 @@ class ReferenceDrafter:
 
     def expire(self, now_ns: int) -> list[bytes]:
         """Use the context, draft what is pending, and free what a silent verifier held."""
-        rows, self._unused_rows = self._unused_rows, 0
+        rows = self._unused_rows
+        self._unused_rows = 0
         if rows:
             self.connection.context_consumed(rows)
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         frames = [bytes(frame) for item in pending for frame in self._draft(item)]
         self.connection.expire(now_ns)
         return frames + [bytes(one) for one in self.connection.frames_to_send()]

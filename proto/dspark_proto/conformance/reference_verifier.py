@@ -169,7 +169,9 @@ class ReferenceVerifier:
         session = self._session(slot)
         if session is None or self.connection.slot_state(slot) is not SlotState.DORMANT:
             return []
-        session.tokens, session.prompted, session.accepted = [], False, None
+        session.tokens = []
+        session.prompted = False
+        session.accepted = None
         return [self.connection.reset(slot, Cause.ROUND_TIMED_OUT, 0, self._scope(session.number))]
 
     def _go_on_alone(self, slot: int) -> None:

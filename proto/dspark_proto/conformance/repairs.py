@@ -77,7 +77,8 @@ def exact_size(frame: bytes) -> bytes:
     """Missing bytes are taken for zero, and bytes after the frame are ignored."""
     if not sound(frame):
         return frame
-    body, control = field_of(frame, "body_length"), field_of(frame, "control_length")
+    body = field_of(frame, "body_length")
+    control = field_of(frame, "control_length")
     if body > 2**20 or control > 4096:
         return frame
     total = aligned(PREFIX_BYTES + control) + body

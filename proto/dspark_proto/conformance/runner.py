@@ -189,7 +189,8 @@ def run_case(testee: Testee, case: Case) -> CaseResult:
         attempts.append(findings.result(case, testee.transport))
         if not _in_doubt(attempts[-1], findings, pace):
             break
-    first, last = attempts[0], attempts[-1]
+    first = attempts[0]
+    last = attempts[-1]
     note = last.note or ("" if first.good else f"at the first attempt: {first.note}")
     return replace(last, note=note, attempts=len(attempts), duration_ms=(time.monotonic_ns() - began_ns) // NS_PER_MS)
 
@@ -204,7 +205,8 @@ def _in_doubt(result: CaseResult, findings: _Findings, pace: int) -> bool:
 
 
 def _attempt(testee: Testee, case: Case, pace: int) -> _Findings:
-    link, facts = testee.connect(), testee.facts
+    link = testee.connect()
+    facts = testee.facts
     link.begin_case(facts.max_wait_ms + CASE_DEADLINES * facts.deadline_ms)
     findings = _Findings(real=link.clock.real)
     is_drafter = testee.role is Role.DRAFTER
@@ -214,7 +216,8 @@ def _attempt(testee: Testee, case: Case, pace: int) -> _Findings:
         _run_drafter_case(handle, case, findings)
     else:
         _run_verifier_case(handle, case, findings)
-    findings.timed, findings.stall_ms = handle.timed, link.clock.stall_ns // NS_PER_MS
+    findings.timed = handle.timed
+    findings.stall_ms = link.clock.stall_ns // NS_PER_MS
     return findings
 
 
@@ -225,7 +228,8 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
         if case.final_norm and not _compatibility(handle).reads_final_norm:
             raise Unsupported("the tap behind the final norm (wire 2.2)")
         case.script(handle)
-        findings.behaviour, findings.note = handle.behaviour, handle.note
+        findings.behaviour = handle.behaviour
+        findings.note = handle.note
         findings.code = Closure.RIGHT_CODE if handle.refused else None
     except Unmet as fault:
         findings.code = Closure.WRONG_CODE if isinstance(fault, WrongCode) else None
@@ -235,11 +239,13 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
     except Skipped as reason:
         findings.behaviour, findings.note = Behaviour.SKIPPED, str(reason)
     except Unsupported as reason:
-        findings.behaviour, findings.note = Behaviour.UNSUPPORTED, f"the testee does not offer {reason}"
+        findings.behaviour = Behaviour.UNSUPPORTED
+        findings.note = f"the testee does not offer {reason}"
     except Unreachable as reason:
         findings.behaviour, findings.note = Behaviour.FAIL, str(reason)
     except RemoteProtocolError as fault:
-        findings.behaviour, findings.note = Behaviour.FAIL, f"the testee's bytes: {fault}"
+        findings.behaviour = Behaviour.FAIL
+        findings.note = f"the testee's bytes: {fault}"
     except Exception as fault:  # a bug of the harness must not hide the other results
         findings.behaviour, findings.note = Behaviour.ERROR, f"harness: {type(fault).__name__}: {fault}"
 

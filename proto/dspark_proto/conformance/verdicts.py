@@ -57,8 +57,10 @@ class Unmet(Exception):
 
     def __init__(self, expected: str, actual: str, expected_frame: bytes = b"", actual_frame: bytes = b"") -> None:
         super().__init__(f"expected {expected}; got {actual}")
-        self.expected, self.actual = expected, actual
-        self.expected_frame, self.actual_frame = expected_frame, actual_frame
+        self.expected = expected
+        self.actual = actual
+        self.expected_frame = expected_frame
+        self.actual_frame = actual_frame
 
 
 class WrongCode(Unmet):
@@ -97,12 +99,14 @@ class Remarks:
 
     def tolerate(self, note: str) -> None:
         """A SHOULD does not hold."""
-        self.behaviour, self.note = Behaviour.PASS_NONSTRICT, note
+        self.behaviour = Behaviour.PASS_NONSTRICT
+        self.note = note
 
     def inform(self, note: str) -> None:
         """The standard leaves this open."""
         if self.behaviour is Behaviour.PASS:
-            self.behaviour, self.note = Behaviour.INFO, note
+            self.behaviour = Behaviour.INFO
+            self.note = note
 
 
 @dataclass(frozen=True)

@@ -188,7 +188,8 @@ class DrafterConnection:
 
     def receive(self, buffer: Buffer, now_ns: int) -> list[DrafterEvent]:
         """Take one whole received frame. Never raises for what the peer sent."""
-        shared, view = self._shared, byte_view(buffer)
+        shared = self._shared
+        view = byte_view(buffer)
         try:
             prefix = read_prefix(view)
         except RemoteProtocolError as error:
@@ -262,7 +263,8 @@ class DrafterConnection:
 
     def frames_to_send(self) -> list[memoryview]:
         """Frames that the connection wants sent by itself; call after ``receive`` and ``expire``."""
-        frames, self._shared.outbox = self._shared.outbox, []
+        frames = self._shared.outbox
+        self._shared.outbox = []
         return frames
 
     # Time

@@ -87,12 +87,14 @@ class ContextCredit:
         spent = 0 if is_bare else message.rows
         require(spent <= self.limit() - self.rows_received, ErrorCode.CREDIT_EXCEEDED, "CONTEXT.rows")
         terms = self._shared.terms()
-        with_taps, needs_tokens = terms.reads_taps and not is_bare, terms.reads_tokens or is_bare
+        with_taps = terms.reads_taps and not is_bare
+        needs_tokens = terms.reads_tokens or is_bare
         with_tokens = needs_tokens or len(message.bodies) == 2
         shapes = (self._tap_shape(message.rows),) * with_taps + (tokens_shape(message.rows),) * with_tokens
         require(tuple(body.shape for body in message.bodies) == shapes, ErrorCode.BAD_DESCRIPTOR, "CONTEXT.bodies")
         bodies = checked_bodies(prefix, message, view)
-        taps, token_ids = bodies[0] if with_taps else _NO_TAPS, bodies[-1] if with_tokens else None
+        taps = bodies[0] if with_taps else _NO_TAPS
+        token_ids = bodies[-1] if with_tokens else None
         if needs_tokens:
             tokens = checked_tokens(bodies[-1], message.rows, terms, "CONTEXT")
         else:

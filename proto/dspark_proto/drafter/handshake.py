@@ -51,7 +51,9 @@ class Handshake:
         """Drop the old terms and judge the HELLO; there is no event while a CHALLENGE waits for its proof."""
         self._shared.negotiated = None
         self._shared.move("hello")
-        self._hello, self._refusal, self._offer = message, None, None
+        self._hello = message
+        self._refusal = None
+        self._offer = None
         self._told_hello_required = False
         try:
             if not self._authenticate(message):
@@ -71,7 +73,8 @@ class Handshake:
 
     def accept(self) -> memoryview:
         """The ACCEPT frame for the pending HELLO, whose terms hold from now on."""
-        hello, offer = self._pending_hello(), self._offer
+        hello = self._pending_hello()
+        offer = self._offer
         if offer is None:
             raise LocalProtocolError(ErrorCode.INCOMPATIBLE, "ACCEPT", "reject this HELLO")
         self._shared.move("accept")
@@ -85,10 +88,16 @@ class Handshake:
     def reject(self, code: ErrorCode | None = None, remark: str = "") -> memoryview:
         """The REJECT frame for the pending HELLO; ``code`` replaces the reason that the comparison gave."""
         hello = self._pending_hello()
-        reason, field, ours, theirs = code or ErrorCode.INCOMPATIBLE, "", "", ""
+        reason = code or ErrorCode.INCOMPATIBLE
+        field = ""
+        ours = ""
+        theirs = ""
         if self._refusal is not None:
             refusal, mismatch = self._refusal
-            reason, field, ours, theirs = code or refusal, mismatch.field, mismatch.local, mismatch.peer
+            reason = code or refusal
+            field = mismatch.field
+            ours = mismatch.local
+            theirs = mismatch.peer
         theirs = with_remark(theirs, remark)
         self._shared.move("reject")
         return encode_frame(
@@ -118,7 +127,8 @@ class Handshake:
         A challenge serves one proof, whatever comes of it. Raises :class:`RemoteProtocolError` AUTH_UNSUPPORTED,
         AUTH_REQUIRED or AUTH_FAILED.
         """
-        challenge, self._challenge = self._challenge, None
+        challenge = self._challenge
+        self._challenge = None
         self._proof_nonce = b""
         authentication = self._shared.parameters.authentication
         if authentication is None:

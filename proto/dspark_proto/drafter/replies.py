@@ -50,7 +50,8 @@ class Replies:
         rows = slot.reply_rows.get(item.depth)
         if rows is None or rows is not slot.stored_rows:
             rows = self._stored_rows(slot, item.depth)
-        layout, vocab_size = rows.layout, self._shared.terms().vocab_size
+        layout = rows.layout
+        vocab_size = self._shared.terms().vocab_size
         columns: Columns = (tokens, entries, layout.certain if confidences is None else confidences)
         if rows.only is not None:
             checksum = fill_reply(rows.frames[0], rows.only, ids, q, layout, item, columns, vocab_size)
@@ -101,7 +102,8 @@ class Replies:
         """The session's ROW frames of a depth, in place in the slot's storage."""
         rows = slot.reply_rows.get(depth)
         if rows is None:
-            layout, checksum = self._shared.layout(depth, slot.support), self._shared.terms().checksum
+            layout = self._shared.layout(depth, slot.support)
+            checksum = self._shared.terms().checksum
             rows = ReplyFrames(slot.reply_storage, layout, slot.session, self._shared.parameters.epoch, checksum)
             slot.reply_rows[depth] = rows
         else:
@@ -140,7 +142,8 @@ class Replies:
         draft_us: int,
     ) -> tuple[memoryview, ...]:
         """All frames of the slot's reply, whose ROWs are filled; its round is answered."""
-        rest, values = rows.rest, self._completion(item, rows.layout, checksum, draft_us)
+        rest = rows.rest
+        values = self._completion(item, rows.layout, checksum, draft_us)
         frame = rest[: encode_values_into(rest, Completion, item, values)]
         slot.move("reply", "reply")
         slot.replied, slot.drafted = True, tuple(tokens)

@@ -137,8 +137,10 @@ class SlotTable:
         require(slot.state is SlotState.FREE, ErrorCode.SLOT_BUSY, "OPEN.slot")
         slot.move("open", "OPEN")
         _begin(slot, prefix.generation, message.context_start, message.start_digest)
-        slot.session, slot.opened_generation = message.session, prefix.generation
-        slot.support, slot.lane = message.support, message.lane
+        slot.session = message.session
+        slot.opened_generation = prefix.generation
+        slot.support = message.support
+        slot.lane = message.lane
         slot.reply_rows, slot.stored_rows = {}, None  # they carry the session, and rows of its support
         seed = (message.seed ^ _SIGN) - _SIGN
         return [

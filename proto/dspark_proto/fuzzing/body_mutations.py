@@ -25,7 +25,8 @@ _CHECKSUM_FIELD: Final = 6
 
 def _spans(descriptors: Sequence[BodyDescriptor]) -> list[tuple[int, int]]:
     """(start, length) of each body, counted from the first one."""
-    spans, start = [], 0
+    spans = []
+    start = 0
     for one in descriptors:
         spans.append((start, one.body_bytes))
         start += aligned(one.body_bytes)

@@ -76,7 +76,9 @@ class Finding:
             tuple(Parcel(Side(to), bytes.fromhex(frame)) for to, frame in turn) for turn in values["deliveries"]
         )
         stage = values["stage"] if values["stage"] in (None, *JOIN_STAGES) else Stage(values["stage"]).value
-        kind, detail, terms = str(values["kind"]), str(values["detail"]), Terms(values["terms"])
+        kind = str(values["kind"])
+        detail = str(values["detail"])
+        terms = Terms(values["terms"])
         return Finding(kind, detail, int(values["seed"]), int(values["batch"]), stage, turns, terms)
 
 
@@ -201,7 +203,9 @@ class Campaign:
 
     def _join(self, batch: int, rng: Random, stage: str) -> None:
         """One invitation, or one link until its end."""
-        trial, tally, log = JOIN_STAGES[stage](), self.tally, list[Parcel]()
+        trial = JOIN_STAGES[stage]()
+        tally = self.tally
+        log = list[Parcel]()
         accepted = 0
         try:
             for parcel, how in parcels(rng, trial):
@@ -281,7 +285,8 @@ class _BadLink:
             self._held.append(parcel)
             return []
         if fate == "late":
-            held, self._held = self._held, []
+            held = self._held
+            self._held = []
             rng.shuffle(held)
             return [parcel, *held]
         pool = self._mutator.pool

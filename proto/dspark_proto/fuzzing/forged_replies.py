@@ -28,10 +28,12 @@ def forged_reply(rng: Random, row: Specimen, completion: Specimen) -> list[bytes
 
     ``row`` must carry a whole sparse reply (three bodies); ``completion`` answers the same key.
     """
-    decoded, closing = decode_frame(row.frame), decode_frame(completion.frame)
+    decoded = decode_frame(row.frame)
+    closing = decode_frame(completion.frame)
     bodies = [bytearray(body) for body in decoded.bodies]
     _change(rng, bodies)
-    message, last = cast(Row, decoded.message), cast(Completion, closing.message)
+    message = cast(Row, decoded.message)
+    last = cast(Completion, closing.message)
     descriptors = tuple(_redone(one, body) for one, body in zip(message.bodies, bodies, strict=True))
     checksum = body_checksum(descriptors[0].checksum_kind, b"".join(bodies))
     frames = (

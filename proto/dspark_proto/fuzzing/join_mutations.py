@@ -16,7 +16,8 @@ from .join_trials import HOST, JoinTrial, LinkTrial
 from .mutator import UNCHANGED
 from .pair import Parcel
 
-_PAIRING_FRAMES, _LINK_FRAMES = 32, 128
+_PAIRING_FRAMES = 32
+_LINK_FRAMES = 128
 _ODD: Final[tuple[object, ...]] = (None, True, -1, 0.5, float("nan"), "", "\x1b[2J", "a" * 1001, b"", [], {}, [[]])
 
 
@@ -83,18 +84,22 @@ def parcels(rng: Random, trial: JoinTrial) -> Iterator[tuple[Parcel, str]]:
     while trial.sent and len(seen) < (_LINK_FRAMES if is_link else _PAIRING_FRAMES):
         to, frame = trial.sent.popleft()
         seen.append(frame[NUMBER_BYTES:] if is_link else frame)
-        messages, how = [seen[-1]], UNCHANGED
+        messages = [seen[-1]]
+        how = UNCHANGED
         if rng.random() < share * max(1, len(frame) / 200):  # a TASK has many more fields than the rest
             bend = rng.choice(_BENDS)
-            messages, how = [bend(rng, seen[-1], rng.choice(seen))], f"join{bend.__name__}"
+            messages = [bend(rng, seen[-1], rng.choice(seen))]
+            how = f"join{bend.__name__}"
         if not isinstance(trial, LinkTrial):
             yield Parcel(to, messages[0]), how
             continue
         step = 0
         if (chance := rng.random()) < 0.01:
-            step, how = rng.choice((-1, 1, 256)), "join_count"
+            step = rng.choice((-1, 1, 256))
+            how = "join_count"
         elif chance < 0.02:
-            messages, how = _flood(rng, trial.opened[to], 2 if to is HOST else 1), "join_flood"
+            messages = _flood(rng, trial.opened[to], 2 if to is HOST else 1)
+            how = "join_flood"
         for message in messages:  # a paired peer can give any message the right count
             count = (trial.taken[to] + step) % 256**NUMBER_BYTES
             yield Parcel(to, count.to_bytes(NUMBER_BYTES, "little") + message), how

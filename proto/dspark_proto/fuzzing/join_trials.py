@@ -21,7 +21,8 @@ from ..join.task import File, Origin, Piece, Task
 from .pair import Parcel, Side
 from .trial import Escape
 
-HOST, GUEST = Side.VERIFIER, Side.DRAFTER
+HOST = Side.VERIFIER
+GUEST = Side.DRAFTER
 _PARTIES: Final = {HOST: pairing.Party(b"h" * 32, "first"), GUEST: pairing.Party(b"g" * 32, "second")}
 _CODE: Final = pairing.Code(7, ("copper", "violin"))
 _PIECES: Final = tuple(Piece(offset=offset, size=4096, digest=bytes(32)) for offset in (0, 8192))
@@ -61,13 +62,15 @@ class PairingTrial(JoinTrial):
     def __init__(self, *, knows_code: bool) -> None:
         super().__init__()
         self._code = _CODE if knows_code else pairing.Code(_CODE.number, ("copper", "cello"))
-        self._entropy, self._guesses = Random(0).randbytes, 0
+        self._entropy = Random(0).randbytes
+        self._guesses = 0
         self._invitation = pairing.Invitation(_CODE, _PARTIES[HOST], 0)
         self._connect()
 
     def _connect(self) -> None:
         self._host = pairing.Host(self._invitation, self._entropy)
-        self._guest, self._has_proved = pairing.Guest(self._code, _PARTIES[GUEST], self._entropy), False
+        self._guest = pairing.Guest(self._code, _PARTIES[GUEST], self._entropy)
+        self._has_proved = False
         self.sent.append(Parcel(HOST, self._guest.knock))
 
     def _take(self, to: Side, frame: bytes) -> None:

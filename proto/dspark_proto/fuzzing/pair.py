@@ -116,7 +116,8 @@ def hello_parameters(epoch: int, terms: Terms = Terms.V2) -> HelloParameters:
 def reply_arrays(depth: int, support: int) -> dict[str, Any]:
     """Arguments of ``DrafterConnection.reply``: rows with all mass on one token; support 0 gives dense rows."""
     width = support or VOCAB_SIZE
-    ids, q = array("i", [0] * depth * support), array("f", [0.0] * depth * width)
+    ids = array("i", [0] * depth * support)
+    q = array("f", [0.0] * depth * width)
     q[0 if support else DRAFTED :: width] = array("f", [1.0] * depth)
     if support:
         ids[::support] = array("i", [DRAFTED] * depth)
@@ -204,7 +205,8 @@ class Pair:
     def sent(self) -> list[Parcel]:
         """Take what waits in ``outgoing``, with the answer to a HELLO that waits."""
         self.answer_hello()
-        parcels, self.outgoing = self.outgoing, []
+        parcels = self.outgoing
+        self.outgoing = []
         return parcels
 
     def answer_hello(self) -> None:
@@ -257,7 +259,8 @@ class Pair:
         return (SupportPolicy.K1, Lane.GREEDY) if self.terms is Terms.V1 else POLICIES[slot]
 
     def _forget(self, slot: int) -> None:
-        self.history[slot], self.anchors[slot] = [], ANCHOR
+        self.history[slot] = []
+        self.anchors[slot] = ANCHOR
 
     def context(self, slot: int, tokens: Sequence[int], with_tokens: bool) -> list[Parcel]:
         """CONTEXT rows of ``tokens``, at the context's end."""
@@ -279,7 +282,9 @@ class Pair:
         return self.verifier.step(items, self.now_ns)
 
     def _item(self, round_: int, slot: int, accepted: int) -> StepItem:
-        first, tokens, anchor = self.verifier.context_end(slot), self.history[slot], self.anchors[slot]
+        first = self.verifier.context_end(slot)
+        tokens = self.history[slot]
+        anchor = self.anchors[slot]
         rows = max(0, len(tokens) - first)
         return StepItem(
             session=self.session + slot,
@@ -306,5 +311,6 @@ class Pair:
 
     def commit(self, slot: int, accepted: int) -> list[Parcel]:
         """COMMIT of what ``advance`` has noted."""
-        call, digest = self.verifier.commit, prefix_digest(self.history[slot])
+        call = self.verifier.commit
+        digest = prefix_digest(self.history[slot])
         return self.send(Side.DRAFTER, call, slot, accepted, self.anchors[slot], digest)

@@ -79,7 +79,8 @@ class Trial:
         """
         self.frames += 1
         pair = self.pair
-        known, waiting = len(pair.items), len(pair.outgoing)
+        known = len(pair.items)
+        waiting = len(pair.outgoing)
         events = self._delivered(to, frame)
         if answer:
             self._answer(events, known)
@@ -121,11 +122,13 @@ class Trial:
 
     def _check(self, to: Side, frame: bytes, events: Sequence[Event], answers: Sequence[Parcel]) -> None:
         connection = self.pair.connection(to)
-        before, now = self._seen[to], observe(connection)
+        before = self._seen[to]
+        now = observe(connection)
         counted = sum(connection.counters.values())
         silent = counted == self._counted[to]
         changed = now != before
-        self._seen[to], self._counted[to] = now, counted
+        self._seen[to] = now
+        self._counted[to] = counted
         self.changes += changed
         if events or silent:
             self.accepted += 1
@@ -226,7 +229,8 @@ class Trial:
 
     def _untouched(self, side: Side) -> bool:
         """Whether the bystander's round is as it was when the trial began."""
-        start, now = self._start[side], self._seen[side]
+        start = self._start[side]
+        now = self._seen[side]
         if start.state not in _LIVE or now.state not in _LIVE or now.terms is not start.terms:
             return False
         if len(start.slots) <= BYSTANDER or len(now.slots) <= BYSTANDER:

@@ -83,8 +83,10 @@ class Guest:
 
     def __init__(self, code: Code, own: Party, entropy: Entropy = os.urandom) -> None:
         self.knock = encode(Knock(version=VERSION, number=code.number, key=own.key, name=own.name))
-        self._code, self._entropy = code, entropy
-        self._awaited, self._claimed = b"", Party(b"", "")
+        self._code = code
+        self._entropy = entropy
+        self._awaited = b""
+        self._claimed = Party(b"", "")
 
     def prove(self, frame: bytes) -> bytes:
         """The frame's sender can test one guess at the code, even by the time that this takes. Raises JoinError."""
@@ -131,18 +133,22 @@ class Host:
 
     def __init__(self, invitation: Invitation, entropy: Entropy = os.urandom) -> None:
         self.is_over = False
-        self._invitation, self._entropy = invitation, entropy
+        self._invitation = invitation
+        self._entropy = entropy
         self._offered: tuple[SPAKE2_B, bytes, Party] | None = None
 
     def answer(self, frame: bytes, now_s: float) -> bytes:
         """Raises JoinError."""
-        was_over, self.is_over = self.is_over, True
+        was_over = self.is_over
+        self.is_over = True
         if was_over or not self._invitation.is_open(now_s):
             return encode(Refuse(reason="closed"))
         return self._offer(frame) if self._offered is None else self._judge(_expect(frame, Proof), *self._offered)
 
     def _offer(self, frame: bytes) -> bytes:
-        knock, code, own = _expect(frame, Knock), self._invitation.code, self._invitation.own
+        knock = _expect(frame, Knock)
+        code = self._invitation.code
+        own = self._invitation.own
         if knock.version != VERSION or knock.number != code.number:
             return encode(Refuse(reason="number" if knock.version == VERSION else "version"))
         self._invitation.knocks += 1
@@ -150,7 +156,8 @@ class Host:
             return encode(Refuse(reason="closed"))
         spake = SPAKE2_B(str(code).encode(), idA=frame, idB=own.key + own.name.encode(), entropy_f=self._entropy)
         offer = encode(Offer(key=own.key, name=own.name, share=spake.start()))
-        self._offered, self.is_over = (spake, offer, Party(knock.key, knock.name)), False
+        self._offered = (spake, offer, Party(knock.key, knock.name))
+        self.is_over = False
         return offer
 
     def _judge(self, proof: Proof, spake: SPAKE2_B, offer: bytes, guest: Party) -> bytes:

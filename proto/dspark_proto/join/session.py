@@ -74,17 +74,22 @@ class Session:
     def __init__(self, send: Callable[[bytes], None], services: Sequence[str], now_s: float, *, is_host: bool) -> None:
         self.peer: Hello | None = None
         self.round_trip_s: float | None = None
-        self._send, self._services, self._is_host = send, tuple(services), is_host
+        self._send = send
+        self._services = tuple(services)
+        self._is_host = is_host
         self._streams: dict[int, _Stream] = {}
         self._next = {is_host: 1, not is_host: 2}
         """The least id that has not been used, of this end (True) and of the peer. The host's are odd."""
-        self._heard_s, self._pinged_s = now_s, now_s - PING_S
-        self._ping, self._is_answered = 0, True
+        self._heard_s = now_s
+        self._pinged_s = now_s - PING_S
+        self._ping = 0
+        self._is_answered = True
         self._told = self._taken = 0
         self.tell(Hello(version=VERSION, services=self._services))
 
     def tell(self, message: Part | Data) -> None:
-        frame, self._told = encode(message, _number(self._told)), self._told + 1
+        frame = encode(message, _number(self._told))
+        self._told = self._told + 1
         self._send(frame)
 
     def receive(self, frame: Buffer, now_s: float) -> Part | Data | None:
@@ -93,7 +98,8 @@ class Session:
             raise ByeError(message.reason)
         if frame[:NUMBER_BYTES] != _number(self._taken):
             raise JoinError("frames with a gap between them")
-        self._taken, self._heard_s = self._taken + 1, now_s
+        self._taken = self._taken + 1
+        self._heard_s = now_s
         if self.peer is None:
             return self._greeted(message)
         match message:
@@ -117,7 +123,9 @@ class Session:
             raise JoinError(f"no answer for {SILENCE_S:g} s")
         if self.peer is not None and now_s - self._pinged_s >= PING_S:
             # Also behind an unanswered one: while its own bulk holds up a peer's PONG, only this tells it that we live.
-            self._ping, self._pinged_s, self._is_answered = self._ping + 1, now_s, False
+            self._ping = self._ping + 1
+            self._pinged_s = now_s
+            self._is_answered = False
             self.tell(Ping(number=self._ping))
 
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> int | None:
@@ -143,7 +151,8 @@ class Session:
         state.owed += size
         if state.owed >= _CREDIT_BYTES:
             self.tell(Credit(stream=stream, size=state.owed))
-            state.allowed, state.owed = state.allowed + state.owed, 0
+            state.allowed = state.allowed + state.owed
+            state.owed = 0
 
     def close(self, stream: int) -> None:
         """Ends both directions. The peer still passes on what was sent before."""
@@ -161,7 +170,8 @@ class Session:
 
     def _answered(self, message: Pong, now_s: float) -> None:
         if message.number == self._ping and not self._is_answered:
-            self.round_trip_s, self._is_answered = now_s - self._pinged_s, True
+            self.round_trip_s = now_s - self._pinged_s
+            self._is_answered = True
 
     def _is_own(self, stream: int) -> bool:
         return stream % 2 == self._is_host

@@ -38,7 +38,8 @@ DESCRIPTIONS: Final = (
 )
 WEIGHTS: Final = re.compile(r"(?!(?i:con|prn|aux|nul|com\d|lpt\d)\.)\w[\w.-]{0,87}\.(safetensors|gguf)", re.ASCII)
 """What it excludes first are devices on Windows."""
-AS_GIVEN, AS_HEAD = "files", "mtp"
+AS_GIVEN = "files"
+AS_HEAD = "mtp"
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.+-]*"
 
 

@@ -35,9 +35,11 @@ class Requirement:
 def requirements(text: str) -> list[Requirement]:
     """The requirements of a standard, in their order."""
     found: list[Requirement] = []
-    section, growing = "", False
+    section = ""
+    growing = False
     for line in text.splitlines():
-        heading, item = _HEADING.match(line), _ITEM.match(line)
+        heading = _HEADING.match(line)
+        item = _ITEM.match(line)
         if heading:
             section = heading[1] or section
         if item:

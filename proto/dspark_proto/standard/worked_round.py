@@ -86,7 +86,8 @@ def _reply(drafter: DrafterConnection, item: StepItem) -> list[memoryview]:
 
 def conversation() -> Iterator[tuple[str, bytes]]:
     """(what is sent, the frame) for each frame from HELLO to the STEP that commits the round."""
-    verifier, drafter = VerifierConnection(_parameters(0xA1)), DrafterConnection(_parameters(0xB2))
+    verifier = VerifierConnection(_parameters(0xA1))
+    drafter = DrafterConnection(_parameters(0xB2))
 
     def sent(title: str, frame: Buffer) -> tuple[str, bytes]:
         receiver = verifier if title.startswith("D -> V") else drafter

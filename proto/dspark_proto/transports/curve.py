@@ -84,7 +84,8 @@ class CurveGate:
         )
         self.refused += not allowed
         if not allowed and len(request) == _ZAP_PARTS:
-            host, key = request[3].decode(), z85.encode(request[6]).decode()
+            host = request[3].decode()
+            key = z85.encode(request[6]).decode()
             on_refusal(host, "curve", f"its CURVE key is not listed: to admit it, add {key} to --curve-clients")
         status, text = (b"200", b"OK") if allowed else (b"400", b"key not allowed")
         return [_ZAP_VERSION, request[1] if len(request) > 1 else b"", status, text, b"", b""]

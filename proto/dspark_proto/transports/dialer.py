@@ -64,7 +64,8 @@ class Dialer:
         self.pause_s = _PAUSE_S
         self.trouble: str | None = None
         """Why there is no connection, as the system or ``retry_later``'s caller said last."""
-        self._address, self._has_name = address, has_name(str(address))
+        self._address = address
+        self._has_name = has_name(str(address))
         if self._has_name:
             _check_host(address)
         self._targets = [] if self._has_name else resolve(address)

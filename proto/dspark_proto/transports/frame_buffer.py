@@ -72,7 +72,8 @@ class FrameBuffer:
             rest = self.held
             if rest:
                 self._storage[:rest] = self._storage[self._start : self._end]
-            self._start, self._end = 0, rest
+            self._start = 0
+            self._end = rest
 
     def room(self) -> memoryview:
         """Where to receive next, after ``recycle``; empty, with ``fault`` set, when the buffer may not grow.
@@ -122,7 +123,9 @@ class FrameBuffer:
                 continue
             end = self._start + self._frame_bytes
             frames.append(self._storage[self._start : end].toreadonly())
-            self._start, self._frame_bytes, self._was_asked = end, 0, False
+            self._start = end
+            self._frame_bytes = 0
+            self._was_asked = False
         return frames
 
     def _add_placed(self, count: int, memory: memoryview) -> list[Received]:
@@ -133,7 +136,10 @@ class FrameBuffer:
         self._written += count
         if self._written < len(memory):
             return []
-        self._start, self._frame_bytes, self._was_asked, self._memory = self._end, 0, False, None
+        self._start = self._end
+        self._frame_bytes = 0
+        self._was_asked = False
+        self._memory = None
         return [PlacedFrame(self._storage[: self._body].toreadonly(), memory)]
 
     def _next_length(self) -> int:

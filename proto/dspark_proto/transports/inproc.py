@@ -46,7 +46,8 @@ class InprocServer:
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
         """Frames that have arrived."""
-        frames, self._arrived = list(self._arrived), deque()
+        frames = list(self._arrived)
+        self._arrived = deque()
         return frames
 
     def close(self) -> None:
@@ -82,7 +83,8 @@ class InprocClient:
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         """Frames that have arrived."""
-        frames, self._arrived = list(self._arrived), deque()
+        frames = list(self._arrived)
+        self._arrived = deque()
         return frames
 
     def close(self) -> None:

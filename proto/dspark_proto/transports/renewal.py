@@ -18,7 +18,8 @@ class Renewed(Generic[Loaded]):
     """What ``load`` makes of ``paths``. Raises :class:`TransportError` only when the first reading fails."""
 
     def __init__(self, paths: Sequence[Path], load: Callable[[], Loaded]) -> None:
-        self._paths, self._load = paths, load
+        self._paths = paths
+        self._load = load
         self._stamps = [_stamp(path) for path in paths]
         self._loaded = load()
 

@@ -80,7 +80,8 @@ class Stream:
         if self.is_closed or not self.is_ready:
             return False
         if self._sent_ahead:
-            parts[0], self._sent_ahead = parts[0][self._sent_ahead :], 0
+            parts[0] = parts[0][self._sent_ahead :]
+            self._sent_ahead = 0
         rest = parts if self._queue else self._transmit(parts)
         for part in rest:
             self._queue.append(memoryview(bytes(part)))

@@ -154,7 +154,8 @@ class TcpClient:
         except OSError as error:  # it is gone again before anything was said
             connected.close()
             self._dialer.retry_later(error.strerror)
-        self._waiting, self._events = poll(), 0
+        self._waiting = poll()
+        self._events = 0
 
     def _placed(self, prefix: memoryview) -> memoryview | None:
         return None if self.place is None else self.place(prefix)
@@ -265,7 +266,8 @@ class TcpServer:
         stream.advance()
         frames = stream.receive()
         if frames:
-            peer.heard_s, peer.is_known = time.monotonic(), True
+            peer.heard_s = time.monotonic()
+            peer.is_known = True
         self.counters.bad_prefixes += stream.buffer.fault is not None
         self._settle(peer)
         # Only a client receives bodies straight into staging, so here every frame is a plain view.

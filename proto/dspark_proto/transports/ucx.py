@@ -152,14 +152,16 @@ class UcxClient:
         """Finish the meeting, or end a link that is lost; a socket that says nothing is read twice a second."""
         now = time.monotonic()
         if peer.endpoint is None or link.is_called or now >= self._next_look_s:
-            link.is_called, self._next_look_s = False, now + _TURN_MS / 1000
+            link.is_called = False
+            self._next_look_s = now + _TURN_MS / 1000
             meeting.advance()
             if peer.endpoint is None and meeting.peer is not None and not meeting.is_closed:
                 link.connect(peer, meeting.peer)
         overdue = peer.endpoint is None and self._dialer.is_overdue()
         if not (meeting.is_closed or overdue or link.is_lost(peer)):
             return
-        trouble, is_fruitless = "the link's connection ended", meeting.peer is not None and not self._is_answered
+        trouble = "the link's connection ended"
+        is_fruitless = meeting.peer is not None and not self._is_answered
         if is_fruitless:
             trouble = (self._silence() or _TURNED_AWAY) if meeting.is_closed else self._no_path()
         self._drop()
@@ -284,12 +286,14 @@ class UcxServer:
         self._link.close()
 
     def _heard(self, guest: _Guest, frame: memoryview) -> PeerFrame:
-        guest.heard_s, guest.is_known = time.monotonic(), True
+        guest.heard_s = time.monotonic()
+        guest.is_known = True
         return PeerFrame(guest.name, frame)
 
     def _look_around(self, now: float) -> None:
         """Look at the sockets, which say little, and at the deadlines."""
-        self._link.is_called, self._next_look_s = False, now + _TURN_MS / 1000
+        self._link.is_called = False
+        self._next_look_s = now + _TURN_MS / 1000
         self._accept()
         for guest in list(self._guests.values()):
             self._attend(guest)

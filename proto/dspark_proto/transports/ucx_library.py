@@ -160,12 +160,15 @@ class Registration:
     """
 
     def __init__(self, context: Any, needs_lock: bool, cards: int) -> None:
-        self._context, self._needs_lock, self._cards = context, needs_lock, cards
+        self._context = context
+        self._needs_lock = needs_lock
+        self._cards = cards
         self._range = _MapParameters(_ADDRESS_AND_LENGTH, None, 0)
 
     def extend(self, memory: memoryview) -> None:
         """``memory`` begins where it did at the call before. Raises :class:`TransportError`."""
-        start, old_bytes = ctypes.addressof(ctypes.c_char.from_buffer(memory)), self._range.length
+        start = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+        old_bytes = self._range.length
         more = ctypes.c_void_p(start + old_bytes), ctypes.c_size_t(len(memory) - old_bytes)
         check_room(self._cards, more[1].value + _SPARE_BYTES)
         if _libc.mlock(*more):
@@ -190,10 +193,12 @@ class Registration:
     def close(self) -> None:
         """Call it while the memory is still there. The cards let go of it when the context ends."""
         _libc.munlock(ctypes.c_void_p(self._range.address), ctypes.c_size_t(self._range.length))
-        self._context, self._range.length = None, 0
+        self._context = None
+        self._range.length = 0
 
     def _register(self, wanted: _MapParameters) -> int:
-        context, handle = ctypes.c_void_p(self._context.handle), ctypes.c_void_p()
+        context = ctypes.c_void_p(self._context.handle)
+        handle = ctypes.c_void_p()
         status: int = _ucp.ucp_mem_map(context, ctypes.byref(wanted), ctypes.byref(handle))
         if not status:
             _ucp.ucp_mem_unmap(context, handle)
@@ -201,7 +206,8 @@ class Registration:
 
 
 def _refusal(size: int, why: str) -> str:
-    what, limit = f"ucx: {size >> 20} MiB of staging for one direction cannot be pinned ({why})", memlock.limit_bytes()
+    what = f"ucx: {size >> 20} MiB of staging for one direction cannot be pinned ({why})"
+    limit = memlock.limit_bytes()
     if limit is None:
         return f"{what}, though memlock has no limit: check the free memory, and UCX's lines above"
     return f"{what}: memlock is {limit >> 10} KiB for all links together: {memlock.REMEDY}"

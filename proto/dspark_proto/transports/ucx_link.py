@@ -133,7 +133,8 @@ class UcxLink:
             self.close()
             raise
         self._descriptor: Final = self._worker.epoll_file_descriptor
-        self._waiting, self._callers = select.poll(), select.poll()
+        self._waiting = select.poll()
+        self._callers = select.poll()
         self._waiting.register(self._descriptor, select.POLLIN)
         self.is_called = False
         """Whether a watched socket was readable when last looked at, or a link broke; the caller clears it."""
@@ -219,7 +220,8 @@ class UcxLink:
 
     def drains_to(self, peer: UcxPeer, backlog_bytes: int, timeout_ms: int) -> bool:
         """Whether nothing is under way, or no more than so much, waiting for it to arrive. True of a broken link."""
-        until, is_late = time.monotonic() + timeout_ms / 1000, False
+        until = time.monotonic() + timeout_ms / 1000
+        is_late = False
         while True:
             self._reap(peer)
             if peer.is_broken or not peer.sending or peer.sending_bytes <= backlog_bytes:
@@ -290,7 +292,8 @@ class UcxLink:
 
     def _take_back(self) -> None:
         """Free the blocks of abandoned transfers that have ended. UCX may have revoked the registration to end them."""
-        stray, self._stray = self._stray, []
+        stray = self._stray
+        self._stray = []
         for pool, transfer in stray:
             if transfer.request.completed:
                 pool.give(transfer.block)

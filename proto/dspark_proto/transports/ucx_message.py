@@ -32,7 +32,8 @@ def messages_of(frames: Sequence[memoryview]) -> Iterator[Sequence[memoryview]]:
     for end, frame in enumerate(frames):
         if end > start and (held + len(frame) > MESSAGE_BYTES or end - start == FRAMES_MAX):
             yield frames[start:end]
-            start, held = end, 0
+            start = end
+            held = 0
         held += len(frame)
     yield frames[start:]
 

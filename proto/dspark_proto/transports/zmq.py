@@ -302,7 +302,8 @@ def _runs(frames: Sequence[Buffer]) -> Iterator[Sequence[Buffer]]:
         held += len(frame)
         if end - start == PARTS_MAX - 1 or held >= share:
             yield frames[start:end]
-            start, held = end, 0
+            start = end
+            held = 0
     if start < len(frames):
         yield frames[start:]
 

@@ -56,5 +56,6 @@ class ConnectMonitor:
             self._greeted_s = time.monotonic() if event == zmq.EVENT_CONNECTED else None
             self._is_silent = False
         if self._greeted_s is not None and time.monotonic() - self._greeted_s > _GREETING_S:
-            self._trouble, self._is_silent = NO_GREETING, True
+            self._trouble = NO_GREETING
+            self._is_silent = True
         return self._trouble

@@ -272,7 +272,8 @@ class VerifierConnection:
         written = None
         if self._leases.write is not None or isinstance(frame, PlacedFrame):
             written, frame = self._leases.written(frame)
-        shared, view = self._shared, byte_view(frame)
+        shared = self._shared
+        view = byte_view(frame)
         try:
             prefix = read_prefix(view)
             self._liveness.heard(now_ns)
@@ -334,7 +335,8 @@ class VerifierConnection:
 
     def frames_to_send(self) -> list[memoryview]:
         """Frames that the connection wants sent by itself; call after ``receive`` and ``expire``."""
-        frames, self._shared.outbox = self._shared.outbox, []
+        frames = self._shared.outbox
+        self._shared.outbox = []
         return frames
 
     # Time

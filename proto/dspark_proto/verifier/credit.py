@@ -61,13 +61,15 @@ class ContextCredit:
 
     def start(self, terms: Negotiated) -> None:
         """A new connection has one whole window."""
-        self.limit, self.rows_sent = terms.context_credit_rows, 0
+        self.limit = terms.context_credit_rows
+        self.rows_sent = 0
 
     def grant(self, limit: int) -> list[VerifierEvent]:
         """Take the limit of a PONG, if it is higher."""
         if limit <= self.limit:
             return []
-        rows, self.limit = limit - self.limit, limit
+        rows = limit - self.limit
+        self.limit = limit
         return [CreditGranted(rows)]
 
     def send(
@@ -107,7 +109,8 @@ class ContextCredit:
     ) -> memoryview:
         terms = self._shared.terms()
         width = terms.tap_row_bytes
-        parts, bodies = [], []
+        parts = []
+        bodies = []
         if taps:
             parts.append(taps[start * width : (start + rows) * width])
             entries = width // DTYPE_BYTES[terms.tap_dtype]

@@ -61,7 +61,8 @@ class Handshake:
         self.serial += 1
         self.deadline_ns = now_ns + HANDSHAKE_DEADLINE_MS * NANOSECONDS_PER_MS
         self._shared.move("hello")
-        self.version, self.drafter_nonce = version, b""
+        self.version = version
+        self.drafter_nonce = b""
         self.hello = hello_message(parameters, self.serial, version, nonce)
         return encode_frame(self.hello)
 
@@ -75,7 +76,8 @@ class Handshake:
     def on_challenge(self, message: Challenge) -> list[VerifierEvent]:
         """Queue the HELLO again, now with a proof of the secret."""
         self._check_hello_echo(message.verifier_epoch, message.serial)
-        authentication, hello = self._shared.parameters.authentication, self.hello
+        authentication = self._shared.parameters.authentication
+        hello = self.hello
         if authentication is None or hello is None:
             raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "CHALLENGE")
         self._shared.move("challenge")
@@ -101,7 +103,8 @@ class Handshake:
         """The drafter refuses: the connection is idle again."""
         self._check_hello_echo(message.verifier_epoch, message.serial)
         self._shared.move("reject")
-        ours, compatibility = message.verifier_value, self._shared.parameters.compatibility
+        ours = message.verifier_value
+        compatibility = self._shared.parameters.compatibility
         if message.code is ErrorCode.BAD_VERSION and compatibility.reads_tokens:
             ours = VERIFIER_NEEDS_2_2 if compatibility.reads_final_norm else VERIFIER_NEEDS_2_1
         return [Rejected(message.code, message.field, ours, message.drafter_value)]

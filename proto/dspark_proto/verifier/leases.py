@@ -40,7 +40,8 @@ class Leases:
 
     def drop(self, slot: VerifierSlot) -> None:
         """Give up the block of the slot's dead round: it is free, or quarantined if a transport may write into it."""
-        lease, slot.lease = slot.lease, None
+        lease = slot.lease
+        slot.lease = None
         if lease is None or lease.state is not LeaseState.LEASED:
             return
         if self.direct_receive or (self.write is not None and self.write.lease is lease):
@@ -54,7 +55,8 @@ class Leases:
 
     def end_write(self) -> Write | None:
         """End the announced write and return it. A transport that delivers or announces a frame has stopped writing."""
-        write, self.write = self.write, None
+        write = self.write
+        self.write = None
         if write is not None:
             write.end()
         return write

@@ -34,7 +34,8 @@ class Liveness:
 
     def heard(self, now_ns: int) -> None:
         """Count silence anew from now."""
-        self.heard_ns, self.unanswered_ns = now_ns, None
+        self.heard_ns = now_ns
+        self.unanswered_ns = None
 
     def next_deadline_ns(self) -> int:
         """When the next PING is due, or the drafter counts as silent if that is sooner."""

@@ -192,7 +192,8 @@ class Rounds:
     @staticmethod
     def _takes_expected_rows(slot: VerifierSlot, view: memoryview) -> bool:
         """Whether the admitted ROW was the expected one; if not, it is to be decoded."""
-        expected, lease = slot.expected, slot.lease
+        expected = slot.expected
+        lease = slot.lease
         assert expected is not None
         assert lease is not None
         taken = expected.take(view, slot.rows_received, lease.storage)
@@ -227,7 +228,8 @@ class Rounds:
         assert self._shared.negotiated is not None
         proposal = finish_reply(slot, message, self._shared.negotiated)
         slot.move("reply", "COMPLETION")
-        slot.replied, slot.lease = True, None
+        slot.replied = True
+        slot.lease = None
         return [proposal]
 
     def _on_slot_error(self, slot: VerifierSlot, prefix: Prefix, message: ErrorMessage) -> list[VerifierEvent]:
@@ -249,7 +251,8 @@ class Rounds:
 
     def _end_round(self, slot: VerifierSlot, error: RemoteProtocolError) -> StepFailed:
         """Discard the whole proposal; the slot goes on unless the error's scope is the slot or wider."""
-        generation, round_ = slot.generation, slot.round
+        generation = slot.generation
+        round_ = slot.round
         fatal = error.scope >= Scope.SLOT
         if fatal:
             self._table.kill_generation(slot)
@@ -276,7 +279,9 @@ def step_room(items: Sequence[StepItem]) -> int:
 
 def _unsealed_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescriptor], list[Buffer]]:
     """What travels of the item's taps and token ids, and the descriptors of that."""
-    rows, descriptors, bodies = item.tap_rows, [], []
+    rows = item.tap_rows
+    descriptors = []
+    bodies = []
     check_taps(item.taps, rows, terms, "STEP")
     if rows and terms.tap_row_bytes:
         entries = terms.tap_row_bytes // DTYPE_BYTES[terms.tap_dtype]

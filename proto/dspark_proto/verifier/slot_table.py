@@ -73,8 +73,10 @@ class SlotTable:
         generation = slot.next_generation()
         slot.move("open", "OPEN")
         slot.begin(generation, message.context_start)
-        slot.session, slot.opened_generation = message.session, generation
-        slot.support, slot.lane = message.support, message.lane
+        slot.session = message.session
+        slot.opened_generation = generation
+        slot.support = message.support
+        slot.lane = message.lane
         return encode_frame(message, Key(slot.index, generation))
 
     def renew(self, slot: VerifierSlot, message: Reset | Cancel | Close, action: str, context_start: int) -> memoryview:

@@ -64,7 +64,8 @@ class Conversation:
         messages = self.messages
 
         def since(start: int) -> Conversation:
-            earlier, asked = messages[:start], messages[start]["role"] == "user"
+            earlier = messages[:start]
+            asked = messages[start]["role"] == "user"
             question = [] if asked else [one for one in earlier if one["role"] == "user"][-1:]
             system = [one for one in earlier if one["role"] == "system"]
             return replace(self, messages=[*system, *question, *messages[start:]])
@@ -114,7 +115,8 @@ class Conversation:
 
 def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Conversation:
     """Of a chat or /tokenize request. Special tokens are not added by default: templates write their own BOS."""
-    continues, choice = bool(fields.continue_final_message), fields.tool_choice
+    continues = bool(fields.continue_final_message)
+    choice = fields.tool_choice
     if continues and fields.add_generation_prompt:
         message = "continue_final_message: add_generation_prompt would begin a new message; keep one of them"
         raise bad_request(message, "continue_final_message")

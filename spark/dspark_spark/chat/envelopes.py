@@ -24,7 +24,8 @@ from dspark_spark.engine.api import AsyncEngine, Grammar, GrammarError, GrammarS
 from dspark_spark.requests.structured import Constraint
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
-START, MESSAGE = "<|start|>", "<|message|>"
+START = "<|start|>"
+MESSAGE = "<|message|>"
 
 
 class _InCall:
@@ -59,7 +60,9 @@ class Channel:
     def after(self, text: str, is_last: bool = False) -> tuple[Position, Stretches]:
         place: Position = self
         stretches: Stretches = []
-        rest, tokens, end = self.held + text, self.tokens, self.tokens.end
+        rest = self.held + text
+        tokens = self.tokens
+        end = self.tokens.end
         while isinstance(place, Channel):
             sought = end + START if place.body else MESSAGE
             before, mark, rest = until_mark(rest, (sought,), is_last and not place.body)
@@ -70,15 +73,18 @@ class Channel:
                 if not mark:
                     return replace(place, held=rest), stretches
                 # `<|start|>` stays at the head of the header, and shows that it is one.
-                stretches[-1], rest = (Phase.GAP, end), START + rest
+                stretches[-1] = (Phase.GAP, end)
+                rest = START + rest
                 place = replace(place, body=None, held="")
             elif not any(word.startswith((before + mark + rest)[: len(word)]) for word in tokens.first_words):
-                place, rest = replace(place, body=Phase.ANSWER, answered=True), before + mark + rest
+                place = replace(place, body=Phase.ANSWER, answered=True)
+                rest = before + mark + rest
             elif not mark:
                 return replace(place, held=before + rest), [*stretches, (Phase.GAP, before if is_last else "")]
             elif self.shaped and (found := tokens.call_start(before)) >= 0:
                 stretches.append((Phase.GAP, before[:found]))
-                place, rest = _InCall(), before[found:] + mark + rest
+                place = _InCall()
+                rest = before[found:] + mark + rest
             else:
                 stretches.append((Phase.GAP, before + mark))
                 place = place.behind(before)
@@ -179,7 +185,8 @@ class Messages:
     def after(self, token: int) -> Grammar:
         if not self.allowed()[token]:
             raise GrammarError(f"token {token} is not allowed in this message")
-        ids, place = self.tokens.ids, self.place.after(self.tokens.piece(token))[0]
+        ids = self.tokens.ids
+        place = self.place.after(self.tokens.piece(token))[0]
         if self.state is None:
             is_end = token == ids[self.tokens.end]
             return replace(self, place=place, state=_Only(ids[START], self.headers) if is_end else None)

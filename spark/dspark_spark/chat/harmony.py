@@ -57,7 +57,8 @@ class HarmonyTokens(MessageTokens):
         if offer is not None:
             headers += [] if has_answer or must_call else [f'{channel} "commentary" {message}']
             # The model names the function behind the channel, and its template before it.
-            to, on = json.dumps(f" {_RECIPIENT}"), f'{channel} ("commentary" | "analysis")'
+            to = json.dumps(f" {_RECIPIENT}")
+            on = f'{channel} ("commentary" | "analysis")'
             headers += [f"{on} {to} named_last", f"{to} named_first"]
             rules.append(f"on: {on}")
             for rule, between in (("named_last", ""), ("named_first", "on")):

@@ -41,7 +41,8 @@ def default_variables(typed: str) -> dict[str, Any]:
 
 def find_manner(tokenizer: ChatTokenizer, parser: str | None, variables: str, budget: int) -> Manner:
     """The last three are the operator's options. Raises UserError for variables that the template refuses."""
-    dialect, defaults = find_dialect(tokenizer), default_variables(variables)
+    dialect = find_dialect(tokenizer)
+    defaults = default_variables(variables)
     dialect = replace(dialect, switches=replace(dialect.switches, defaults=defaults, budget=budget))
     thinking = find_thinking(tokenizer, parser, dialect.shown_tokens)
     warnings = []

@@ -55,7 +55,8 @@ class MuseTokens(MessageTokens):
         return rest if token == rest[0] or thinks else ()
 
     def header_rules(self, dialect: ToolDialect, offer: ToolOffer | None, has_answer: bool) -> list[str]:
-        message, later = f"<[{self.ids[MESSAGE]}]>", f'<[{self.ids[START]}]> "assistant"'
+        message = f"<[{self.ids[MESSAGE]}]>"
+        later = f'<[{self.ids[START]}]> "assistant"'
         for tool in offer.allowed if offer else ():
             if tool.name in _NO_FUNCTIONS:
                 path = f"{tool.path}.name"

@@ -45,7 +45,9 @@ class CallWatch:
     def after(self, text: str) -> tuple[CallWatch, list[tuple[bool, str]]]:
         """Each stretch with whether it may be part of calls. One that is not, even an empty one, shows that those
         before it were thought too."""
-        stage, rest, marker = self.stage, self.held + text, self.marker
+        stage = self.stage
+        rest = self.held + text
+        marker = self.marker
         stretches: list[tuple[bool, str]] = []
         while True:
             if stage is _Stage.OUTSIDE:
@@ -53,7 +55,8 @@ class CallWatch:
                 stretches.append((False, words))
                 if not found:
                     break
-                stage, rest = _Stage.HEAD, found + rest
+                stage = _Stage.HEAD
+                rest = found + rest
             elif stage is _Stage.HEAD:
                 if self.head.match(rest[:_LONGEST_HEAD]):
                     stage = _Stage.ARGUMENTS
@@ -61,7 +64,8 @@ class CallWatch:
                     break
                 else:
                     stretches.append((False, marker))
-                    stage, rest = _Stage.OUTSIDE, rest[len(marker) :]
+                    stage = _Stage.OUTSIDE
+                    rest = rest[len(marker) :]
             elif stage is _Stage.ARGUMENTS:
                 inner, found, rest = until_mark(rest, (self.end,)) if self.end else (rest, "", "")
                 stretches.append((True, inner + found))

@@ -69,13 +69,16 @@ class AnswerParser:
         for token in delta.token_ids if self._budget else ():
             self._budget = self._budget and self._budget.after(token)
             if self._budget and self._budget.cut_short:
-                self._strays, self._budget = self._budget.marks.strays, None
+                self._strays = self._budget.marks.strays
+                self._budget = None
         ends_turn = delta.finish_reason == FINISH_STOP and delta.stop_reason is None
         return self.push(delta.text, delta.finish_reason is not None, ends_turn)
 
     def push(self, text: str, is_last: bool, ends_turn: bool = False) -> Parsed:
         """ends_turn: the model itself has ended the text."""
-        thought, message, pieces = "", "", []
+        thought = ""
+        message = ""
+        pieces = []
         for phase, stretch, ends in self._split(text, is_last, ends_turn):
             self._answering |= phase in (Phase.ANSWER, Phase.CALL)
             if phase is self._of_calls:
@@ -91,7 +94,8 @@ class AnswerParser:
 
     def _without_strays(self, words: str, is_last: bool) -> str:
         """The model does see them: one that is kept from closing its thought would try again and again."""
-        kept, rest = "", self._held + words
+        kept = ""
+        rest = self._held + words
         while True:
             before, mark, rest = until_mark(rest, self._strays, is_last or self.calls.in_calls)
             kept += before
@@ -116,7 +120,8 @@ class AnswerParser:
         place, more = (
             (ANSWER, [(Phase.ANSWER, "")]) if has_called else place.after("", True) if ends_turn else (place, [])
         )
-        self._place, stretches = place, []
+        self._place = place
+        stretches = []
         for phase, stretch in (*found, *more):
             self._open_call.append(stretch)
             if phase is not Phase.OPEN_CALL:

@@ -33,7 +33,8 @@ class Switches:
         return next((wish for wish in wishes if isinstance(wish, bool)), None)
 
     def variables(self, asked: bool | None, effort: str | None, own: Mapping[str, Any]) -> dict[str, Any]:
-        chosen, thinks = dict(self.defaults), self.thinks(asked, own)
+        chosen = dict(self.defaults)
+        thinks = self.thinks(asked, own)
         if thinks is not None:
             chosen |= {name: thinks for name in SWITCHES if name in self.names or name in chosen}
         if told := self.efforts.get("none" if thinks is False else effort or ""):

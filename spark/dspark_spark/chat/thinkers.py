@@ -24,7 +24,8 @@ def find_thinking(
     tokenizer: ChatTokenizer, parser: str | None, of_calls: Mapping[int, bytes] | None = None
 ) -> MarkTokens | None:
     """None where no thought is set apart. parser: the operator's `--reasoning-parser`. of_calls: see `MarkTokens`."""
-    template, special = tokenizer.template_source, set(tokenizer.special_texts.values())
+    template = tokenizer.template_source
+    special = set(tokenizer.special_texts.values())
     written = {text for text in special if text in template}
     # No option turns these two off: their calls could not be read without their headers.
     if "<|channel|>" in written and special.issuperset(HARMONY.tokens):
@@ -59,7 +60,8 @@ def has_unknown_thoughts(tokenizer: ChatTokenizer, thinking: MarkTokens | None) 
     """Whether the template writes an earlier thought in another way than `thinking` reads it."""
     if isinstance(thinking, MessageTokens):
         return False
-    word, call = "sample_thought", plain_call("a" * 9, "f", {})
+    word = "sample_thought"
+    call = plain_call("a" * 9, "f", {})
     said = {"role": "assistant", "content": "", THOUGHT: word, "thinking": word}
     # Some keep a thought only beside a call, and some refuse calls.
     for message in (said | {"tool_calls": [call]}, said):

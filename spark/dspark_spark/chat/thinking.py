@@ -95,13 +95,17 @@ class Place:
         return self.watch is not None and self.watch.in_call
 
     def after(self, text: str, is_last: bool = False) -> tuple[Place, Stretches]:
-        phase, marks, rest, breaks = self.phase, self.marks, self.held + text, self.breaks
+        phase = self.phase
+        marks = self.marks
+        rest = self.held + text
+        breaks = self.breaks
         stretches: Stretches = []
         if phase is Phase.START:
             lead = _line_breaks(rest, len(_GAP))
             if rest.startswith(marks.open, lead):
                 stretches.append((phase, rest[: lead + len(marks.open)]))
-                phase, rest = Phase.THOUGHT, rest[lead + len(marks.open) :]
+                phase = Phase.THOUGHT
+                rest = rest[lead + len(marks.open) :]
             elif not is_last and marks.open.startswith(rest[lead:]):
                 return Place(phase, marks, rest, watch=self.watch), []
         if phase is Phase.THOUGHT:
@@ -116,7 +120,8 @@ class Place:
         if phase is Phase.GAP:
             count = _line_breaks(rest, len(_GAP) - breaks)
             stretches.append((phase, rest[:count]))
-            rest, breaks = rest[count:], breaks + count
+            rest = rest[count:]
+            breaks = breaks + count
             if not rest and breaks < len(_GAP):
                 return Place(phase, marks, breaks=breaks), stretches
         if not marks.recur:
@@ -154,7 +159,8 @@ class MarkTokens(ABC):
     def __init__(
         self, tokenizer: ChatTokenizer, marks: Container[str], of_calls: Mapping[int, bytes] | None = None
     ) -> None:
-        self._tokenizer, self.ends = tokenizer, list(tokenizer.eos_ids)
+        self._tokenizer = tokenizer
+        self.ends = list(tokenizer.eos_ids)
         self.shown = {i: text.encode() for i, text in tokenizer.special_texts.items() if text in marks}
         """The marks that are special tokens, and would have no text."""
         self._spelled = {**(of_calls or {}), **self.shown}
@@ -304,7 +310,9 @@ class BeforeAnswer:
 
     @cached_property
     def _mask(self) -> NDArray[np.bool_]:
-        place, tokens, first = self.place, self.tokens, self.answer.allowed()
+        place = self.place
+        tokens = self.tokens
+        first = self.answer.allowed()
         if place.phase is Phase.THOUGHT:
             mask = tokens.in_thought(place, first.size)
             if place.watch and place.watch.may_be_whole and _behind(self.call, tokens.ends[:1]):
@@ -376,7 +384,8 @@ class ThoughtCount:
     def __init__(self, thinking: Thinking) -> None:
         self.count = 0
         self._seen = self._before_call = 0
-        self._tokens, self._place = thinking.tokens, thinking.start
+        self._tokens = thinking.tokens
+        self._place = thinking.start
 
     def add(self, token_ids: Iterable[int]) -> None:
         for token in token_ids:
@@ -385,7 +394,8 @@ class ThoughtCount:
                 return
             in_call = isinstance(self._place, Place) and self._place.in_call
             if in_call and token in self._tokens.ends:
-                self.count, self._place = self._before_call, ANSWER
+                self.count = self._before_call
+                self._place = ANSWER
                 return
             self._place, stretches = self._place.after(self._tokens.piece(token))
             if not in_call or any(phase is Phase.THOUGHT for phase, _ in stretches):

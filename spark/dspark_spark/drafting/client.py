@@ -65,9 +65,11 @@ class DraftClient:
         audit_rate: float = 1.0,
         skips_unread: bool = False,
     ) -> None:
-        self.drafter, self.link = drafter, link
+        self.drafter = drafter
+        self.link = link
         self.reads_tokens = store is None or FINAL_NORM in drafter.config.target_layer_ids
-        spec, self.taps = drafter.config, None
+        spec = drafter.config
+        self.taps = None
         if store is not None:
             reach = window_of(spec, spec.reach) if spec.reach else None
             self.taps = KeptContexts(store, window, spec.tail, self.reads_tokens, reach, skips_unread)
@@ -183,8 +185,10 @@ class DraftClient:
                 reasons[lease.slot] = refusal
                 continue
             leases.append(lease)
-            anchor, position = lease.tokens[-1], len(lease.tokens) - 1
-            number, depth = position if round_ is None else round_, min(depth, self.link.depth_limit(lease))
+            anchor = lease.tokens[-1]
+            position = len(lease.tokens) - 1
+            number = position if round_ is None else round_
+            depth = min(depth, self.link.depth_limit(lease))
             asked[lease.slot] = make_request(lease, number, anchor, position, depth, accepted, anchor)
         return Pending(asked, reasons, self.link.step(list(asked.values())) if asked else None)
 

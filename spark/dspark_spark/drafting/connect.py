@@ -74,7 +74,8 @@ def _tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool) -
 
 def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
     """How many tokens' taps fit into the memory. Raises UserError if a slot gets too few blocks."""
-    row_bytes, least = 2 * drafter.config.tap_width, (4 if drafter.config.reach else 2) * BLOCK * slots
+    row_bytes = 2 * drafter.config.tap_width
+    least = (4 if drafter.config.reach else 2) * BLOCK * slots
     positions = int(gib * GIB) // row_bytes
     if positions < least:
         needed = math.ceil(1000 * least * row_bytes / GIB) / 1000
@@ -90,7 +91,8 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
     if not isinstance(workers, Path):
         with _named("--worker"):
             return _link_or_pool(_members(maker, workers)), None
-    path, raw = workers, workers_file.read(workers)
+    path = workers
+    raw = workers_file.read(workers)
     option = f"--workers-file {path}:"
     with _named(option):
         pool = DraftPool(maker.make(workers_file.parse(raw, path)))

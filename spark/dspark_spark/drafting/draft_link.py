@@ -75,7 +75,9 @@ class DraftLink:
         """
         self.address = endpoint
         counts = counts or LinkCounts()
-        self.discards, self.takeovers, self.respeculations = counts.discards, counts.takeovers, counts.respeculations
+        self.discards = counts.discards
+        self.takeovers = counts.takeovers
+        self.respeculations = counts.respeculations
         self._connection = VerifierConnection(parameters)
         connect = connect or (lambda: client or ZmqClient(endpoint))
         self._channel = channel = Channel(
@@ -88,7 +90,8 @@ class DraftLink:
             counts,
         )
         self._handshake = Handshake(channel, set() if quarantine is None else quarantine, names)
-        self.journal, self.health = channel.journal, channel.health
+        self.journal = channel.journal
+        self.health = channel.health
         self._credit = ContextCredit(channel)
         self.pace = self._credit.pace
         self._slots = SlotTable(channel, self._handshake, self._credit)

@@ -64,7 +64,9 @@ class DraftPool:
     ) -> None:
         """Raises TransportError for an address or a key that cannot be used."""
         self._counts = counts = LinkCounts()
-        self.discards, self.takeovers, self.respeculations = counts.discards, counts.takeovers, counts.respeculations
+        self.discards = counts.discards
+        self.takeovers = counts.takeovers
+        self.respeculations = counts.respeculations
         self.trouble: str | None = None
         self.choice = choice
         self.shown: tuple[WorkerStatus, ...] = ()
@@ -259,7 +261,8 @@ class DraftPool:
             cause = self._reason_to_go(seat, worker, now)
             if cause:
                 worker.link.release(seat.lease)
-                seat.worker, seat.cause = None, cause
+                seat.worker = None
+                seat.cause = cause
                 if cause in ("late", "refused"):
                     seat.lease.worker_lost(now)
 
@@ -298,7 +301,9 @@ class DraftPool:
         worker.link.lease(seat.lease)
         if seat.cause == "chosen":  # it goes on without drafts, and does not wait while its text is taken in
             seat.lease.ready_ns = now + seat.lease.intake_ns()
-        seat.cause, seat.idle_ns, seat.is_outdated = "", None, False
+        seat.cause = ""
+        seat.idle_ns = None
+        seat.is_outdated = False
         return True
 
     def _best(self, lease: DraftLease, now: int, but: PoolWorker | None) -> PoolWorker | None:

@@ -60,7 +60,10 @@ class KeptContexts:
         reach: Window | None = None,
         skips_unread: bool = False,
     ) -> None:
-        self.store, self._tail, self._reach, self._skips_unread = store, tail, reach, skips_unread
+        self.store = store
+        self._tail = tail
+        self._reach = reach
+        self._skips_unread = skips_unread
         self._window = None if reach and window and reach.size + BLOCK < window else window
         self.opening = reach.opening if reach else 0
         self._scope = Scopes() if scoped else None
@@ -93,7 +96,8 @@ class KeptContexts:
     def begin(self, lease: DraftLease, computed: int, salt: Hashable, owner: Hashable = None) -> None:
         """Start the context of a request whose first `computed` positions will bring no taps."""
         kept = self._kept[lease.slot] = _Kept(lease, PagedTaps(self.store), PagedTaps(self.store), salt)
-        lease.taps, lease.opening = kept.taps, kept.opening
+        lease.taps = kept.taps
+        lease.opening = kept.opening
         lease.scope = lease.start_digest = lease.digest = self._scope((salt, owner)) if self._scope else EMPTY_DIGEST
         kept.floor = self._first_read(len(lease.tokens) - 1)
         self._move_window(kept)
@@ -108,13 +112,16 @@ class KeptContexts:
         self._move_window(kept)
         if self._tail is not None:
             self._drop_before(kept, (lease.known - self._tail) // BLOCK)
-        done, total, blocks = 0, len(taps[0]), kept.taps.blocks
+        done = 0
+        total = len(taps[0])
+        blocks = kept.taps.blocks
         while done < total:
             if self._skips_unread and self.opening <= lease.known < kept.floor:
                 self.skip(lease, count := min(total - done, kept.floor - lease.known))
                 done += count
                 continue
-            known, offset = lease.known, lease.known % BLOCK
+            known = lease.known
+            offset = lease.known % BLOCK
             if not offset or not blocks:
                 blocks.append(self._new_block())
             count = total - done if total - done < BLOCK - offset else BLOCK - offset
@@ -139,7 +146,8 @@ class KeptContexts:
 
     def skip(self, lease: DraftLease, count: int) -> None:
         """The next positions bring no taps. A context has no gap, so it begins anew behind them."""
-        kept, end = self._kept[lease.slot], lease.known + count
+        kept = self._kept[lease.slot]
+        end = lease.known + count
         kept.taps.drop(len(kept.taps.blocks))
         kept.taps.first_block = end // BLOCK
         if self._scope:
@@ -178,7 +186,8 @@ class KeptContexts:
 
     def _restore(self, kept: _Kept, computed: int) -> None:
         """Take cached blocks from `computed` backwards, up to the first that is missing."""
-        lease, store = kept.lease, self.store
+        lease = kept.lease
+        store = self.store
         last, rest = divmod(computed, BLOCK)
         names = _block_digests(lease.tokens[: computed + BLOCK - 1])
         digests = _block_digests(lease.tokens[:computed], lease.start_digest) if self._scope else names
@@ -230,7 +239,8 @@ class KeptContexts:
         return block
 
     def _drop_before(self, kept: _Kept, block: int) -> None:
-        lease, start = kept.lease, block * BLOCK
+        lease = kept.lease
+        start = block * BLOCK
         if start > lease.start:
             kept.taps.drop(block - kept.taps.first_block)
             lease.start_digest = prefix_digest(lease.tokens[lease.start : start], lease.start_digest)

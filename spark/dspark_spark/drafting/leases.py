@@ -14,7 +14,8 @@ from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
 from dspark_proto.native import maker
 
-LOSS_PAUSE_S, LOSS_PAUSE_MAX_S = 0.2, 2.0
+LOSS_PAUSE_S = 0.2
+LOSS_PAUSE_MAX_S = 2.0
 LONG_CONTEXT, PAUSE_ROWS, MOST_PAUSES = 512, 128, 16
 """From this length on, a lost slot gets a pause for every so many rows that its worker has to take in again."""
 NS = 1_000_000_000

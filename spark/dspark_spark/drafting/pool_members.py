@@ -18,7 +18,8 @@ from dspark_spark.drafting.link.records import LinkCounts
 
 LATE_ROUNDS = 2
 """Late rounds in a row after which a worker rests."""
-REST_S, REST_MAX_S = 1.0, 5.0
+REST_S = 1.0
+REST_MAX_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,8 @@ class Member:
         link = DraftLink(
             self.address, self.parameters, self.deadline_ms, None, now_ns, quarantine, self.connect, names, counts
         )
-        link.health.totals.place, link.journal.is_attended = self.place, self.is_attended
+        link.health.totals.place = self.place
+        link.journal.is_attended = self.is_attended
         return link
 
 
@@ -75,7 +77,8 @@ class PoolWorker:
 
     def judge(self, now: int) -> None:
         """Rest after late rounds, ever longer; healthy again with the first round that is answered."""
-        late, self.late_rounds = self.late_rounds, self.link.health.late_rounds
+        late = self.late_rounds
+        self.late_rounds = self.link.health.late_rounds
         if self.late_rounds < LATE_ROUNDS:
             self.rest_until_ns = 0
         elif self.late_rounds > late:

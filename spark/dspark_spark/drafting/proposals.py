@@ -56,7 +56,8 @@ class RowTable:
         starts: dict[int, int] = {}
         tokens: list[int] = []
         entries: list[int] = []
-        ids, q = bytearray(), bytearray()
+        ids = bytearray()
+        q = bytearray()
         for slot, reply in replies.items():
             starts[slot] = len(tokens)
             tokens += reply.tokens

@@ -38,12 +38,15 @@ class ReplyReader:
 
     def __init__(self, link: DraftSource, vocab: int, audit_rate: float, *, fillers: bool = False) -> None:
         self._fillers = fillers
-        self._link, self._vocab, self._audits_all = link, vocab, audit_rate == 1
+        self._link = link
+        self._vocab = vocab
+        self._audits_all = audit_rate == 1
         self._audits = AuditPlan(audit_rate, secrets.randbits(64))
 
     def read(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady], *, rows: bool = True) -> Answers:
         """Takes every reply out of `ready` and releases its staging. Without `rows`, q is not looked at."""
-        answers, slowest_us = Answers(), 0
+        answers = Answers()
+        slowest_us = 0
         for slot, request in asked.items():
             reply = ready.pop(slot, None)
             if reply is None:
@@ -85,7 +88,8 @@ class ReplyReader:
     def _holds(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
         chains = []
         for slot, start in table.starts.items():
-            request, confidences = asked[slot], ready[slot].confidences
+            request = asked[slot]
+            confidences = ready[slot].confidences
             drafts = confidences.index(0) if self._fillers and 0 in confidences else len(confidences)
             inputs = self._link.proposal_keys(request).inputs(Domain.PROPOSAL, request.anchor_position + 1)
             chains.append((start, drafts, inputs))

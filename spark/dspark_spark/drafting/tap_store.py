@@ -103,7 +103,8 @@ class PagedTaps:
 
     def __getitem__(self, positions: slice, /) -> Taps:
         """A view where the blocks lie behind each other, else a copy."""
-        rows, count = self._store.rows, positions.stop - positions.start
+        rows = self._store.rows
+        count = positions.stop - positions.start
         if count <= 0:
             return rows[:0]
         index, offset = divmod(positions.start - self.first_block * BLOCK, BLOCK)

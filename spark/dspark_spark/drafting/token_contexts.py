@@ -28,7 +28,8 @@ class TokenContexts:
     def extend(self, lease: DraftLease, *taps: Taps) -> None:
         """The context is all tokens but the last, whatever the engine has computed of them."""
         end = len(lease.tokens) - 1
-        lease.digest, lease.known = prefix_digest(lease.tokens[lease.known : end], lease.digest), end
+        lease.digest = prefix_digest(lease.tokens[lease.known : end], lease.digest)
+        lease.known = end
         self._move_window(lease)
 
     def is_needed(self, lease: DraftLease) -> bool:
@@ -39,7 +40,8 @@ class TokenContexts:
         if self._window is not None and len(tokens) - lease.start > self._window:
             start = len(tokens) - self._window // 2  # by half its length, since the worker takes the rest in again
             lease.start_digest = prefix_digest(tokens[lease.start : start], lease.start_digest)
-            lease.start, lease.restart = start, True
+            lease.start = start
+            lease.restart = True
             if lease.known < start:
                 lease.known, lease.digest = start, lease.start_digest
 

@@ -95,7 +95,9 @@ class WorkersWatch:
         period_s: float = PERIOD_S,
     ) -> None:
         """`seen`: what the file held when it was read first."""
-        self._path, self._apply, self._report = path, apply, report
+        self._path = path
+        self._apply = apply
+        self._report = report
         self._seen: bytes | str = seen
         self._found: bytes | str = seen
         self._period_s = period_s

@@ -32,7 +32,8 @@ class Batch:
 
     def scored(self) -> list[tuple[Sequence, range]]:
         """Requests that want the logprobs of their prompt, each with the rows that predict one of its tokens."""
-        scored, row = [], self.decode_rows()
+        scored = []
+        row = self.decode_rows()
         for sequence, chunk in self.prefilling:
             if sequence.scores_prompt and sequence.to_prefill > 1:
                 scored.append((sequence, range(row, row + min(chunk, sequence.to_prefill - 1))))
@@ -55,7 +56,8 @@ class Batch:
             drafts = proposal.tokens if proposal else ()
             segments.append(Segment(sequence.slot, sequence.anchor_position, (sequence.tokens[-1], *drafts)))
         for sequence, chunk in self.prefilling:
-            start, end = sequence.computed, sequence.computed + chunk
+            start = sequence.computed
+            end = sequence.computed + chunk
             segments.append(Segment(sequence.slot, start, sequence.tokens[start:end], min([end, *sequence.marks[:1]])))
         return segments
 

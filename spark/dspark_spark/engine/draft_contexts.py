@@ -33,7 +33,8 @@ class DraftContexts:
         recurrent: bool = False,
         pool: int | None = None,
     ) -> None:
-        width, longest = drafter.config.tap_width, drafter.config.max_context
+        width = drafter.config.tap_width
+        longest = drafter.config.max_context
         held = min(slots * held_taps(drafter.config, max_context), pool or slots * max_context) + slots * BLOCK
         store = TapStore(held + cached_positions, width, cached_positions) if width else None
         window = longest if store is None and longest < max_context else None
@@ -81,7 +82,8 @@ class DraftContexts:
 
     def last_taps(self, sequence: Sequence, end: int) -> Taps | None:
         """Of the positions before `end` that fill no block. The store caches none such, but a state may need them."""
-        lease, taps = sequence.lease, self.client.taps
+        lease = sequence.lease
+        taps = self.client.taps
         if lease is None or taps is None or not end % BLOCK:
             return None
         self.client.context(lease, taps.store.rows[:0])  # takes up what was put aside
@@ -92,7 +94,8 @@ class DraftContexts:
             self.client.end(sequence.lease)
 
     def _draft_temperature(self, sequence: Sequence) -> float:
-        wanted, own = self.client.drafter.draft_temperature, sequence.policy.temperature
+        wanted = self.client.drafter.draft_temperature
+        own = sequence.policy.temperature
         if sequence.lane is Lane.GREEDY:
             return 0.0
         if wanted is not None:

@@ -39,8 +39,11 @@ class DraftRounds:
         self._counts_late = client is not None and client.reads_tokens
         self.under_way: list[GroupRound] = []
         self.rest = Rest(self._rows_are_dear)
-        self._client, self._link = client, client.link if client else None
-        self.deepest, self._groups, self._planner = depth, groups, planner
+        self._client = client
+        self._link = client.link if client else None
+        self.deepest = depth
+        self._groups = groups
+        self._planner = planner
         self.choice = client.link.choice if client else None
         if self.choice is not None and planner is not None:
             self.choice.rules.on_change = planner.forget_drafter
@@ -50,7 +53,9 @@ class DraftRounds:
 
         joining: whose prompts this turn completes. If drafting is to rest from then on, it is not begun for one round.
         """
-        limits, lanes, everyone = {}, [], Batch([], [])
+        limits = {}
+        lanes = []
+        everyone = Batch([], [])
         for sequence in decoding:
             limits[sequence.slot] = limit = self._depth_limit(sequence)
             everyone.decoding.append((sequence, None))
@@ -70,7 +75,8 @@ class DraftRounds:
         for members in next_groups(idle, len(busy), groups):
             self.under_way.append(self._ask(Batch([(s, None) for s in members], []), limits, tally))
         count = 1 if groups == 2 else len(self.under_way)
-        due, self.under_way = self.under_way[:count], self.under_way[count:]
+        due = self.under_way[:count]
+        self.under_way = self.under_way[count:]
         return due
 
     def expected(self, running: list[Sequence]) -> bool:

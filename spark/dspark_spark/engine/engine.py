@@ -110,7 +110,8 @@ def _saved_bytes(settings: EngineSettings, own: Description) -> int:
 def _cached_taps(settings: EngineSettings, saved_bytes: int, own: Description, drafter: ResolvedDrafter) -> int:
     """The most positions that the prefix cache can have taps for: those of the slots, and the saved ones."""
     of_text = cached_taps(drafter.config, settings.max_context, own.saves_states)
-    in_slots, token_bytes = settings.slots * of_text, own.position_bytes + 2 * drafter.config.tap_width
+    in_slots = settings.slots * of_text
+    token_bytes = own.position_bytes + 2 * drafter.config.tap_width
     saved = min(saved_bytes // max(1, token_bytes), MOST_SAVED * of_text)
     return min(in_slots, settings.kv_cache_tokens or in_slots) + saved
 
@@ -135,15 +136,24 @@ class Engine:
         answers: EarlierAnswers | None = None,
         files: PrefixFiles | None = None,
     ) -> None:
-        slots, own, depth = settings.slots, model.description, drafter.depth if drafter else 0
-        self.settings, self.model, self.drafter, self.link = settings, model, drafter, link
-        self.tokenizer, self._answers, self.stopwatch = tokenizer, answers, Stopwatch()
+        slots = settings.slots
+        own = model.description
+        depth = drafter.depth if drafter else 0
+        self.settings = settings
+        self.model = model
+        self.drafter = drafter
+        self.link = link
+        self.tokenizer = tokenizer
+        self._answers = answers
+        self.stopwatch = Stopwatch()
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
-        self._copies, widest = copies, max(depth, copies.depth if copies else 0)
+        self._copies = copies
+        widest = max(depth, copies.depth if copies else 0)
         self.planner: DepthPlanner | None = None
         if settings.adaptive_depth and widest:
             measure = pass_seconds or forward_timer(model, tokenizer.encode(PROFILED_TEXT))
-            in_passes, even = bool(drafter and drafter.in_passes), model.description.even_passes
+            in_passes = bool(drafter and drafter.in_passes)
+            even = model.description.even_passes
             self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes, even_passes=even)
         self.contexts: DraftContexts | None = None
         caching = settings.enable_prefix_caching and own.copies_prefixes
@@ -156,7 +166,8 @@ class Engine:
         self.rounds = DraftRounds(
             self.contexts.client if self.contexts else None, depth, self.groups, self.planner, copies
         )
-        self.stage, self.turn = Stage.ADMIT, Turn(Batch([], []), [])
+        self.stage = Stage.ADMIT
+        self.turn = Turn(Batch([], []), [])
         with_states = partial(WindowCache if own.window else StateCache, tokenizer=tokenizer, contexts=self.contexts)
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
         self.cache: PrefixCache = (with_states if caching and own.saves_states else PrefixCache)(
@@ -179,7 +190,8 @@ class Engine:
         self._next_pump_s = self._pass_s = 0.0
         self._copies_until_s: float | None = None  # between two turns
         self._arrived: deque[Event] = deque()
-        self._tally, self._output = Tally(), StepOutput()
+        self._tally = Tally()
+        self._output = StepOutput()
         stages = self._admit, self._ask, self._wait, self._read, self._verify, self._judge, self._commit, self._record
         self._stages: dict[Stage, Callable[[], Stage]] = dict(zip(Stage, stages, strict=True))
 
@@ -198,12 +210,14 @@ class Engine:
         self.stopwatch.advance(now_ns / NS)
         self._arrived.extend(events)
         self.stage = self._output.stage = self._stages[self.stage]()
-        output, self._output = self._output, StepOutput()
+        output = self._output
+        self._output = StepOutput()
         return output
 
     def shut_down(self, end: Delta) -> StepOutput:
         """End every request with this delta, also after a step has raised. The caller then closes the link."""
-        output, scheduler = self._output, self.scheduler
+        output = self._output
+        scheduler = self.scheduler
         for sequence in scheduler.sequences():
             self.rounds.leave(sequence, self._tally)
             if self.stored is not None:
@@ -229,7 +243,8 @@ class Engine:
             else:
                 self._submit(event)
             self._arrived.popleft()
-        now_s, rests = self.stopwatch.now_s(), self.rounds.rest.rests and self.scheduler.running
+        now_s = self.stopwatch.now_s()
+        rests = self.rounds.rest.rests and self.scheduler.running
         if self.link is not None and not (rests and now_s < self._next_pump_s):
             self._next_pump_s = now_s + RESTING_PUMP_S
             self.link.pump()
@@ -248,7 +263,8 @@ class Engine:
 
     def _ask(self) -> Stage:
         """Choose prefill chunks and depths, and send the STEPs."""
-        self.stopwatch.lap, self._copies_until_s = "send", None
+        self.stopwatch.lap = "send"
+        self._copies_until_s = None
         running = with_masks(self.scheduler.ready())
         decoding = [sequence for sequence in running if sequence.decoding]
         batch = Batch([], self._prefill.chunks(running) if len(decoding) < len(running) else [])
@@ -272,7 +288,8 @@ class Engine:
 
     def _read(self) -> Stage:
         """Put the sound proposals into the batch; with adaptive depths, cut to what is worth verifying."""
-        turn, tally = self.turn, self._tally
+        turn = self.turn
+        tally = self._tally
         if turn.awaited():
             return self._wait()
         for round_ in turn.due:
@@ -341,7 +358,8 @@ class Engine:
 
     def _record(self) -> Stage:
         """Give the turn's counts and times to the caller, and to the choices of groups and depths."""
-        turn, batch = self.turn, self.turn.batch
+        turn = self.turn
+        batch = self.turn.batch
         if turn.asked:
             before_s = self.stopwatch.split("link", "drafter", turn.drafter_s)
             if not self.rounds.under_way:  # a worker that wakes on this thread's core drafts before the send returns
@@ -365,7 +383,8 @@ class Engine:
     # One request.
 
     def _submit(self, event: Submit) -> None:
-        own, context = self.model.description, self.settings.max_context
+        own = self.model.description
+        context = self.settings.max_context
         try:
             sequence = new_sequence(
                 event.request, self.tokenizer, own.vocab_size, context, self._copies, own.suppressed_ids
@@ -422,7 +441,9 @@ class Engine:
                 self._tally.target_only["forced_tokens" if sequence.catching_up else "resumed"] += 1
 
     def _commit_outcome(self, outcome: Outcome) -> None:
-        sequence, proposal, accepted = outcome.sequence, outcome.proposal, outcome.accepted
+        sequence = outcome.sequence
+        proposal = outcome.proposal
+        accepted = outcome.accepted
         before = len(sequence.tokens)
         delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token, outcome.logprobs)
         if proposal is not None:

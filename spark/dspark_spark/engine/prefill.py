@@ -19,7 +19,8 @@ class PrefillPlanner:
     """
 
     def __init__(self, budget: int, cuts_anywhere: bool, rollback: int) -> None:
-        self._budget, self._rollback = budget, rollback
+        self._budget = budget
+        self._rollback = rollback
         self._small = max(1, budget // SMALL_CHUNKS) if cuts_anywhere else budget
         self._passed_over: int | None = None  # the arrival of the oldest prompt, if the last turn had no room for it
 
@@ -37,7 +38,8 @@ class PrefillPlanner:
     def _share(self, prompts: list[Sequence], others_decode: bool) -> list[tuple[Sequence, int]]:
         oldest = min(prompts, key=lambda s: (s.request.priority, s.arrival))
         prompts.sort(key=lambda s: (s.request.priority, s.arrival != self._passed_over, s.to_prefill))
-        chunks, left = [], self._budget
+        chunks = []
+        left = self._budget
         for sequence in prompts:
             # A prompt that is scored needs a whole row of logits for each token of its chunk.
             small = sequence.scores_prompt or (others_decode and sequence.prefill_end > self._budget)

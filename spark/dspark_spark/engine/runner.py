@@ -21,7 +21,8 @@ from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.monitoring.tally import LinkReporter
 
-IDLE_WAIT_S, DISK_WAIT_S = 0.05, 0.001
+IDLE_WAIT_S = 0.05
+DISK_WAIT_S = 0.001
 METRICS_EVERY_S = 0.1
 """While requests run. The code that counts has left the processor's caches after each pass, so several turns cost
 little more than one; and a local worker needs the core that it runs on."""
@@ -34,8 +35,12 @@ class EngineRunner:
     """
 
     def __init__(self, core: Engine, metrics: Metrics) -> None:
-        self.core, self.metrics = core, metrics
-        self.settings, self.link, self.groups, self.stopwatch = core.settings, core.link, core.groups, core.stopwatch
+        self.core = core
+        self.metrics = metrics
+        self.settings = core.settings
+        self.link = core.link
+        self.groups = core.groups
+        self.stopwatch = core.stopwatch
         self.on_delivered: list[Callable[[], None]] = []
         self.on_idle: Callable[[], None] = lambda: None  # in the engine's thread; what it raises ends the loop
         self.failure: Exception | None = None  # what ended the loop; None while it runs, and after `stop`
@@ -45,7 +50,9 @@ class EngineRunner:
         self._unread: deque[StepOutput] = deque()
         self._deltas: deque[tuple[Sink, Delta]] = deque()
         self._records: deque[RoundRecord] = deque()
-        self._load, self._metrics_due_s, self._busy_wait_s = (0, 0), 0.0, 0.0
+        self._load = (0, 0)
+        self._metrics_due_s = 0.0
+        self._busy_wait_s = 0.0
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -82,7 +89,8 @@ class EngineRunner:
         """One turn of the engine; False when there was nothing to do (it then waited a moment for a request)."""
         core = self.core
         output = self._step(self._inbox.receive(self._busy_wait_s if core.has_work else IDLE_WAIT_S))
-        has_pass, self._busy_wait_s = output.stage is not Stage.ADMIT, DISK_WAIT_S * output.awaits_disk
+        has_pass = output.stage is not Stage.ADMIT
+        self._busy_wait_s = DISK_WAIT_S * output.awaits_disk
         while output.stage is not Stage.ADMIT:
             output = self._step(())
             if output.stage is Stage.READ:
@@ -154,12 +162,14 @@ class EngineRunner:
         """Metrics first: a client that has its last delta finds its request counted."""
         while self._unread:
             self._deltas += self._unread.popleft().deltas
-        scheduler, now_s = self.core.scheduler, self.stopwatch.now_s()
+        scheduler = self.core.scheduler
+        now_s = self.stopwatch.now_s()
         load = (len(scheduler.running), len(scheduler.waiting) + len(self._inbox))
         can_wait = in_round and load == self._load and now_s < self._metrics_due_s
         try:
             if not can_wait or any(delta.finish_reason for _, delta in self._deltas):
-                self._load, self._metrics_due_s = load, now_s + METRICS_EVERY_S
+                self._load = load
+                self._metrics_due_s = now_s + METRICS_EVERY_S
                 self._write_metrics()
         finally:
             self._deliver()

@@ -40,7 +40,9 @@ class Scheduler:
     ) -> None:
         self.waiting: list[Entry] = []
         self.running: dict[str, Entry] = {}
-        self._cache, self._on_start, self._on_stop = cache, on_start, on_stop
+        self._cache = cache
+        self._on_start = on_start
+        self._on_stop = on_stop
         self._arrivals = count()
 
     @property

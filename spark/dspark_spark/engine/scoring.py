@@ -15,7 +15,9 @@ from dspark_spark.engine.step import Outcome, Turn
 def score(turn: Turn, reader: LogprobReader) -> None:
     """Call it once the outcomes are known. A row that is not finite fails its request."""
     assert turn.result is not None
-    logits, decoding, row = turn.result.logits, turn.batch.decoding, 0
+    logits = turn.result.logits
+    decoding = turn.batch.decoding
+    row = 0
     for index, outcome in enumerate(turn.outcomes):
         top = outcome.sequence.request.params.logprobs
         if top is not None and outcome.error is None:
@@ -26,7 +28,8 @@ def score(turn: Turn, reader: LogprobReader) -> None:
                 outcome.error = error
         row += width(decoding[index][1]) if index < len(decoding) else 1
     for sequence, rows in turn.batch.scored() if turn.batch.prefilling else ():
-        start, top = sequence.computed, sequence.request.params.prompt_logprobs or 0
+        start = sequence.computed
+        top = sequence.request.params.prompt_logprobs or 0
         following = sequence.tokens[start + 1 : start + 1 + len(rows)]
         try:
             sequence.prompt_logprobs[start:] = _read(reader, logits, row, following, top)

@@ -167,7 +167,9 @@ class Sequence:
     def suspend(self) -> None:
         """It has lost its slot. Its rounds go on counting, so no random number is used twice."""
         self.slot, self.computed, self.prefill_end = NO_SLOT, 0, len(self.tokens)
-        self.catching_up, self.last_accepted, self.lost_state = False, None, False
+        self.catching_up = False
+        self.last_accepted = None
+        self.lost_state = False
 
     def commit(
         self, drafted: list[int], accepted: int, token: int, logprobs: tuple[TokenLogprob, ...] = ()
@@ -223,7 +225,8 @@ def new_sequence(
     suppressed: Iterable[int] = (),
 ) -> Sequence:
     """Raises ValueError for a request that the endpoint should not have let through."""
-    p, prompt = request.params, request.prompt_ids
+    p = request.params
+    prompt = request.prompt_ids
     if not 0 < len(prompt) < max_context:
         raise ValueError(f"the prompt has {len(prompt)} tokens: it must have 1 to {max_context - 1}")
     if not 0 <= min(prompt) <= max(prompt) < vocab:

@@ -73,7 +73,8 @@ class Turn:
     def times(self, laps: Mapping[str, float], *, refused: bool) -> TurnTimes:
         """What the planner learns from it. refused: a worker has said that it cannot draft for some request."""
         times = TurnTimes(self.batch.decode_rows(), len(self.batch.decoding), laps["verify"], laps["sample"], None)
-        times.prefill, times.depth = bool(self.batch.prefilling), self.drafted
+        times.prefill = bool(self.batch.prefilling)
+        times.depth = self.drafted
         times.requests = len(self.batch.decoding)
         for outcome in self.outcomes:
             times.tokens += outcome.accepted
@@ -101,7 +102,8 @@ class Turn:
         assert self.result is not None
         if self.result.best is None:
             self._judge_elsewhere(self.result, method)
-        taps, row = self.result.taps, 0
+        taps = self.result.taps
+        row = 0
         for sequence, proposal in self.batch.decoding:
             rows = slice(row, row + width(proposal))
             self._decide(Outcome(sequence, proposal, taps[rows]), rows, method)
@@ -118,7 +120,8 @@ class Turn:
             self.verdicts = result.logits.judge(self._rounds(), method)
 
     def _rounds(self) -> list[Round]:
-        rounds, row = [], 0
+        rounds = []
+        row = 0
         for sequence, proposal in [*self.batch.decoding, *((s, None) for s in self.batch.completing())]:
             rounds.append((sequence, proposal, row))
             row += width(proposal)
@@ -126,7 +129,10 @@ class Turn:
 
     def _decide(self, outcome: Outcome, rows: slice, method: RejectionMethod) -> None:
         assert self.result is not None
-        sequence, proposal, logits, best = outcome.sequence, outcome.proposal, self.result.logits, self.result.best
+        sequence = outcome.sequence
+        proposal = outcome.proposal
+        logits = self.result.logits
+        best = self.result.best
         drafts = proposal.tokens if proposal else ()
         if best is not None and sequence.edits is None and sequence.greedy and -1 not in best[rows]:
             verdict: Verdict | None = verify_greedy(best[rows], drafts)
@@ -134,7 +140,8 @@ class Turn:
             verdict = self.verdicts.get(sequence.slot)
         try:
             if verdict is not None:
-                outcome.accepted, outcome.token = verdict.accepted, verdict.token
+                outcome.accepted = verdict.accepted
+                outcome.token = verdict.token
             elif proposal is None:
                 outcome.token = sample(sequence, np.asarray(logits[rows]))
             else:

@@ -30,7 +30,8 @@ class Stopwatch:
         """End the lap that runs."""
         if self.lap is not None:
             self._laps[self.lap] = self._laps.get(self.lap, 0.0) + now_s - self._now_s
-        self.lap, self._now_s = None, now_s
+        self.lap = None
+        self._now_s = now_s
 
     def split(self, name: str, part: str, seconds: float) -> float:
         """Move `seconds` of the lap `name`, at most all of it, to a lap `part`. Returns the seconds that are left."""
@@ -45,12 +46,14 @@ class Stopwatch:
             for name, seconds in self._laps.items():
                 self._totals[name] = self._totals.get(name, 0.0) + seconds
             self._rounds += 1
-        laps, self._laps = self._laps, {}
+        laps = self._laps
+        self._laps = {}
         return laps
 
     def take(self) -> tuple[int, dict[str, float]]:
         """Turns and summed laps since the last take."""
         with self._lock:
             result = (self._rounds, self._totals)
-            self._rounds, self._totals = 0, {}
+            self._rounds = 0
+            self._totals = {}
         return result

@@ -132,7 +132,8 @@ class StopScanner:
 
     def flush(self) -> str:
         """Text still held back; the end of its stretch shows that it was no stop string."""
-        held, self._held = self._held, ""
+        held = self._held
+        self._held = ""
         for matcher in self._matchers:
             matcher.matched = 0
         return held
@@ -176,7 +177,8 @@ class TextStream:
         self._shows_stop = params.include_stop_str_in_output
         self._eos_ids = frozenset() if params.ignore_eos else frozenset(eos_ids)
         self._stop_ids = frozenset(params.stop_token_ids)
-        self._ending_ids, self._has_stops = self._eos_ids | self._stop_ids, bool(params.stop)
+        self._ending_ids = self._eos_ids | self._stop_ids
+        self._has_stops = bool(params.stop)
         self._max_tokens = params.max_tokens
         self.token_count = already
         """Tokens that count so far."""
@@ -199,7 +201,8 @@ class TextStream:
 
     def say(self) -> str:
         """The text that has been put off."""
-        unsaid, self._unsaid = self._unsaid, []
+        unsaid = self._unsaid
+        self._unsaid = []
         return self._detokenizer.push_all(unsaid) if unsaid else ""
 
     def push(self, token_ids: Sequence[int]) -> Pushed:

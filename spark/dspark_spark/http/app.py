@@ -42,7 +42,8 @@ def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, s
     """The application, with `state.warnings` for the operator. Raises UserError for settings that cannot be used."""
     defaults = settings.default_chat_template_kwargs, settings.reasoning_budget
     manner = find_manner(tokenizer, settings.reasoning_parser, *defaults)
-    dialect, thinking = manner.dialect, manner.thinking
+    dialect = manner.dialect
+    thinking = manner.thinking
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
     gaps = find_gap_marks(tokenizer)
     completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth, thinking, gaps)

@@ -101,7 +101,8 @@ def _first_problem(model: type[BaseModel], error: ValidationError) -> ApiError:
     problems = error.errors(include_url=False, include_input=False, include_context=False)
     # A wrong `type` explains whatever else its object lacks.
     problem = next((one for one in problems if one["loc"] == (*problems[0]["loc"][:-1], "type")), problems[0])
-    param, allowed = clip(path_of(problem["loc"])), _allowed(model, problem["loc"])
+    param = clip(path_of(problem["loc"]))
+    allowed = _allowed(model, problem["loc"])
     if problem["type"] == "missing":
         return bad_request(f"{param}: missing; give {allowed}", param, "missing_parameter")
     return bad_request(f"{param}: give {allowed}", param)
@@ -113,7 +114,8 @@ def _allowed(model: type[BaseModel] | None, location: Sequence[str | int]) -> st
     for name in location:
         if isinstance(name, str) and model is not None:
             field = next(one for key, one in model.model_fields.items() if name == (one.alias or key))
-            allowed, model = field.description or "another value", _model_in(field.annotation)
+            allowed = field.description or "another value"
+            model = _model_in(field.annotation)
     return allowed
 
 

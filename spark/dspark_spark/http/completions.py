@@ -144,7 +144,8 @@ class CompletionRoutes:
             raise ApiError(404, f"/infill: {NO_MARKS}", code="unsupported_route")
         fields = await read_model(request, InfillRequest, self.settings.max_body_bytes, refusals.INFILL)
         fields = fields.in_common_words()
-        head, context = self._head("infill-", fields), self.engine.max_context
+        head = self._head("infill-", fields)
+        context = self.engine.max_context
         params = replace(
             self.gaps.ending(await self._params(fields, context)), dictation=fields.within_block(self.gaps)
         )
@@ -189,7 +190,8 @@ class CompletionRoutes:
         budget, ignored = self._budget(fields, conversation, thinking)
         names = [tool.name for tool in offer.allowed] if offer else []
         dictation = thought_budget(thinking, budget, offer is not None and offer.required, names)
-        reading, shown = Reading(thinking=thinking, budget=None if constraint else dictation), dict(params.shown_tokens)
+        reading = Reading(thinking=thinking, budget=None if constraint else dictation)
+        shown = dict(params.shown_tokens)
         if offer is not None:
             # In an answer that is JSON, a marker is part of a string.
             form = self.dialect.form if constraint is None else replace(self.dialect.form, first_only=True)
@@ -204,7 +206,8 @@ class CompletionRoutes:
         self, fields: GenerationFields, conversation: Conversation, thinking: Thinking | None
     ) -> tuple[int | None, list[str]]:
         """The tokens that the thought may have, and the paths of the wishes that have no effect."""
-        asked, (path, effort) = fields.thought_tokens(), conversation.effort
+        asked = fields.thought_tokens()
+        path, effort = conversation.effort
         ignored = conversation.ignored(self.dialect)
         if self.thinking is None:
             return None, ignored if fields.thinking_token_budget is None else [*ignored, "thinking_token_budget"]
@@ -230,7 +233,8 @@ class CompletionRoutes:
             grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.dialect, offer, constraint)
         elif constraint is not None:
             compiled = await constraint.compile(self.engine)
-            grammar, unenforced = compiled, compiled.unenforced
+            grammar = compiled
+            unenforced = compiled.unenforced
         match thinking:
             case Thinking(MessageTokens() as tokens, start) if grammar or offer:
                 grammar, more = await message_grammar(self.engine, tokens, start, self.dialect, in_header, grammar)

@@ -21,12 +21,14 @@ class OriginHeaders:
     """Outside all other middleware, so that a page can read their refusals too."""
 
     def __init__(self, app: ASGIApp, origins: re.Pattern[str]) -> None:
-        self._app, self._origins = app, origins
+        self._app = app
+        self._origins = origins
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def send_with_origin(message: Message) -> None:
             if message["type"] == "http.response.start":
-                headers, origin = MutableHeaders(scope=message), Headers(scope=scope).get("origin", "")
+                headers = MutableHeaders(scope=message)
+                origin = Headers(scope=scope).get("origin", "")
                 headers.add_vary_header("Origin")
                 if self._origins.fullmatch(origin):
                     headers.update({"access-control-allow-origin": origin, "access-control-expose-headers": "*"})
@@ -39,7 +41,8 @@ class Preflights:
     """Before the key's check, because a browser asks without the page's headers."""
 
     def __init__(self, app: ASGIApp, origins: re.Pattern[str]) -> None:
-        self._app, self._origins = app, origins
+        self._app = app
+        self._origins = origins
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         answer = self._app

@@ -31,7 +31,8 @@ class RateLimit:
 
     def take(self, caller: object) -> float:
         """Count a request and return 0, or return the seconds until there is room for one."""
-        now, per_second = self._clock(), self._size / _MINUTE_S
+        now = self._clock()
+        per_second = self._size / _MINUTE_S
         while self.buckets and next(iter(self.buckets.values()))[0] <= now - _MINUTE_S:
             self.buckets.popitem(last=False)  # full again, like that of a new caller
         then, left = self.buckets.get(caller, (now, self._size))

@@ -35,7 +35,8 @@ class PlacedLogprobs:
     """One choice's logprobs, each kept until the parser knows which part of the answer its token's text is in."""
 
     def __init__(self, tokenizer: ChatTokenizer, shown: Mapping[int, bytes]) -> None:
-        self._tokenizer, self._shown = tokenizer, shown
+        self._tokenizer = tokenizer
+        self._shown = shown
         self._offsets = TextOffsets()
         self._waiting: deque[tuple[int, int, TokenLogprob]] = deque()
 

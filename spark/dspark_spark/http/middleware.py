@@ -125,7 +125,8 @@ class ApiKeyGuard:
 
     def __init__(self, app: ASGIApp, file: KeyFile | None, keys: tuple[bytes, ...]) -> None:
         self._app = app
-        self._file, self._keys = file, keys
+        self._file = file
+        self._keys = keys
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http" and scope["path"] not in OPEN_PATHS:

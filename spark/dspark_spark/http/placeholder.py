@@ -27,7 +27,10 @@ class StandIn:
         origins: Iterable[str] = (),
         what: str = "the group of ranks",
     ) -> None:
-        self._sockets, self.restarts, self.reason, self._what = sockets, restarts, "", what
+        self._sockets = sockets
+        self.restarts = restarts
+        self.reason = ""
+        self._what = what
         self._thread: threading.Thread | None = None
         self.is_serving = False
         self._app: ASGIApp = self._answer
@@ -35,7 +38,8 @@ class StandIn:
             self._app = OriginHeaders(Preflights(self._answer, allowed), allowed)
 
     def start(self, reason: str) -> None:
-        self.reason, self.is_serving = reason, True
+        self.reason = reason
+        self.is_serving = True
         server = make_server(self._app, "", 0, drain_s=0.1, is_alive=lambda: self.is_serving)
         self._thread = threading.Thread(target=server.run, args=([one.dup() for one in self._sockets],), daemon=True)
         self._thread.start()

@@ -68,7 +68,8 @@ class ChoicesReply(ABC):
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
         """A choice without text. Many clients take the first choice of every chunk, so there must be one."""
-        state, nothing = next(one for one in choices if one.finish_reason is None), Delta()
+        state = next(one for one in choices if one.finish_reason is None)
+        nothing = Delta()
         return self._chunk(self._choice(state, nothing, False)[0], state, nothing, False)
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
@@ -149,7 +150,8 @@ class ChatReply(ChoicesReply):
     ) -> None:
         super().__init__(head, fields)
         self._parsers: dict[int, AnswerParser] = defaultdict(lambda: AnswerParser(reading))
-        self._reading, self._shows_thought = reading, fields.include_reasoning is not False
+        self._reading = reading
+        self._shows_thought = fields.include_reasoning is not False
         self._echo = echo
         self._have_role: set[int] = set()
         self._logprobs: dict[int, PlacedLogprobs] = defaultdict(
@@ -157,7 +159,8 @@ class ChatReply(ChoicesReply):
         )
 
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
-        parser, is_last = self._parsers[state.index], delta.finish_reason is not None
+        parser = self._parsers[state.index]
+        is_last = delta.finish_reason is not None
         thought, text, pieces = parser.read(delta)
         if is_first:
             text = self._echo + text
@@ -185,7 +188,8 @@ class ChatReply(ChoicesReply):
         """The logprobs behind the thought; but a client that gets the ids of all tokens pairs them with these."""
         if self._reading.thinking is None or self.fields.return_token_ids or self.fields.dspark_token_origins:
             return delta.logprobs
-        parser, logprobs = self._parsers[index], self._logprobs[index]
+        parser = self._parsers[index]
+        logprobs = self._logprobs[index]
         logprobs.add(delta.logprobs)
         is_known = parser.phase is Phase.ANSWER or delta.finish_reason is not None
         return logprobs.take(parser.answer_start) if is_known else ()
@@ -196,14 +200,18 @@ class ChatReply(ChoicesReply):
             pieces = [CallPiece(call, "", False) for call in latest if not call.complete]
         calls = []
         for piece in pieces:
-            made, call = piece.call, chunks.ToolCall(index=piece.call.index if self.fields.stream else UNSET)
+            made = piece.call
+            call = chunks.ToolCall(index=piece.call.index if self.fields.stream else UNSET)
             if not self._reading.tool(made.name).custom:
                 call.function = chunks.FunctionCall(arguments=piece.arguments)
                 if piece.is_first:
-                    call.id, call.type, call.function.name = made.id, "function", made.name
+                    call.id = made.id
+                    call.type = "function"
+                    call.function.name = made.name
                 calls.append(call)
             elif made.complete or is_last:
-                call.id, call.type = made.id, "custom"
+                call.id = made.id
+                call.type = "custom"
                 call.custom = chunks.CustomCall(made.name, custom_input(made.arguments))
                 calls.append(call)
         return calls
@@ -221,14 +229,18 @@ class TextReply(ChoicesReply):
         self._offsets: dict[int, TextOffsets] = defaultdict(TextOffsets)
 
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
-        text, ids, top = delta.text, delta.token_ids, self.fields.top_count()
+        text = delta.text
+        ids = delta.token_ids
+        top = self.fields.top_count()
         entries: Sequence[TokenLogprob | None] = delta.logprobs
-        shown, tokenizer = state.request.params.shown_tokens, self.head.shapes.tokenizer
+        shown = state.request.params.shown_tokens
+        tokenizer = self.head.shapes.tokenizer
         echoed: list[bytes] = []
         if is_first and self.fields.echo:
             echoed = self._echo(state.request.prompt_ids)
             text = b"".join(echoed).decode("utf-8", "replace") + text
-            ids, entries = state.request.prompt_ids + ids, (None, *delta.prompt_logprobs, *entries)
+            ids = state.request.prompt_ids + ids
+            entries = (None, *delta.prompt_logprobs, *entries)
         choice = chunks.TextChoice(index=state.index, text=text, finish_reason=delta.finish_reason)
         if top is not None:
             pieces = echoed + [shown.get(token) or tokenizer.decode_bytes((token,)) for token in delta.token_ids]

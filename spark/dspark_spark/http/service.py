@@ -114,7 +114,8 @@ class ServiceRoutes:
             **tokenizer.named_tokens,
         }
         eos, bos, pad, unknown = (named.get(f"{name}_token") or None for name in ("eos", "bos", "pad", "unk"))
-        template, context = tokenizer.template_source or None, self.engine.max_context
+        template = tokenizer.template_source or None
+        context = self.engine.max_context
         return json_response(TokenizerInfo(eos, bos, pad, unknown, template, tokenizer.vocab_size, context))
 
     async def embeddings(self, request: Request) -> Response:

@@ -43,7 +43,8 @@ def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
     """Figures over all choices; the lane is "mixed" when they did not share one."""
     stats = [choice.stats for choice in choices]
     lanes = {item.lane for item in stats}
-    verified, accepted = sum(item.verified for item in stats), sum(item.accepted for item in stats)
+    verified = sum(item.verified for item in stats)
+    accepted = sum(item.accepted for item in stats)
     copies = SourceCounts(sum(item.copied[0] for item in stats), sum(item.copied[1] for item in stats))
     return Speculation(
         lane=lanes.pop() if len(lanes) == 1 else "mixed",

@@ -54,9 +54,12 @@ class FadingAcceptance:
     """
 
     NAME: Final = "fading_acceptance"
-    WINDOW_S, WINDOW_PROPOSALS = 300.0, 1000
-    FIRST_WINDOWS, LATEST_WINDOWS = 5, 3
-    RAISED_BELOW, CLEARED_FROM = 0.75, 0.85
+    WINDOW_S = 300.0
+    WINDOW_PROPOSALS = 1000
+    FIRST_WINDOWS = 5
+    LATEST_WINDOWS = 3
+    RAISED_BELOW = 0.75
+    CLEARED_FROM = 0.85
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
@@ -80,7 +83,8 @@ class FadingAcceptance:
         if len(self._first) < self.FIRST_WINDOWS:
             self._first.append(rate)
             return
-        first, latest = median(self._first), median(self._latest)
+        first = median(self._first)
+        latest = median(self._latest)
         limit = self.CLEARED_FROM if self.NAME in self._alarms.raised else self.RAISED_BELOW
         reason = (
             f"{latest:.0%} of first drafts are accepted, against {first:.0%} after the start: the requests or a "
@@ -93,8 +97,10 @@ class RestingDrafts:
     """Raised when most steps of a window had no drafts, with the most frequent cause."""
 
     NAME: Final = "drafts_resting"
-    WINDOW_S, WINDOW_STEPS = 60.0, 500
-    RAISED_FROM, CLEARED_BELOW = 0.8, 0.5
+    WINDOW_S = 60.0
+    WINDOW_STEPS = 500
+    RAISED_FROM = 0.8
+    CLEARED_BELOW = 0.5
     CAUSES: Final = {
         "adaptive_depth": "the target is quicker alone at this load, link and acceptance",
         "worker_down": "no worker answers",
@@ -189,7 +195,8 @@ class AlarmRules:
 
     def __init__(self, alarms: Alarms) -> None:
         self._pool = DegradedPool(alarms)
-        self._zero, self._fading = ZeroAcceptance(alarms), FadingAcceptance(alarms)
+        self._zero = ZeroAcceptance(alarms)
+        self._fading = FadingAcceptance(alarms)
         self._resting = RestingDrafts(alarms)
 
     def tick(self, workers: Sequence[WorkerStatus], now_s: float) -> None:

@@ -190,7 +190,8 @@ class Metrics:
         self._waiting.set(waiting)
 
     def set_prefixes(self, counts: PrefixCounts) -> None:
-        before, self._prefixes = self._prefixes, counts
+        before = self._prefixes
+        self._prefixes = counts
         if counts != before:
             self._prefix_restored.inc(counts.restored - before.restored)
             self._prefix_evicted.inc(counts.evicted - before.evicted)

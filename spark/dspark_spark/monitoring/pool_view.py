@@ -59,7 +59,8 @@ def _view(name: str, worker: Mapping[str, Any]) -> WorkerView:
 
 
 def _why(name: str, worker: Mapping[str, Any], is_drafting: bool) -> str:
-    note, error = worker.get("note") or "", (worker["last_error"] or "").removeprefix("the worker refused: ")
+    note = worker.get("note") or ""
+    error = (worker["last_error"] or "").removeprefix("the worker refused: ")
     error = error.removeprefix(f"no connection to {worker['address']}: ")
     what = _DOWN.get(worker["state"], "drafts" if is_drafting else "is not used")
     if error.rstrip(".") not in note:
@@ -71,7 +72,8 @@ def _why(name: str, worker: Mapping[str, Any], is_drafting: bool) -> str:
 
 def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
     slots, trip, gain, freed = map(worker.get, ("slots", "round_trip_ms", "gain", "freed_bytes"))
-    drafted, accepted = worker.get("drafted", 0), worker.get("accepted", 0)
+    drafted = worker.get("drafted", 0)
+    accepted = worker.get("accepted", 0)
     return {
         "requests": f"{worker['leases']} of {slots}" if slots else "",
         "round trip": "" if trip is None else f"{trip:.{0 if trip >= 10 else 1 if trip >= 1 else 2}f} ms",

@@ -50,8 +50,10 @@ class RoundTrace:
         events: list[dict[str, object]] = [{"ph": "M", "name": "process_name", "args": {"name": "dspark"}}]
         events += [{"ph": "M", "name": "thread_name", "tid": n, "args": {"name": name}} for name, n in _TRACKS.items()]
         for turn in self.latest():
-            spans, counts = turn["spans"], turn["counts"]
-            start, total = spans[0][1], sum(duration for *_, duration in spans)
+            spans = turn["spans"]
+            counts = turn["counts"]
+            start = spans[0][1]
+            total = sum(duration for *_, duration in spans)
             events.append(_slice("round", "rounds", start, total) | {"args": {"number": turn["number"], **counts}})
             events.append({"ph": "C", "name": "drafts", "ts": start, "args": {"accepted": counts["accepted"]}})
             events += [_slice(stage, stage if stage in _TRACKS else "verifier", *times) for stage, *times in spans]

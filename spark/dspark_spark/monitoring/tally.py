@@ -87,7 +87,9 @@ class LinkReporter:
         if link.generation_bumps > self._bumps:
             self._metrics.record_generation_bump(link.generation_bumps - self._bumps)
         self._metrics.record_sent(link.sent_bytes - self._sent)
-        self._reconnects, self._bumps, self._sent = link.reconnects, link.generation_bumps, link.sent_bytes
+        self._reconnects = link.reconnects
+        self._bumps = link.generation_bumps
+        self._sent = link.sent_bytes
         if (drops := dict(link.drops)) != self._drops:
             for cause, count in drops.items():
                 if new := count - self._drops.get(cause, 0):

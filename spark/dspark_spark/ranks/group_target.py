@@ -89,7 +89,8 @@ class GroupTarget:
     """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a rank has failed."""
 
     def __init__(self, rank: Rank, vocab_size: int) -> None:
-        own, self._rank = rank.model.description, rank
+        own = rank.model.description
+        self._rank = rank
         state_bytes = rank.group.size * own.saved_state_bytes
         self.description = replace(own, vocab_size=vocab_size, saved_state_bytes=state_bytes, layout="")
         self._saved: WeakValueDictionary[int, _Saved] = WeakValueDictionary()
@@ -172,9 +173,11 @@ class _Rows(SplitLogits):
 
     def judge(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
         verdicts: dict[int, Verdict | None] = {}
-        cases, states = [], []
+        cases = []
+        states = []
         for sequence, proposal, row in rounds:
-            drafts, first = proposal.tokens if proposal else [], self.rows[row]
+            drafts = proposal.tokens if proposal else []
+            first = self.rows[row]
             if sequence.greedy and sequence.edits is None:
                 best = self.rank.best[first : first + len(drafts) + 1]
                 verdicts[sequence.slot] = None if -1 in best else verify_greedy(best, drafts)

@@ -84,7 +84,9 @@ class _Edits:
 
     def edit(self, logits: Float32s) -> Float32s:
         """logits: a whole row, zero at the ids of other ranks."""
-        group, state, edited = self.group, None, None
+        group = self.group
+        state = None
+        edited = None
         with suppress(GrammarError):
             state = self.states.at(self.index) if self.states else None
         ids = np.concatenate((state.plan.bias_ids, state.counts.ids)) if state else np.empty(0, np.int64)

@@ -28,7 +28,9 @@ from dspark_spark.ranks.plans import (
     SaveState,
 )
 
-VOCABULARY, REPLICATED, REQUESTS = "vocabulary", "replicated", "requests"
+VOCABULARY = "vocabulary"
+REPLICATED = "replicated"
+REQUESTS = "requests"
 
 
 class Rank:
@@ -40,7 +42,10 @@ class Rank:
     """
 
     def __init__(self, group: RankGroup, model: Target, vocab: int, sampler: str) -> None:
-        self.group, self.model, self.vocab, self.sampler = group, model, vocab, sampler
+        self.group = group
+        self.model = model
+        self.vocab = vocab
+        self.sampler = sampler
         self.caches: list[Any] = []
         self.saved: dict[int, Any] = {}
         self.best: list[int] = []
@@ -52,7 +57,8 @@ class Rank:
         self._nothing = np.empty(0, np.float32)
 
     def change_cache(self, plan: CachePlan) -> None:
-        rows, states = cast(SavingTarget, self.model), cast(RecurrentTarget, self.model)
+        rows = cast(SavingTarget, self.model)
+        states = cast(RecurrentTarget, self.model)
         for name in plan.gone if isinstance(plan, SaveRows | SaveState) else ():
             del self.saved[name]
         match plan:
@@ -83,7 +89,8 @@ class Rank:
             self.caches[plan.cache], plan.segments, tap_layers=tap_layers, logit_rows=[plan.logit_rows[i] for i in own]
         )
         if self.sampler != REPLICATED:
-            self._own, self._logits = {row: place for place, row in enumerate(own)}, result.logits
+            self._own = {row: place for place, row in enumerate(own)}
+            self._logits = result.logits
             self._find_best()
         self.group.check()  # an aborted NCCL call returns garbage and no error
         return result
@@ -115,7 +122,8 @@ class Rank:
         own = np.full((len(self._shards), 2), -np.inf)
         for row, place in self._own.items():
             if isinstance(logits := self._logits, DeviceLogits):
-                best, peak = logits.best[place], logits.peaks[place]
+                best = logits.best[place]
+                peak = logits.peaks[place]
             else:
                 peak = logits[place, best := int(logits[place].argmax())]
             own[row] = peak, self._shards[row].bounds[self.group.rank] + best

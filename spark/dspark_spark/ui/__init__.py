@@ -43,7 +43,8 @@ def routes(engine: AsyncEngine, tokenizer: ChatTokenizer, trace: RoundTrace, *, 
         return _json(trace.as_chrome_trace(), {"content-disposition": 'attachment; filename="dspark-trace.json"'})
 
     def state(request: Request) -> Response:
-        facts, rounds = engine.describe(), trace.latest(ROUNDS_SHOWN)
+        facts = engine.describe()
+        rounds = trace.latest(ROUNDS_SHOWN)
         return _json({"model": engine.model_name, "engine": facts, "workers": pool_view.views(facts), "rounds": rounds})
 
     @cache

@@ -34,11 +34,15 @@ class DeviceBlockDrafter(BlockTexts):
 
     def __init__(self, steps: BlockSteps, draft_ids: NDArray[np.int32], length: int) -> None:
         super().__init__(draft_ids, steps.spare, copy=steps.searched > 0)
-        self.buffers, self.first, self.next = steps.buffers, steps.first, steps.next
+        self.buffers = steps.buffers
+        self.first = steps.first
+        self.next = steps.next
         self.eager_because = steps.eager_because
-        self._steps, self._tail = steps, steps.whole.tail
+        self._steps = steps
+        self._tail = steps.whole.tail
         self.spans = [length] if self._tail and self._tail <= SHORTEST_SPAN else doublings(SHORTEST_SPAN, length)
-        self._rows, self._waiting = steps.buffers.host_rows, 0
+        self._rows = steps.buffers.host_rows
+        self._waiting = 0
         self._taps = self._rows[:, ROW_TAPS:].view(np.uint16)[:, : steps.whole.tap_width]
 
     @torch.inference_mode()
@@ -67,7 +71,8 @@ class DeviceBlockDrafter(BlockTexts):
 
     @torch.inference_mode()
     def catch_up(self) -> bool:
-        count, self._waiting = self._waiting, 0
+        count = self._waiting
+        self._waiting = 0
         if count:
             self._steps.upload(0, count)
             self.buffers.wait()  # the next rows go into the same buffer
@@ -81,9 +86,11 @@ class DeviceBlockDrafter(BlockTexts):
         if self._waiting > self._steps.rows_of_round(batch):
             self.catch_up()
         _, records = self.buffers.host_records(batch)
-        records[:, :TEXT], records[:, TEXT:] = (self._steps.spare, 0, 0, 0, self._waiting), UNKNOWN
+        records[:, :TEXT] = (self._steps.spare, 0, 0, 0, self._waiting)
+        records[:, TEXT:] = UNKNOWN
         for record, chain in zip(records, chains, strict=False):
-            start, end = self._starts[chain.slot], self._ends[chain.slot]
+            start = self._starts[chain.slot]
+            end = self._ends[chain.slot]
             record[[SLOT, END, ANCHOR, COLD]] = chain.slot, end - start, chain.tokens[0], chain.policy.cold
             if (history := self._histories.get(chain.slot)) is not None:
                 history.record(end, chain.tokens)
@@ -96,7 +103,8 @@ class DeviceBlockDrafter(BlockTexts):
         for slot in range(shape.batch):
             self._steps.clear(slot)
         self._waiting = shape.batch
-        self._rows[: shape.batch, ROW_SLOT], self._rows[: shape.batch, ROW_POSITION] = range(shape.batch), 0
+        self._rows[: shape.batch, ROW_SLOT] = range(shape.batch)
+        self._rows[: shape.batch, ROW_POSITION] = 0
         self._taps[: shape.batch] = _BF16_ONE - random.integers(0, 512, self._taps[: shape.batch].shape)
         records[:, ANCHOR:] = random.choice(self.draft_ids[:8], records[:, ANCHOR:].shape)
         records[:, SLOT], records[:, ROWS] = range(shape.batch), self._waiting
@@ -104,7 +112,8 @@ class DeviceBlockDrafter(BlockTexts):
         records[:, COLD] = random.integers(0, 2, shape.batch)
 
     def upload(self, batch: int) -> None:
-        rows, self._waiting = self._waiting, 0
+        rows = self._waiting
+        self._waiting = 0
         self._steps.upload(batch, rows)
 
     def took(self, chain: Chain, drafts: Sequence[int]) -> int:

@@ -53,8 +53,11 @@ class BlockSteps:
         length: int,
         searched: int,
     ) -> None:
-        self.whole, self.spare, self.searched = whole, slots, searched
-        self._network, self._memory = network, network.new_memory(slots + 1, length)
+        self.whole = whole
+        self.spare = slots
+        self.searched = searched
+        self._network = network
+        self._memory = network.new_memory(slots + 1, length)
         rows = max(LEAST_ROWS, self.rows_of_round(min(slots, MOST_REQUESTS)))
         words = TEXT + searched, rows, ROW_TAPS + -(-whole.tap_width // 4)
         self.buffers = RoundBuffers(network.device, slots, whole.block_size, whole.draft_vocab_size, *words)
@@ -80,7 +83,8 @@ class BlockSteps:
         self._write(rows, rows[:, ROW_SLOT])
 
     def first(self, shape: Shape) -> None:
-        network, (_, records) = self._network, self.buffers.records(shape.batch)
+        network = self._network
+        _, records = self.buffers.records(shape.batch)
         rows = self.buffers.rows[: self.rows_of_round(shape.batch)]
         is_new = torch.arange(len(rows), device=network.device) < records[:1, ROWS]
         self._write(rows, torch.where(is_new, rows[:, ROW_SLOT], self.spare))
@@ -113,12 +117,14 @@ class BlockSteps:
         self, shape: Shape, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None, recent: Tensor
     ) -> None:
         """recent: the last tokens of text and chain; one that is not known matches nothing."""
-        buffers, (_, records) = self.buffers, self.buffers.records(shape.batch)
+        buffers = self.buffers
+        _, records = self.buffers.records(shape.batch)
         logits, state = self._network.steer(base, hidden, previous, state)
         if state is not None:
             self._keep("state", state)
         self._keep("recent", recent)
-        logits, outright = logits.float(), buffers.outright[: shape.batch]
+        logits = logits.float()
+        outright = buffers.outright[: shape.batch]
         if self.searched:
             repeated, matched = _repetitions(records[:, TEXT:], recent)
             places = self._tables.places[repeated.clamp(max=self.whole.vocab_size)]

@@ -70,7 +70,8 @@ class ShardedSteps(BlockSteps):
         elif plan.step == "first":
             super().first(Shape(*plan.numbers))
         else:
-            shape, buffers = Shape(*plan.numbers), self.buffers
+            shape = Shape(*plan.numbers)
+            buffers = self.buffers
             drawn = self._gathered(torch.cat([buffers.position, buffers.previous]).float())[0]
             buffers.position.copy_(drawn[:1])
             buffers.previous.copy_(drawn[1:])
@@ -81,7 +82,8 @@ class ShardedSteps(BlockSteps):
 
     def _of_all_ranks(self, logits: Tensor, shape: Shape) -> Tensor:
         """`draft_shards.merge_best` of all requests: the best of every rank hold the best of all."""
-        size, vocab_size = self._group.size, self.whole.draft_vocab_size
+        size = self._group.size
+        vocab_size = self.whole.draft_vocab_size
         count = max(shape.width, 2)  # a cold text's confidence reads the second best
         if count >= vocab_size // size:
             whole = logits.new_zeros(shape.batch, vocab_size)

@@ -71,8 +71,10 @@ class TorchBlockNetwork(ABC, Generic[Memory]):
         self, block: tuple[Tensor, Tensor], previous: Sequence[int], best: int = 0, also: int = -1
     ) -> np.ndarray:
         """Logits [draft vocabulary] of the draft after `previous`, the anchor and the drafts so far."""
-        (base, hidden), last = block, len(previous) - 1
-        tokens, state = torch.tensor(previous, device=self.device), None
+        base, hidden = block
+        last = len(previous) - 1
+        tokens = torch.tensor(previous, device=self.device)
+        state = None
         for row in range(last):  # from the anchor each time, so that nothing is kept: these products are tiny
             state = self.state_after(hidden[None, row], tokens[None, row], state)
         logits, _ = self.steer(base[None, last], hidden[None, last], tokens[None, last], state)
@@ -89,12 +91,14 @@ class HostContexts:
     """The `Contexts` of such a network, for a sampler on the host."""
 
     def __init__(self, network: TorchBlockNetwork[Any], slots: int, length: int) -> None:
-        self._network, self._memory = network, network.new_memory(slots, length)
+        self._network = network
+        self._memory = network.new_memory(slots, length)
 
     @torch.inference_mode()
     def extend(self, slot: int, first: int, taps: np.ndarray | Tensor) -> None:
         """Context rows at first, first + 1, ...: taps [rows, tap width], as floats or in bf16 as uint16."""
-        network, end = self._network, first + len(taps)
+        network = self._network
+        end = first + len(taps)
         if first == 0:
             network.clear(self._memory, slot)
         taps = taps[-(network.config.tail or len(taps)) :]

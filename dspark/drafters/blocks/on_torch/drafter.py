@@ -97,7 +97,8 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
     def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention) -> Tensor:
         """Block ids and positions, both int64 [...], to normed hidden rows [..., d]."""
         c = self.config
-        x, angles = self.embed[ids], self._rope.at(positions)
+        x = self.embed[ids]
+        angles = self._rope.at(positions)
         if c.embedding_scale != 1:
             x = x * c.embedding_scale
         for index, layer in enumerate(self._layers):
@@ -111,7 +112,8 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         memory.clear(slot)
 
     def write_context(self, memory: ContextMemory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
-        context, angles = self.context_rows(taps), self._rope.at(positions)
+        context = self.context_rows(taps)
+        angles = self._rope.at(positions)
         for index, places in enumerate(memory.places(slots, positions)):
             k, v = self._layers[index].kv(context, angles)
             memory.keys[index][slots, :, places] = k
@@ -156,7 +158,8 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
 
     def base_logits(self, hidden: Tensor) -> Tensor:
         """hidden [..., d] -> U [..., draft vocab], before the Markov bias and before temperature."""
-        c, logits = self.config, self._lm_head(hidden)
+        c = self.config
+        logits = self._lm_head(hidden)
         if c.logit_cap:
             return (logits * (c.logit_multiplier / c.logit_cap)).tanh() * c.logit_cap
         return logits if c.logit_multiplier == 1 else logits * c.logit_multiplier
@@ -184,7 +187,8 @@ class DrafterCheckpoint:
 
     def __init__(self, directory: Path) -> None:
         stored = StoredDrafter(directory)
-        self.directory, self.config = directory, stored.config
+        self.directory = directory
+        self.config = stored.config
         self.tensors = {name: as_tensor(tensor) for name, tensor in stored.tensors().items()}
         self.draft_ids = torch.from_numpy(stored.draft_ids)
 

@@ -29,7 +29,9 @@ class ContextMemory:
 
     def __init__(self, config: DrafterConfig, slots: int, length: int, like: Tensor) -> None:
         c = config
-        self.config, self.slots, self.length = config, slots, length
+        self.config = config
+        self.slots = slots
+        self.length = length
         self.kept = [min(window or length, length) for window in c.windows or (0,) * c.layers]
         self.keys = [like.new_zeros(slots, c.kv_heads, n + c.block_rows, c.head_dim) for n in self.kept]
         self.values = [torch.zeros_like(keys) for keys in self.keys]
@@ -53,14 +55,18 @@ class SlotAttention:
     """The `BlockAttention` of blocks [requests, block rows, ...] over their own slots. No end exceeds `span`."""
 
     def __init__(self, memory: ContextMemory, slots: Tensor, ends: Tensor, span: int) -> None:
-        self._memory, self._slots, self._ends, self._span = memory, slots, ends, span
+        self._memory = memory
+        self._slots = slots
+        self._ends = ends
+        self._span = span
         # Gathering the slots of a batch reads, writes and reads their rows again: from a third of all slots on it is
         # cheaper to attend to every slot where it lies.
         self._in_place = 3 * len(slots) >= memory.slots
         self._plans: dict[tuple[int, bool, int], tuple[Tensor, Tensor | Runs]] = {}
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        memory, slots = self._memory, self._slots
+        memory = self._memory
+        slots = self._slots
         requests, block, kv_heads, head_dim = k.shape
         c = memory.config
         kind = memory.kept[layer], layer in c.causal, c.windows[layer] if c.window_slides else 0
@@ -88,7 +94,8 @@ class SlotAttention:
 
         sliding: the window of each row, or 0. It hides keys amid the ring, which only a mask can do.
         """
-        c, block = self._memory.config, q.shape[1]
+        c = self._memory.config
+        block = q.shape[1]
         rows, keys = (torch.arange(size, device=q.device) for size in (block, min(self._span, kept) + block))
         first = self._ends.clamp(max=kept)[:, None]
         if not (sliding or self._memory.split_keys.unused_because):

@@ -24,7 +24,8 @@ class DraftLayer:
     def __init__(
         self, config: DrafterConfig, weights: Mapping[str, Tensor], linear: Callable[[Tensor], Product], summed: Product
     ) -> None:
-        self._config, self._summed = config, summed
+        self._config = config
+        self._summed = summed
         self._vectors = {name.removesuffix(".weight"): weight for name, weight in weights.items() if weight.ndim == 1}
         self._q, self._k, self._out = (linear(weights[f"self_attn.{part}_proj.weight"]) for part in "qko")
         self._v = None if config.values_from_keys else linear(weights["self_attn.v_proj.weight"])
@@ -81,7 +82,8 @@ class _Convolution:
     """
 
     def __init__(self, sizes: Convolution, base: Tensor, projection: Product) -> None:
-        self._base, self._projection = base.view(2, sizes.rows, -1, sizes.group), projection
+        self._base = base.view(2, sizes.rows, -1, sizes.group)
+        self._projection = projection
 
     def around(self, part: Product, h: Tensor) -> Tensor:
         """h [requests, block rows, d]."""

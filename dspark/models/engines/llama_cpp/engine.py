@@ -57,11 +57,14 @@ class LlamaCppEngine(ModelEngine):
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
         gguf, self._parts = _gguf(source)
-        file, sizes = gguf.file.container, gguf.file.sizes()
+        file = gguf.file.container
+        sizes = gguf.file.sizes()
         facts = probe.facts_of(self._parts[0], file_digest(self._parts), Setup.of(options))
-        architecture, template = file.required("general.architecture"), file.optional("tokenizer.chat_template", "")
+        architecture = file.required("general.architecture")
+        template = file.optional("tokenizer.chat_template", "")
         facts = replace(facts, moves_rows=facts.moves_rows and architecture not in WITH_INDEXERS)
-        self.gpus, self._snapshots = [*_remote(options), *gpus_of(options)], _snapshots(facts, options)
+        self.gpus = [*_remote(options), *gpus_of(options)]
+        self._snapshots = _snapshots(facts, options)
         self.kernels = "; ".join([library.version(), library.instructions(), *(gpu.description for gpu in self.gpus)])
         self.layout = f"keys {options.cache_type_k}, values {options.cache_type_v}, flash {options.flash_attn}"
         trained = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
@@ -127,7 +130,8 @@ class LlamaCppEngine(ModelEngine):
         return sum(part.stat().st_size for part in self._parts)
 
     def footprint(self) -> Footprint:
-        scores, layers = offload.score_bytes(self), offload.of(self)
+        scores = offload.score_bytes(self)
+        layers = offload.of(self)
         copies = int(self._facts.recurrent)  # see `RecurrentSlots`
         return replace(
             super().footprint(),
@@ -142,7 +146,8 @@ class LlamaCppEngine(ModelEngine):
         setup = replace(Setup.of(self.options, step_library.threads()), short_context=self._short_context)
         on = self.gpus if setup.gpu_layers else ()
         # A pass on the CPU is quicker without page walks. But only a mapped file can give way when memory is short.
-        own, layers = self.weight_bytes(), offload.of(self)
+        own = self.weight_bytes()
+        layers = offload.of(self)
         if layers and on:
             own -= layers.parts[-1 if layers.layers is None else layers.layers].weight_bytes
         is_read = (
@@ -155,7 +160,9 @@ class LlamaCppEngine(ModelEngine):
 
     def _described(self, positions: int) -> Description:
         """For slots of that length. Layers with a window keep only that, if it is less."""
-        own, window, row_bytes = self._with_all_rows, self._facts.window, self._facts.window_bytes
+        own = self._with_all_rows
+        window = self._facts.window
+        row_bytes = self._facts.window_bytes
         rollback = WINDOW_ROLLBACK * (2 if self.options.role == "draft model" else 1)
         if not row_bytes or positions <= window + rollback:
             return own
@@ -189,7 +196,8 @@ def gpus_of(options: Options) -> list[Device]:
     """`--device cuda:N` names one; ROCm's build has the same numbers."""
     if options.gpus is not None:
         return list(options.gpus)
-    found, (kind, _, number) = library.gpus() if options.n_gpu_layers != 0 else [], options.device.partition(":")
+    found = library.gpus() if options.n_gpu_layers != 0 else []
+    kind, _, number = options.device.partition(":")
     if number:
         found = [gpu for gpu in found if gpu.name in (f"CUDA{number}", f"ROCm{number}")]
     if kind != "cpu" and options.n_gpu_layers != 0 and not found:

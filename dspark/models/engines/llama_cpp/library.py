@@ -40,7 +40,8 @@ MOST_SEQUENCES = 256
 UNKNOWN, UNUSED, CONTROL, USER_DEFINED, STRIPS_LEFT, STRIPS_RIGHT = 1, 2, 8, 16, 128, 256
 """Attributes of a token."""
 _KINDS = ("cpu", "gpu", "igpu", "accel", "meta")
-_CACHE_FULL, _NO_MEMORY = 1, -2
+_CACHE_FULL = 1
+_NO_MEMORY = -2
 _STATE_MARK = 0xAF143CD8
 _remote_devices: set[int] = set()
 
@@ -127,7 +128,8 @@ def devices() -> list[Device]:
 
 def _memory(device: int) -> tuple[int, int]:
     """Free bytes, and all."""
-    free, total = c_size_t(), c_size_t()
+    free = c_size_t()
+    total = c_size_t()
     _unbound("ggml_backend_dev_memory", None, c_void_p, POINTER(c_size_t), POINTER(c_size_t))(device, free, total)
     return free.value, total.value
 
@@ -180,7 +182,8 @@ def _load(
     path: Path, *, in_huge_pages: bool = False, show: Callable[[float], bool] | None = None, **fields: Any
 ) -> Any:
     """show: takes the share that is done, and says whether to go on."""
-    params, before = _api().llama_model_default_params(), huge_pages.large_allocations() if in_huge_pages else None
+    params = _api().llama_model_default_params()
+    before = huge_pages.large_allocations() if in_huge_pages else None
 
     def goes_on(share: float, _: object) -> bool:
         """It is called before each tensor is read: at first, the weights' memory is there and still untouched."""
@@ -232,7 +235,10 @@ class Model:
     def __init__(
         self, path: Path, setup: Setup, on: Sequence[Device] = (), *, hollow: bool = False, in_huge_pages: bool = False
     ) -> None:
-        api, self.setup, self.on, self.on_gpu = _api(), setup, on, bool(on)
+        api = _api()
+        self.setup = setup
+        self.on = on
+        self.on_gpu = bool(on)
         self._conduits = [*dict.fromkeys(servers.conduit(one.description) for one in on if one.backend == RPC)]
         # The library keeps these pointers. Each list ends with a null.
         handles = (c_void_p * (len(on) + 1))(*map(_handle, on))
@@ -278,7 +284,8 @@ class Model:
     def with_cache_of(self, other: Setup) -> Model:
         """The same weights, for a context with other types of keys and values."""
         twin = copy.copy(self)
-        twin.setup, twin._kept = replace(self.setup, key_type=other.key_type, value_type=other.value_type), self
+        twin.setup = replace(self.setup, key_type=other.key_type, value_type=other.value_type)
+        twin._kept = self
         return twin
 
     def ends(self) -> list[tuple[int, str]]:
@@ -318,16 +325,26 @@ class Context:
         rings: bool = False,
         **fields: Any,
     ) -> None:
-        api, setup = _api(), model.setup
-        self._model, self._offsets = model, (0, sequences) if pinned else (0,)
+        api = _api()
+        setup = model.setup
+        self._model = model
+        self._offsets = (0, sequences) if pinned else (0,)
         params = api.llama_context_default_params()
         params.n_seq_max = sequences * len(self._offsets)
-        self.rows, self.outputs = max(rows, params.n_seq_max), max(min(outputs, rows), params.n_seq_max)
-        params.n_ctx, params.n_batch, params.n_outputs_max = max(cells, self.rows), self.rows, self.outputs
+        self.rows = max(rows, params.n_seq_max)
+        self.outputs = max(min(outputs, rows), params.n_seq_max)
+        params.n_ctx = max(cells, self.rows)
+        params.n_batch = self.rows
+        params.n_outputs_max = self.outputs
         params.n_threads = params.n_threads_batch = setup.threads
-        params.type_k, params.type_v = CACHE_TYPES[setup.key_type], CACHE_TYPES[setup.value_type]
-        params.flash_attn_type, params.n_rs_seq = FLASH_ATTENTION[setup.flash_attention], snapshots
-        params.kv_unified, params.swa_full, params.no_perf, params.n_ubatch = True, not rings, True, RING_ROWS
+        params.type_k = CACHE_TYPES[setup.key_type]
+        params.type_v = CACHE_TYPES[setup.value_type]
+        params.flash_attn_type = FLASH_ATTENTION[setup.flash_attention]
+        params.n_rs_seq = snapshots
+        params.kv_unified = True
+        params.swa_full = not rings
+        params.no_perf = True
+        params.n_ubatch = RING_ROWS
         for name, value in fields.items():
             setattr(params, name, value)
         with messages.deferred_interrupt(), messages.listening() as self.heard:
@@ -359,11 +376,15 @@ class Context:
 
     def run(self, parts: Sequence[Rows]) -> None:
         """One pass. Raises ValueError before it begins, and else MemoryError, DeviceFailedError or as `check`."""
-        batch, position = self._batch, c_int32()
-        add, place = _quick("llama_batch_ext_add_token"), _quick("llama_batch_ext_set_pos")
-        twin, output = _quick("llama_batch_ext_add_seq"), _quick("llama_batch_ext_set_output_logits")
+        batch = self._batch
+        position = c_int32()
+        add = _quick("llama_batch_ext_add_token")
+        place = _quick("llama_batch_ext_set_pos")
+        twin = _quick("llama_batch_ext_add_seq")
+        output = _quick("llama_batch_ext_set_output_logits")
         _quick("llama_batch_ext_clear")(batch)
-        first, offset = 0, self._offsets[-1]
+        first = 0
+        offset = self._offsets[-1]
         for sequence, start, tokens, outputs in parts:
             for position.value, token in enumerate(tokens, start):
                 if (row := add(batch, sequence, token)) < 0:
@@ -432,9 +453,11 @@ class Context:
         self._move(_api().llama_state_seq_get_data_ext, saved[4 * cells :], sequence, state_only)
         words = np.frombuffer(saved, np.int32, len(saved) // 4)
         count = int(words[cells + 3])  # behind a mark, the sequence and the number of streams
-        written, words = words[cells : cells + 4 + 2 * count].copy(), words[cells - count :]
+        written = words[cells : cells + 4 + 2 * count].copy()
+        words = words[cells - count :]
         words[:4], entries = written[:4], words[4 : 4 + 3 * count].reshape(count, 3)
-        entries[:, 0], entries[:, 1:] = written[4::2], (1, sequence)
+        entries[:, 0] = written[4::2]
+        entries[:, 1:] = (1, sequence)
         return saved[4 * (cells - count) :]
 
     def forget_before(self, sequence: int, position: int) -> None:
@@ -496,10 +519,15 @@ class DraftContext(Context):
 
         encodes: through the drafter's encoder, which leaves the cache alone.
         """
-        batch, states, row = self._batch, np.ascontiguousarray(states, np.float32), 0
-        position, floats = (c_int32 * 4)(), _Floats(states.ctypes.data, 1, states.shape[1])
-        add, add_bare = _quick("llama_batch_ext_add_token"), _quick("llama_batch_ext_add")
-        place, output = _quick("llama_batch_ext_set_pos"), _quick("llama_batch_ext_set_output_logits")
+        batch = self._batch
+        states = np.ascontiguousarray(states, np.float32)
+        row = 0
+        position = (c_int32 * 4)()
+        floats = _Floats(states.ctypes.data, 1, states.shape[1])
+        add = _quick("llama_batch_ext_add_token")
+        add_bare = _quick("llama_batch_ext_add")
+        place = _quick("llama_batch_ext_set_pos")
+        output = _quick("llama_batch_ext_set_output_logits")
         if len(states) != sum(len(part.tokens) for part in parts):
             raise ValueError(f"{len(states)} hidden states are not one for each row")
         _quick("llama_batch_ext_clear")(batch)
@@ -510,7 +538,8 @@ class DraftContext(Context):
                     raise ValueError(f"llama.cpp takes no token {token} with {floats.width} values as row {row}")
                 position[1] = position[2] = position[0]  # without a token, a row states all axes of M-RoPE
                 place(batch, row, position)
-                floats.data, row = floats.data + states.strides[0], row + 1
+                floats.data = floats.data + states.strides[0]
+                row = row + 1
             for wanted in outputs:
                 output(batch, row - len(tokens) + wanted, True)
         self._process(_api().LLAMA_PROCESS_TYPE_ENCODE if encodes else _api().LLAMA_PROCESS_TYPE_DECODE)
@@ -541,7 +570,8 @@ class _Borrowed:
     """Floats of a context for numpy. An array of them keeps the context alive."""
 
     def __init__(self, owner: Context, pointer: Any, shape: tuple[int, int]) -> None:
-        self._owner, address = owner, ctypes.addressof(pointer.contents)
+        self._owner = owner
+        address = ctypes.addressof(pointer.contents)
         self.__array_interface__ = {"version": 3, "typestr": "<f4", "data": (address, False), "shape": shape}
 
 
@@ -574,7 +604,9 @@ class Vocabulary:
 
     def pieces(self) -> list[bytes]:
         """The bytes of each token; of a control token, its spelling."""
-        piece, out, found = _quick("llama_token_to_piece"), ctypes.create_string_buffer(16), []
+        piece = _quick("llama_token_to_piece")
+        out = ctypes.create_string_buffer(16)
+        found = []
         for token in range(self.size):
             while (count := piece(self._handle, token, out, len(out), 0, True)) < 0:
                 out = ctypes.create_string_buffer(-count)
@@ -603,7 +635,8 @@ def _spelling(vocab: Any, token: int) -> str:
 
 
 def _ends(vocab: Any) -> list[tuple[int, str]]:
-    api, is_end = _api(), _quick("llama_vocab_is_eog")
+    api = _api()
+    is_end = _quick("llama_vocab_is_eog")
     if api.llama_vocab_type(vocab) == api.LLAMA_VOCAB_TYPE_NONE:
         return []
     infill = {getattr(api, f"llama_vocab_fim_{name}")(vocab) for name in ("pad", "rep", "sep")}

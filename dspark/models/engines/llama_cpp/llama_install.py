@@ -25,7 +25,9 @@ _CUDA_WHEELS = ((11, 8), (12, 1), (12, 2), (12, 3), (12, 4), (12, 5), (13, 0), (
 DRM = Path("/sys/class/drm")
 DXG = Path("/dev/dxg")
 """The GPU under WSL 2. It names no maker, and Vulkan normally has only a software device there."""
-_AMD, _INTEL, _NVIDIA = "0x1002", "0x8086", "0x10de"
+_AMD = "0x1002"
+_INTEL = "0x8086"
+_NVIDIA = "0x10de"
 _GPU_LIBRARIES = ("metal", "cuda", "hip", "vulkan", "sycl", "musa", "opencl", "cann")
 _GPU_SWITCH = re.compile(rf"-D\s*GGML_({'|'.join(_GPU_LIBRARIES)})(:BOOL)?=\S*", re.IGNORECASE)
 

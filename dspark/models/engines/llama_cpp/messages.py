@@ -41,7 +41,8 @@ class Heard(list[tuple[int, str]]):
 
 class _Pending(threading.local):
     def __init__(self) -> None:
-        self.level, self.text = logging.DEBUG, b""
+        self.level = logging.DEBUG
+        self.text = b""
         self.heard: Heard | None = None
 
 
@@ -82,7 +83,8 @@ def listening() -> Iterator[Heard]:
 @contextmanager
 def deferred_interrupt() -> Iterator[threading.Event]:
     """Ctrl-C sets the event, and takes effect behind the block: ctypes would drop it if it struck in a callback."""
-    pressed, handler = threading.Event(), signal.getsignal(signal.SIGINT)
+    pressed = threading.Event()
+    handler = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
         yield pressed
         return

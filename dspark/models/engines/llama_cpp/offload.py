@@ -46,7 +46,8 @@ def of(engine: ModelEngine) -> Offload | None:
     """By its options."""
     if not engine.gpus:
         return None
-    parts, layers = _parts(engine), engine.options.n_gpu_layers
+    parts = _parts(engine)
+    layers = engine.options.n_gpu_layers
     given = None if layers is None or layers == AUTO_LAYERS else layers if 0 <= layers < len(parts) else len(parts) - 1
     return Offload(engine.gpus, parts, given, Setup.of(engine.options).tensor_split)
 
@@ -57,7 +58,8 @@ def _parts(engine: ModelEngine) -> list[Part]:
     It counts the blocks of an MTP head too, although it loads none of them.
     """
     assert isinstance(engine.source, GgufSource)
-    tensors, count = engine.source.file.container.tensors, engine.description.layers
+    tensors = engine.source.file.container.tensors
+    count = engine.description.layers
     blocks = _number(engine, "block_count")
     sizes = [0] * (blocks + 1)
     for name, tensor in tensors.items():

@@ -24,7 +24,8 @@ class Stretch(NamedTuple):
 
     def part(self, begin: int, end: int) -> Stretch:
         """By index into `tokens`."""
-        row, replayed = self.row + max(0, begin - self.replayed), max(0, min(end, self.replayed) - begin)
+        row = self.row + max(0, begin - self.replayed)
+        replayed = max(0, min(end, self.replayed) - begin)
         return Stretch(self.slot, self.start + begin, self.tokens[begin:end], row, replayed)
 
 
@@ -32,7 +33,9 @@ class Passes:
     """The passes of one `forward` over so many rows. Where it is only one, its logits are not copied."""
 
     def __init__(self, context: Context, rows: int = 0, wanted: Sequence[int] = (), taps: Sequence[int] = ()) -> None:
-        self._context, self._wanted, self._tap_layers = context, list(wanted), taps
+        self._context = context
+        self._wanted = list(wanted)
+        self._tap_layers = taps
         self._ascending = sorted(set(wanted))
         self._taps: Taps = np.empty((rows, sum(map(context.tap_width, taps))), np.uint16)
         self._logits: list[Logits] = []
@@ -40,14 +43,19 @@ class Passes:
 
     def run(self, stretches: Sequence[Stretch]) -> None:
         """Raises what `Context.run` does."""
-        batch, rows, outputs = list[Stretch](), 0, 0
+        batch = list[Stretch]()
+        rows = 0
+        outputs = 0
         for stretch in (part for whole in stretches for part in self._parts(whole)):
             more = len(self._outputs(stretch))
             if rows + len(stretch.tokens) > self._context.rows or outputs + more > self._context.outputs:
                 self._pass(batch)
-                batch, rows, outputs = [], 0, 0
+                batch = []
+                rows = 0
+                outputs = 0
             batch.append(stretch)
-            rows, outputs = rows + len(stretch.tokens), outputs + more
+            rows = rows + len(stretch.tokens)
+            outputs = outputs + more
         if batch:
             self._pass(batch)
 
@@ -61,21 +69,25 @@ class Passes:
 
     def _parts(self, stretch: Stretch) -> Iterator[Stretch]:
         """It stays whole if it can: snapshots of a recurrent state reach back only within one pass."""
-        context, count = self._context, len(stretch.tokens)
+        context = self._context
+        count = len(stretch.tokens)
         step = context.rows if len(self._outputs(stretch)) <= context.outputs else context.outputs
         for begin in range(0, count, step):
             yield stretch if count <= step else stretch.part(begin, begin + step)
 
     def _outputs(self, stretch: Stretch) -> list[int]:
-        rows, end = self._ascending, stretch.row + len(stretch.tokens) - stretch.replayed
+        rows = self._ascending
+        end = stretch.row + len(stretch.tokens) - stretch.replayed
         return rows[bisect_left(rows, stretch.row) : bisect_left(rows, end)]
 
     def _pass(self, batch: list[Stretch]) -> None:
         if self._logits:
             self._logits[-1] = self._logits[-1].copy()  # this pass may write over them
-        parts, before = [], len(self._given)
+        parts = []
+        before = len(self._given)
         for stretch in batch:
-            outputs, shift = self._outputs(stretch), stretch.replayed - stretch.row
+            outputs = self._outputs(stretch)
+            shift = stretch.replayed - stretch.row
             parts.append(Rows(stretch.slot, stretch.start, stretch.tokens, [row + shift for row in outputs]))
             self._given += outputs
         self._context.run(parts)
@@ -93,7 +105,8 @@ class Passes:
             self._taps[outputs] = _bf16_bits(self._context.tapped(FINAL_NORM, len(outputs)))
 
     def _keep_taps(self, batch: list[Stretch]) -> None:
-        rows, first = sum(len(stretch.tokens) for stretch in batch), 0
+        rows = sum(len(stretch.tokens) for stretch in batch)
+        first = 0
         bits = _bf16_bits(np.hstack([self._context.tapped(layer, rows) for layer in self._tap_layers]))
         for stretch in batch:
             own = bits[first + stretch.replayed : first + len(stretch.tokens)]

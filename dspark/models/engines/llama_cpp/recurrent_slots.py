@@ -51,21 +51,30 @@ class RecurrentSlots(Slots):
 
     def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
         super().__init__(context, slots, length)
-        self._settling, self._texts = Settling(slots, rollback), [_Text() for _ in range(slots)]
+        self._settling = Settling(slots, rollback)
+        self._texts = [_Text() for _ in range(slots)]
         self._no_state = context.save(0, state_only=True)
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
         """Rows that stay in any case get a pass before the others only where the state is kept between the two."""
-        early, late, alone, copies, row = [], [], [], [], 0
+        early = []
+        late = []
+        alone = []
+        copies = []
+        row = 0
         advances = self._settling.plan(segments)
         for segment, (_, firm) in zip(segments, advances, strict=True):
-            slot, start, text = segment.slot, segment.start, self._texts[segment.slot]
+            slot = segment.slot
+            start = segment.start
+            text = self._texts[segment.slot]
             self._settling.place(slot)  # so it stays if the pass fails
             held = self._go_back(slot, start if text.floor is None else min(start, firm))  # snapshots end here
-            text.tokens[start:], text.floor = segment.tokens, None
+            text.tokens[start:] = segment.tokens
+            text.floor = None
             if text.copy and text.copy.position > start:
                 text.copy = None
-            whole, end = Stretch(slot, held, text.tokens[held:], row, start - held), len(text.tokens)
+            whole = Stretch(slot, held, text.tokens[held:], row, start - held)
+            end = len(text.tokens)
             split = self._split(held, start, firm, end)
             early += [whole.part(0, split - held)] if split > held else []
             last = whole.part(split - held, end - held)
@@ -143,19 +152,22 @@ class RecurrentSlots(Slots):
 
     def _go_back(self, slot: int, position: int) -> int:
         """Put the state at the position, or as near before it as can be done without a pass. Returns where."""
-        text, rows = self._texts[slot], self._rows[slot]
+        text = self._texts[slot]
+        rows = self._rows[slot]
         if text.has_state and position and (rows <= position or self._use_snapshot(slot, position)):
             self._rows[slot] = min(rows, position)
         elif text.copy and 0 < text.copy.position <= min(position, rows):
             self._put(text.copy, slot)
         else:
             self._cut(slot, 0)
-            text.has_state, text.floor = True, None
+            text.has_state = True
+            text.floor = None
         return self._rows[slot]
 
     def _use_snapshot(self, slot: int, position: int) -> bool:
         """It works once for a pass. llama.cpp is not asked unless the snapshots are the slot's: it does not know."""
-        floor, self._texts[slot].floor = self._texts[slot].floor, None
+        floor = self._texts[slot].floor
+        self._texts[slot].floor = None
         return floor is not None and self.context.cut(slot, position)
 
     def _give_up_snapshots(self, slot: int) -> None:
@@ -165,10 +177,12 @@ class RecurrentSlots(Slots):
             self._texts[slot].copy = self._state(slot)
 
     def _put(self, state: State, slot: int) -> None:
-        self._texts[slot].has_state, self._texts[slot].floor = False, None
+        self._texts[slot].has_state = False
+        self._texts[slot].floor = None
         self.context.restore(state.data, slot, state_only=True)
         self.context.cut(slot, state.position)
-        self._rows[slot], self._texts[slot].has_state = state.position, True
+        self._rows[slot] = state.position
+        self._texts[slot].has_state = True
 
     def _state(self, slot: int) -> State:
         return State(self._rows[slot], self.context.save(slot, state_only=True))
@@ -189,7 +203,8 @@ class RecurrentSlots(Slots):
         for slot in range(self.slots) if len(stretches) > 1 else ():
             self._give_up_snapshots(slot)
         for stretch in stretches:  # so it stays if the pass fails
-            self._texts[stretch.slot].has_state, self._texts[stretch.slot].floor = False, None
+            self._texts[stretch.slot].has_state = False
+            self._texts[stretch.slot].floor = None
         passes.run(stretches)
         for stretch in stretches:
             self._rows[stretch.slot] += len(stretch.tokens)

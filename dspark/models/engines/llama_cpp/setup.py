@@ -57,7 +57,8 @@ class Setup:
             raise ModelConfigError(f"--flash-attn off does not go with a cache of values in {values}: leave one out")
         layers = -1 if options.n_gpu_layers is None else max(options.n_gpu_layers, -1)
         split = _shares(options.tensor_split)
-        threads, head = options.threads or threads, options.with_head
+        threads = options.threads or threads
+        head = options.with_head
         return cls(layers, split, options.n_cpu_moe, keys, values, options.flash_attn, threads, with_head=head)
 
 

@@ -22,8 +22,11 @@ class Slots:
     """
 
     def __init__(self, context: Context, slots: int, length: int, window: int = 0) -> None:
-        self.context, self.slots, self.length = context, slots, length
-        self._spare, self.part = slots, min(window or PIECE, PIECE)
+        self.context = context
+        self.slots = slots
+        self.length = length
+        self._spare = slots
+        self.part = min(window or PIECE, PIECE)
         self._seals = Seals(context.rotates_slowly)
         self._rows = [0] * slots  # so many positions are good
 
@@ -34,7 +37,8 @@ class Slots:
             raise MemoryError(f"llama.cpp's cache is full: it holds {self.context.cells} positions, not {wanted}")
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
-        stretches, row = [], 0
+        stretches = []
+        row = 0
         for segment in segments:
             self._check(segment.slot, segment.start, self._rows[segment.slot])
             self._cut(segment.slot, segment.start)

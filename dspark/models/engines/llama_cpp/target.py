@@ -27,11 +27,14 @@ class LlamaCppTarget:
     """Not thread-safe. Results are valid until the next pass. snapshots: see `library.Context`."""
 
     def __init__(self, model: library.Model, description: Description, snapshots: int = 0) -> None:
-        self.description, self.model, self._snapshots = description, model, snapshots
+        self.description = description
+        self.model = model
+        self._snapshots = snapshots
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Slots:
         """It takes all its memory at once. Raises ModelConfigError."""
-        model, own = self.model, self.description
+        model = self.model
+        own = self.description
         window = 0 if model.recurrent else model.window  # the copy of a state has its window in it
         if slots > (most := library.MOST_SEQUENCES // (2 if window else 1) - 1):
             raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {most} for this model")
@@ -96,7 +99,8 @@ class LlamaCppTarget:
         logit_rows: Sequence[int] | None = None,
     ) -> ForwardResult:
         """See `segments.Target.forward`. What would abort the library raises ValueError, and changes nothing."""
-        own, rows = self.description, sum(len(segment.tokens) for segment in segments)
+        own = self.description
+        rows = sum(len(segment.tokens) for segment in segments)
         wanted = range(rows) if logit_rows is None else logit_rows
         if missing := [layer for layer in tap_layers if layer not in own.tap_layers]:
             raise ValueError(f"llama.cpp gives no taps of layers {missing} of this architecture")
@@ -105,7 +109,9 @@ class LlamaCppTarget:
         if len({segment.slot for segment in segments}) < len(segments):
             raise ValueError("a slot takes one segment a pass")
         for segment in segments:
-            slot, tokens, end = segment.slot, segment.tokens, segment.start + len(segment.tokens)
+            slot = segment.slot
+            tokens = segment.tokens
+            end = segment.start + len(segment.tokens)
             if not 0 <= slot < cache.slots or end > cache.length:
                 raise ValueError(f"{cache.slots} slots of {cache.length} positions have no {end} in slot {slot}")
             if len(tokens) and not 0 <= min(tokens) <= max(tokens) < own.vocab_size:

@@ -26,8 +26,11 @@ class LlamaCppTokenizer(ChatTokenizer):
     """As in dspark's own tokenizer, a control token has no bytes, and one that only pads has its spelling."""
 
     def __init__(self, vocabulary: library.Vocabulary, template: str = "") -> None:
-        self._vocabulary, self.vocab_size, self.file_digest = vocabulary, vocabulary.size, None
-        self._attributes, self.pieces = vocabulary.attributes(), vocabulary.pieces()
+        self._vocabulary = vocabulary
+        self.vocab_size = vocabulary.size
+        self.file_digest = None
+        self._attributes = vocabulary.attributes()
+        self.pieces = vocabulary.pieces()
         self.max_token_bytes = _NORMALIZED_BYTES * max(map(len, self.pieces))
         self.special_texts = self._spellings(library.CONTROL | library.UNKNOWN)
         for token, text in self._spellings(library.UNUSED).items():
@@ -37,8 +40,10 @@ class LlamaCppTokenizer(ChatTokenizer):
         self.named_tokens = {name: vocabulary.spelling(token) for name, token in vocabulary.named.items()}
         first = [vocabulary.named["eos_token"]] if "eos_token" in vocabulary.named else []
         self.eos_ids = tuple(dict.fromkeys([*first, *(token for token, _ in vocabulary.ends())]))
-        defined, template = self._spellings(library.USER_DEFINED), template or vocabulary.template
-        self.template_source, self.has_chat_template = template, bool(template)
+        defined = self._spellings(library.USER_DEFINED)
+        template = template or vocabulary.template
+        self.template_source = template
+        self.has_chat_template = bool(template)
         marks = marks_among(defined.values(), template, self.named_tokens.values())
         visible = {token: text for token, text in defined.items() if text in marks}
         self._control = ControlText(self.special_texts.values(), marks)
@@ -59,7 +64,8 @@ class LlamaCppTokenizer(ChatTokenizer):
         return self._with_special(ids) if add_special else ids
 
     def _encode_covered(self, text: str) -> list[int]:
-        parts, ids = self._any_mark.split(text), list[int]()
+        parts = self._any_mark.split(text)
+        ids = list[int]()
         marks = [self._marks[mark] for mark in parts[1::2]]
         for index, stretch in enumerate(parts[::2]):
             after = marks[index : index + 1]

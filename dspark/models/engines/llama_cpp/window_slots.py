@@ -27,7 +27,9 @@ class RingContext(Context):
     """Sequences are the slots, then their twins, then one for moving rows."""
 
     def __init__(self, model: Model, own: Description, slots: int, cells: int, *, rows: int, outputs: int) -> None:
-        self._slots, self._own, self._rollback = slots, own, own.rollback or 0
+        self._slots = slots
+        self._own = own
+        self._rollback = own.rollback or 0
         lacking = max((slots - 1) * self._rollback + _FEWEST_ROWS - RING_ROWS, 0)
         windows = slots + math.ceil(lacking / own.window)
         super().__init__(model, windows, cells, rows=min(rows, RING_ROWS), outputs=outputs, rings=True)
@@ -50,7 +52,9 @@ class RingContext(Context):
 
     def hold(self, slot: int, end: int) -> None:
         """Sharing looks at every cell of the cache. Once in a window is enough, be it one that slides or a chunk."""
-        first, window, held = self._hold_from(slot, self.settling.reach(end)), self._own.window, self._held[slot]
+        first = self._hold_from(slot, self.settling.reach(end))
+        window = self._own.window
+        held = self._held[slot]
         if end // window > held // window:
             self.share(slot, self._slots + slot, max(first, held), end)
             self._held[slot] = end
@@ -79,10 +83,13 @@ class WindowSlots(Slots):
 
     def __init__(self, context: RingContext, slots: int, length: int, window: int) -> None:
         super().__init__(context, slots, length)
-        self._spare, self._window, self._settling = 2 * slots, window, context.settling
+        self._spare = 2 * slots
+        self._window = window
+        self._settling = context.settling
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
-        advances, lengths = self._settling.plan(segments), list(self._rows)
+        advances = self._settling.plan(segments)
+        lengths = list(self._rows)
         for segment in segments:
             lengths[segment.slot] = segment.start + len(segment.tokens)
             self._settling.place(segment.slot)  # so it stays if a pass fails

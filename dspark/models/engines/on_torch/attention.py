@@ -31,10 +31,12 @@ class SplitAttention:
     """An `Attention` on `SplitKeys`."""
 
     def __init__(self, cache: KVCache, runs: Runs) -> None:
-        self._cache, self._runs = cache, runs
+        self._cache = cache
+        self._runs = runs
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
-        cache, runs = self._cache, self._runs
+        cache = self._cache
+        runs = self._runs
         cache.store(layer, runs.slots, runs.latest, new)
         held = cache.keys[layer], cache.values[layer]
         return cache.split_keys(q, *held, runs, window=cache.kinds[layer].window, sinks=sinks)
@@ -56,7 +58,8 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
 
     span: above every position. Requests that only fill a static size share a slot that no other has.
     """
-    runs, (requests, width) = Runs.even(slots, positions, span), positions.shape
+    runs = Runs.even(slots, positions, span)
+    requests, width = positions.shape
     if not cache.split_keys.unused_because:
         return SplitAttention(cache, runs)
     # Gathering slots reads, writes and reads their rows again: from a third of them on, all are read in place.

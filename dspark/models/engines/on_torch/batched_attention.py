@@ -46,14 +46,20 @@ class BatchedAttention:
         width: int = 1,
         among: range | Tensor | None = None,
     ) -> None:
-        among, device = range(cache.slots) if among is None else among, positions.device
-        self._cache, self._slots, self._positions, self._span = cache, slots, positions, span
+        among = range(cache.slots) if among is None else among
+        device = positions.device
+        self._cache = cache
+        self._slots = slots
+        self._positions = positions
+        self._span = span
         rows = torch.arange(len(slots), device=device)
         self._among: slice | Tensor
         if isinstance(among, range):
-            self._among, self._lines = slice(among.start, among.stop), slots - among.start if among.start else slots
+            self._among = slice(among.start, among.stop)
+            self._lines = slots - among.start if among.start else slots
         else:
-            self._among, self._lines = among, rows // width
+            self._among = among
+            self._lines = rows // width
         self._columns = torch.zeros_like(slots) if columns is None else columns
         # A place without a row of its own repeats row 0, so that no query is left without a key.
         sources = torch.zeros(len(among), width, dtype=torch.int64, device=device)
@@ -72,7 +78,8 @@ class BatchedAttention:
         return torch.zeros_like(hidden, dtype=self._cache.dtype).masked_fill_(hidden, -torch.inf)[..., : self._span]
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
-        keys, values = self._cache.keys[layer], self._cache.values[layer]
+        keys = self._cache.keys[layer]
+        values = self._cache.values[layer]
         self._cache.store(layer, self._slots, self._positions, new)
         # [slots, kv_heads, group, width, hd]: query heads of one KV head become extra rows, so no key is repeated.
         queries = q[self._sources, self._heads.view(keys.shape[1], -1, 1)]

@@ -70,7 +70,9 @@ class TargetModel:
         share: Share | None = None,
     ) -> None:
         self._share = share
-        self.config, self.device, self.dtype = config, torch.device(device), dtype
+        self.config = config
+        self.device = torch.device(device)
+        self.dtype = dtype
         weights = joined_weights(
             config, weights.items() if isinstance(weights, Mapping) else weights, self.device, dtype
         )
@@ -91,7 +93,8 @@ class TargetModel:
         self._rope = RopeTable(
             config.rotated_numbers, config.rope_theta, length, self.device, dtype, config.rope_scaling
         )
-        theta, (_, size) = config.window_rope_theta, config.window_heads or (0, config.head_dim)
+        theta = config.window_rope_theta
+        _, size = config.window_heads or (0, config.head_dim)
         self._window_rope = RopeTable(size, theta, length, self.device, dtype) if theta else None
 
     def new_cache(self, slots: int, length: int) -> KVCache:
@@ -111,7 +114,8 @@ class TargetModel:
         logit_rows: indices into the concatenated rows whose logits are wanted, in that order; None is every row.
         Raises ValueError where a segment starts at a position from which its slot's recurrent state cannot go on.
         """
-        finite, recurrence = None, Recurrence(cache.recurrent, segments) if cache.recurrent else None
+        finite = None
+        recurrence = Recurrence(cache.recurrent, segments) if cache.recurrent else None
         if self.device.type == "cpu":
             ids = torch.tensor([t for s in segments for t in s.tokens])
             positions = torch.tensor([s.start + i for s in segments for i in range(len(s.tokens))])
@@ -129,7 +133,9 @@ class TargetModel:
 
     def head(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """What follows `run_layers`: the logits of these rows, and the rows after the final norm."""
-        hidden, scale, cap = self._norm(x), self.config.logit_scale, self.config.logit_cap
+        hidden = self._norm(x)
+        scale = self.config.logit_scale
+        cap = self.config.logit_cap
         logits = self._lm_head(hidden)
         if scale != 1:
             logits *= scale
@@ -164,7 +170,8 @@ class TargetModel:
         x = self._embedded(ids)
         if self._embedding_scale != 1:
             x *= self._embedding_scale
-        taps, inputs = [], self._layer_inputs(ids, x) if self._layer_inputs else None
+        taps = []
+        inputs = self._layer_inputs(ids, x) if self._layer_inputs else None
         for index, layer in enumerate(self._layers):
             own = None if inputs is None else inputs[:, index]
             x = layer(x, window_angles if self.config.window(index) else angles, attention, own, recurrence)

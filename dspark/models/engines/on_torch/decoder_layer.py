@@ -20,10 +20,13 @@ from dspark.models.engines.on_torch.rotation import rotate
 
 class _SelfAttention:
     def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
-        self._index, self._sizes, self._heads = index, config.layer(index), config.heads
+        self._index = index
+        self._sizes = config.layer(index)
+        self._heads = config.heads
         self._rotates, self._keeps = index not in config.unrotated_layers, self._sizes.kept_by == index
         self._input_norm = weights.norm("input_layernorm")
-        self._qkv, self._out = weights.linear("self_attn.qkv_proj"), weights.linear("self_attn.o_proj")
+        self._qkv = weights.linear("self_attn.qkv_proj")
+        self._out = weights.linear("self_attn.o_proj")
         self._q_norm = weights.norm("self_attn.q_norm") if config.qk_norm else None
         self._k_norm = weights.norm("self_attn.k_norm")
         self._v_norm = Norm(None, config.rms_eps) if config.value_norm else None
@@ -31,7 +34,9 @@ class _SelfAttention:
         self._gate = weights.linear("self_attn.gate_proj") if config.attention_gate else None
 
     def __call__(self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention) -> Tensor:
-        sizes, heads, normed = self._sizes, self._heads, self._input_norm(x)
+        sizes = self._sizes
+        heads = self._heads
+        normed = self._input_norm(x)
         qkv = torch.unflatten(self._qkv(normed), 1, (-1, sizes.head_dim))
         qk = qkv[:, : heads + sizes.kv_heads]
         if self._q_norm is not None:
@@ -53,8 +58,10 @@ class _OwnInput:
     """What a layer adds of the input that the token has for it."""
 
     def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
-        self._gate, self._up = weights.linear("per_layer_input_gate"), weights.linear("per_layer_projection")
-        self._norm, self._gelu = weights.norm("post_per_layer_input_norm"), config.gelu
+        self._gate = weights.linear("per_layer_input_gate")
+        self._up = weights.linear("per_layer_projection")
+        self._norm = weights.norm("post_per_layer_input_norm")
+        self._gelu = config.gelu
 
     def __call__(self, x: Tensor, own: Tensor) -> Tensor:
         return self._norm(self._up(activated(self._gate(x), self._gelu) * own))
@@ -66,7 +73,8 @@ class DecoderLayer:
     def __init__(
         self, config: DecoderConfig, index: int, weights: LayerWeights, summed: Callable[[Tensor], Tensor]
     ) -> None:
-        self._summed, self._residual_scale = summed, config.residual_scale
+        self._summed = summed
+        self._residual_scale = config.residual_scale
         net = config.delta_net if config.is_recurrent(index) else None
         self._mixer = DeltaLayer(net, index, weights) if net else _SelfAttention(config, index, weights)
         self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights)
@@ -104,7 +112,8 @@ class LayerInputs:
     """[rows, layers, layer_input_size]: a table's row for the token, mixed with a product of its embedding."""
 
     def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
-        self._table, self._shape = weights.take("embed_tokens_per_layer"), (config.layers, config.layer_input_size)
+        self._table = weights.take("embed_tokens_per_layer")
+        self._shape = (config.layers, config.layer_input_size)
         self._projection = weights.linear("per_layer_model_projection")
         self._norm = weights.norm("per_layer_projection_norm")
 

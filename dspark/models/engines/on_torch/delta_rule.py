@@ -34,7 +34,8 @@ def stepwise(state: Tensor, rows: Rows) -> Tensor:
     A row makes the same calls in any company, and gets the same bits. Those of torch's products depend on how their
     inputs are aligned, so these are copied out.
     """
-    own, outputs = state[0], []
+    own = state[0]
+    outputs = []
     parts = rows.q, rows.k, rows.v, rows.decay.clone().exp_(), rows.rate
     for q, k, v, kept, rate in zip(*(torch.split(part[0], 1, 1) for part in parts), strict=True):
         key = k.clone(memory_format=torch.contiguous_format)
@@ -59,16 +60,21 @@ def chunked(state: Tensor, rows: Rows, taken: Tensor | None = None) -> tuple[Ten
 
     q, k, v, decay, rate = map(in_chunks, rows)
     so_far = decay.cumsum(3)
-    since_start, between = so_far.exp(), (so_far - so_far.mT).tril_().exp_().tril_()
+    since_start = so_far.exp()
+    between = (so_far - so_far.mT).tril_().exp_().tril_()
     # Each correction depends on those before it. Solved for all rows, they are `alone - recalled @ state`.
-    system, sides = (k @ k.mT) * between * rate, torch.cat([v, k * since_start], -1) * rate
+    system = (k @ k.mT) * between * rate
+    sides = torch.cat([v, k * since_start], -1) * rate
     solved = torch.linalg.solve_triangular(system, sides, upper=False, unitriangular=True)
     alone, recalled = torch.split(solved, [v.shape[-1], k.shape[-1]], -1)
-    scores, q = (q @ k.mT) * between, q * since_start
+    scores = (q @ k.mT) * between
+    q = q * since_start
     if taken is not None:
         taken = in_chunks(taken)
-        so_far, k = (decay * taken).cumsum(3), k * taken
-    kept, k = so_far[:, :, :, -1:].exp(), k * (so_far[:, :, :, -1:] - so_far).exp_()
+        so_far = (decay * taken).cumsum(3)
+        k = k * taken
+    kept = so_far[:, :, :, -1:].exp()
+    k = k * (so_far[:, :, :, -1:] - so_far).exp_()
     outputs = []
     for chunk in range(q.shape[2]):
         corrections = alone[:, :, chunk] - recalled[:, :, chunk] @ state

@@ -16,8 +16,12 @@ class TorchLogits(DeviceLogits):
     """small, large: staging for heads and for whole rows. That of the pass holds its taps until the next one."""
 
     def __init__(self, logits: Tensor, peaks: Logits, best: list[int], small: Staging, large: Staging) -> None:
-        self._logits, self._small, self._large = logits, small, large
-        self.vocab, self.peaks, self.best = logits.shape[1], peaks, best
+        self._logits = logits
+        self._small = small
+        self._large = large
+        self.vocab = logits.shape[1]
+        self.peaks = peaks
+        self.best = best
         self._fetched: dict[int, tuple[Logits, int]] = {}
 
     @torch.inference_mode()

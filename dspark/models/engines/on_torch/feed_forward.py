@@ -23,8 +23,10 @@ def activated(gate: Tensor, gelu: bool) -> Tensor:
 
 class Mlp:
     def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
-        self.norm, self._gelu = weights.norm("post_attention_layernorm"), config.gelu
-        self._gate_up, self._down = weights.linear("mlp.gate_up_proj"), weights.linear("mlp.down_proj")
+        self.norm = weights.norm("post_attention_layernorm")
+        self._gelu = config.gelu
+        self._gate_up = weights.linear("mlp.gate_up_proj")
+        self._down = weights.linear("mlp.down_proj")
 
     def __call__(self, x: Tensor) -> Tensor:
         return self.of_normed(self.norm(x))
@@ -44,15 +46,18 @@ class Mixture:
         self._norm = self._shared.norm if self._shared else weights.norm("post_attention_layernorm")
         self._shared_gate = Linear(weights.take("mlp.shared_gate")[None]) if experts.shared_gate else None
         self._router = weights.linear("mlp.router")
-        self._router_norm, self._input_norm = weights.norm("router_norm"), weights.norm("experts_input_norm")
-        self._output_norm, self._shared_norm = weights.norm("experts_output_norm"), weights.norm("shared_output_norm")
+        self._router_norm = weights.norm("router_norm")
+        self._input_norm = weights.norm("experts_input_norm")
+        self._output_norm = weights.norm("experts_output_norm")
+        self._shared_norm = weights.norm("shared_output_norm")
         self._scales = weights.take("mlp.expert_scales") if experts.own_norms else None
         self._sum = _routed_sum(experts, config.gelu, weights)
 
     def __call__(self, x: Tensor) -> Tensor:
         h = routed = scored = self._norm(x)
         if self._experts.own_norms:
-            routed, scored = self._input_norm(x), self._router_norm(x) * x.shape[1] ** -0.5
+            routed = self._input_norm(x)
+            scored = self._router_norm(x) * x.shape[1] ** -0.5
         total = self._output_norm(self._sum(routed, *self._route(scored)).to(x.dtype))
         if self._shared is None:
             return total

@@ -14,6 +14,7 @@ def stays_coded(name: str, stored: StoredTensor) -> bool:
 
 def codes_and_scales(blocks: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """As `coded.formats` has them, from GGUF's MXFP4 [rows, blocks, 17]: a scale, and bytes with numbers 16 apart."""
-    even, odd = blocks[..., 1::2], blocks[..., 2::2]
+    even = blocks[..., 1::2]
+    odd = blocks[..., 2::2]
     codes = np.concatenate([even & 15 | odd << 4, even >> 4 | odd & 240], axis=2)
     return codes.reshape(len(blocks), -1), blocks[..., 0].copy()

@@ -37,7 +37,8 @@ class KVCache:
     ) -> None:
         # The last bit of a CPU's attention depends on alignment, so there every slot begins at a cache line.
         padding = -length % 8 if device.type == "cpu" else 0
-        layers, alike = [config.layer(index) for index in range(config.layers)], defaultdict(list)
+        layers = [config.layer(index) for index in range(config.layers)]
+        alike = defaultdict(list)
         for index in sorted({layer.kept_by for layer in layers if layer.kv_heads}):
             alike[layers[index].kv_heads, layers[index].head_dim].append(index)
         # One tensor for all layers of a shape, so that a prefix is copied in few launches.
@@ -49,7 +50,11 @@ class KVCache:
         kept = dict(zip(itertools.chain(*alike.values()), pairs, strict=True))
         nothing = self._held[0][:2, :, :0]
         self.keys, self.values = ([kept.get(layer.kept_by, nothing)[part] for layer in layers] for part in range(2))
-        self.slots, self.length, self.heads, self.device, self.dtype = slots, length, config.heads, device, dtype
+        self.slots = slots
+        self.length = length
+        self.heads = config.heads
+        self.device = device
+        self.dtype = dtype
         self.spoiled: set[int] = set()
         self.kinds = [Kind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers]
         self.split_keys = SplitKeys(config.heads, [pair[0] for pair in kept.values()])

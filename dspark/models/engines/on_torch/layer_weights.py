@@ -32,8 +32,11 @@ class LayerWeights:
     """
 
     def __init__(self, placed: dict[str, Tensor], prefix: str, eps: float) -> None:
-        self._placed, self._prefix, self._eps = placed, prefix, eps
-        self.device, self.dtype = placed[EMBEDDING].device, placed[EMBEDDING].dtype
+        self._placed = placed
+        self._prefix = prefix
+        self._eps = eps
+        self.device = placed[EMBEDDING].device
+        self.dtype = placed[EMBEDDING].dtype
 
     def take(self, name: str) -> Tensor:
         return self._placed.pop(f"{self._prefix}{name}.weight")

@@ -20,7 +20,8 @@ class Linear:
 
     def __init__(self, weight: Tensor, bias: Tensor | None = None) -> None:
         self.out_features, self.in_features = weight.shape
-        self._product, self._bias = _fastest_product(weight), bias
+        self._product = _fastest_product(weight)
+        self._bias = bias
 
     def __call__(self, x: Tensor) -> Tensor:
         return self._product(x) if self._bias is None else self._product(x) + self._bias

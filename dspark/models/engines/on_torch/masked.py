@@ -20,7 +20,8 @@ def attend_masked(q: Tensor, keys: Tensor, values: Tensor, mask: Tensor | None, 
     if sinks is None:
         return out
     # A sink only takes its share of the softmax's sum, which torch does not give out.
-    step, sums = max(1, _SCORES_AT_ONCE // keys.shape[:3].numel()), []
+    step = max(1, _SCORES_AT_ONCE // keys.shape[:3].numel())
+    sums = []
     for first in range(0, q.shape[2], step):
         scores = (q[:, :, first : first + step] @ keys.mT).float().mul_(q.shape[3] ** -0.5)
         if mask is not None:

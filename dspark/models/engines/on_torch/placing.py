@@ -39,7 +39,9 @@ def joined_weights(
     Raises ModelConfigError as `check_target` does.
     """
     prepare_device(device)
-    shapes, placed, seen = target_shapes(config), {}, {}
+    shapes = target_shapes(config)
+    placed = {}
+    seen = {}
     for name, tensor in tensors:
         coded = tensor.dtype is torch.uint8
         seen[name] = torch.empty((len(tensor), 32 * tensor.shape[1]) if coded else tensor.shape, device="meta")

@@ -29,13 +29,15 @@ class RaggedAttention:
 
     def _mask(self, segment: Segment, window: int, group: int) -> Tensor | None:
         """What `_attend_together` adds to the scores; None where the rows attend one by one."""
-        n, cache = len(segment.tokens), self._cache
+        n = len(segment.tokens)
+        cache = self._cache
         slides = 0 < window < segment.start + n
         may_verify = segment.start > 0 and n <= STEPWISE_ROWS
         in_fp32_on_cpu = cache.device.type == "cpu" and cache.dtype is torch.float32
         if (in_fp32_on_cpu and may_verify) or (n == 1 and not slides):
             return None
-        end, device = segment.start + n, cache.device
+        end = segment.start + n
+        device = cache.device
         padding = 0 if device.type == "cpu" else -end % MASK_ALIGNMENT
         mask = torch.ones(n, end + padding, dtype=torch.bool, device=device).tril(segment.start)
         mask = mask.triu(segment.start - window + 1) if slides else mask
@@ -43,13 +45,18 @@ class RaggedAttention:
         return added.repeat(group, 1)[:, :end]
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
-        outputs, row, kind = [], 0, self._cache.kinds[layer]
+        outputs = []
+        row = 0
+        kind = self._cache.kinds[layer]
         # Query heads of one kv head become rows: one product per kv head instead of repeated keys.
         q = torch.unflatten(q, 1, (-1, kind.group))
         for segment, mask in zip(self._segments, self._masks[kind], strict=True):
-            n, slot = len(segment.tokens), slice(segment.slot, segment.slot + 1)
-            rows, end = slice(row, row + n), segment.start + n
-            keys, values = self._cache.keys[layer][slot, :, :end], self._cache.values[layer][slot, :, :end]
+            n = len(segment.tokens)
+            slot = slice(segment.slot, segment.slot + 1)
+            rows = slice(row, row + n)
+            end = segment.start + n
+            keys = self._cache.keys[layer][slot, :, :end]
+            values = self._cache.values[layer][slot, :, :end]
             if new is not None:
                 keys[0, :, segment.start :], values[0, :, segment.start :] = (t[rows].transpose(0, 1) for t in new)
             if mask is None:

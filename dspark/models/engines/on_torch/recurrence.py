@@ -30,16 +30,22 @@ class _Group:
     """
 
     def __init__(self, cache: RecurrentCache, stretches: Sequence[Stretch]) -> None:
-        self._cache, self._stretches, self._before = cache, stretches, cache.net.convolution - 1
+        self._cache = cache
+        self._stretches = stretches
+        self._before = cache.net.convolution - 1
         self._width = max(one.end - one.first for one in stretches)
         lines = [self._line(number, one) for number, one in enumerate(stretches)]
         self.tables = [np.concatenate(parts, axis=1) for parts in zip(*lines, strict=True)]
 
     def _line(self, number: int, one: Stretch) -> list[np.ndarray]:
-        ring, before, firm, end = self._cache.ring, self._before, one.firm, one.end
+        ring = self._cache.ring
+        before = self._before
+        firm = one.firm
+        end = one.end
         in_inputs = number * (before + self._width) + before - one.first
         old = np.arange(max(one.first - before, 0), one.start)
-        new, kept = np.arange(one.start, end), np.arange(max(firm - before, one.start), end)
+        new = np.arange(one.start, end)
+        kept = np.arange(max(firm - before, one.start), end)
         return [
             np.stack([old + in_inputs, one.slot * ring + old % ring]),
             np.stack([new + in_inputs, new - one.start + one.row, new - one.first + number * self._width]),
@@ -54,7 +60,8 @@ class _Group:
         self._taken = (torch.arange(self._width, device=rows.device)[:, None] < counts.view(-1, 1, 1, 1)).float()
 
     def run(self, layer: int, new: Tensor, convolve: Convolve, outputs: Tensor) -> None:
-        states, held = self._cache.states[layer], self._cache.inputs[layer]
+        states = self._cache.states[layer]
+        held = self._cache.inputs[layer]
         inputs = new.new_zeros(len(self._stretches) * (self._before + self._width), new.shape[1])
         inputs[self._old[0]] = held[self._old[1]]
         inputs[self._new] = new[self._rows]
@@ -69,7 +76,9 @@ class _Group:
 
 def _in_pieces(states: Tensor, rows: Rows, one: Stretch) -> Tensor:
     """Which rows go in chunks depends on the segment alone, and not on how far the state has stayed behind."""
-    end, state, outputs = one.end, states[one.slot : one.slot + 1], []
+    end = one.end
+    state = states[one.slot : one.slot + 1]
+    outputs = []
     in_chunks = one.start, end - REPLAYED_ROWS if end - one.start > STEPWISE_ROWS else one.start
     if not one.first:
         state.zero_()
@@ -91,7 +100,8 @@ class Recurrence:
     """
 
     def __init__(self, cache: RecurrentCache, segments: Sequence[Segment]) -> None:
-        self._cache, self._stretches = cache, cache.begin(segments)
+        self._cache = cache
+        self._stretches = cache.begin(segments)
         in_one_chunk = CHUNK if cache.states.device.type != "cpu" else 0
         together = [one for one in self._stretches if one.end - one.first <= in_one_chunk]
         alone = [[one] for one in self._stretches if one.end - one.first > in_one_chunk]

@@ -39,7 +39,9 @@ class RecurrentCache:
     """
 
     def __init__(self, net: DeltaNet, slots: int, device: torch.device) -> None:
-        self.net, self.ring, layers = net, REPLAYED_ROWS + net.convolution - 1, len(net.layers)
+        self.net = net
+        self.ring = REPLAYED_ROWS + net.convolution - 1
+        layers = len(net.layers)
         self.states = torch.zeros(layers, slots, net.value_heads, net.key_dim, net.value_dim, device=device)
         self.inputs = torch.zeros(layers, slots * self.ring, net.channels + 2 * net.value_heads, device=device)
         self._settling = Settling(slots)
@@ -49,7 +51,8 @@ class RecurrentCache:
 
         Raises ValueError, and changes nothing, where a segment starts where it may not.
         """
-        stretches, row = [], 0
+        stretches = []
+        row = 0
         for segment, (first, firm) in zip(segments, self._settling.plan(segments), strict=True):
             stretches.append(
                 Stretch(segment.slot, first, segment.start, firm, segment.start + len(segment.tokens), row)

@@ -32,29 +32,36 @@ def attend_to_parts(
     QUERIES: tl.constexpr, KEYS: tl.constexpr,
 ):  # fmt: skip
     """For each row, head and part: the largest score, and the sums of weights and of weighted values below it."""
-    kv_head, places = tl.program_id(0) % KV_HEADS, tl.program_id(0) // KV_HEADS * QUERIES + tl.arange(0, QUERIES)
+    kv_head = tl.program_id(0) % KV_HEADS
+    places = tl.program_id(0) // KV_HEADS * QUERIES + tl.arange(0, QUERIES)
     first = tl.load(bounds + tl.program_id(2))
-    rows, heads = first + places // GROUP, kv_head * GROUP + places % GROUP
-    present, dims = rows < tl.load(bounds + tl.program_id(2) + 1), tl.arange(0, WIDE)[None, :]
+    rows = first + places // GROUP
+    heads = kv_head * GROUP + places % GROUP
+    present = rows < tl.load(bounds + tl.program_id(2) + 1)
+    dims = tl.arange(0, WIDE)[None, :]
     last = tl.load(latest + rows, present, -1).to(tl.int32)
     start = tl.maximum(tl.min(tl.where(present, last, length)) - window + 1, 0) + tl.program_id(1) * part
     stop = tl.minimum(start + part, tl.max(last) + 1)
     queries = tl.load(q + (rows * q_row + heads * HEAD_DIM)[:, None] + dims, present[:, None] & (dims < HEAD_DIM), 0.0)
     line = (tl.load(slots + first) * KV_HEADS + kv_head) * length
     # Not -inf: a query may see no key of a part.
-    peak, mass = tl.full((QUERIES,), -1e30, tl.float32), tl.zeros((QUERIES,), tl.float32)
+    peak = tl.full((QUERIES,), -1e30, tl.float32)
+    mass = tl.zeros((QUERIES,), tl.float32)
     total = tl.zeros((QUERIES, WIDE), tl.float32)
     for step in range(start, stop, KEYS):
         at = step + tl.arange(0, KEYS)
-        where, held = (line + at)[:, None] * HEAD_DIM + dims, (at < stop)[:, None] & (dims < HEAD_DIM)
+        where = (line + at)[:, None] * HEAD_DIM + dims
+        held = (at < stop)[:, None] & (dims < HEAD_DIM)
         scores = tl.dot(queries, tl.trans(tl.load(keys + where, held, 0.0)), input_precision="ieee") * scale
         behind = last[:, None] - at[None, :]
         scores = tl.where((behind >= 0) & (behind < window), scores, -float("inf"))
         higher = tl.maximum(peak, tl.max(scores, 1))
-        weights, kept = tl.exp(scores - higher[:, None]), tl.exp(peak - higher)
+        weights = tl.exp(scores - higher[:, None])
+        kept = tl.exp(peak - higher)
         seen = tl.load(values + where, held, 0.0)
         total = tl.dot(weights.to(seen.dtype), seen, total * kept[:, None], input_precision="ieee")
-        peak, mass = higher, mass * kept + tl.sum(weights, 1)
+        peak = higher
+        mass = mass * kept + tl.sum(weights, 1)
     own = (rows * (KV_HEADS * GROUP) + heads) * tl.num_programs(1) + tl.program_id(1)
     tl.store(peaks + own, peak, present)
     tl.store(masses + own, mass, present)
@@ -67,14 +74,18 @@ def merge_parts(
     HEAD_DIM: tl.constexpr, WIDE: tl.constexpr, MOST_PARTS: tl.constexpr, AT_ONCE: tl.constexpr,
 ):  # fmt: skip
     """The result of one row and head. Its sink is one more score, which has no value."""
-    own, dims = tl.program_id(0).to(tl.int64) * tl.num_programs(1) + tl.program_id(1), tl.arange(0, WIDE)
-    every, sink = tl.arange(0, MOST_PARTS), tl.load(sinks + tl.program_id(1))
+    own = tl.program_id(0).to(tl.int64) * tl.num_programs(1) + tl.program_id(1)
+    dims = tl.arange(0, WIDE)
+    every = tl.arange(0, MOST_PARTS)
+    sink = tl.load(sinks + tl.program_id(1))
     peak = tl.maximum(tl.max(tl.load(peaks + own * parts + every, every < parts, -1e30)), sink)
-    total, mass = tl.zeros((WIDE,), tl.float32), tl.exp(sink - peak)
+    total = tl.zeros((WIDE,), tl.float32)
+    mass = tl.exp(sink - peak)
     for step in range(0, parts, AT_ONCE):
         some = step + tl.arange(0, AT_ONCE)
         at = own * parts + some
-        shares, found = tl.exp(tl.load(peaks + at, some < parts, -1e30) - peak), tl.load(masses + at, some < parts, 0.0)
+        shares = tl.exp(tl.load(peaks + at, some < parts, -1e30) - peak)
+        found = tl.load(masses + at, some < parts, 0.0)
         written = (found != 0)[:, None] & (dims < HEAD_DIM)[None, :]
         total += tl.sum(tl.load(sums + at[:, None] * HEAD_DIM + dims[None, :], written, 0.0) * shares[:, None], 0)
         mass += tl.sum(found * shares)
@@ -107,9 +118,12 @@ def attend(
     scale: float,
 ) -> Tensor:  # fmt: skip
     """See `SplitKeys.__call__`."""
-    (rows, heads, head_dim), (_, kv_heads, length, _), (slots, latest, bounds, width, span) = q.shape, keys.shape, runs
+    rows, heads, head_dim = q.shape
+    _, kv_heads, length, _ = keys.shape
+    slots, latest, bounds, width, span = runs
     fixed = sizes(kv_heads, heads // kv_heads, head_dim, q.element_size(), width)
-    tiles, requests = kv_heads * triton.cdiv(width * fixed["GROUP"], fixed["QUERIES"]), len(bounds) - 1
+    tiles = kv_heads * triton.cdiv(width * fixed["GROUP"], fixed["QUERIES"])
+    requests = len(bounds) - 1
     window = min(window or span, span)
     parts, part = division(tiles * requests, min(span, window + width - 1), fixed["QUERIES"], fixed["KEYS"])
     peaks, masses, sums = (q.new_empty((rows, heads, parts, n), dtype=torch.float32) for n in (1, 1, head_dim))

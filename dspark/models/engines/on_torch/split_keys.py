@@ -88,7 +88,8 @@ class _Trial:
 
     def __init__(self, heads: int, like: Tensor) -> None:
         _, kv_heads, _, head_dim = like.shape
-        self._group, random = heads // kv_heads, torch.Generator().manual_seed(0)
+        self._group = heads // kv_heads
+        random = torch.Generator().manual_seed(0)
         self._widths = sorted({max(1, queries // self._group) for queries in (16, 32, 64)})
         shapes = (self._widths[-1], heads, head_dim), *2 * [(1, kv_heads, _TRIAL_KEYS, head_dim)]
         self._q, self._keys, self._values = (torch.randn(shape, generator=random).to(like) for shape in shapes)
@@ -102,7 +103,8 @@ class _Trial:
 
     def with_masks(self) -> Tensor:
         """Each row is a request of its own."""
-        q, hidden = self._q, torch.arange(_TRIAL_KEYS, device=self._q.device) > self._latest[:, None, None, None]
+        q = self._q
+        hidden = torch.arange(_TRIAL_KEYS, device=self._q.device) > self._latest[:, None, None, None]
         mask = q.new_zeros(hidden.shape).masked_fill_(hidden, -torch.inf)
         held = (rows.expand(len(q), -1, -1, -1) for rows in (self._keys, self._values))
         out = attend_masked(torch.unflatten(q, 1, (-1, self._group)), next(held), next(held), mask, self._sinks)

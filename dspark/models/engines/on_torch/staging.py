@@ -24,7 +24,8 @@ def room(*sizes: int) -> int:
 
 
 def _spans(sizes: Iterable[int]) -> list[slice]:
-    spans, start = [], 0
+    spans = []
+    start = 0
     for size in sizes:
         spans.append(slice(start, start + size))
         start += room(size)
@@ -39,7 +40,8 @@ class Staging:
     """
 
     def __init__(self, device: torch.device | str, up: int = 0, down: int = 0, *, grows: bool = False) -> None:
-        self.device, self._grows = torch.device(device), grows
+        self.device = torch.device(device)
+        self._grows = grows
         self._remote = self.device.type != "cpu"
         self._uploading = False
         self._allocate_up(up)
@@ -66,7 +68,8 @@ class Staging:
         size = room(*(array.nbytes for array in arrays))
         if size > len(self._up):
             self._allocate_up(self._larger(size, len(self._up)))
-        host, tensors = self._up.numpy(), []
+        host = self._up.numpy()
+        tensors = []
         for array, span in zip(arrays, _spans(array.nbytes for array in arrays), strict=True):
             staged = host[span].view(array.dtype).reshape(array.shape)
             staged[...] = array

@@ -25,7 +25,9 @@ class TorchTarget:
     """
 
     def __init__(self, network: TargetModel, threads: int | None = None, *, keep_logits: bool = False) -> None:
-        self.network, self.config, self._threads = network, network.config, threads
+        self.network = network
+        self.config = network.config
+        self._threads = threads
         self.description = Description.of_decoder(network.config, network.dtype.itemsize, compiled=False)
         self._keeps_logits = keep_logits and network.device.type != "cpu"
         self._for_heads, self._for_rows = (Staging(network.device, grows=True) for _ in range(2))

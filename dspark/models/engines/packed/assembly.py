@@ -64,7 +64,10 @@ class Assembly:
     def __init__(
         self, config: DecoderConfig, stored: Mapping[str, StoredTensor], panels: Panels, narrow: frozenset[str]
     ) -> None:
-        self._config, self._stored, self._panels, self._narrow = config, stored, panels, narrow
+        self._config = config
+        self._stored = stored
+        self._panels = panels
+        self._narrow = narrow
         self._kept: list[object] = []
         self.rotations = Rotations()
 
@@ -96,10 +99,13 @@ class Assembly:
         self._fill_ends(network, names)
         for field in ("heads", "gelu", "embedding_scale", "residual_scale", "logit_scale", "logit_cap"):
             setattr(network, field, getattr(c, field))
-        network.hidden, network.epsilon = c.hidden_size, c.rms_eps
+        network.hidden = c.hidden_size
+        network.epsilon = c.rms_eps
         if experts := c.experts:
-            network.expert_count, network.active_experts = experts.count, experts.active
-            network.softmax_of_all, network.expert_limit = experts.softmax_of_all, experts.limit
+            network.expert_count = experts.count
+            network.active_experts = experts.active
+            network.softmax_of_all = experts.softmax_of_all
+            network.expert_limit = experts.limit
         if net := c.delta_net:
             heads = (net.key_heads, net.value_heads, net.key_dim, net.value_dim)
             network.delta = DeltaSizes(len(net.layers), *heads, net.convolution, net.tiled)
@@ -134,7 +140,8 @@ class Assembly:
             network.own_inputs_norm = self.vector("model.per_layer_projection_norm.weight")
 
     def _fill_layer(self, layer: Layer, index: int, prefix: str) -> None:
-        c, sizes = self._config, self._config.layer(index)
+        c = self._config
+        sizes = self._config.layer(index)
         for field in ("window", "kv_heads", "head_dim", "query_scale"):
             setattr(layer, field, getattr(sizes, field))
         self._fill_vectors(layer, prefix, _VECTORS)
@@ -163,7 +170,8 @@ class Assembly:
         for field in ("qkv", "z", "b", "a"):
             setattr(delta, field, self._matrix(f"{prefix}in_proj_{field}", field))
         self._fill_vectors(delta, prefix, {name: name for name in ("decay", "dt", "norm")})
-        delta.convolution, delta.number = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T), number
+        delta.convolution = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
+        delta.number = number
         layer.out = self._matrix(f"{prefix}out_proj", "out")
 
     def _fill_vectors(self, into: ctypes.Structure, prefix: str, names: Mapping[str, str], head_dim: int = 0) -> None:

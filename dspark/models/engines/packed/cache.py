@@ -29,7 +29,8 @@ class PackedCache:
         columns: int,
         window: int = 0,
     ) -> None:
-        self.slots, self.length = slots, padded(length)
+        self.slots = slots
+        self.length = padded(length)
         self._rows = Rows(config.keepers(window > 0), slots, self.length, number_bytes, columns)
         self.description = self._rows.description
         self.states: PackedStates | PackedRings | None = None

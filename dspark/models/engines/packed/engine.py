@@ -28,7 +28,8 @@ class PackedEngine(DecoderEngine):
             raise ModelConfigError(reason or f"the native pass needs {step_library.BLOCK} columns for each rank")
         self._kv_bytes = (1 if options.kv_cache_dtype == "int8" else 2) if options.packed else 4
         self.description = Description.of_decoder(source.config, self._kv_bytes, compiled=True)
-        self.dtype, self.kernels = options.dtype, best_instructions()
+        self.dtype = options.dtype
+        self.kernels = best_instructions()
         columns = step_library.PANEL_COLUMNS[step_library.INSTRUCTIONS.index(self.kernels)]
         self.layout = f"packed {step_library.INTERFACE}, panels of {columns}"
 

@@ -65,14 +65,22 @@ class PackedNetwork:
         threads: int | None = None,
         share: Share | None = None,
     ) -> None:
-        self.config, self.positions, self.threads = config, positions, threads or step_library.threads()
+        self.config = config
+        self.positions = positions
+        self.threads = threads or step_library.threads()
         self.panels = Panels(stored, instructions)
         self._assembly = Assembly(config, stored, self.panels, narrow)
-        self._numbers, self._places, self._scratch = Buffer(np.int32), Buffer(np.int64), Buffer(np.uint8)
-        self._taps, self._logits, self._hidden = Buffer(np.uint16), Buffer(np.float32), Buffer(np.float32)
-        self._work, self._share = step_library.Pass(), share
+        self._numbers = Buffer(np.int32)
+        self._places = Buffer(np.int64)
+        self._scratch = Buffer(np.uint8)
+        self._taps = Buffer(np.uint16)
+        self._logits = Buffer(np.float32)
+        self._hidden = Buffer(np.float32)
+        self._work = step_library.Pass()
+        self._share = share
         if share is not None:
-            ranks, self._bounds = share.ranks, np.array(share.bounds, np.int64)
+            ranks = share.ranks
+            self._bounds = np.array(share.bounds, np.int64)
             fields = (
                 *ranks.native_gather(),
                 self._bounds.ctypes.data,
@@ -104,9 +112,12 @@ class PackedNetwork:
         before: for an MTP head, the hidden state that goes with each token, fp32 [rows, d]. It may be the `hidden` of
         the last pass.
         """
-        work, tokens = self._work, [token for segment in segments for token in segment.tokens]
+        work = self._work
+        tokens = [token for segment in segments for token in segment.tokens]
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
-        rows, hidden_size, vocabulary = len(tokens), self.config.hidden_size, self._network.vocabulary
+        rows = len(tokens)
+        hidden_size = self.config.hidden_size
+        vocabulary = self._network.vocabulary
         if self._network.join.outputs:
             if before is None or before.shape != (rows, hidden_size):
                 raise ValueError(f"an MTP head needs a hidden state of {hidden_size} for each of the {rows} rows")
@@ -120,16 +131,24 @@ class PackedNetwork:
         if wanted and not 0 <= min(wanted) <= max(wanted) < rows:
             raise ValueError(f"logits are asked of a row outside the {rows} of the pass")
         numbers = [*tokens, *wanted, *tap_layers]
-        count, given = len(wanted), len(numbers)
+        count = len(wanted)
+        given = len(numbers)
         room = self._numbers.take(given + count)
         room[:given] = numbers
-        width, first = padded(vocabulary), self._numbers.address
+        width = padded(vocabulary)
+        first = self._numbers.address
         taps = self._taps.take(rows * len(tap_layers) * hidden_size).reshape(rows, -1)
         logits = self._logits.take(count * width).reshape(count, width)
         hidden = self._hidden.take(count * hidden_size).reshape(count, hidden_size)
-        work.tokens, work.logit_rows, work.tap_layers = first, first + 4 * rows, first + 4 * (rows + count)
-        work.taps, work.logits, work.hidden = self._taps.address, self._logits.address, self._hidden.address
-        work.tap_count, work.logit_count, work.best = len(tap_layers), count, first + 4 * given if best else None
+        work.tokens = first
+        work.logit_rows = first + 4 * rows
+        work.tap_layers = first + 4 * (rows + count)
+        work.taps = self._taps.address
+        work.logits = self._logits.address
+        work.hidden = self._hidden.address
+        work.tap_count = len(tap_layers)
+        work.logit_count = count
+        work.best = first + 4 * given if best else None
         if cache.states:
             advances = cache.states.settling.plan(segments)
             self._places.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
@@ -194,7 +213,8 @@ class PackedNetwork:
 
     def _place(self, cache: PackedCache, places: Sequence[tuple[int, int, int]]) -> None:
         """Say where the rows go: (slot, start, count). Native code writes where it is told, so they must fit."""
-        room, rows = min(cache.length, self.positions), 0
+        room = min(cache.length, self.positions)
+        rows = 0
         fields: list[int] = []
         for slot, start, count in places:
             if not (0 <= slot < cache.slots and start >= 0 and count and start + count <= room):
@@ -208,6 +228,7 @@ class PackedNetwork:
         self._work.segments, self._work.segment_count, self._work.rows = self._places.address, len(places), rows
 
     def _call(self, cache: PackedCache, tapped: step_library.Tapped | None) -> None:
-        run, work = self.panels.native.dspark_step_pass, self._work
+        run = self.panels.native.dspark_step_pass
+        work = self._work
         while needed := run(self.panels.code, self._network, cache.description, work, tapped, self.threads):
             self._scratch.lend(work, needed)

@@ -64,7 +64,8 @@ def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
     if native and (tensor.kind, kind) == (Kind.BF16, Kind.Q8_0) and inputs % step_library.BLOCK == 0:
         data = np.ascontiguousarray(tensor.data)
         count = data.size // 2 // step_library.BLOCK
-        blocks, scales = np.empty((count, 2 + step_library.BLOCK), np.uint8), np.empty(count, np.float32)
+        blocks = np.empty((count, 2 + step_library.BLOCK), np.uint8)
+        scales = np.empty(count, np.float32)
         addresses = (array.ctypes.data for array in (data, blocks, scales))
         native.dspark_step_quantize(*addresses, count, step_library.threads())
         blocks.view(np.float16)[:, 0] = scales

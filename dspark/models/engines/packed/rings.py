@@ -16,8 +16,10 @@ class PackedRings:
     """It has the methods of `PackedStates`. rows: as long as the window and `RING_ROWS`, or as the slots."""
 
     def __init__(self, rows: Rows, slots: int, length: int, window: int) -> None:
-        self.rows, self.settling = rows, Settling(slots, RING_ROWS, window)
-        self._length, self._window = length, window
+        self.rows = rows
+        self.settling = Settling(slots, RING_ROWS, window)
+        self._length = length
+        self._window = window
 
     def save(self, slot: int, position: int) -> Saved:
         self.settling.settled(slot, position)
@@ -39,10 +41,13 @@ class PackedRings:
         the place of one that its first still sees."""
         passes: list[list[Segment]] = [[]]
         for segment in segments:
-            slot, start, tokens = segment.slot, segment.start, segment.tokens
+            slot = segment.slot
+            start = segment.start
+            tokens = segment.tokens
             while len(tokens) > (most := max(RING_ROWS, self._window + RING_ROWS - start)):
                 passes[-1].append(Segment(slot, start, tokens[:most]))
                 passes.append([])
-                start, tokens = start + most, tokens[most:]
+                start = start + most
+                tokens = tokens[most:]
             passes[-1].append(Segment(slot, start, tokens))
         return passes

@@ -35,6 +35,7 @@ class Rotations:
                 for part in (cosines, sines):
                     commit(memory, part.ctypes.data - table.ctypes.data, part.nbytes)
                 cosine, sine = rotary.tables(width, theta, first + len(sines), scaling, first)
-                cosines[:, : width // 2], cosines[:, width // 2 :] = cosine[:, :, None], 1
+                cosines[:, : width // 2] = cosine[:, :, None]
+                cosines[:, width // 2 :] = 1
                 sines[:, : width // 2] = np.stack([-sine, sine], axis=2)
             self._filled += _AT_ONCE

@@ -24,7 +24,8 @@ class Rows:
     """
 
     def __init__(self, layers: Sequence[LayerSizes], slots: int, length: int, number_bytes: int, columns: int) -> None:
-        self.length, self._columns = length, columns
+        self.length = length
+        self._columns = columns
         size = slots * length * number_bytes * sum(layer.kv_heads * layer.head_dim for layer in layers)
         whole = slots * length * kept_bytes(layers, number_bytes)
         self._memory = sparse_memory(max(whole, 1))
@@ -46,7 +47,8 @@ class Rows:
         if (done := self._committed[slot]) < min(end, self.length):
             end = min(end + -end % _COMMITTED_AT_ONCE, self.length)
             for part in self._parts:
-                first, (stripe, position) = part[slot].ctypes.data - address_of(self._memory), part.strides[1:3]
+                first = part[slot].ctypes.data - address_of(self._memory)
+                stripe, position = part.strides[1:3]
                 for begin in range(first, first + part[slot].nbytes, stripe):
                     commit(self._memory, begin + done * position, (end - done) * position)
             self._committed[slot] = end
@@ -56,7 +58,8 @@ class Rows:
         interleaved. Where they go around the end, as in a ring, a second set of views follows."""
         if MUST_COMMIT:
             self.reach(slot, end)
-        first, count = (start - start % self._columns) % self.length, self._count(start, end)
+        first = (start - start % self._columns) % self.length
+        count = self._count(start, end)
         spans = [(first, first + count), *[(0, first + count - self.length)] * (first + count > self.length)]
         return [part[slot, :, begin:stop] for begin, stop in spans for part in self._parts]
 
@@ -79,8 +82,10 @@ class Rows:
         """Give back the pages behind the first positions. One that is shared with those, or another slot, stays."""
         self._committed[slot] = min(self._committed[slot], self._count(0, keep))
         for part in self._parts:
-            rows, kept = part[slot], self._count(0, keep) * part.strides[2]
-            first, size = rows.ctypes.data - address_of(self._memory), rows[0].nbytes if keep else rows.nbytes
+            rows = part[slot]
+            kept = self._count(0, keep) * part.strides[2]
+            first = rows.ctypes.data - address_of(self._memory)
+            size = rows[0].nbytes if keep else rows.nbytes
             for begin in range(first, first + rows.nbytes, size):
                 decommit(self._memory, begin + kept, size - kept)
 
@@ -89,7 +94,8 @@ class Rows:
 
     def _beside(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> list[tuple[np.ndarray, ...]]:
         """Each of the `views`, with its place in the data."""
-        count, views = self._count(start, saved_end), self.views(slot, start, end)
+        count = self._count(start, saved_end)
+        views = self.views(slot, start, end)
         copies = saved.shaped(data, [((part.shape[1], count, *part.shape[3:]), part.dtype) for part in self._parts])
         before = views[0].shape[1] if views else 0  # the wrap
         copies += [copy[:, before:] for copy in copies]

@@ -16,13 +16,17 @@ class PackedStates:
     """Of every slot. Memory is taken when a slot is first used. into: gets the addresses."""
 
     def __init__(self, net: DeltaNet, slots: int, into: KeyValues) -> None:
-        self.settling, self._earlier = Settling(slots), net.convolution - 1
-        rows, layers = REPLAYED_ROWS + self._earlier, len(net.layers)
+        self.settling = Settling(slots)
+        self._earlier = net.convolution - 1
+        rows = REPLAYED_ROWS + self._earlier
+        layers = len(net.layers)
         states = anonymous_memory(4 * slots * layers * net.value_heads * net.key_dim * net.value_dim, huge=True)
         inputs = anonymous_memory(4 * slots * rows * layers * (net.channels + 2 * net.value_heads))
         self._states = np.frombuffer(states, np.float32).reshape(slots, -1)
         self._inputs = np.frombuffer(inputs, np.float32).reshape(slots, rows, -1)
-        into.states, into.inputs, into.kept_rows = address_of(states), address_of(inputs), rows
+        into.states = address_of(states)
+        into.inputs = address_of(inputs)
+        into.kept_rows = rows
         self._memories = (states, inputs)
 
     def save(self, slot: int, position: int) -> Saved:
@@ -34,7 +38,8 @@ class PackedStates:
     def restore(self, copy: Saved, slot: int) -> None:
         settled, position = saved.read_head(copy, 2)
         self.settling.check_saved(settled, position)
-        rows, floats = self._rows(settled, position), self._states.dtype
+        rows = self._rows(settled, position)
+        floats = self._states.dtype
         forms = [(self._states.shape[1:], floats), ((len(rows), self._inputs.shape[2]), floats)]
         self._states[slot], self._inputs[slot, rows] = saved.shaped(copy[1], forms)
         self.settling.place(slot, settled, position)

@@ -62,8 +62,10 @@ class PackedTarget:
             raise ModelConfigError(reason)
         check_target(config, stored)
         if share is not None:
-            config, stored = share.sizes(config), share.packed(stored)
-        self.config, self._kv_bytes = config, kv_bytes
+            config = share.sizes(config)
+            stored = share.packed(stored)
+        self.config = config
+        self._kv_bytes = kv_bytes
         positions = min(config.max_context, max_positions or config.max_context)
         self.description = Description.of_decoder(config, kv_bytes, compiled=True, positions=positions)
         embedding = "model.embed_tokens.weight"
@@ -150,7 +152,8 @@ class PackedTarget:
         wanted = np.arange(ends[-1]) if logit_rows is None else np.array(logit_rows, np.int64)
         if not ((wanted >= 0) & (wanted < ends[-1])).all():
             raise ValueError(f"logits are asked of a row outside the {ends[-1]} of the pass")
-        parts, places = [], []
+        parts = []
+        places = []
         for segments, (first, end) in zip(passes, pairwise(ends), strict=True):
             places.append(np.flatnonzero((wanted >= first) & (wanted < end)))
             rows = (wanted[places[-1]] - first).tolist()

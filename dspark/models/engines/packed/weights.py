@@ -53,7 +53,8 @@ class Buffer:
     def lend(self, work: step_library.Pass | step_library.Product | step_library.Routed, size: int) -> None:
         """Become the scratch memory of `work`, with `size` bytes."""
         self.take(size)
-        work.scratch, work.scratch_bytes = self.address, size
+        work.scratch = self.address
+        work.scratch_bytes = size
 
 
 class Panels:
@@ -65,7 +66,8 @@ class Panels:
     def __init__(self, stored: Mapping[str, StoredTensor], instructions: str | None = None) -> None:
         native = step_library.library()
         assert native is not None
-        self.native, self._stored = native, dict(stored)
+        self.native = native
+        self._stored = dict(stored)
         self.code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
         self._offsets: dict[str, int] = {}
         self._factors: list[np.ndarray] = []
@@ -93,7 +95,8 @@ class Panels:
     def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotated: int = 0) -> step_library.Matrix:
         """Pack one matrix. heads: rotary ones, which are put `in_pairs` where they are not. narrow: see `step.h`."""
         tensor = self._stored[name]
-        (rows, inputs), kind = tensor.shape, packed_kind(tensor)
+        rows, inputs = tensor.shape
+        kind = packed_kind(tensor)
         head = rows // heads if heads and not tensor.paired else 1
         unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
         step = unit * max(1, _PIECE // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
@@ -109,7 +112,8 @@ class Panels:
                 if head > 1:
                     data = in_pairs(data, head, rotated)
                 self._pack(matrix, kind, np.ascontiguousarray(data))
-        matrix.panels, matrix.outputs = self.base + self._offsets[name], rows
+        matrix.panels = self.base + self._offsets[name]
+        matrix.outputs = rows
         return matrix
 
     def _pack(self, matrix: step_library.Matrix, kind: int, rows: np.ndarray) -> None:
@@ -119,7 +123,8 @@ class Panels:
     def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:
         """x [rows, inputs] @ weight^T in fp32, as a pass computes it: for checks."""
         x = np.ascontiguousarray(x, np.float32)
-        out, scratch = np.empty((len(x), padded(weight.outputs)), np.float32), Buffer(np.uint8)
+        out = np.empty((len(x), padded(weight.outputs)), np.float32)
+        scratch = Buffer(np.uint8)
         work = step_library.Product(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
         while needed := self.native.dspark_step_product(self.code, work, threads):
             scratch.lend(work, needed)
@@ -141,7 +146,8 @@ def packed_bytes(kind: int, shape: tuple[int, ...]) -> int:
 
     Vectors are kept in fp32, and without the compiled library everything is.
     """
-    native, floats = step_library.library(), 4 * math.prod(shape)
+    native = step_library.library()
+    floats = 4 * math.prod(shape)
     if native is None or len(shape) < 2:
         return floats
     return int(native.dspark_step_matrix_bytes(kind, math.prod(shape[:-1]), shape[-1])) or floats
@@ -164,7 +170,8 @@ def _known_products(instructions: str) -> np.ndarray:
     form holds exactly, so narrow products equal wide ones."""
     values = np.sin(np.arange(32 * 64, dtype=np.float32)).reshape(32, 64)
     x = np.arange(5 * 64).reshape(5, 64) * 37 % 31 - 15
-    x[:, ::32], x[:, 1::32] = 127, -1
+    x[:, ::32] = 127
+    x[:, 1::32] = -1
     products = []
     for kind in (gguf.GGMLQuantizationType[name] for name in ("Q4_0", "Q8_0", "BF16")):
         tensor = StoredTensor(int(kind), gguf.quantize(values, kind).view(np.uint8), values.shape)

@@ -125,7 +125,9 @@ class MessageMaker:
         Its body is in ``taps`` also where that is token ids, so that one case serves both kinds of drafter.
         """
         book = self.slots[slot]
-        accepted, token, rows = NO_COMMIT, 0, 1
+        accepted = NO_COMMIT
+        token = 0
+        rows = 1
         if book.reply is not None and accept is not None:
             last = book.reply.item
             accepted = min(accept, last.depth)
@@ -156,7 +158,8 @@ class MessageMaker:
 
     def step_frame(self, *items: StepItem) -> bytes:
         """The STEP of these items; the books are not touched."""
-        bodies, described = [], []
+        bodies = []
+        described = []
         for item in (item for item in items if item.tap_rows):
             bodies.append(item.taps)
             described.append(self.describe_taps(item.taps, item.tap_rows))

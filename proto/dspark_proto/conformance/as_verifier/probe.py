@@ -30,7 +30,8 @@ class Probe:
     def __init__(self, wire: Traffic, handshake: Handshake) -> None:
         self._wire = wire
         self._handshake = handshake
-        self.link, self.facts = wire.link, wire.facts
+        self.link = wire.link
+        self.facts = wire.facts
         self._nonce = 1000
 
     def barrier(self) -> list[tuple[Frame, bytes]]:

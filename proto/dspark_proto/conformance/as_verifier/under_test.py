@@ -72,7 +72,9 @@ class DrafterUnderTest(Remarks):
         book = SlotBook(slot, message.session, key.generation, message.support, message.lane)
         book.start = book.end = message.context_start
         book.start_digest = message.start_digest
-        book.seed, book.choice, book.opened = message.seed, message.choice, key.generation
+        book.seed = message.seed
+        book.choice = message.choice
+        book.opened = key.generation
         self.slots[slot] = book
         if prompt:
             self.context(slot, prompt)
@@ -89,7 +91,9 @@ class DrafterUnderTest(Remarks):
         self.wire.send(frame)
         for item in items:
             book = self.slots[item.slot]
-            book.round, book.end, book.reply = item.round, item.anchor_position, None
+            book.round = item.round
+            book.end = item.anchor_position
+            book.reply = None
         return frame
 
     def round(self, slot: int = 0, **changes: Any) -> Reply:
@@ -129,7 +133,9 @@ class DrafterUnderTest(Remarks):
         generation = self.make.new_generation()
         self.wire.say(Reset(book.session, cause, 0, start_digest), Key(slot, generation))
         fresh = SlotBook(slot, book.session, generation, book.support, book.lane, start_digest=start_digest)
-        fresh.seed, fresh.choice, fresh.opened = book.seed, book.choice, book.opened
+        fresh.seed = book.seed
+        fresh.choice = book.choice
+        fresh.opened = book.opened
         self.slots[slot] = fresh
         if prompt:
             self.context(slot, prompt)

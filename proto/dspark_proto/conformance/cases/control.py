@@ -255,7 +255,8 @@ def _count(name: str, t: CodecUnderTest) -> None:
     """One field less, one more."""
     message, key, bodies = examples()[name]
     values = message.values()
-    less, more = list(values[:-1]), [*values, 0]
+    less = list(values[:-1])
+    more = [*values, 0]
     from ...canonical import encode_canonical
     from ..forge import raw_frame
 

@@ -25,7 +25,8 @@ _PAUSE_MS = 100
 
 def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: Reply) -> int:
     """Draw every token of a reply again. Returns how many rows had a choice. Raises `Unmet` for a wrong token."""
-    item, choices = reply.item, 0
+    item = reply.item
+    choices = 0
     layout = ReplyLayout(item.depth, int(book.support), t.facts.compatibility.vocab_size)
     for index, row in enumerate(read_rows(reply.block, layout)):
         position = item.anchor_position + 1 + index

@@ -112,7 +112,8 @@ def generations_forgotten(t: DrafterUnderTest) -> None:
 @GEN.case(24, "RESET to generation 2^63 leaves the slot as it was", "REQ-GEN-1", "a signed generation that looks stale")
 def generation_exhausted(t: DrafterUnderTest) -> None:
     t.hello()
-    book, key = t.open(), Key(0, GENERATION_MAX + 1)
+    book = t.open()
+    key = Key(0, GENERATION_MAX + 1)
     t.refuses(E.GENERATION_EXHAUSTED, encode_frame(Reset(book.session, Cause.PREEMPTED), key), key)
     t.round()
 

@@ -18,7 +18,9 @@ from . import drafter_tokens as tok
 
 FIN = Family("FIN", Role.DRAFTER, (WITH_FINAL_NORM,))
 E = ErrorCode
-V2_0, V2_1, V2_2 = int(WireVersion.V2_0), int(WireVersion.V2_1), int(WireVersion.V2_2)
+V2_0 = int(WireVersion.V2_0)
+V2_1 = int(WireVersion.V2_1)
+V2_2 = int(WireVersion.V2_2)
 
 
 def _taps(t: DrafterUnderTest, rows: int) -> tok.Body:
@@ -52,7 +54,8 @@ def told_why(t: DrafterUnderTest) -> None:
 @FIN.case(6, "CONTEXT without TAPS and TOKENS in this order", "REQ-FIN-4", "a row whose next token is unknown")
 def context_bodies(t: DrafterUnderTest) -> None:
     tok.ready(t)
-    taps, tokens = _taps(t, 1), tok.tokens_body(t, 1)
+    taps = _taps(t, 1)
+    tokens = tok.tokens_body(t, 1)
     for bodies in ((taps,), (tokens,), (tokens, taps)):
         tok.context_is_refused(t, E.BAD_DESCRIPTOR, *bodies)
 
@@ -60,7 +63,8 @@ def context_bodies(t: DrafterUnderTest) -> None:
 @FIN.case(7, "STEP without TAPS and TOKENS in this order", "REQ-FIN-4", "a row whose next token is unknown")
 def step_bodies(t: DrafterUnderTest) -> None:
     tok.ready(t)
-    taps, tokens = _taps(t, 1), tok.tokens_body(t, 1)
+    taps = _taps(t, 1)
+    tokens = tok.tokens_body(t, 1)
     for bodies in ((taps,), (tokens,), (tokens, taps), (taps, taps), (taps, tok.tokens_body(t, 1, 1))):
         tok.step_is_refused(t, E.BAD_DESCRIPTOR, t.make.item(accept=None), *bodies)
 

@@ -78,7 +78,8 @@ def minor(t: DrafterUnderTest) -> None:
     t.open()
     item = t.make.item()
     t.wire.send(patched(t.make.step_frame(item), "minor", 9))
-    t.slots[0].round, t.slots[0].end = item.round, item.anchor_position
+    t.slots[0].round = item.round
+    t.slots[0].end = item.anchor_position
     t.reply(item)
 
 

@@ -68,7 +68,8 @@ def during(t: DrafterUnderTest) -> None:
     t.open()
     item = t.make.item()
     t.wire.send(t.make.step_frame(item), encode_frame(Ping(t.wire.epoch, 4711)))
-    t.slots[0].round, t.slots[0].end = item.round, item.anchor_position
+    t.slots[0].round = item.round
+    t.slots[0].end = item.anchor_position
     pongs = 0
     seen: list[bytes] = []
     while not pongs or len(seen) < 2:
@@ -235,7 +236,8 @@ def in_one_piece(t: DrafterUnderTest) -> None:
         book.end += 1
     item = t.make.item()
     t.wire.send(encode_frame(message, key), *contexts, t.make.step_frame(item))
-    book.round, book.end = item.round, item.anchor_position
+    book.round = item.round
+    book.end = item.anchor_position
     t.reply(item)
 
 

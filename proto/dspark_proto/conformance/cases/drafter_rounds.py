@@ -178,7 +178,8 @@ def early_retry(t: DrafterUnderTest) -> None:
     item = t.make.item()
     frame = t.make.step_frame(item)
     t.wire.send(frame, frame)
-    t.slots[0].round, t.slots[0].end = item.round, item.anchor_position
+    t.slots[0].round = item.round
+    t.slots[0].end = item.anchor_position
     reply = t.reply(item)
     rest = [raw for _, raw in t.probe.barrier()]
     if rest:
@@ -250,11 +251,13 @@ def jump(t: DrafterUnderTest) -> None:
 def two_rounds(t: DrafterUnderTest) -> None:
     _ready(t)
     first = t.make.item()
-    t.slots[0].round, t.slots[0].end = first.round, first.anchor_position
+    t.slots[0].round = first.round
+    t.slots[0].end = first.anchor_position
     second = t.make.item(accept=None)
     t.slots[0].end = first.tap_first
     t.wire.send(t.make.step_frame(first), t.make.step_frame(second))
-    t.slots[0].end, t.slots[0].round = second.anchor_position, second.round
+    t.slots[0].end = second.anchor_position
+    t.slots[0].round = second.round
     answer, raw = t.wire.next("replies, or ERROR ROUND_UNRESOLVED")
     if isinstance(answer.message, ErrorMessage) and answer.message.code is not E.ROUND_UNRESOLVED:
         raise Unmet("ROUND_UNRESOLVED", answer.message.code.name, actual_frame=raw)
@@ -296,9 +299,11 @@ def faulty_item(t: DrafterUnderTest) -> None:
     t.require(t.terms.max_slots > 1, "two slots")
     t.open(0)
     t.open(1)
-    good, bad = t.make.item(0), t.make.item(1, anchor_position=POSITION_MAX)
+    good = t.make.item(0)
+    bad = t.make.item(1, anchor_position=POSITION_MAX)
     t.wire.send(t.make.step_frame(bad, good))
-    t.slots[0].round, t.slots[0].end = good.round, good.anchor_position
+    t.slots[0].round = good.round
+    t.slots[0].end = good.anchor_position
     error, raw = t.wire.expect(ErrorMessage)
     if error.prefix.key != Key(1, bad.generation, bad.round):
         raise Unmet("ERROR under the faulty item's key", str(error.prefix.key), actual_frame=raw)
@@ -565,7 +570,8 @@ def same_draws(t: DrafterUnderTest) -> None:
         t.make.new_generation()
     t.open(2, seed=12345)
     for accepted in (0, 1, 2):
-        one, two = t.round(0, accept=accepted), t.round(2, accept=accepted)
+        one = t.round(0, accept=accepted)
+        two = t.round(2, accept=accepted)
         t.same_bytes([one.block], [two.block])
 
 

@@ -318,7 +318,8 @@ def adopted(t: DrafterUnderTest) -> None:
     item = replace(t.make.item(), prefix_digest=b"\7" * 8)
     t.step(item)
     t.reply(item)
-    book.start, book.start_digest = item.anchor_position, b"\7" * 8
+    book.start = item.anchor_position
+    book.start_digest = b"\7" * 8
     t.round(accept=2)
     t.round(accept=1)
 

@@ -27,7 +27,8 @@ from ..verdicts import Unmet
 TOK = Family("TOK", Role.DRAFTER, (NO_TAPS,))
 VER = Family("VER", Role.DRAFTER)
 E = ErrorCode
-V2_0, V2_1 = int(WireVersion.V2_0), int(WireVersion.V2_1)
+V2_0 = int(WireVersion.V2_0)
+V2_1 = int(WireVersion.V2_1)
 _WITH_TAPS = {"tap_layers": [0], "tap_width": 2}
 _WITHOUT_TAPS = {"tap_layers": [], "tap_width": 0, "tap_dtype": int(Dtype.BF16)}
 
@@ -55,7 +56,8 @@ def _as_taps(t: DrafterUnderTest, token: int) -> Body:
 
 def context_is_refused(t: DrafterUnderTest, code: ErrorCode, *bodies: Body) -> None:
     book = t.slots[0]
-    key, described = Key(0, book.generation), tuple(one for one, _ in bodies)
+    key = Key(0, book.generation)
+    described = tuple(one for one, _ in bodies)
     message = Context(book.session, book.end, described[0].rows, described)
     t.refuses(code, encode_frame(message, key, [raw for _, raw in bodies]), key)
     t.is_dead()
@@ -175,7 +177,8 @@ def wrong_digest(t: DrafterUnderTest) -> None:
 def other_story(t: DrafterUnderTest) -> None:
     """The digest is that of the body, so only the drafter's memory of its reply can tell."""
     ready(t)
-    reply, book = t.round(), t.slots[0]
+    reply = t.round()
+    book = t.slots[0]
     item = t.make.item(accept=1)
     book.tokens[book.end + 1] = (reply.tokens[0] + 1) % t.facts.compatibility.vocab_size
     told = t.make.item(accept=None, tap_rows=2, accepted_count=1, commit_token=item.commit_token)

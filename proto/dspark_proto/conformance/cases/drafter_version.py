@@ -23,7 +23,8 @@ from ..verdicts import Unmet
 
 VER = Family("VER", Role.DRAFTER)
 E = ErrorCode
-V1, V2 = WireVersion.V1_0, WireVersion.V2_0
+V1 = WireVersion.V1_0
+V2 = WireVersion.V2_0
 
 
 def _offer(t: DrafterUnderTest, **changes: Any) -> Hello:

@@ -7,10 +7,14 @@ from collections.abc import Callable
 from ..as_joiner import ASKED, OFFERED, JoinerUnderTest, data, expect, message, read, same
 from ..record import Family, Role, Script
 
-HOST, GUEST = Family("LNK", Role.HOST), Family("LNK", Role.GUEST)
-WINDOW, DATA_MAX, STREAMS = 1 << 22, 1 << 17, 64
+HOST = Family("LNK", Role.HOST)
+GUEST = Family("LNK", Role.GUEST)
+WINDOW = 1 << 22
+DATA_MAX = 1 << 17
+STREAMS = 64
 PING = message("PING", number=5)
-TASK, STATUS = message("TASK", number=1, target="model"), message("STATUS", task=1, phase="ready")
+TASK = message("TASK", number=1, target="model")
+STATUS = message("STATUS", task=1, phase="ready")
 
 
 def both(number: int, title: str, anchor: str, bug: str) -> Callable[[Script], Script]:

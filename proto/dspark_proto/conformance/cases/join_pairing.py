@@ -10,7 +10,8 @@ from ...join.pairing import Code, Guest
 from ..as_joiner import CODE, ENDED, HARNESS, TESTEE, JoinerUnderTest, expect, message, outcome, proofs, same, spake
 from ..record import Family, Role
 
-HOST, GUEST = Family("PAI", Role.HOST), Family("PAI", Role.GUEST)
+HOST = Family("PAI", Role.HOST)
+GUEST = Family("PAI", Role.GUEST)
 WRONG = Code(CODE.number, ("copper", "cello"))
 NOT_OF_ORDER_L = [y.to_bytes(32, "little") for y in (1, 2**255 + 1, 2**255 - 18, 0, 2, 3)]
 """The neutral element in three encodings, a point of order 4, no point, and a point outside the subgroup."""
@@ -72,7 +73,8 @@ def replayed(t: JoinerUnderTest) -> None:
 
 @HOST.case(4, "a proof whose last bit is wrong, and the host's own", "REQ-PAI-1", "a proof that is not compared")
 def wrong_proof(t: JoinerUnderTest) -> None:
-    first, second = _offered(t), _offered(t)
+    first = _offered(t)
+    second = _offered(t)
     _refused(t, replace(first, proof=_last_bit_flipped(first.proof)).prove(), "code")
     _refused(t, replace(second, proof=second.confirm).prove(), "code")
 

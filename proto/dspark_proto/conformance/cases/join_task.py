@@ -10,7 +10,8 @@ from ..record import Family, Role
 
 TSK = Family("TSK", Role.GUEST)
 Files = Sequence[dict[str, object]]
-BLOCK, PIECE = 4096, 1 << 24
+BLOCK = 4096
+PIECE = 1 << 24
 
 
 def _file(

@@ -62,10 +62,12 @@ def _asked(t: VerifierUnderTest, *, challenged: bool = True) -> _Asked:
     if challenged:
         nonce = token_bytes(AUTH_NONCE_BYTES)
         t.wire.send(_challenge(t, hello, nonce))
-        first, hello = hello, t.peer.await_hello()
+        first = hello
+        hello = t.peer.await_hello()
         while hello.serial != first.serial:  # it crossed the CHALLENGE, which is void now
             t.wire.send(_challenge(t, hello, nonce))
-            first, hello = hello, t.peer.await_hello()
+            first = hello
+            hello = t.peer.await_hello()
         if not _secret(t).verifier_is_genuine(hello, replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES]), nonce):
             raise Unmet(
                 "the verifier's proof in HELLO", hello.auth.hex() or "no proof", actual_frame=t.peer.hello_frame

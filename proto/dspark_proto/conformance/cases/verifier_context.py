@@ -134,7 +134,8 @@ def same_total(t: VerifierUnderTest) -> None:
 @CTX.case(112, "an error about a CONTEXT, before the first STEP", "REQ-ERR-4", "errors that only a round can have")
 def refused_early(t: VerifierUnderTest) -> None:
     t.credit.starve(2)
-    dead, mark = _refused_context(t), len(t.peer.log)
+    dead = _refused_context(t)
+    mark = len(t.peer.log)
     t.peer.grants_credit = True
     t.credit.grant()
     t.serves()

@@ -106,8 +106,10 @@ ROW.add(
 
 def _retold(reply: HonestReply, width: int, ids: bool = False, support: int = 0) -> Sequence[Buffer]:
     """The reply with dense rows of another width, with a body of ids, or called sparse; checksums right."""
-    depth, old = reply.row.depth, reply.row.bodies[-1].entries
-    kind, q = reply.row.bodies[0].checksum_kind, reply.bodies[-1]
+    depth = reply.row.depth
+    old = reply.row.bodies[-1].entries
+    kind = reply.row.bodies[0].checksum_kind
+    q = reply.bodies[-1]
     rows = [q[row * old * 4 : (row + 1) * old * 4] for row in range(depth)]
     values = b"".join(row[: width * 4].ljust(width * 4, b"\0") for row in rows)
     parts = [reply.bodies[0], *([bytes(len(values))] if ids else []), values]
@@ -223,7 +225,8 @@ ROW.add(
 
 def _as_dense(reply: HonestReply) -> Sequence[Buffer]:
     """Dense rows with the tokens of a sparse reply."""
-    vocab_size, depth = 1000, reply.row.depth
+    vocab_size = 1000
+    depth = reply.row.depth
     block = Block(bytearray(ReplyLayout(depth, 0, vocab_size).total_bytes), ReplyLayout(depth, 0, vocab_size), 0)
     for row in range(depth):
         token = int.from_bytes(reply.bodies[0][row * 16 : row * 16 + 4], "little")
@@ -238,7 +241,8 @@ def _as_dense(reply: HonestReply) -> Sequence[Buffer]:
 
 
 def _describe(reply: HonestReply, parts: Sequence[bytes]) -> tuple[BodyDescriptor, ...]:
-    kind, depth = reply.row.bodies[0].checksum_kind, reply.row.depth
+    kind = reply.row.bodies[0].checksum_kind
+    depth = reply.row.depth
     records = describe(BodyKind.RECORDS, Dtype.BYTES, depth, 16, parts[0], kind)
     return records, describe(BodyKind.Q, Dtype.FP32, depth, len(parts[1]) // depth // 4, parts[1], kind)
 

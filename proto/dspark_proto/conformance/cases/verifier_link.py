@@ -612,7 +612,8 @@ def out_of_order(t: VerifierUnderTest) -> None:
         t.serves()
         return
     second = t.await_step(others[0].slot)
-    one, two = t.honest(first), t.honest(second)
+    one = t.honest(first)
+    two = t.honest(second)
     t.wire.send(one.frames[0], two.frames[0], two.frames[1], one.frames[1])
     for item in (first, second):
         if t.outcome(item) is not Outcome.COMMITTED:

@@ -49,7 +49,8 @@ def _refused(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest, *, may_l
 
 
 def _swap_ids(block: Block, row: int) -> None:
-    one, two = block.id(row, 0), block.id(row, 1)
+    one = block.id(row, 0)
+    two = block.id(row, 1)
     block.set_id(row, 0, two)
     block.set_id(row, 1, one)
 

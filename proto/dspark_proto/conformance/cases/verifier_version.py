@@ -30,7 +30,8 @@ from .verifier_hello import no_session
 
 VER = Family("VER", Role.VERIFIER)
 E = ErrorCode
-V1, V2 = int(WireVersion.V1_0), int(WireVersion.V2_0)
+V1 = int(WireVersion.V1_0)
+V2 = int(WireVersion.V2_0)
 _NOT_OFFERED = "version 1"
 
 
@@ -108,7 +109,8 @@ def as_tokens(reply: HonestReply) -> Sequence[Buffer]:
 
 def _retold(reply: HonestReply, block: Block, representation: Representation) -> Sequence[Buffer]:
     """A reply of another representation."""
-    kind, layout = reply.row.bodies[0].checksum_kind, block.layout
+    kind = reply.row.bodies[0].checksum_kind
+    layout = block.layout
     parts = [bytes(block.data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
     shapes = [shape[:4] for shape in layout.shapes(layout.depth)]
     bodies = tuple(describe(*shape, part, kind) for shape, part in zip(shapes, parts, strict=True))

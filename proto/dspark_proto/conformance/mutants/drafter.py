@@ -46,7 +46,8 @@ def _second_reply(shell: Shell, raw: bytes) -> list[bytes]:
     if frame.prefix.key not in seen:
         seen.add(frame.prefix.key)
         return [raw]
-    depth, support = frame.message.depth, frame.message.support
+    depth = frame.message.depth
+    support = frame.message.support
     packed = pack([one_hot(500)] * depth, support, VOCAB_SIZE)
 
     def redraw(block: Any) -> None:

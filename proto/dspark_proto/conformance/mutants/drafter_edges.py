@@ -84,7 +84,9 @@ def _uncounted_rows(when: Callable[[Any, Any, int], bool]) -> Filter:
 
     def edit(shell: Shell, frame: Frame) -> None:
         assert isinstance(frame.message, Context)
-        slot, credit, rows = slot_of(shell, frame.prefix.slot), shell.inner.connection._credit, frame.message.rows
+        slot = slot_of(shell, frame.prefix.slot)
+        credit = shell.inner.connection._credit
+        rows = frame.message.rows
         if slot is not None and when(slot, credit, rows):
             credit.rows_received -= rows
             credit.rows_consumed -= rows

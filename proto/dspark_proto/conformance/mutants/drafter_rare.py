@@ -40,7 +40,8 @@ def _no_early_retry(shell: Shell, raw: bytes) -> list[bytes]:
     """The same STEP again before the reply is refused."""
     if raw[6:7] != b"\x12" or not repairs.sound(raw):
         return [raw]
-    slot, key = slot_of(shell, field_of(raw, "slot")), repairs.key_of(raw)
+    slot = slot_of(shell, field_of(raw, "slot"))
+    key = repairs.key_of(raw)
     if slot is None or slot.state.value != "awaiting" or (slot.generation, slot.round) != (key.generation, key.round):
         return [raw]
     shell.inject.append(bytes(encode_frame(ErrorMessage(ErrorCode.ROUND_UNRESOLVED, Scope.ROUND, 0, "STEP"), key)))
@@ -106,7 +107,8 @@ def _sparse_bytes(shell: Shell, accept: Accept) -> dict[str, Any]:
 
 def _counts_refused(shell: Shell, frame: Frame) -> None:
     """Rows that do not continue the context are lost for the credit."""
-    context, slot = frame.message, slot_of(shell, frame.prefix.slot)
+    context = frame.message
+    slot = slot_of(shell, frame.prefix.slot)
     assert isinstance(context, Context)
     if slot is not None and context.first_position != slot.context_end:
         shell.memory["lost"] = shell.memory.get("lost", 0) + context.rows

@@ -31,10 +31,12 @@ class _Clocked(ReferenceDrafter):
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """See `PeerMachine`."""
         connection = self.connection
-        heard, live = connection._liveness.heard_ns, connection.state is DrafterState.ACTIVE
+        heard = connection._liveness.heard_ns
+        live = connection.state is DrafterState.ACTIVE
         message = getattr(read(frame), "message", None)
         if isinstance(message, Hello):
-            self._offered_ms, self._waits = message.heartbeat_ms, True
+            self._offered_ms = message.heartbeat_ms
+            self._waits = True
         else:
             self._waits = False
         answers = super().receive(frame, now_ns)
@@ -62,12 +64,14 @@ class _Clocked(ReferenceDrafter):
         return True
 
     def _is_stale(self, frame: bytes) -> bool:
-        prefix, slots = read_prefix(memoryview(frame)), self.connection._slots
+        prefix = read_prefix(memoryview(frame))
+        slots = self.connection._slots
         return prefix.slot < len(slots) and prefix.generation < slots[prefix.slot].generation
 
     def expire(self, now_ns: int) -> list[bytes]:
         """See `PeerMachine`."""
-        heard, terms = self.connection._liveness.heard_ns, self.connection.negotiated
+        heard = self.connection._liveness.heard_ns
+        terms = self.connection.negotiated
         if self.kind == "first-frame" and self._waits:
             return super().expire(min(now_ns, heard))
         if self.kind == "offered-interval" and terms is not None and self._offered_ms > terms.heartbeat_ms:

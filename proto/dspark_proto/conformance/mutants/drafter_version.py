@@ -25,7 +25,8 @@ from ..filters import VOCAB_SIZE, Filter, Shell, again, fields, on, read
 from ..forge import patched
 from ..reference_drafter import ReferenceDrafter
 
-V1, V2 = int(WireVersion.V1_0), int(WireVersion.V2_0)
+V1 = int(WireVersion.V1_0)
+V2 = int(WireVersion.V2_0)
 _GREEDY = 1 << (Lane.GREEDY - 1)
 _LAST = {"version": V2}
 """Of the last HELLO at any connection, for the mutant that has one version for all."""
@@ -96,7 +97,8 @@ def _note_version(shell: Shell, frame: Frame) -> None:
 
 def _retold(shell: Shell, frame: Frame, block: Block) -> list[bytes]:
     """ROW of version 1 around another block."""
-    row, layout = frame.message, block.layout
+    row = frame.message
+    layout = block.layout
     assert isinstance(row, Row)
     block.seal()
     kind = row.bodies[0].checksum_kind
@@ -130,7 +132,8 @@ def _changed_rows(change: Callable[[Shell, Frame], Block | None]) -> Filter:
 
 def _as_sparse(shell: Shell, frame: Frame) -> Block:
     """The tokens with ids and counts."""
-    row, records = frame.message, bytes(frame.bodies[0])
+    row = frame.message
+    records = bytes(frame.bodies[0])
     assert isinstance(row, Row)
     tokens = [int.from_bytes(records[at : at + 4], "little") for at in range(0, len(records), 16)]
     packed = pack([one_hot(token) for token in tokens], 1, VOCAB_SIZE)
@@ -143,7 +146,8 @@ def _by_last_version(shell: Shell, frame: Frame) -> Block | None:
 
 def _second_time(shell: Shell, frame: Frame) -> Block | None:
     """A retry has another first token."""
-    row, seen = frame.message, shell.memory.setdefault("seen", set())
+    row = frame.message
+    seen = shell.memory.setdefault("seen", set())
     assert isinstance(row, Row)
     known = frame.prefix.key in seen
     seen.add(frame.prefix.key)

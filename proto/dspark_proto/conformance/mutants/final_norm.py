@@ -22,7 +22,8 @@ from ..reference_verifier import ReferenceVerifier
 from . import tokens as tok
 from .mutant import Mutant
 
-V2_1, V2_2 = int(WireVersion.V2_1), int(WireVersion.V2_2)
+V2_1 = int(WireVersion.V2_1)
+V2_2 = int(WireVersion.V2_2)
 _FACTS = reference_facts(final_norm=True)
 
 

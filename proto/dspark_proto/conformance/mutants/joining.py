@@ -74,7 +74,8 @@ def _counts_knocks(honest: Wrapper, own: Host, frame: bytes) -> object:
 
 def _forgets(field: str) -> Joiner:
     def answer(honest: Wrapper, own: Host, *arguments: object) -> object:
-        before, result = getattr(own._invitation, field), honest(*arguments)
+        before = getattr(own._invitation, field)
+        result = honest(*arguments)
         setattr(own._invitation, field, before)
         return result
 

@@ -24,7 +24,8 @@ from ..reference_drafter import ReferenceDrafter
 from ..reference_verifier import ReferenceVerifier
 from .mutant import Mutant
 
-V2_0, V2_1 = int(WireVersion.V2_0), int(WireVersion.V2_1)
+V2_0 = int(WireVersion.V2_0)
+V2_1 = int(WireVersion.V2_1)
 _FACTS = reference_facts(reads_taps=False)
 _TAP_FIELDS = slice(5, 8)
 _IDLE_NS = 40_000_000
@@ -139,7 +140,8 @@ class _Ahead(ReferenceDrafter):
     _idled = False
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        self._idled, self._heard_ns = now_ns - self._heard_ns >= _IDLE_NS, now_ns
+        self._idled = now_ns - self._heard_ns >= _IDLE_NS
+        self._heard_ns = now_ns
         return super().receive(frame, now_ns)
 
     def _uniform(self, key: DrawKey) -> int:
@@ -164,8 +166,10 @@ def zeros(when: Callable[[Shell, StepItem], bool]) -> Filter:
 
 def second_in_a_row(shell: Shell, item: StepItem) -> bool:
     """Whether this item and the one before it both follow a round whose reply was not used."""
-    key, alone = (item.slot, item.generation), item.round > 1 and item.accepted_count == NO_COMMIT
-    before, shell.memory[key] = shell.memory.get(key, False), alone
+    key = (item.slot, item.generation)
+    alone = item.round > 1 and item.accepted_count == NO_COMMIT
+    before = shell.memory.get(key, False)
+    shell.memory[key] = alone
     return bool(alone and before)
 
 

@@ -87,7 +87,8 @@ class _Careless(ReferenceVerifier):
         if self.kind == "generations":
             first = self.connection._handshake.serial
             fresh = ReferenceVerifier(verifier_parameters(reference_facts()))
-            self.connection, self._sessions = fresh.connection, []
+            self.connection = fresh.connection
+            self._sessions = []
             self.connection._handshake.serial = first
         return super().start(now_ns)
 
@@ -135,7 +136,8 @@ def _by_session(shell: Shell, raw: bytes) -> list[bytes]:
 
 def _owner(shell: Shell, frame: Frame) -> bytes | None:
     """Epoch and session of replies are not compared."""
-    terms, item = shell.inner.connection.negotiated, _item_of(shell, frame)
+    terms = shell.inner.connection.negotiated
+    item = _item_of(shell, frame)
     if terms is None or item is None:
         return None
     return again(frame, changed(frame.message, epoch=terms.peer_epoch, session=item.session))
@@ -365,7 +367,8 @@ def _keep_hello(shell: Shell, frame: Frame) -> None:
 def _own_terms(shell: Shell, accept: Accept) -> dict[str, Any]:
     """The verifier's own offer counts, whatever the drafter agreed to."""
     ours = shell.inner.connection.parameters
-    depth, support = ours.max_depth, ours.max_support
+    depth = ours.max_depth
+    support = ours.max_support
     return {
         "max_slots": ours.max_slots,
         "max_depth": depth,

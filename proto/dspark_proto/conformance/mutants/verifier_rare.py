@@ -58,7 +58,8 @@ class _Odd(ReferenceVerifier):
         prepare = self.connection._credit.start
 
         def keeping(terms: Any) -> None:
-            limit, sent = self.connection._credit.limit, self.connection._credit.rows_sent
+            limit = self.connection._credit.limit
+            sent = self.connection._credit.rows_sent
             prepare(terms)
             if self.kind == "old-credit":
                 self.connection._credit.limit = max(limit, self.connection._credit.limit)
@@ -95,7 +96,9 @@ class _Odd(ReferenceVerifier):
         if self.kind == "one-deadline" and isinstance(event, StepTimedOut):
             for session in [one for one in self._sessions if one.slot != event.slot]:
                 frames.append(self.connection.reset(session.slot, Cause.ROUND_TIMED_OUT))
-                session.tokens, session.prompted, session.accepted = [], False, None
+                session.tokens = []
+                session.prompted = False
+                session.accepted = None
         return frames
 
     def _judge(self, proposal: ProposalReady) -> None:
@@ -120,7 +123,8 @@ def _odd(kind: str) -> ReferenceVerifier:
 
 def _adds(shell: Shell, pong: Pong) -> dict[str, Any]:
     """Each total is taken for a grant beyond the window."""
-    terms, connection = shell.inner.connection.negotiated, shell.inner.connection
+    terms = shell.inner.connection.negotiated
+    connection = shell.inner.connection
     if terms is None or pong.nonce:
         return {}
     return {"credit_limit": max(0, connection._credit.limit + pong.credit_limit - terms.context_credit_rows)}
@@ -128,7 +132,8 @@ def _adds(shell: Shell, pong: Pong) -> dict[str, Any]:
 
 def _taps_cost(shell: Shell, frame: Frame) -> list[bytes] | None:
     """Taps of STEP count as context."""
-    step, connection = frame.message, shell.inner.connection
+    step = frame.message
+    connection = shell.inner.connection
     assert isinstance(step, Step)
     if shell.memory.get("serial") != connection._handshake.serial:
         shell.memory.update(serial=connection._handshake.serial, taps=0)
@@ -205,7 +210,8 @@ def _completes(shell: Shell, raw: bytes) -> list[bytes]:
 
 def _late_failure(shell: Shell, frame: Frame) -> bytes | None:
     """A failed COMPLETION ends the generation, whatever its round is."""
-    done, item = frame.message, _flight(shell).get(frame.prefix.slot)
+    done = frame.message
+    item = _flight(shell).get(frame.prefix.slot)
     assert isinstance(done, Completion)
     late = item is not None and item.generation == frame.prefix.generation and item.round != frame.prefix.round
     return _error(_key(item), Scope.SLOT) if done.status and late and item is not None else None
@@ -232,7 +238,8 @@ class _LastWins(Shell):
         return []
 
     def expire(self, now_ns: int) -> list[bytes]:
-        replies, self._replies = self._replies, {}
+        replies = self._replies
+        self._replies = {}
         frames = [frame for reply in replies.values() for frame in reply]
         return self._out([one for frame in frames for one in self.inner.receive(frame, now_ns)]) + super().expire(
             now_ns
@@ -274,7 +281,8 @@ def _modulo_4(shell: Shell, raw: bytes) -> list[bytes]:
 
 def _this_round(shell: Shell, frame: Frame) -> bytes | None:
     """ERROR of scope ROUND is for whatever round there is."""
-    error, item = frame.message, _flight(shell).get(frame.prefix.slot)
+    error = frame.message
+    item = _flight(shell).get(frame.prefix.slot)
     assert isinstance(error, ErrorMessage)
     mine = item is not None and item.generation == frame.prefix.generation and error.scope is Scope.ROUND
     return again(frame, key=_key(item)) if mine and item is not None else None
@@ -284,7 +292,8 @@ def _by_session(keyless: bool) -> Filter:
     """ERROR without a key, or for a free slot, is for the round of its session."""
 
     def edit(shell: Shell, frame: Frame) -> bytes | None:
-        error, slots = frame.message, shell.inner.connection._slots
+        error = frame.message
+        slots = shell.inner.connection._slots
         assert isinstance(error, ErrorMessage)
         slot = frame.prefix.slot
         free = slot < len(slots) and slots[slot].state is SlotState.FREE
@@ -310,7 +319,8 @@ def _overlooked(shell: Shell, error: ErrorMessage) -> dict[str, Any]:
 
 def _whole_batch(shell: Shell, frame: Frame) -> list[bytes] | None:
     """ERROR about one round is for all that are under way."""
-    error, flight = frame.message, _flight(shell)
+    error = frame.message
+    flight = _flight(shell)
     assert isinstance(error, ErrorMessage)
     item = flight.get(frame.prefix.slot)
     if item is None or error.scope not in (Scope.SLOT, Scope.ROUND) or _key(item) != frame.prefix.key:
@@ -386,7 +396,8 @@ class _PongsOnly(Shell):
 
 
 def _each_greets(shell: Shell, frame: Frame) -> list[bytes] | None:
-    step, hello = frame.message, shell.inner.connection._handshake.hello
+    step = frame.message
+    hello = shell.inner.connection._handshake.hello
     assert isinstance(step, Step)
     if step.items[0].round != _LATE_ROUND or shell.memory.get("greeted"):
         return None
@@ -405,9 +416,11 @@ def _each_asks(shell: Shell, frame: Frame) -> list[bytes] | None:
 
 def _each_commits(shell: Shell, frame: Frame) -> list[bytes] | None:
     """Commits go out as messages, one from each rank."""
-    step, last = frame.message, shell.memory.setdefault("last", {})
+    step = frame.message
+    last = shell.memory.setdefault("last", {})
     assert isinstance(step, Step)
-    commits, plain = [], []
+    commits = []
+    plain = []
     for item in step.items:
         before = last.get(item.slot)
         last[item.slot] = item

@@ -72,7 +72,8 @@ class GemmaReader:
             return Step(1, f"{sign} " if sign in ",:" else sign, is_frame=True)
         if (found := self._WORD.match(text)) is None:
             return None
-        word, is_key = found[1], found[2] == ":"
+        word = found[1]
+        is_key = found[2] == ":"
         return Step(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
 
 
@@ -81,7 +82,9 @@ class XmlReader:
 
     def __init__(self, tags: xml_values.Tags, parameters: xml_values.ParameterKinds) -> None:
         self.complete = False
-        self._tags, self._parameters, self._opening = tags, parameters, "{"
+        self._tags = tags
+        self._parameters = parameters
+        self._opening = "{"
         self._kinds: frozenset[str] | None = None
         self._flowing: str | None = None
         self._container: JsonReader | None = None
@@ -93,7 +96,9 @@ class XmlReader:
             return self._container.read(text)  # its strings may spell the end of the value
         value, end, _ = until_mark(text, (self._tags.value_end,))
         if end and not value and self._flowing:
-            closing, self._kinds, self._flowing = '"' if self._flowing == "string" else "", None, None
+            closing = '"' if self._flowing == "string" else ""
+            self._kinds = None
+            self._flowing = None
             return Step(len(end), closing, is_frame=True)
         if self._flowing:
             return _of_string(value)
@@ -109,14 +114,16 @@ class XmlReader:
         return None
 
     def _tag(self, text: str) -> Step | None:
-        tags, opening = self._tags, self._opening
+        tags = self._tags
+        opening = self._opening
         if found := re.match(pieces.as_regex((pieces.BREAKS, tags.end)), text):
             self.complete = True
             return Step(found.end(), "{}" if opening == "{" else "}", is_frame=True)
         name, end, rest = text.partition(tags.key_start)[2].partition(tags.key_end)
         for start, kinds in tags.starts(self._parameters.of(name)) if end else ():
             if found := re.match(pieces.as_regex(start), rest):
-                self._kinds, self._opening = kinds, ", "
+                self._kinds = kinds
+                self._opening = ", "
                 return Step(len(text) - len(rest) + found.end(), f"{opening}{_string(name)}: ", is_frame=True)
         return None
 

@@ -71,7 +71,8 @@ class ToolDialect:
         self, messages: list[PlainMessage], functions: Sequence[Offered], answer: Mapping[str, Any] | None = None
     ) -> tuple[list[PlainMessage], dict[str, Any]]:
         """The messages and the variables that the template gets. answer: the schema of an answer without calls."""
-        form, mends = self.form, self.mends_with_tools if functions else self.mends
+        form = self.form
+        mends = self.mends_with_tools if functions else self.mends
         for mend in mends:
             messages = mend(messages)
         if form.thought_key is not None:
@@ -90,7 +91,8 @@ class ToolDialect:
             messages = joined(messages, ("user",))
         if not functions:
             return messages, {}
-        text, variables = "" if answer is None else _IN_JSON.format(schema=_json(answer)), {}
+        text = "" if answer is None else _IN_JSON.format(schema=_json(answer))
+        variables = {}
         if self.lists_tools:
             tools = [{"type": "function", "function": _listed(as_shown(one, self.hidden))} for one in functions]
             variables["tools"] = _defaults_as_text(tools) if form is HARMONY else tools
@@ -130,12 +132,14 @@ def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any
 def _dialect_of_calls(tokenizer: ChatTokenizer) -> ToolDialect:
     """The template's own format if it is a known one; else Hermes's, explained in the system message."""
     prompt = partial(rendered, tokenizer)
-    name, user = SAMPLE_FUNCTION, {"role": "user", "content": "hello"}
+    name = SAMPLE_FUNCTION
+    user = {"role": "user", "content": "hello"}
     tools = [{"type": "function", "function": _listed(Offered(name))}]
     call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1}}}
     said = {"role": "assistant", "content": "", "tool_calls": [call]}
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
-    listing, history = prompt(user, tools=tools), prompt(user, said, result, tools=tools)
+    listing = prompt(user, tools=tools)
+    history = prompt(user, said, result, tools=tools)
     plain = ToolDialect(alternates=not prompt(user, user), switches=find_switches(partial(prompt, user)))
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     for form in (*FORMATS, GRANITE):
@@ -175,9 +179,11 @@ def _calls_as_text(messages: list[PlainMessage], behind_results: str) -> list[Pl
     written: list[PlainMessage] = []
     previous = ""
     for message, following in zip_longest(messages, (message["role"] for message in messages[1:])):
-        role, text = message["role"], message["content"]
+        role = message["role"]
+        text = message["content"]
         if role == "tool":
-            role, text = "user", RETURNED + text
+            role = "user"
+            text = RETURNED + text
             text += f"\n{behind_results}" if behind_results and following not in ("tool", "user") else ""
         calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         before = written.pop()["content"] if previous == "tool" and role == "user" else ""

@@ -10,7 +10,9 @@ from dspark_spark.engine.api import GEMMA_QUOTE, Notation, pieces, xml_values
 from dspark_spark.requests.schema import NAME
 
 Pieces = pieces.Pieces
-_GAP, _BREAKS, _DSML = pieces.GAP, pieces.BREAKS, xml_values.DSML
+_GAP = pieces.GAP
+_BREAKS = pieces.BREAKS
+_DSML = xml_values.DSML
 SAME_NAME = re.compile(NAME)
 """Among `before_arguments`: the function's name once more."""
 
@@ -84,7 +86,8 @@ def _key(name: str) -> Pieces:
 
 
 def _deepseek(name: str, block: str) -> CallFormat:
-    invoke, end = (_BREAKS, f'<{_DSML}invoke name="'), f"</{_DSML}{block}>"
+    invoke = (_BREAKS, f'<{_DSML}invoke name="')
+    end = f"</{_DSML}{block}>"
     return CallFormat(name, (f"<{_DSML}{block}>",), invoke, ('">',), invoke, (_BREAKS, end), notation="dsml", end=end)
 
 

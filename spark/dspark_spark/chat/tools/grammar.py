@@ -42,7 +42,8 @@ async def call_grammar(
     schemas = await argument_schemas(dialect, offer)
     answer_rule = None
     if answer is not None and not offer.required:
-        answer_rule, schemas = f"schema_{len(schemas)}", schemas + answer.spec.schemas
+        answer_rule = f"schema_{len(schemas)}"
+        schemas = schemas + answer.spec.schemas
     rules = [*_start_rules(dialect, offer.required, answer_rule, answer is not None), *call_rules(dialect, offer)]
     grammar = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
     if answer is not None and not offer.required:
@@ -90,7 +91,8 @@ def _arguments(dialect: ToolDialect, tool: Offered) -> Schema:
 
 def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None, at_once: bool) -> list[str]:
     """at_once: the parser takes a marker only at the very beginning."""
-    form, special = dialect.form, dialect.special
+    form = dialect.form
+    special = dialect.special
     lead = f"<[{special[form.lead]}]>? " if form.lead and form.lead in special else ""
     calls = f"{lead}({' | '.join(pieces.as_lark((marker,), special) for marker in form.markers)}) calls"
     if required:
@@ -118,7 +120,8 @@ def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None, 
 
 def call_rules(dialect: ToolDialect, offer: ToolOffer) -> list[str]:
     """`calls`, which is all that follows the marker."""
-    form, lark = dialect.form, partial(pieces.as_lark, special=dialect.special)
+    form = dialect.form
+    lark = partial(pieces.as_lark, special=dialect.special)
     # A model that never learned calls does not know when to stop making them.
     parallel = dialect.lists_tools if offer.parallel is None else offer.parallel
     more = f"({lark(form.between)} call)*" if parallel and form.between else ""
@@ -143,7 +146,8 @@ class CallOrAnswer:
     """
 
     def __init__(self, start: Grammar, opening: int) -> None:
-        self._start, self._opening = start, opening
+        self._start = start
+        self._opening = opening
         self._any = np.ones_like(start.allowed())
 
     @property

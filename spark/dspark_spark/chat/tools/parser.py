@@ -42,7 +42,8 @@ class CallParser:
 
     def __init__(self, form: CallFormat | None, kinds: Mapping[str, xml_values.ParameterKinds] | None = None) -> None:
         self.calls: list[Call] = []
-        self._form, self._kinds = form, kinds or {}
+        self._form = form
+        self._kinds = kinds or {}
         self._held = ""
         self.in_calls = False
         self._reader: ArgumentReader = JsonReader()
@@ -50,7 +51,8 @@ class CallParser:
 
     def push(self, text: str, is_last: bool) -> tuple[str, list[CallPiece]]:
         """New text of the message, and new parts of calls. A call that is cut off before its name is dropped."""
-        form, self._taken = self._form, []
+        form = self._form
+        self._taken = []
         self._held += text
         if form is None:
             return self._take(len(self._held)), []
@@ -97,7 +99,8 @@ class CallParser:
                 self._take(head.end(), is_frame=True)
                 self.calls.append(Call(len(self.calls), head[1]))
                 self._reader = self._reader_of(form, head[1])
-            call, arguments = self.calls[-1], self._arguments()
+            call = self.calls[-1]
+            arguments = self._arguments()
             call.arguments += arguments
             call.complete = self._reader.complete
             pieces += [CallPiece(call, arguments, is_first)] if arguments or is_first else []
@@ -118,6 +121,7 @@ class CallParser:
         return "".join(parts)
 
     def _take(self, count: int, is_frame: bool = False) -> str:
-        taken, self._held = self._held[:count], self._held[count:]
+        taken = self._held[:count]
+        self._held = self._held[count:]
         self._taken.append((taken, not is_frame))
         return taken

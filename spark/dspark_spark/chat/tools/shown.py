@@ -36,7 +36,8 @@ _DEFINITIONS = ("$defs", "definitions")
 _IDLE = ("title", "$schema", "$id", "$comment", *_DEFINITIONS)
 _SHOWN = ("type", "description", "nullable", "required", *_IDLE)
 _TYPES = {str: "string", bool: "boolean", int: "integer", float: "number"}
-_MOST_GROWTH, _DEEPEST = 8, 16
+_MOST_GROWTH = 8
+_DEEPEST = 16
 _DETAILS = "The parameters in detail, as JSON Schema: "
 
 
@@ -106,7 +107,8 @@ class _Writer:
     """has_references: some were left, because they lead back or would make the text grow beyond all bounds."""
 
     def __init__(self, root: dict[str, Any]) -> None:
-        self._root, self._room = root, _MOST_GROWTH * len(json.dumps(root))
+        self._root = root
+        self._room = _MOST_GROWTH * len(json.dumps(root))
         self.has_references = False
 
     def written_out(self, schema: Any, within: tuple[str, ...]) -> Any:

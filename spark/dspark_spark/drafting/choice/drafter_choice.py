@@ -22,7 +22,8 @@ class DrafterChoice:
 
     def apply(self, workers: Sequence[PoolWorker], now_ns: int) -> bool:
         """Mark the workers that are used; returns whether the choice has changed."""
-        up, leaving = {}, []
+        up = {}
+        leaving = []
         for worker in workers:
             if worker.state(now_ns) in ("up", "late"):
                 up[_name(worker.link.health.totals)] = self._round_trip_ms(worker)
@@ -62,12 +63,15 @@ class DrafterChoice:
             is_used = OWN in rules.used
             note = row.note or (None if is_used else "It is not used, because another machine drafts.")
             return replace(row, is_used=is_used, note=note)
-        standing, is_used, note = rules.standings.get(row.address), row.address in rules.used, row.note
+        standing = rules.standings.get(row.address)
+        is_used = row.address in rules.used
+        note = row.note
         if note is None and not is_used and row.state in ("up", "late"):
             why = standing and standing.why_not
             note = f"It is not used, because {why or 'another drafter is being measured'}."
         is_kept = is_used and standing is not None and standing.verdict == "kept"
-        gain, freed = standing.gain if standing else None, self.freed_bytes if is_kept else None
+        gain = standing.gain if standing else None
+        freed = self.freed_bytes if is_kept else None
         return replace(row, is_used=is_used, note=note, gain=gain, freed_bytes=freed)
 
 

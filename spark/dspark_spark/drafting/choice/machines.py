@@ -59,8 +59,12 @@ class Machines:
     ) -> None:
         """Raises TransportError for a named member that cannot be used."""
         assert pool.choice is not None
-        self._pool, self._choice, self._own = pool, pool.choice, own
-        self._named, self._joined, self._member_at = named, joined, member_at
+        self._pool = pool
+        self._choice = pool.choice
+        self._own = own
+        self._named = named
+        self._joined = joined
+        self._member_at = member_at
         self._listed: dict[str, Member] = {}
         self._is_ended = False
         self._stop = threading.Event()
@@ -100,12 +104,14 @@ class Machines:
 
     def _own_machines(self) -> list[Joined]:
         """The own drafter is ended only once the pool has let it go, so that no round is lost."""
-        own, is_wanted = self._own, self._choice.rules.wants_own
+        own = self._own
+        is_wanted = self._choice.rules.wants_own
         if own is None:
             return []
         if is_wanted:
             own.start()
-            self._is_ended, self._choice.freed_bytes = False, None
+            self._is_ended = False
+            self._choice.freed_bytes = None
         elif not self._is_ended and not any(self._is_member(endpoint) for endpoint in own.endpoints):
             self._is_ended, self._choice.freed_bytes = True, (freed := own.stop())
             frees = f", which frees {freed / 2**20:.0f} MiB" if freed else ""

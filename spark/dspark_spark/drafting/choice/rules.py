@@ -44,7 +44,8 @@ FAR_MS = 20.0
 AWAY_S = 5.0
 STAY_S, LONGEST_STAY_S = 30.0, 3600.0
 """How long the own drafter stays after a further start."""
-RETRY_S, LONGEST_RETRY_S = 600.0, 4 * 3600.0
+RETRY_S = 600.0
+LONGEST_RETRY_S = 4 * 3600.0
 SOONER = 20
 """So many times sooner a machine is tried again once its round trip has halved, or it has been away."""
 
@@ -75,7 +76,8 @@ class Rules:
         self.trial: str | None = None
         self.standings: dict[str, Standing] = {}
         self.on_change: Callable[[], None] = lambda: None
-        self._in_passes, self._own = in_passes, Waits()
+        self._in_passes = in_passes
+        self._own = Waits()
         self._target_s = self._up_s = self._own_since_s = self._stay_s = 0.0
         self._own_age = self._dry = self._rounds = 0
 
@@ -144,7 +146,8 @@ class Rules:
         if ((round_trip_ms := up[name]) or 0) > FAR_MS and OWN in up and not self._own.is_measured:
             return False
         if round_trip_ms is not None and self._is_own_fresh:
-            wait_ms, target_ms = 1e3 * self._target_s * mean_share(self._own.seen), 1e3 * self._target_s
+            wait_ms = 1e3 * self._target_s * mean_share(self._own.seen)
+            target_ms = 1e3 * self._target_s
             if (target_ms + wait_ms) / (target_ms + round_trip_ms) < TRIED_BELOW:
                 why = f"a round trip to it takes {round_trip_ms:.3g} ms, and drafting here only {wait_ms:.3g} ms"
                 _say_why_not(name, standing, why)
@@ -159,17 +162,20 @@ class Rules:
             return standing.waits.is_measured
         gain = gain_over(self._own.seen, standing.waits.seen)
         if gain.at_best >= TRIED_BELOW:
-            standing.verdict, standing.why_not = "kept", None
+            standing.verdict = "kept"
+            standing.why_not = None
             text = "%s drafts from now on: answers are %.2f times as fast as with the own drafter"
             logger.info(text, name, gain.measured, extra=logs.event("chosen", worker=name))
         elif self._is_own_fresh or any(self.standings[one].verdict == "kept" for one in up if one != OWN):
             standing.verdict, standing.aside_s, standing.round_trip_ms = "aside", now_s, up[name]
-            standing.pause_s, standing.was_away = min(LONGEST_RETRY_S, max(RETRY_S, 2 * standing.pause_s)), False
+            standing.pause_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * standing.pause_s))
+            standing.was_away = False
             link = "" if up[name] is None else f" (a round trip takes {up[name]:.3g} ms)"
             _say_why_not(name, standing, f"with it answers were only {gain.measured:.2f} times as fast{link}")
         else:
             return True
-        standing.gain, self.trial = round(gain.measured, 3), None
+        standing.gain = round(gain.measured, 3)
+        self.trial = None
         return False
 
     def _watch(self, standing: Standing, first: int) -> None:
@@ -189,11 +195,13 @@ class Rules:
         last = None if has_others else next((name for name in leaving if name in self.used), None)
         if self.wants_own:
             if is_spare and self.trial is None and now_s - self._own_since_s >= self._stay_s:
-                self.wants_own, self._own_since_s = False, now_s
+                self.wants_own = False
+                self._own_since_s = now_s
         elif self._has_own and (is_needed or last or now_s - self._up_s > AWAY_S):
             was_calm = now_s - self._own_since_s >= LONGEST_STAY_S
             self._stay_s = STAY_S if was_calm else min(LONGEST_STAY_S, max(STAY_S, 2 * self._stay_s))
-            self.wants_own, self._own_since_s = True, now_s
+            self.wants_own = True
+            self._own_since_s = now_s
             why = f"{self.trial} may be slower" if is_needed else f"no other machine has been of use for {AWAY_S:g} s"
             why = f"{last} is leaving" if last else why
             logger.info("the own drafter starts again, because %s", why, extra=logs.event("own_started"))

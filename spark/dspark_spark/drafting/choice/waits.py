@@ -52,7 +52,8 @@ def gain_over(own: Sequence[Wait], other: Sequence[Wait]) -> Gain:
     own_passes, passes = (sum(wait.passes for wait in waits) / len(waits) for waits in (own, other))
     each = mean_share(own) / own_passes
     error = sqrt(_variance(other, each) + _variance(own, each) * (passes / own_passes) ** 2)
-    here, there = 1 + each * passes, 1 + mean_share(other)
+    here = 1 + each * passes
+    there = 1 + mean_share(other)
     return Gain(here / there, here / max(1.0, there - ERRORS * error))
 
 

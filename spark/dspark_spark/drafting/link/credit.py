@@ -37,7 +37,8 @@ class ContextCredit:
 
     def reset(self) -> None:
         """The connection has ended, and its lack of credit with it."""
-        self._starved_ns, self._starves = None, False
+        self._starved_ns = None
+        self._starves = False
         self.kept.forget()
 
     def pace(self, rows: int | None) -> None:
@@ -61,10 +62,12 @@ class ContextCredit:
 
     def send(self, lease: DraftLease, keep: int) -> bool:
         """Send all but the last `keep` rows as CONTEXT; True when at most `keep` rows are left for the STEP."""
-        wire, connection = lease.open_slot(), self._channel.connection
+        wire = lease.open_slot()
+        connection = self._channel.connection
         if self._has_gap(lease, connection.context_end(wire)) and not self.restart(lease, Cause.REBALANCED):
             return False
-        end, tapped = connection.context_end(wire), min(max(lease.start, lease.resumed), lease.known)
+        end = connection.context_end(wire)
+        tapped = min(max(lease.start, lease.resumed), lease.known)
         opening = min(lease.opening_rows, tapped)
         while lease.known - end > keep or end < tapped:
             is_bare = opening <= end < tapped or self._takes_any_text()
@@ -121,10 +124,12 @@ class ContextCredit:
 
     def _starve(self) -> bool:
         """Note that there is no credit, and whether that has lasted too long. Always False."""
-        now, negotiated = self._channel.now_ns(), self._channel.connection.negotiated
+        now = self._channel.now_ns()
+        negotiated = self._channel.connection.negotiated
         assert negotiated is not None
         if self._starved_ns is None:
-            self._starved_ns, self._granted = now, 0
+            self._starved_ns = now
+            self._granted = 0
         patience_ms = SILENT_HEARTBEATS * negotiated.heartbeat_ms * 2 ** min(8, self.starvations)
         if now - self._starved_ns <= patience_ms * NANOSECONDS_PER_MS:
             return False

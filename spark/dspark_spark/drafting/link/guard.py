@@ -60,7 +60,8 @@ class Reopening:
 
     def __init__(self, connect: Callable[[], ClientTransport], pause_s: float) -> None:
         self.trouble: str | None = None
-        self._connect, self._pause_s = connect, pause_s
+        self._connect = connect
+        self._pause_s = pause_s
         self._over = threading.Event()
         self._opened: queue.SimpleQueue[ClientTransport] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._open, name="dspark-link", daemon=True)

@@ -17,7 +17,8 @@ from dspark_proto import (
 from dspark_spark.drafting.leases import NS, WorkerState
 from dspark_spark.drafting.link.channel import Channel
 
-RETRY_S, RETRY_MAX_S = 0.5, 2.0
+RETRY_S = 0.5
+RETRY_MAX_S = 2.0
 QUARANTINE_MAX_S = 60.0
 SILENT_HELLOS = 3
 """After so many without an answer the link says so, even if the transport knows no cause."""
@@ -88,10 +89,12 @@ class Handshake:
         self._silent_hellos = 0
         following = self._version + 1
         if event.code is ErrorCode.BAD_VERSION and following < len(self._channel.connection.parameters.versions):
-            self._version, self.next_hello_ns = following, 0
+            self._version = following
+            self.next_hello_ns = 0
         else:
             self._introduce(event)
-            self._version, self._is_refused = 0, event.code is not ErrorCode.DRAINING
+            self._version = 0
+            self._is_refused = event.code is not ErrorCode.DRAINING
             self._channel.journal.refused(event.code.counter, reason)
 
     def _introduce(self, event: Rejected) -> None:
@@ -108,13 +111,16 @@ class Handshake:
         self._is_refused = False
         if self._channel.epoch() in self.quarantine:
             return False
-        self._channel.up, self._channel.last_error = True, None
+        self._channel.up = True
+        self._channel.last_error = None
         if (terms := self._channel.connection.negotiated) is not None:
             self._channel.health.far_end = terms.version.text, terms.max_slots, f"{terms.peer_epoch:016x}"
             self._channel.journal.joined(terms)
         self._channel.counts.reconnects += self._was_up
         self._was_up = True
-        self.leaves_ns, self._has_left, self.answered = None, False, False
+        self.leaves_ns = None
+        self._has_left = False
+        self.answered = False
         self._hellos_unanswered = 0
         return True
 
@@ -126,13 +132,16 @@ class Handshake:
             self.next_hello_ns = channel.now_ns() + pause_ns(self._fruitless, RETRY_MAX_S)
             channel.last_error = channel.last_error or f"the link to {channel.address} went down: {cause}"
             channel.journal.ended(cause)
-        channel.up, self.leaves_ns = False, None
-        self._channel.health.far_end, self._silent_hellos = (None, None, None), 0
+        channel.up = False
+        self.leaves_ns = None
+        self._channel.health.far_end = (None, None, None)
+        self._silent_hellos = 0
 
     def leave(self, until_ns: int) -> None:
         """End the link to a worker that drains, and look for its successor from `until_ns` on."""
         self._channel.down("draining")
-        self.next_hello_ns, self._has_left = until_ns, True
+        self.next_hello_ns = until_ns
+        self._has_left = True
 
     def distrust(self, epoch: int, reason: str) -> None:
         """Quarantine a worker process, and end the link unless its successor is there already."""

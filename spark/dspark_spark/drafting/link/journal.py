@@ -32,10 +32,12 @@ class Journal:
     """The log of one link. is_attended: who has started or paired its worker says when that goes, and knows why."""
 
     def __init__(self, address: str, now_ns: Callable[[], int]) -> None:
-        self._address, self._now_ns = address, now_ns
+        self._address = address
+        self._now_ns = now_ns
         self._epoch: int | None = None
         self._down_ns = self._said_ns = now_ns()
-        self._obstacle, self.is_attended = "", False
+        self._obstacle = ""
+        self.is_attended = False
 
     def joined(self, terms: Negotiated) -> None:
         """The worker has accepted."""
@@ -45,7 +47,8 @@ class Journal:
         else:
             cause = "reconnected" if terms.peer_epoch == self._epoch else "restarted"
             self._say(logging.INFO, "back", cause, f"is back after {self._down_s():.1f} s, {cause}: {offer}")
-        self._epoch, self._obstacle = terms.peer_epoch, ""
+        self._epoch = terms.peer_epoch
+        self._obstacle = ""
 
     def ended(self, cause: str) -> None:
         """A link that was up has gone down."""

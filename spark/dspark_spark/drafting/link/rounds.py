@@ -48,7 +48,8 @@ class Rounds:
         self._liveness.probed_ns = now
         fresh = [r for r in requests if self._await(r, round_)]
         while fresh and self._channel.up and (terms := self._channel.connection.negotiated) is not None:
-            items, fresh = [self._item(r) for r in fresh[: terms.step_items]], fresh[terms.step_items :]
+            items = [self._item(r) for r in fresh[: terms.step_items]]
+            fresh = fresh[terms.step_items :]
             self._channel.tell(self._channel.connection.step, items, now, self._memory_for(items))
 
     def serves(self, round_: DraftRound) -> bool:
@@ -63,7 +64,8 @@ class Rounds:
             event.lease.release()
             return False
         round_.ready[lease.slot] = event
-        lease.losses, lease.replied = 0, True
+        lease.losses = 0
+        lease.replied = True
         if event.confidences[0]:
             lease.drafted_at = event.anchor_position
         self._liveness.answered()
@@ -115,7 +117,8 @@ class Rounds:
         if request.round <= lease.asked_round:
             self._channel.counts.discards["round_used"] += 1
             return False
-        lease.asked_round, lease.worker = request.round, self._channel.health.totals
+        lease.asked_round = request.round
+        lease.worker = self._channel.health.totals
         lease.steps += 1
         if lease.asked_ns is None:
             lease.asked_ns = self._liveness.probed_ns
@@ -124,7 +127,8 @@ class Rounds:
         return True
 
     def _item(self, request: DraftRequest) -> StepItem:
-        lease, connection = request.lease, self._channel.connection
+        lease = request.lease
+        connection = self._channel.connection
         wire = lease.open_slot()
         end = connection.context_end(wire)
         self.resets[lease.slot] = connection.reset_count(wire)

@@ -84,7 +84,8 @@ class SlotTable:
         if lease is None:
             return
         self._channel.counts.generation_bumps += 1
-        lease.lost, lease.replied = True, False
+        lease.lost = True
+        lease.replied = False
         lease.losses += 1
         lease.retry_ns = self._channel.now_ns() + lease.pause_ns()
 
@@ -127,7 +128,8 @@ class SlotTable:
             )
         except LocalProtocolError as error:
             # The worker negotiated less than this lease needs (support, lane): the request stays target-only.
-            self._channel.last_error, lease.misfit = str(error), True
+            self._channel.last_error = str(error)
+            lease.misfit = True
             return
         lease.wire, self.by_wire[wire] = wire, lease
         lease.open = True

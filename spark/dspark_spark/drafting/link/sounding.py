@@ -25,7 +25,9 @@ class Sounding:
     """receive: takes what arrives within so many milliseconds. fail: the link's."""
 
     def __init__(self, channel: Channel, receive: Callable[[int], object], fail: Callable[[Exception], None]) -> None:
-        self._channel, self._receive, self._fail = channel, receive, fail
+        self._channel = channel
+        self._receive = receive
+        self._fail = fail
         self._times: deque[float] = deque(maxlen=KEPT)
         self._due_ns = 0
 
@@ -35,7 +37,8 @@ class Sounding:
     @contained(True)
     def take(self, is_idle: Callable[[], bool]) -> bool:
         """Send a PING and wait for its PONG, for as long as the engine has nothing else to do; False if none is due."""
-        channel, health = self._channel, self._channel.health
+        channel = self._channel
+        health = self._channel.health
         if not channel.up or (began := channel.now_ns()) < self._due_ns or health.totals.place == "own":
             return False
         self._due_ns = began + EVERY_S * NS

@@ -32,13 +32,16 @@ from dspark_spark.engine.cache.transfers import Copy, Place
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.sequence import Sequence
 
-ROWS, TAPS, STATE = "rows", "taps", "state"
+ROWS = "rows"
+TAPS = "taps"
+STATE = "state"
 LEAST = 64
 """Tokens. Fewer are quicker computed than stored or read."""
 UNDER_WAY = 4
 """Files that are being read for a request, or written: each is in memory meanwhile."""
 LAST_WRITES_S = 10.0
-_KEY_BYTES, _NAMED_BYTES = 16, 4
+_KEY_BYTES = 16
+_NAMED_BYTES = 4
 _Source: TypeAlias = Place | list[int]
 """Where the rows or the state are, or the blocks of the tap store."""
 
@@ -88,8 +91,12 @@ class StoredPrefixes:
                 "--prefix-cache-dir: this target's states pass through memory: give more --prefix-cache-gib"
             )
         self.is_active = False
-        self._files, self._model, self._cache, self._recurrent = files, model, cache, own.saves_states
-        self._contexts, self._taps = contexts, contexts.client.taps if contexts else None
+        self._files = files
+        self._model = model
+        self._cache = cache
+        self._recurrent = own.saves_states
+        self._contexts = contexts
+        self._taps = contexts.client.taps if contexts else None
         bound = f"{MAGIC.hex()} {files.weights} {own.layout} {cache.grain}"
         layers = " ".join(map(str, contexts.client.drafter.config.target_layer_ids)) if contexts else ""
         kinds = {ROWS: "", STATE: "", TAPS: layers}
@@ -122,7 +129,8 @@ class StoredPrefixes:
         """Copy one piece into a slot, or else out of one. False if there is none, or if it is the turn of the moves."""
         self.is_active = bool(self._loads)
         if self._rests and self._cache.moves.queue:
-            self._rests, self.is_active = False, True
+            self._rests = False
+            self.is_active = True
             return False
         self._rests = self._load() or self._store()
         self.is_active |= self._rests
@@ -170,9 +178,11 @@ class StoredPrefixes:
 
     def _hit(self, sequence: Sequence, text: Text) -> list[_File]:
         """The files of its longest hit, in the order of use; none unless that is well beyond what it has."""
-        have, grain = sequence.computed, self._cache.grain
+        have = sequence.computed
+        grain = self._cache.grain
         rows = self._chain(ROWS, text, have, sequence.longest_hit // grain * grain)
-        end, taps = rows[-1].end if rows else 0, []
+        end = rows[-1].end if rows else 0
+        taps = []
         if rows and self._taps is not None and sequence.lease is not None:
             first = max(have, self._taps.floor(sequence.lease))
             taps = self._chain(TAPS, text, first, end)
@@ -190,7 +200,8 @@ class StoredPrefixes:
 
     def _read_ahead(self, load: _Load) -> None:
         while len(load.reads) < min(UNDER_WAY, len(load.files)):
-            file, left = load.files[len(load.reads)], len(load.files) - len(load.reads)
+            file = load.files[len(load.reads)]
+            left = len(load.files) - len(load.reads)
             load.reads.append(self._files.read(file.name, file.keys, load.names[-left:]))
 
     def _load(self) -> bool:
@@ -225,10 +236,12 @@ class StoredPrefixes:
         return not self._model.description.cuts_anywhere and sequence.computed % self._cache.grain > 0
 
     def _put(self, load: _Load, found: dict[_File, Saved]) -> None:
-        sequence, cache = load.sequence, self._cache
+        sequence = load.sequence
+        cache = self._cache
         if not found:
             cast(RecurrentTarget, self._model).restore_state(cache.rows, load.state, sequence.slot)
-            load.state, sequence.lost_state = None, False
+            load.state = None
+            sequence.lost_state = False
             sequence.marks = [sequence.computed, *(mark for mark in sequence.marks if mark > sequence.computed)]
             cache.computed(sequence)  # so the next requests find it in memory
             return
@@ -239,11 +252,13 @@ class StoredPrefixes:
         sequence.lost_state = self._recurrent
         cast(SavingTarget, self._model).restore_rows(cache.rows, arrays, sequence.slot, file.end, file.start)
         if self._contexts is not None and self._taps is not None and sequence.lease is not None:
-            at, like = sequence.computed, self._taps.store.rows
+            at = sequence.computed
+            like = self._taps.store.rows
             for own, (data,) in taps:
                 if own.start > at:
                     self._taps.skip(sequence.lease, own.start - at)
-                first, at = max(own.start, at), min(own.end, file.end)
+                first = max(own.start, at)
+                at = min(own.end, file.end)
                 rows = data.view(like.dtype).reshape(-1, like.shape[1])
                 self._contexts.extend(sequence, rows[first - own.start : at - own.start])
             if file.end > at:
@@ -290,7 +305,9 @@ class StoredPrefixes:
 
     def _write_next(self, text: Text, place: Place, progress: _Progress, goals: dict[str, int]) -> bool:
         """Pass over what is there already, and hand the writer the next piece with its taps, or a state."""
-        done, there, writes = progress.done, [], len(self._writes)
+        done = progress.done
+        there = []
+        writes = len(self._writes)
         for kind, goal in goals.items():
             if kind == STATE and (len(self._writes) > writes or done[ROWS] < goal):
                 break

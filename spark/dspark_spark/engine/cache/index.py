@@ -91,7 +91,8 @@ class HeldTexts:
     def __init__(self, taps: KeptContexts | None, recurrent: bool) -> None:
         self.started = self.evicted = 0
         self.copied: dict[State, None] = {}
-        self._taps, self._recurrent = taps, recurrent
+        self._taps = taps
+        self._recurrent = recurrent
         self._holders: Counter[bytes] = Counter()
 
     def hold(self, text: Text, count: int) -> None:
@@ -122,7 +123,8 @@ class HeldTexts:
     def give(self, text: Text, state: State, *, needed: bool) -> None:
         if (other := text.states.get(state.position, state)) is not state:
             self.take_away(text, other)
-        text.states[state.position], state.holders[text] = state, needed
+        text.states[state.position] = state
+        state.holders[text] = needed
 
     def take_away(self, text: Text, state: State) -> None:
         del text.states[state.position], state.holders[text]

@@ -12,8 +12,10 @@ class Pool:
     """taken: by slot, the positions that may be in memory. limit: for all slots together, without their slack."""
 
     def __init__(self, model: Target, rows: Any, slots: int, limit: int | None) -> None:
-        self.taken, self.limit = [0] * slots, limit or math.inf
-        self._model, self._rows = model, rows
+        self.taken = [0] * slots
+        self.limit = limit or math.inf
+        self._model = model
+        self._rows = rows
 
     def has_room(self, slot: int, count: int) -> bool:
         return count <= self.taken[slot] or sum(self.taken) - self.taken[slot] + count <= self.limit

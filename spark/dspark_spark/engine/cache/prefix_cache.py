@@ -51,7 +51,10 @@ class PrefixCache:
         self.pool = Pool(model, self.rows, slots, pool)
         self.moves = Moves(model, self.rows, self.pool, piece)
         self.free = {slot: Text() for slot in range(slots)}
-        self._model, self._enabled, self._chunk, self._taps = model, enabled, chunk, taps
+        self._model = model
+        self._enabled = enabled
+        self._chunk = chunk
+        self._taps = taps
         self.running: dict[int, tuple[Sequence, Text]] = {}
         self._cuts_anywhere = model.description.cuts_anywhere
         # Where the last bits of a row depend on its chunk, a hit must end where a fresh prompt is cut too.
@@ -83,7 +86,8 @@ class PrefixCache:
         self._hold_computed()
         text = self._text_of(sequence)
         shared = self._compare(text)
-        text.known, text.ended = max(shared.values(), default=0), self._texts.started
+        text.known = max(shared.values(), default=0)
+        text.ended = self._texts.started
         source, hit = self._longest_hit(sequence, text, self._in_time(shared))
         self._texts.hold(text, hit - hit % BLOCK)  # from here on, losing the source costs only what lies behind it
         continues = bool(hit) and self._continues(text, source)
@@ -104,7 +108,8 @@ class PrefixCache:
         elif origin is None and source.count <= 2 * hit:  # such as a system prompt, which would else age while in use
             source.ended = self._texts.started
         self.running[slot] = sequence, text
-        sequence.slot, sequence.computed = slot, hit
+        sequence.slot = slot
+        sequence.computed = hit
         self.moves.wait(slot)
 
     def computed(self, sequence: Sequence, new: int = 0) -> None:

@@ -36,14 +36,18 @@ logger = logging.getLogger(__name__)
 
 MAGIC = b"dspfx\0\0\1"
 """Its last byte is the version of the format."""
-SECRET, SECRET_BYTES = "secret", 32
+SECRET = "secret"
+SECRET_BYTES = 32
 UNFINISHED = "unfinished"
-MOST_FILES, MOST_ARRAYS = 16_384, 4096
+MOST_FILES = 16_384
+MOST_ARRAYS = 4096
 LOOK_EVERY_S = 0.2
 """For the files of other servers."""
 LOCK_WAIT_S = 10.0
 _NAME = re.compile(r"(?:rows|taps|state)-([0-9]+)-[0-9a-f]+")
-_ALIGN, _PAGE, _SUM_BYTES = 64, 4096, 16
+_ALIGN = 64
+_PAGE = 4096
+_SUM_BYTES = 16
 
 
 def encode(arrays: Saved) -> Iterator[memoryview]:
@@ -59,19 +63,22 @@ def encode(arrays: Saved) -> Iterator[memoryview]:
 
 def decode(file: FileIO, most: int) -> Saved:
     """The arrays of an open file of at most so many bytes. Raises ValueError, OSError and MemoryError."""
-    head, size = file.read(16 + 8 * MOST_ARRAYS) or b"", os.fstat(file.fileno()).st_size
+    head = file.read(16 + 8 * MOST_ARRAYS) or b""
+    size = os.fstat(file.fileno()).st_size
     count = int.from_bytes(head[8:16], "little")
     if not head.startswith(MAGIC) or not 0 < count <= (len(head) - 16) // 8:
         raise ValueError("it is of another format")
     sizes = struct.unpack_from(f"<{count}Q", head, 16)
     if not size == _file_bytes(sizes) <= most:
         raise ValueError("it has the wrong size")
-    data, done = fresh(size), file.seek(0)
+    data = fresh(size)
+    done = file.seek(0)
     while done < size and (more := file.readinto(data[done:].data)):
         done += more
     if xxhash.xxh3_128_digest(data[:-_SUM_BYTES].data) != data[-_SUM_BYTES:].tobytes():
         raise ValueError("its checksum is wrong")
-    arrays, offset = [], _padded(16 + 8 * count)
+    arrays = []
+    offset = _padded(16 + 8 * count)
     for length in sizes:
         arrays.append(data[offset : offset + length])
         offset += _padded(length)
@@ -95,12 +102,16 @@ class PrefixFiles:
     """
 
     def __init__(self, path: Path, limit: int, weights: str) -> None:
-        self.path, self.limit, self.weights = path, limit, weights
+        self.path = path
+        self.limit = limit
+        self.weights = weights
         self.secret = secrets.token_bytes(SECRET_BYTES)
         self._names: list[str] = []  # sorted, and replaced as a whole
         self._known: dict[str, tuple[int, int]] = {}  # the time of last use, and the size
         self._going: set[str] = set()
-        self._guard, self._closing, self._warned = threading.Lock(), threading.Event(), False
+        self._guard = threading.Lock()
+        self._closing = threading.Event()
+        self._warned = False
         try:
             self._folder = system.PrivateFolder(path)
             self._at, self._within = self._folder.at, self._folder.descriptor
@@ -227,14 +238,17 @@ class PrefixFiles:
         excess = sum(size for _, size in known.values()) + size + _PAGE - self.limit, len(known) + 1 - MOST_FILES
         if max(excess) <= 0:
             return True
-        known, (size_over, files_over), going = self._look(afresh=True), excess, []
+        known = self._look(afresh=True)
+        size_over, files_over = excess
+        going = []
         for order, name in sorted(((used, -_start(name)), name) for name, (used, _) in known.items()):
             if max(size_over, files_over) <= 0 or (
                 size and used_ns <= order[0] <= time.time_ns() and (used_ns, -start) < order
             ):
                 break
             going.append(name)
-            size_over, files_over = size_over - known[name][1], files_over - 1
+            size_over = size_over - known[name][1]
+            files_over = files_over - 1
         fits = max(size_over, files_over) <= 0
         self._remove(going if fits or not size else [])
         return fits
@@ -258,7 +272,8 @@ class PrefixFiles:
     def _look(self, *, afresh: bool = False) -> dict[str, tuple[int, int]]:
         """Catch up with the folder. Files of other names are not ours."""
         with self._guard:
-            before, known = {} if afresh else self._known, {}
+            before = {} if afresh else self._known
+            known = {}
             for name in self._folder.names():
                 if name in before:
                     known[name] = before[name]

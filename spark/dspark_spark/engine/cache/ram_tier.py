@@ -41,8 +41,14 @@ class SavedPrefixes:
     ) -> None:
         self.copies: dict[Text, Copy] = {}
         self.holds_states = 0 < limit >= model.description.state_bytes(BLOCK)
-        self._model, self._rows, self._texts, self._moves = cast(SavingTarget, model), rows, texts, moves
-        self._limit, self._tap_bytes, self._grain, self._least = limit, tap_bytes, grain, least
+        self._model = cast(SavingTarget, model)
+        self._rows = rows
+        self._texts = texts
+        self._moves = moves
+        self._limit = limit
+        self._tap_bytes = tap_bytes
+        self._grain = grain
+        self._least = least
 
     @property
     def size(self) -> int:

@@ -40,7 +40,9 @@ class StateCache(PrefixCache):
 
     def take(self, sequence: Sequence) -> None:
         super().take(sequence)
-        slot, state, self._hit = sequence.slot, self._hit, None
+        slot = sequence.slot
+        state = self._hit
+        self._hit = None
         if state is not None and (state.copy is not None or state.slot != slot):
             self.moves.add_state(state.copy or self.saved.copy_of(state), slot, state.position)
         sequence.last_taps = state.taps if state else None
@@ -55,9 +57,11 @@ class StateCache(PrefixCache):
             self._marks.extend(sequence)
 
     def release(self, sequence: Sequence, keep: bool) -> None:
-        slot, end = sequence.slot, sequence.computed
+        slot = sequence.slot
+        end = sequence.computed
         super().release(sequence, keep)
-        text, sequence.marks = self.free[slot], []
+        text = self.free[slot]
+        sequence.marks = []
         is_cached = end == text.count or (self._cuts_anywhere and text.count)
         if keep and is_cached and end > text.last_state and not sequence.lost_state:
             self._texts.give(text, State(end, slot, taps=sequence.last_taps), needed=True)
@@ -101,7 +105,9 @@ class StateCache(PrefixCache):
 
     def _plan(self, sequence: Sequence, text: Text) -> None:
         """Turn the wanted places into marks, and give up most of the states that serve none."""
-        hit, marks, needed = sequence.computed, set(), set()
+        hit = sequence.computed
+        marks = set()
+        needed = set()
         for place in sequence.marks:
             if (mark := place - place % self.grain) > hit:
                 marks.add(mark)

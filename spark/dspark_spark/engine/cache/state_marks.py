@@ -77,7 +77,8 @@ class StateMarks:
 
     def notice(self, sequence: Sequence, new: int) -> None:
         """Mark the end of its thought, if that is among its last `new` tokens."""
-        tokens, start = sequence.tokens, sequence.prompt_length
+        tokens = sequence.tokens
+        start = sequence.prompt_length
         if new and self.cuts_anywhere and len(self.thought_end) == 1 and self.thought_end[0] in tokens[-new:]:
             at = tokens.index(self.thought_end[0], start)
             if at >= max(len(tokens) - new, start + BLOCK):

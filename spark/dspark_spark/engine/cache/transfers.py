@@ -65,8 +65,11 @@ class Moves:
 
     def __init__(self, model: Target, rows: Any, pool: Pool, piece: int) -> None:
         self.queue: list[Move] = []
-        self.piece, self.restored = piece, 0
-        self._model, self._rows, self._pool = model, rows, pool
+        self.piece = piece
+        self.restored = 0
+        self._model = model
+        self._rows = rows
+        self._pool = pool
         self._awaited: dict[int, list[Move]] = {}  # by the slot of a request that sits out, in the order of arrival
         self._spoiled: set[int] = set()
         self._served = numbers()
@@ -117,7 +120,9 @@ class Moves:
 
         needs: by slot, the positions that the books count on. copies: False for only what the next pass requires.
         """
-        pool, spent, to_free = self._pool, 0 if copies else self.piece, FREED_PIECES * self.piece
+        pool = self._pool
+        spent = 0 if copies else self.piece
+        to_free = FREED_PIECES * self.piece
         lost = {place for slot in self._spoiled for place in self._lose(slot, self.queue)}
         self._spoiled.clear()
         while True:
@@ -141,7 +146,8 @@ class Moves:
 
     def _give_back(self, needs: list[int], most: int) -> int:
         """As much of what nobody needs as the pool lacks, in whole pieces. Returns how much."""
-        pool, freed = self._pool, 0
+        pool = self._pool
+        freed = 0
         while freed < most and (lack := pool.lack(needs)):
             keeps = [max(need, self._pinned(slot)) for slot, need in enumerate(needs)]
             slot = max(range(len(needs)), key=lambda slot: pool.taken[slot] - keeps[slot])
@@ -187,8 +193,12 @@ class Moves:
         return min(able, key=lambda move: (is_over and move not in preferred, move.served), default=None)
 
     def _advance(self, move: Move) -> None:
-        source, target, piece, rows = move.source, move.target, move.pieces[-1], self._rows
-        saving, recurrent = cast(SavingTarget, self._model), cast(RecurrentTarget, self._model)
+        source = move.source
+        target = move.target
+        piece = move.pieces[-1]
+        rows = self._rows
+        saving = cast(SavingTarget, self._model)
+        recurrent = cast(RecurrentTarget, self._model)
         if isinstance(target, Copy):
             assert isinstance(source, int)
             if move.state is None:

@@ -33,12 +33,15 @@ class WindowCache(StateCache):
         return source, hit
 
     def _passing_states(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> list[tuple[Text, State]]:
-        model, slots, found = cast(WindowTarget, self._model), self._slots(), []
+        model = cast(WindowTarget, self._model)
+        slots = self._slots()
+        found = []
         most = self._usable(sequence, max(shared.values(), default=0))
         if most and sequence.request.speculate and self._taps is not None:
             most = self._usable(sequence, self._taps.cached(sequence.tokens[:most], text.salt, len(sequence.tokens)))
         for other, count in shared.items():
-            hit, slot = min(most, count, other.count), slots.get(other)
+            hit = min(most, count, other.count)
+            slot = slots.get(other)
             if not hit:
                 continue
             if slot is not None and not self.moves.ahead(slot, writing=False) and hit in model.starts(self.rows, slot):

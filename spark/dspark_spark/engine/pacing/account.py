@@ -39,7 +39,9 @@ class DraftAccount:
     def __init__(self, requests: int) -> None:
         self._stake = self._balance = STAKE / requests
         self._toll = toll(requests)
-        self.rest_left, self._next_rest, self._next_empty = 0, FIRST_REST, FIRST_EMPTY
+        self.rest_left = 0
+        self._next_rest = FIRST_REST
+        self._next_empty = FIRST_EMPTY
         self._pardon_in = 0
         self.warm = False  # the first round of a trial also brings the worker's context up to date
 
@@ -71,11 +73,14 @@ class DraftAccount:
             return
         self._pardon_in -= 1
         if gain < -STALL and self._pardon_in <= 0:
-            gain, self._pardon_in = -STALL, PARDON_EVERY
+            gain = -STALL
+            self._pardon_in = PARDON_EVERY
         self._balance += gain - self._toll
         if self._balance >= MOST_STAKES * self._stake:
-            self._balance, self._next_rest = MOST_STAKES * self._stake, FIRST_REST
+            self._balance = MOST_STAKES * self._stake
+            self._next_rest = FIRST_REST
         elif self._balance < 0:
             self.rest_left = min(max(self._next_rest, round(-self._balance * REST_PER_DEBT)), LONGEST_REST)
             self._next_rest = min(2 * self._next_rest, LONGEST_REST)
-            self._balance, self.warm = self._stake * max(LEAST_SHARE, FIRST_REST / self._next_rest), False
+            self._balance = self._stake * max(LEAST_SHARE, FIRST_REST / self._next_rest)
+            self.warm = False

@@ -42,7 +42,8 @@ class Rest:
 
     def __init__(self, rows_are_dear: Callable[[int], bool]) -> None:
         self._rows_are_dear = rows_are_dear
-        self.state, self.load = State.DRAFTING, 0
+        self.state = State.DRAFTING
+        self.load = 0
         self._left = 0  # further turns of this state
 
     @property
@@ -61,12 +62,14 @@ class Rest:
 
     def end(self, requests: int) -> None:
         """A turn begins in which no request could take drafts, so there is nothing to rest from."""
-        self.state, self.load = State.DRAFTING, requests
+        self.state = State.DRAFTING
+        self.load = requests
 
     def copied(self) -> None:
         """A copy pays in this turn: its time is news, and the next turn is likely to have one too."""
         if self.state in (State.WATCHING, State.PLAIN):
-            self.state, self._left = State.WATCHING, 1
+            self.state = State.WATCHING
+            self._left = 1
 
     def _once_drafts_pay(self, requests: int) -> tuple[State, int]:
         if not self.rests or requests >= self.load:

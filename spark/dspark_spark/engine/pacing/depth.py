@@ -159,13 +159,17 @@ class DepthPlanner:
         in_passes: bool = False,
         even_passes: bool = True,
     ) -> None:
-        self._in_passes, self._even_passes = in_passes, even_passes
-        self._depth, self._most_rows, self._measure = depth, most_rows, measure
+        self._in_passes = in_passes
+        self._even_passes = even_passes
+        self._depth = depth
+        self._most_rows = most_rows
+        self._measure = measure
         self._times: StepTimes | None = None
         self._lanes: dict[Lane, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
         self._requests: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
         self._kinds: dict[tuple[int, frozenset[Lane]], LoadKind] = {}
-        self._kind, self._decoding = LoadKind(DraftAccount(1)), 1
+        self._kind = LoadKind(DraftAccount(1))
+        self._decoding = 1
         self._standing: list[StandingPlan] = []  # the one that was last asked for comes first
         self._outcomes: list[tuple[int, Lane, int, int]] = []
 
@@ -174,7 +178,8 @@ class DepthPlanner:
         key = (decoding.bit_length(), lanes)
         if key not in self._kinds:
             self._kinds[key] = LoadKind(DraftAccount(decoding))
-        self._kind, self._decoding = self._kinds[key], decoding
+        self._kind = self._kinds[key]
+        self._decoding = decoding
         account = self._kind.account
         if account.resting and account.pass_turn():
             logger.info("drafting is tried again")
@@ -196,7 +201,8 @@ class DepthPlanner:
             rows: decode rows of the step without drafts. A prompt in the same pass does not count: it would make
                 drafts look cheap, and they save none of its time.
         """
-        plans, account = self._standing, self._kind.account
+        plans = self._standing
+        account = self._kind.account
         if account.resting or not any(limit for _, limit in limits.values()):
             plans.clear()
             return dict.fromkeys(limits, 0)
@@ -254,9 +260,11 @@ class DepthPlanner:
 
     def _costs(self, requests: int) -> Costs:
         """Of the load at hand, with so many requests in a pass. They are added up anew with each curve of passes."""
-        kind, passes = self._kind, self._step_times().curve(requests)
+        kind = self._kind
+        passes = self._step_times().curve(requests)
         if kind.costs is None or kind.costs.passes is not passes:
-            target, drafting = passes.plus(0.0, median(kind.row_times)), kind.draft_times.line()
+            target = passes.plus(0.0, median(kind.row_times))
+            drafting = kind.draft_times.line()
             kind.costs = Costs(passes, target, target.plus(drafting.usual_s, 0.0), drafting)
         return kind.costs
 
@@ -264,7 +272,8 @@ class DepthPlanner:
         """What a round of so many requests is expected to be if they ask a worker for the planned depths."""
         costs = self._costs(requests)
         kept = {slot: (depth, self.expected_tokens(slot, depth) - 1) for slot, depth in depths.items() if depth}
-        rows, tokens = requests + sum(n for n, _ in kept.values()), requests + sum(more for _, more in kept.values())
+        rows = requests + sum(n for n, _ in kept.values())
+        tokens = requests + sum(more for _, more in kept.values())
         draft_s = costs.drafting.seconds(max(depths.values())) if kept else 0.0
         seconds = float(costs.target.seconds(rows)) + draft_s
         return Plan(costs.target, rows, tokens, seconds, kept, draft_s, 0.0 if kept else requests * toll(requests))
@@ -308,7 +317,8 @@ class DepthPlanner:
 
     def timed(self, turn: TurnTimes) -> None:
         """Learn from the turn's times, and book what its drafts have gained."""
-        times, kind = self._step_times(), self._kind
+        times = self._step_times()
+        kind = self._kind
         if not turn.prefill:
             times.observe(turn.requests, turn.rows, turn.verify_s)
             kind.row_times.append(turn.sample_s / turn.rows)

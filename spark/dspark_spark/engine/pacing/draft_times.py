@@ -33,7 +33,8 @@ class DraftTimes:
 
     def __init__(self) -> None:
         self._seen: deque[tuple[int, float]] = deque(maxlen=FOR_SLOPE)
-        self._line, self._fitted = DraftLine(), True
+        self._line = DraftLine()
+        self._fitted = True
 
     def observe(self, depth: int, seconds: float) -> None:
         """depth: of the round's deepest chain, as it was drafted and not as it was asked for."""
@@ -48,5 +49,6 @@ class DraftTimes:
             # A slope from slower times would leave less than nothing for the rest.
             each_s = min(each_s, median([s / max(1, n) for n, s in recent]))
             base_s = max(0.0, median([s - each_s * n for n, s in recent]))
-            self._line, self._fitted = DraftLine(base_s, each_s, median([s for _, s in recent])), True
+            self._line = DraftLine(base_s, each_s, median([s for _, s in recent]))
+            self._fitted = True
         return self._line

@@ -68,7 +68,9 @@ class Trials:
         self._left -= 1
         known = len(self._costs[requests]) >= FEWEST
         if self._left <= 0 and known and (self.groups == 2 or self._wait > MARGIN):
-            self.trying, self._cycles, self._ratios = True, 0, []
+            self.trying = True
+            self._cycles = 0
+            self._ratios = []
 
     def _compare(self, requests: int, cost: float) -> None:
         self._cycles += 1
@@ -106,14 +108,16 @@ class GroupChoice:
     def choose(self, drafting: int) -> int:
         """Groups in the turn that begins. drafting: decoding requests that could get drafts."""
         self._began_s = self._now_s()
-        self._using, groups = None, 1
+        self._using = None
+        groups = 1
         if drafting > 1 and self.fixed is None:
             self._using = self._trials.setdefault(drafting.bit_length(), Trials())
             groups = self._using.now
         elif drafting > 1:
             groups = self.fixed or 1
         if groups != self._groups:
-            self._groups, self._skip = groups, groups
+            self._groups = groups
+            self._skip = groups
             self._turns.clear()
         return groups
 

@@ -45,12 +45,17 @@ class StepTimes:
     """
 
     def __init__(self, most_rows: int, measure: Callable[[int], float], *, even_passes: bool = True) -> None:
-        self._most_rows, self._measure, self._even_passes = most_rows, measure, even_passes
+        self._most_rows = most_rows
+        self._measure = measure
+        self._even_passes = even_passes
         points = _profile_points(min(most_rows, PROFILED_ROWS))
         # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
-        self._untimed, self._quickest = points * SWEEPS, dict.fromkeys(points, math.inf)
+        self._untimed = points * SWEEPS
+        self._quickest = dict.fromkeys(points, math.inf)
         self._wide = cycle(sorted((n for n in points if n > 2), key=lambda n: abs(n - PROFILED_ROWS // 2)) or points)
-        self.doubted, self._unchecked, self._check_after = False, 0, FIRST_CHECK
+        self.doubted = False
+        self._unchecked = 0
+        self._check_after = FIRST_CHECK
         spent_s = sum(self._time_next() for _ in points)
         while self._untimed and spent_s < START_S:
             spent_s += self._time_next()
@@ -80,7 +85,8 @@ class StepTimes:
         return seconds
 
     def _draw_profile(self) -> None:
-        seconds, most_rows = dict(self._quickest) if self._even_passes else _concave(self._quickest), self._most_rows
+        seconds = dict(self._quickest) if self._even_passes else _concave(self._quickest)
+        most_rows = self._most_rows
         if most_rows > PROFILED_ROWS:
             half = PROFILED_ROWS // 2
             row_s = max(0.0, seconds[PROFILED_ROWS] - seconds[half]) / half
@@ -98,7 +104,8 @@ class StepTimes:
             return
         self._unchecked += 1
         if self._unchecked >= self._check_after:
-            self._unchecked, self.doubted = 0, True
+            self._unchecked = 0
+            self.doubted = True
             del self._untimed[len(self._quickest) :]  # a server that was never idle finishes one sweep, not all
         self._of(requests).observe(rows, seconds)
 
@@ -115,7 +122,8 @@ class _Corrected:
 
     def __init__(self, profile: StepCurve, most_rows: int) -> None:
         self._profile = self._curve = profile
-        self._scale, self._news = 0.0, 0
+        self._scale = 0.0
+        self._news = 0
         self._shape = dict.fromkeys(_profile_points(most_rows), 1.0)
         self._steps: Counter[int] = Counter()
 
@@ -170,7 +178,8 @@ def forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], float]:
     A size has the same tokens each time, so that its times can be compared. The next size has others, so that it does
     not find its experts in the processor's cache. Where a target `replays`, drafts also cost a pass over half the rows.
     """
-    cache, vocab = model.new_cache(1, PROFILED_ROWS), model.description.vocab_size
+    cache = model.new_cache(1, PROFILED_ROWS)
+    vocab = model.description.vocab_size
     cold = set(range(1, PROFILED_ROWS + 1) if model.description.cold_sizes else ())
 
     def seconds(rows: int) -> float:

@@ -43,7 +43,9 @@ class Plan:
 def by_gain(offers: Mapping[int, Offer], plan: Plan) -> dict[int, int]:
     """Depths by slot, where a copy brings more tokens than the round would make in the time that it costs."""
     depths: dict[int, int] = {}
-    rows, speed, gained = plan.rows, plan.tokens / plan.seconds, 0.0
+    rows = plan.rows
+    speed = plan.tokens / plan.seconds
+    gained = 0.0
     for slot, offer in offers.items():
         asked, expected = plan.drafts.get(slot, (0, 0.0))
         bare = rows - asked
@@ -52,12 +54,15 @@ def by_gain(offers: Mapping[int, Offer], plan: Plan) -> dict[int, int]:
         if asked:
             best = max(0.0, expected - speed * (plan.curve.seconds(rows) - bare_s + plan.draft_s / len(plan.drafts)))
         # Alone, a request's best depth is that of its own best speed, which may be far above the planned one.
-        tokens, fastest, chosen = plan.tokens - expected, 0.0, (0, 0.0)
+        tokens = plan.tokens - expected
+        fastest = 0.0
+        chosen = (0, 0.0)
         others_s = plan.draft_s if len(plan.drafts) > bool(asked) else 0.0
         for depth, kept in enumerate(accumulate(_survivals(offer, LEAST_SURVIVAL)), start=1):
             seconds = plan.curve.seconds(bare + depth)
             if (own := (tokens + kept) / (seconds + others_s)) > fastest:
-                fastest, chosen = own, (depth, kept - speed * (seconds - bare_s))
+                fastest = own
+                chosen = (depth, kept - speed * (seconds - bare_s))
         if chosen[1] > best:
             depths[slot], rows = chosen[0], bare + chosen[0]
             gained += chosen[1] - best

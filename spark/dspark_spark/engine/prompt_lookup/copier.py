@@ -49,7 +49,8 @@ class _Source:
     """A place, and how often its expectations came true by the worth of the match."""
 
     def __init__(self, place: Place, longest: int) -> None:
-        self.place, self._longest = place, longest
+        self.place = place
+        self._longest = longest
         self._right = [USUAL_WEIGHT * chance for chance in USUAL_CHANCES]
         self._seen = [USUAL_WEIGHT] * len(WORTHS)
 
@@ -72,17 +73,25 @@ class Prediction:
 
     def __init__(self, predicted: Sequence[int], text: list[int], prompt_length: int) -> None:
         self.source = _Source(Place(predicted, worth=TRUSTED), WORTHS[-1])
-        self._predicted, self._text, self._prompt_length, self._seen = predicted, text, prompt_length, prompt_length
-        self._index, self._state, self._length = Substrings(), 0, 0
+        self._predicted = predicted
+        self._text = text
+        self._prompt_length = prompt_length
+        self._seen = prompt_length
+        self._index = Substrings()
+        self._state = 0
+        self._length = 0
         self._appeared: set[int] = set()
 
     def catch_up(self) -> bool:
         """Whether it has followed the whole answer; else call it again."""
-        predicted, place, index = self._predicted, self.source.place, self._index
+        predicted = self._predicted
+        place = self.source.place
+        index = self._index
         for token in predicted[index.length : index.length + INDEXED_AT_ONCE]:
             index.append(token)
         while index.length == len(predicted) and self._seen < len(self._text):
-            token, self._seen = self._text[self._seen], self._seen + 1
+            token = self._text[self._seen]
+            self._seen = self._seen + 1
             self.source.learn(token, len(predicted))
             self._state, self._length, position = index.follow(self._state, self._length, token)
             place.move(self._text, self._seen, len(predicted), (position, self._length))
@@ -103,7 +112,10 @@ class _Earlier:
     """Follows an answer through the earlier ones of its scope."""
 
     def __init__(self, recall: Recall, scope: int, text: list[int], prompt_length: int, depth: int) -> None:
-        self._recall, self._answer, self._text, self._depth = recall, recall.new_answer(scope), text, depth
+        self._recall = recall
+        self._answer = recall.new_answer(scope)
+        self._text = text
+        self._depth = depth
         self._answer.begins_at(prompt_length)
         self._seen = prompt_length
         self._path: tuple[list[int], list[float]] = [], []
@@ -136,7 +148,10 @@ class Copier:
     """text: the request's own list of tokens, to which the engine appends."""
 
     def __init__(self, settings: CopySettings, text: list[int], prompt_length: int, prediction: Prediction | None):
-        self._settings, self._text, self._prompt_length, self._prediction = settings, text, prompt_length, prediction
+        self._settings = settings
+        self._text = text
+        self._prompt_length = prompt_length
+        self._prediction = prediction
         self._own = _Source(Place(text), settings.longest) if settings.own_text else None
         self._index = Substrings()
         self._runs: set[int] = set()  # hashes of the runs of `TRUSTED` tokens that begin before `_hashed`
@@ -156,7 +171,8 @@ class Copier:
         ready = [self._prediction.source] if self._prediction and self._prediction.catch_up() else []
         if self._own is None:
             return ready
-        text, index = self._text, self._index
+        text = self._text
+        index = self._index
         for known in range(index.length, min(len(text), index.length + INDEXED_AT_ONCE)):
             longest = index.append(text[known])
             if known >= self._prompt_length:  # how a prompt repeats itself says little of its answer
@@ -200,7 +216,8 @@ class Copier:
         if not ready or not limit:
             return None
         source = max(ready, key=_Source.chance)
-        place, depth = source.place, min(limit, self._settings.depth)
+        place = source.place
+        depth = min(limit, self._settings.depth)
         if source is self._own and self._settings.drafts_per_token is not None:
             depth = min(depth, int(self._settings.drafts_per_token * place.matched))
         tokens = list(place.source[place.position : place.position + depth])

@@ -23,13 +23,16 @@ class Substrings:
     def __init__(self) -> None:
         self.length = 0
         self._next: list[dict[int, int]] = [{}]
-        self._link, self._longest, self._end = [-1], [0], [0]
+        self._link = [-1]
+        self._longest = [0]
+        self._end = [0]
         self._last = 0
 
     def append(self, token: int) -> tuple[int, int]:
         """Returns the longest run at the end that also ends earlier: where it does, and its length."""
         self.length += 1
-        state, self._last = self._last, self._state({}, 0, self.length, self.length)
+        state = self._last
+        self._last = self._state({}, 0, self.length, self.length)
         while state >= 0 and token not in self._next[state]:
             self._next[state][token] = self._last
             state = self._link[state]
@@ -37,7 +40,8 @@ class Substrings:
             return 0, 0
         found = self._link[self._last] = self._split(state, token)
         # The latest place is the better guess the next time.
-        earlier, self._end[found] = self._end[found], self.length
+        earlier = self._end[found]
+        self._end[found] = self.length
         return earlier, self._longest[found]
 
     def follow(self, state: int, length: int, token: int) -> tuple[int, int, int]:
@@ -46,12 +50,14 @@ class Substrings:
             state = self._link[state]
             length = self._longest[state]
         if token in self._next[state]:
-            state, length = self._next[state][token], length + 1
+            state = self._next[state][token]
+            length = length + 1
         return state, length, self._end[state]
 
     def _split(self, state: int, token: int) -> int:
         """The state whose longest run is that of `state` and `token`."""
-        whole, length = self._next[state][token], self._longest[state] + 1
+        whole = self._next[state][token]
+        length = self._longest[state] + 1
         if self._longest[whole] == length:
             return whole
         part = self._link[whole] = self._state(dict(self._next[whole]), self._link[whole], length, self._end[whole])
@@ -76,7 +82,10 @@ class Place:
     """
 
     def __init__(self, source: Sequence[int], worth: int = 0) -> None:
-        self.source, self.position, self.matched, self.worth = source, 0, 0, worth
+        self.source = source
+        self.position = 0
+        self.matched = 0
+        self.worth = worth
         self._broke_at: int | None = None
 
     def expected(self, known: int) -> int | None:
@@ -94,18 +103,23 @@ class Place:
         if self.worth < TRUSTED and self._broke_at is not None:
             position, matched = self._near(text, end, known, self._broke_at)
             if matched and matched + NEAR_WORTH > self.worth:
-                self.position, self.matched, self.worth = position, matched, matched + NEAR_WORTH
+                self.position = position
+                self.matched = matched
+                self.worth = matched + NEAR_WORTH
         if longest[1] > self.worth:
             self.position, self.matched, self.worth = longest[0], longest[1], longest[1]
 
     def _near(self, text: Sequence[int], end: int, known: int, broke_at: int) -> tuple[int, int]:
         """The longest short match around the break, the nearest of equals."""
-        source, first, best = self.source, max(0, broke_at - NEAR_BEFORE), (0, 0, 0)
+        source = self.source
+        first = max(0, broke_at - NEAR_BEFORE)
+        best = (0, 0, 0)
         window = source[first : min(known, broke_at + NEAR_AFTER)]
         at = -1
         for _ in range(window.count(text[end - 1])):
             at = window.index(text[end - 1], at + 1)
-            position, matched = first + at + 1, 1
+            position = first + at + 1
+            matched = 1
             while matched < min(TRUSTED, position, end) and source[position - 1 - matched] == text[end - 1 - matched]:
                 matched += 1
             best = max(best, (matched, -abs(position - broke_at), position))

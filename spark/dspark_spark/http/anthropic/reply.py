@@ -74,7 +74,8 @@ class MessageReply:
     """Implements `stream.Reply`."""
 
     def __init__(self, head: ReplyHead, streams: bool, reading: Reading) -> None:
-        self._head, self._streams = head, streams
+        self._head = head
+        self._streams = streams
         self._parser = AnswerParser(reading)
         self._message = MessageObject(id=head.id, model=head.model)
         self._begun = False
@@ -104,7 +105,8 @@ class MessageReply:
         return self._event("ping")
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
-        message, [state] = self._message, choices
+        message = self._message
+        [state] = choices
         reason = self._parser.calls.finish_reason(state.finish_reason)
         message.stop_reason = {FINISH_LENGTH: "max_tokens", "tool_calls": "tool_use"}.get(reason or "", "end_turn")
         if message.stop_reason == "end_turn" and isinstance(state.stop_reason, str):

@@ -136,7 +136,8 @@ class CountRequest(StrictModel):
 
     def as_conversation(self, sets_thoughts_apart: bool) -> Conversation:
         """A last message of the assistant is continued. Raises ApiError 400."""
-        box, later = Toolbox(), Toolbox()
+        box = Toolbox()
+        later = Toolbox()
         for index, tool in enumerate(self.tools or ()):
             _offer(box, tool, f"tools[{index}]")
         messages = _plain("system", self.system, "system", later) if self.system else []
@@ -152,7 +153,8 @@ class CountRequest(StrictModel):
         parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
         thinks = None if self.thinking is None else self.thinking.type != "disabled"
         continues = messages[-1]["role"] == "assistant" and "tool_calls" not in messages[-1]
-        answer, effort = self.own_format()[1], self.output_config.effort if self.output_config else None
+        answer = self.own_format()[1]
+        effort = self.output_config.effort if self.output_config else None
         wishes = {"thinking": thinks and not sets_thoughts_apart, "output_config.effort": effort}
         return Conversation(
             messages,
@@ -187,7 +189,8 @@ class MessageRequest(CountRequest, schema.GenerationFields):
 
 def _offer(box: Toolbox, tool: MessageTool, path: str) -> None:
     if tool.type in (None, "custom"):
-        name, text = present(tool.name, f"{path}.name"), tool.description or ""
+        name = present(tool.name, f"{path}.name")
+        text = tool.description or ""
         box.tools.append(Offered(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
     else:
         box.passed_over.append(path)
@@ -206,7 +209,10 @@ def _plain(role: str, blocks: Sequence[Block], path: str, box: Toolbox, is_new: 
     box: gets the tools that the blocks define, and the paths of those that are passed over. is_new: a block that
     is no text is refused.
     """
-    results, texts, thoughts, calls = [], [], [], []
+    results = []
+    texts = []
+    thoughts = []
+    calls = []
     has_results = any(block.type == "tool_result" for block in blocks)
     for index, block in enumerate(blocks):
         at = f"{path}[{index}]"

@@ -67,8 +67,11 @@ class GapMarks:
         First whole files go, and then what is farthest from the gap. The suffix can claim a quarter of the room.
         in_steps: a prefix loses up to a further quarter, so that it begins at the same place while the user types.
         """
-        tokenizer, form, room = self.tokenizer, self.form, room or sys.maxsize
-        framed, middle = tokenizer.encode(form.prefix, add_special), tokenizer.encode(form.middle, False)
+        tokenizer = self.tokenizer
+        form = self.form
+        room = room or sys.maxsize
+        framed = tokenizer.encode(form.prefix, add_special)
+        middle = tokenizer.encode(form.middle, False)
         start = framed[: framed.index(self.ends[0])]
         left = room - len(start) - len(middle)
         # More characters than could fit, so that a text that is cut here is also found too long below.

@@ -55,7 +55,9 @@ class InfillReply:
     """Implements `stream.Reply`. truncated: text was left out of the prompt."""
 
     def __init__(self, model: str, fields: InfillRequest, truncated: bool) -> None:
-        self._model, self._fields, self._truncated = model, fields, truncated
+        self._model = model
+        self._fields = fields
+        self._truncated = truncated
         self._started = time.monotonic()
 
     def opening(self) -> bytes:
@@ -99,8 +101,10 @@ class InfillReply:
         return {name: values[name] for name in names if name in values}
 
     def _timings(self, state: ChoiceState) -> Timings:
-        computed, predicted = len(state.request.prompt_ids) - state.cached_tokens, len(state.token_ids)
-        prompt_s, predicted_s = state.first_at - self._started, state.last_at - state.first_at
+        computed = len(state.request.prompt_ids) - state.cached_tokens
+        predicted = len(state.token_ids)
+        prompt_s = state.first_at - self._started
+        predicted_s = state.last_at - state.first_at
         return Timings(
             cache_n=state.cached_tokens,
             prompt_n=computed,

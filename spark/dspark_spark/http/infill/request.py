@@ -56,7 +56,8 @@ class InfillRequest(schema.GenerationFields):
     def fitted_prompt(self, marks: GapMarks, room: int) -> tuple[Ids, bool]:
         """The ids, and whether text was left out. Editors do not know the context, and count on being cut to it."""
         files = [(file.filename or "", file.text) for file in self.input_extra or ()]
-        prefix, in_steps = self.input_prefix + (self.prompt or ""), self.truncate_prompt_tokens in (None, -1)
+        prefix = self.input_prefix + (self.prompt or "")
+        in_steps = self.truncate_prompt_tokens in (None, -1)
         return next(marks.prompts([prefix], self.input_suffix, room, files, in_steps=in_steps))
 
     def within_block(self, marks: GapMarks) -> Dictation | None:

@@ -41,9 +41,11 @@ class ResponseReply:
     def __init__(self, head: ReplyHead, fields: ResponseRequest, params: SamplingParams, reading: Reading) -> None:
         self._head = head
         self._streams = bool(fields.stream)
-        self._reading, self._parser = reading, AnswerParser(reading)
+        self._reading = reading
+        self._parser = AnswerParser(reading)
         self._numbers = itertools.count()
-        self._text, self._thought = OutputText(), ReasoningText()
+        self._text = OutputText()
+        self._thought = ReasoningText()
         self._arguments = ""  # of the latest call
         self._logprobs = PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
         given = fields.model_dump(include={"text", "tools", "tool_choice"}, by_alias=True, exclude_none=True)
@@ -85,10 +87,12 @@ class ResponseReply:
         return self._event("in_progress", response=self._response)
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
-        response, usage = self._response, usage_of(choices)
+        response = self._response
+        usage = usage_of(choices)
         response.status = "completed"
         if choices[0].finish_reason == FINISH_LENGTH:
-            response.status, response.incomplete_details = "incomplete", {"reason": "max_output_tokens"}
+            response.status = "incomplete"
+            response.incomplete_details = {"reason": "max_output_tokens"}
         response.usage = ResponseUsage(
             input_tokens=usage.prompt_tokens,
             input_tokens_details={"cached_tokens": usage.prompt_tokens_details.cached_tokens, "cache_write_tokens": 0},
@@ -139,7 +143,8 @@ class ResponseReply:
         return events + self._of_item("reasoning_text.delta", content_index=0, delta=text)
 
     def _add_text(self, text: str, entries: Sequence[TokenLogprob]) -> bytes:
-        events, output = b"", self._response.output
+        events = b""
+        output = self._response.output
         if not (output and isinstance(output[-1], OutputMessage)):
             message = OutputMessage(f"msg_{uuid.uuid4().hex}")
             events = self._begin_item(message) + self._of_item("content_part.added", content_index=0, part=self._text)
@@ -156,7 +161,8 @@ class ResponseReply:
             kind, prefix = (OutputCustomCall, "ctc") if tool.custom else (OutputCall, "fc")
             call = kind(f"{prefix}_{uuid.uuid4().hex}", piece.call.id, tool.own_name, namespace=tool.namespace or UNSET)
             events = self._begin_item(call)
-        item, self._arguments = self._response.output[-1], piece.call.arguments
+        item = self._response.output[-1]
+        self._arguments = piece.call.arguments
         if isinstance(item, OutputCall) and piece.arguments:
             item.arguments = self._arguments
             events += self._of_item("function_call_arguments.delta", delta=piece.arguments)
@@ -171,7 +177,8 @@ class ResponseReply:
         return events + self._event("output_item.added", output_index=len(output) - 1, item=item)
 
     def _end_item(self, complete: bool) -> bytes:
-        output, part = self._response.output, self._text
+        output = self._response.output
+        part = self._text
         item = output[-1]
         item.status = "completed" if complete else "incomplete"
         if isinstance(item, OutputCall):

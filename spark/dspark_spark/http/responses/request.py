@@ -25,7 +25,8 @@ from dspark_spark.requests.errors import unsupported_parameter
 from dspark_spark.requests.schema import StrictModel, optional
 
 _LOGPROBS = "message.output_text.logprobs"
-_CALLS, _RESULTS = ("function_call", "custom_tool_call"), ("function_call_output", "custom_tool_call_output")
+_CALLS = ("function_call", "custom_tool_call")
+_RESULTS = ("function_call_output", "custom_tool_call_output")
 _WITH_TOOLS = ("additional_tools", "tool_search_output")
 _HOSTED = (
     *("web_search_call", "file_search_call", "code_interpreter_call", "image_generation_call"),
@@ -168,7 +169,8 @@ class ResponseRequest(schema.GenerationFields):
     def as_conversation(self) -> Conversation:
         """Raises ApiError 400."""
         messages = [plain_message("system", self.instructions, "instructions")] if self.instructions else []
-        box, later = Toolbox(), Toolbox()
+        box = Toolbox()
+        later = Toolbox()
         for index, tool in enumerate(self.tools or ()):
             _offer(box, tool, f"tools[{index}]")
         new = newest([item.role for item in self.input])
@@ -183,10 +185,8 @@ class ResponseRequest(schema.GenerationFields):
                 messages.append(message)
         box.update(later)
         present(messages or None, "input", "at least one message")
-        effort, verbosity = (
-            self.reasoning.effort if self.reasoning else None,
-            self.text.verbosity if self.text else None,
-        )
+        effort = self.reasoning.effort if self.reasoning else None
+        verbosity = self.text.verbosity if self.text else None
         return Conversation(
             # Thoughts and calls are items of their own here; for a template they belong to the assistant's message.
             joined(messages, ("assistant",)),
@@ -205,7 +205,8 @@ def _offer(box: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = N
     if not is_group and tool.type not in ("function", "custom"):
         box.passed_over.append(path)
         return
-    name, namespace = present(tool.name, f"{path}.name", schema.NAMING), group.name if group else None
+    name = present(tool.name, f"{path}.name", schema.NAMING)
+    namespace = group.name if group else None
     text = lines([group.description if group else None, tool.description])
     if is_group and isinstance(tool, ResponseTool):
         for index, inner in enumerate(present(tool.tools, f"{path}.tools", schema.TOOLS)):

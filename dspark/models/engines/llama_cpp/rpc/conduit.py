@@ -37,10 +37,14 @@ class Conduit:
     """
 
     def __init__(self, name: str, title: str, connected: socket.socket, greeting_s: float = GREETING_S) -> None:
-        self.name, self.title, self.is_loading, self.sent_bytes = name, title, False, 0
+        self.name = name
+        self.title = title
+        self.is_loading = False
+        self.sent_bytes = 0
         self.lost: str | None = None
         self.on_loss: Callable[[str], None] = lambda reason: None
-        self._server, self._is_closed = Channel(connected), False
+        self._server = Channel(connected)
+        self._is_closed = False
         self._graphs: dict[bytes, list[bytes]] = {}
         self._unread: dict[bytes, list[bytes]] = {}
         """By device: the results of its last graph, as long as none of them has been asked for."""
@@ -63,7 +67,8 @@ class Conduit:
 
     def close(self) -> None:
         """The server frees its memory. A client that is still there gets blank replies until it leaves."""
-        self.lost, self._is_closed = self.lost or f"{self.title} is closed", True
+        self.lost = self.lost or f"{self.title} is closed"
+        self._is_closed = True
         with suppress(OSError):
             self._server.socket.shutdown(socket.SHUT_RDWR)
 
@@ -72,7 +77,8 @@ class Conduit:
         if major != wire.VERSION[0] or minor > wire.VERSION[1]:
             own = "{}.{}".format(*wire.VERSION)
             raise ConnectionError(f"it speaks version {major}.{minor} of RPC, and this llama.cpp {own}")
-        (count,), devices = wire.NUMBER.unpack(self._server.ask(Command.DEVICES)), []
+        (count,) = wire.NUMBER.unpack(self._server.ask(Command.DEVICES))
+        devices = []
         if not 0 < count <= MOST_DEVICES:
             raise ConnectionError(f"it has {count} devices")
         for number in range(count):
@@ -114,13 +120,17 @@ class Conduit:
 
     def _set(self, client: Channel, size: int) -> None:
         """It waits for the next request that is no SET, so that the inputs of a pass travel with their graph."""
-        place, size = client.read(wire.PLACE_BYTES), size - wire.PLACE_BYTES
+        place = client.read(wire.PLACE_BYTES)
+        size = size - wire.PLACE_BYTES
         pieces = client.pieces(size)
         if self.is_loading and self._greeting[3] & wire.KEEPS_ANY and size in OFFERED:
-            tensor, offset, data = place[: wire.TENSOR.itemsize], place[-8:], client.read(size)
+            tensor = place[: wire.TENSOR.itemsize]
+            offset = place[-8:]
+            data = client.read(size)
             if self._reply(Command.SET_BY_HASH, tensor + offset + hashlib.sha256(data).digest()[:8]) == b"\1":
                 return
-            place, pieces = tensor + b"\1" + offset, iter([data])
+            place = tensor + b"\1" + offset
+            pieces = iter([data])
         self._safely(self._server.write, wire.HEAD.pack(Command.SET, len(place) + size), place)
         for piece in pieces:
             self._safely(self._server.write, piece)

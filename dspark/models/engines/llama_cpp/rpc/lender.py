@@ -131,12 +131,16 @@ def _server(lending: Lending) -> Iterator[tuple[socket.socket, bool]]:
 
 class _Passage:
     def __init__(self, host: Channel, server: Channel, is_ram: bool, shelf: Shelf | None) -> None:
-        self._host, self._server, self._is_ram, self._shelf = host, server, is_ram, shelf
+        self._host = host
+        self._server = server
+        self._is_ram = is_ram
+        self._shelf = shelf
         self._missed: bytes | None = None
 
     def run(self) -> None:
         """Until the host ends the stream between two requests. Raises OSError."""
-        host, server = self._host, self._server
+        host = self._host
+        server = self._server
         while True:
             if not host.ahead:
                 server.flush()
@@ -176,7 +180,9 @@ class _Passage:
 
     def _pass_on(self, command: int, size: int) -> None:
         self._server.write(wire.HEAD.pack(command, size))
-        pieces, name, self._missed = self._host.pieces(size), self._missed, None
+        pieces = self._host.pieces(size)
+        name = self._missed
+        self._missed = None
         if command == Command.SET and name and self._shelf and size > wire.PLACE_BYTES:
             self._server.write(place := self._host.read(wire.PLACE_BYTES))
             pieces = self._host.pieces(size := size - wire.PLACE_BYTES)
@@ -186,7 +192,9 @@ class _Passage:
             self._server.write(piece)
 
     def _set_from_disk(self, body: bytes) -> bool:
-        tensor, offset, name = body[:-16], body[-16:-8], body[-8:]
+        tensor = body[:-16]
+        offset = body[-16:-8]
+        name = body[-8:]
         if self._shelf is None or (file := self._shelf.open(name)) is None:
             self._missed = name
             return False

@@ -94,7 +94,8 @@ def loading(conduits: Sequence[Conduit]) -> Iterator[Callable[[float], bool]]:
     from rich import progress
     from rich.console import Console
 
-    console, before = Console(stderr=True), [one.sent_bytes for one in conduits]
+    console = Console(stderr=True)
+    before = [one.sent_bytes for one in conduits]
     columns = progress.TextColumn("{task.description}", markup=False), progress.BarColumn(None)
     counts = progress.TaskProgressColumn(), progress.TimeRemainingColumn()
     bar = progress.Progress(*columns, *counts, console=console, transient=True, disable=not console.is_terminal)

@@ -33,7 +33,9 @@ class Shelf:
 
     def __init__(self, folder: Path, most_bytes: int) -> None:
         system.PrivateFolder(folder).close()
-        self._folder, self._most_bytes, self._bytes = folder, most_bytes, 0
+        self._folder = folder
+        self._most_bytes = most_bytes
+        self._bytes = 0
         self._unused: dict[Path, int] = {}
         """Sizes, the least recently used first."""
         for facts, file in sorted(((file.stat(), file) for file in folder.iterdir()), key=lambda one: one[0].st_mtime):
@@ -53,7 +55,8 @@ class Shelf:
 
     def keeping(self, name: bytes, size: int, pieces: Iterable[Buffer]) -> Iterator[Buffer]:
         """Yields all pieces, whatever the disk does. The file appears whole or not at all."""
-        part, opened = self._file(name).with_suffix(f".{os.getpid()}.part"), None
+        part = self._file(name).with_suffix(f".{os.getpid()}.part")
+        opened = None
         with suppress(OSError):
             opened = part.open("wb", buffering=0) if self._make_room(size) else None
         try:
@@ -83,5 +86,6 @@ class Shelf:
             file = next(iter(self._unused))
             freed = self._unused.pop(file)
             file.unlink(missing_ok=True)
-            room, self._bytes = room + freed, self._bytes - freed
+            room = room + freed
+            self._bytes = self._bytes - freed
         return room >= size

@@ -30,8 +30,11 @@ TENSOR = np.dtype(
 )
 PLACE_BYTES = TENSOR.itemsize + 9
 """What stands before the data of a SET: the tensor, whether to keep the data, and an offset."""
-_SMALL, _PIECE = 1 << 16, 1 << 20
-_INPUT, _OUTPUT, _F32 = 1, 2, 0
+_SMALL = 1 << 16
+_PIECE = 1 << 20
+_INPUT = 1
+_OUTPUT = 2
+_F32 = 0
 
 
 class Command(IntEnum):
@@ -79,7 +82,8 @@ def graph_name(body: Buffer) -> bytes:
 def results_of(graph: Buffer) -> list[bytes]:
     """For each result of a COMPUTE, the body of a GET for all of it."""
     (nodes,) = NUMBER.unpack_from(graph, 12)
-    tensors, found = np.frombuffer(graph, TENSOR, offset=20 + 8 * nodes), []
+    tensors = np.frombuffer(graph, TENSOR, offset=20 + 8 * nodes)
+    found = []
     for index in np.flatnonzero(tensors["flags"] & (_INPUT | _OUTPUT) == _OUTPUT):
         one = tensors[index]
         *strides, size = np.cumprod([4, *one["shape"].tolist()]).tolist()
@@ -111,7 +115,9 @@ class Channel:
     """
 
     def __init__(self, connected: socket.socket) -> None:
-        self.socket, self.ahead, self._held = connected, memoryview(b""), bytearray()
+        self.socket = connected
+        self.ahead = memoryview(b"")
+        self._held = bytearray()
         if connected.family in (socket.AF_INET, socket.AF_INET6):
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -122,7 +128,8 @@ class Channel:
                 self.ahead = memoryview(self.socket.recv(min(max(size, _SMALL), _PIECE)))
                 if not self.ahead:
                     raise ConnectionError("the connection has ended")
-            piece, self.ahead = self.ahead[:size], self.ahead[size:]
+            piece = self.ahead[:size]
+            self.ahead = self.ahead[size:]
             size -= len(piece)
             yield piece
 
@@ -139,7 +146,8 @@ class Channel:
 
     def flush(self) -> None:
         if self._held:
-            held, self._held = self._held, bytearray()
+            held = self._held
+            self._held = bytearray()
             self.socket.sendall(held)
 
     def request(self, command: int, body: Buffer = b"") -> None:

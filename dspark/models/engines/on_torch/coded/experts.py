@@ -62,7 +62,8 @@ class Experts:
 def on_gpu(matrices: Stacked, first: int, gating: Gating, dtype: torch.dtype) -> RoutedSum:
     """Triton's kernels, once they have been compiled for this card and have agreed with plain torch on it."""
     plain = experts_on_torch.Together(matrices, first, gating)
-    codes, width = matrices[0].weights, matrices[2].weights.shape[1]
+    codes = matrices[0].weights
+    width = matrices[2].weights.shape[1]
     x = torch.arange(2 * width, device=codes.device).reshape(2, width).sin().to(dtype)
     trial = x, torch.tensor([[first], [first + len(codes) - 1]], device=codes.device), x.new_ones((2, 1))
 
@@ -79,7 +80,8 @@ def _width(held: Sequence[Expert]) -> int:
     """d, after a check of every shape: compiled code trusts them."""
     if not held:
         raise ValueError("a process must hold at least one expert")
-    inner, width = len(held[0][0][0]), len(held[0][2][0])
+    inner = len(held[0][0][0])
+    width = len(held[0][2][0])
     for number, expert in enumerate(held):
         for codes, scales in expert:
             check_fp4(codes, scales)

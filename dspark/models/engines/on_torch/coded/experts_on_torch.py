@@ -29,7 +29,8 @@ class Gating(NamedTuple):
 
     def __call__(self, gate: Tensor, up: Tensor) -> Tensor:
         if self.limit < math.inf:
-            gate, up = gate.clamp(max=self.limit), up.clamp(-self.limit, self.limit)
+            gate = gate.clamp(max=self.limit)
+            up = up.clamp(-self.limit, self.limit)
         if self.cubic:
             active = gate * sigmoid(gate * (self.slope + self.cubic * gate * gate))
         else:
@@ -74,13 +75,16 @@ class OneByOne:
     """
 
     def __init__(self, product: Callable[[int, int, Tensor], Tensor], held: range, gating: Gating) -> None:
-        self._product, self._held, self._gating = product, held, gating
+        self._product = product
+        self._held = held
+        self._gating = gating
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         total = torch.zeros(x.shape)
         for number in sorted(set(chosen.flatten().tolist()).intersection(self._held)):
             rows, places = torch.where(chosen == number)
-            own, expert = x[rows], number - self._held.start
+            own = x[rows]
+            expert = number - self._held.start
             between = self._gating(self._product(0, expert, own), self._product(1, expert, own))
             total.index_add_(0, rows, self._product(2, expert, between) * weights[rows, places, None].float())
         return total
@@ -90,20 +94,23 @@ class Together:
     """For a GPU: as many experts as the rows can have chosen meet all rows, so no shape depends on the choice."""
 
     def __init__(self, matrices: Stacked, first: int, gating: Gating) -> None:
-        self._matrices, self._gating = matrices, gating
+        self._matrices = matrices
+        self._gating = gating
         gate, _, down = (stack.weights for stack in matrices)
         self._numbers = torch.arange(first, first + len(gate), device=gate.device)
         self._at_once = max(1, _PIECE // (gate.shape[1] * down.shape[1]))
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
-        hits, count = chosen == self._numbers[:, None, None], len(self._numbers)
+        hits = chosen == self._numbers[:, None, None]
+        count = len(self._numbers)
         shares = (hits * weights.float()).sum(2, keepdim=True)
         pieces: Sequence[Tensor | slice]
         if chosen.numel() < count:
             pieces = torch.split(hits.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._at_once)
         else:  # read where they lie
             pieces = [slice(start, start + self._at_once) for start in range(0, count, self._at_once)]
-        total, (gate, up, down) = torch.zeros(x.shape, device=x.device), self._matrices
+        total = torch.zeros(x.shape, device=x.device)
+        gate, up, down = self._matrices
         for some in pieces:
             between = self._gating(gate.product(x, some), up.product(x, some))
             total += (down.product(between, some) * shares[some]).sum(0)

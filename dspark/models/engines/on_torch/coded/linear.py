@@ -33,7 +33,8 @@ def fp8_linear(
     weight: np.ndarray, scale: np.ndarray, device: torch.device | str, dtype: torch.dtype, tile: int = FP8_TILE
 ) -> Product:
     """weight: codes [out, in]; scale: [out / tile, in / tile], rounded up. tile: 128 or 32."""
-    weight, scale = as_bytes(weight), as_bytes(scale)
+    weight = as_bytes(weight)
+    scale = as_bytes(scale)
     check_fp8(weight, scale, tile)
     if torch.device(device).type == "cpu" and on_cpu.takes(weight.shape[1]):
         return on_cpu.Product(weight, scale, tile)

@@ -48,8 +48,10 @@ class Product:
         self._code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
         self._matrix = step_library.StoredMatrix(codes.ctypes.data, stride=codes.strides[0], tile=tile)
         if scales is not None:
-            self._matrix.scales, self._matrix.scale_stride = scales.ctypes.data, scales.strides[0]
-        self._outputs, self._inputs = len(codes), codes.shape[1] // (2 if scales is None else 1)
+            self._matrix.scales = scales.ctypes.data
+            self._matrix.scale_stride = scales.strides[0]
+        self._outputs = len(codes)
+        self._inputs = codes.shape[1] // (2 if scales is None else 1)
         # A mapped file is read now, not by the first round.
         (codes.reshape(1, -1) if codes.flags.c_contiguous else codes)[:, :: mmap.PAGESIZE].max(initial=0)
 
@@ -72,14 +74,18 @@ class ExpertSum:
         self, held: Sequence[Expert], first: int, limit: float, narrow: bool, instructions: str | None = None
     ) -> None:
         stacks = {name: _stack(column) for name, column in zip(_MATRICES, zip(*held, strict=True), strict=True)}
-        self._panels, self._scratch, self._asked = Panels(stacks, instructions), Buffer(np.uint8), step_library.Routed()
+        self._panels = Panels(stacks, instructions)
+        self._scratch = Buffer(np.uint8)
+        self._asked = step_library.Routed()
         packed = (self._panels.matrix(name, narrow=narrow) for name in _MATRICES)
         self._experts = step_library.Experts(*packed, first, len(held), limit)
         self._panels.forget_file()
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         given = [x.float().contiguous(), weights.float().contiguous(), chosen.long().contiguous()]
-        y, asked, panels = torch.empty_like(given[0]), self._asked, self._panels
+        y = torch.empty_like(given[0])
+        asked = self._asked
+        panels = self._panels
         asked.x, asked.weights, asked.chosen, asked.y = (tensor.data_ptr() for tensor in (*given, y))
         asked.rows, asked.k = chosen.shape
         while needed := panels.native.dspark_step_experts(panels.code, self._experts, asked, torchs_crew()):

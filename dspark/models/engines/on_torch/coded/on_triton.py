@@ -56,9 +56,11 @@ def expand(
     INPUTS: tl.constexpr, OUTPUTS: tl.constexpr, STEP: tl.constexpr, BAND: tl.constexpr, CHOICES: tl.constexpr,
 ):  # fmt: skip
     """between [choices in sorted order, inner] = the `Gating` of their experts at x."""
-    expert, band = tl.program_id(1), tl.program_id(0) * BAND + tl.arange(0, BAND)
+    expert = tl.program_id(1)
+    band = tl.program_id(0) * BAND + tl.arange(0, BAND)
     outputs = expert.to(tl.int64) * OUTPUTS + band
-    start, end = tl.load(bounds + expert), tl.load(bounds + expert + 1)
+    start = tl.load(bounds + expert)
+    end = tl.load(bounds + expert + 1)
     while start < end:
         at = start + tl.arange(0, CHOICES)
         rows = x + tl.load(choices + at, at < end, 0) // k * INPUTS
@@ -75,9 +77,11 @@ def contract(
     INPUTS: tl.constexpr, OUTPUTS: tl.constexpr, STEP: tl.constexpr, BAND: tl.constexpr, CHOICES: tl.constexpr,
 ):  # fmt: skip
     """parts [choices in their own order, d] = the weighted results of their experts."""
-    expert, band = tl.program_id(1), tl.program_id(0) * BAND + tl.arange(0, BAND)
+    expert = tl.program_id(1)
+    band = tl.program_id(0) * BAND + tl.arange(0, BAND)
     outputs = expert.to(tl.int64) * OUTPUTS + band
-    start, end = tl.load(bounds + expert), tl.load(bounds + expert + 1)
+    start = tl.load(bounds + expert)
+    end = tl.load(bounds + expert + 1)
     while start < end:
         at = start + tl.arange(0, CHOICES)
         choice = tl.load(choices + at, at < end, 0)
@@ -97,10 +101,13 @@ def sizes(inputs: int, outputs: int) -> dict[str, int]:
 @torch.overrides.wrap_torch_function(lambda x, *others: (x,))
 def _parts(x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices: Stacked, gating: Gating) -> Tensor:
     gate, up, down = matrices
-    (count, inner, _), (rows, k), width = gate[0].shape, weights.shape, x.shape[1]
+    count, inner, _ = gate[0].shape
+    rows, k = weights.shape
+    width = x.shape[1]
     between = x.new_empty((rows * k, inner))
     parts = x.new_zeros((rows, k, width), dtype=torch.float32)
-    first, second = sizes(width, inner) | OPTIONS, sizes(inner, width) | OPTIONS
+    first = sizes(width, inner) | OPTIONS
+    second = sizes(inner, width) | OPTIONS
     with torch.cuda.device(x.device):  # Triton launches on the current one
         expand[inner // first["BAND"], count](x, between, choices, bounds, *gate, *up, *map(float, gating), k, **first)
         contract[width // second["BAND"], count](between, parts, choices, bounds, *down, weights, **second)
@@ -111,7 +118,8 @@ class ExpertSum:
     """What `Experts` computes. Parts are added by a sum of torch's and not by atomics, so results repeat."""
 
     def __init__(self, matrices: Stacked, first: int, gating: Gating) -> None:
-        self._matrices, self._gating = matrices, gating
+        self._matrices = matrices
+        self._gating = gating
         codes = matrices[0].weights
         self._borders = torch.arange(first, first + len(codes) + 1, device=codes.device)
 
