@@ -86,12 +86,12 @@ def test_a_workers_routes_follow_its_life(parts):
 
     assert codes() == [200, 503]
     start(rig, 3)
-    seen.worker, seen.turned_s = rig.wire.worker, time.monotonic()
+    seen.worker, seen.last_step_s = rig.wire.worker, time.monotonic()
     assert codes() == [200, 200]
     assert b'slots_used{verifier="local"} 3.0' in seen.answer("/metrics")[2]
     seen.is_draining = True
     assert codes() == [200, 503]
-    seen.turned_s -= health.STUCK_S + 1
+    seen.last_step_s -= health.STUCK_S + 1
     assert codes() == [503, 503]
 
 

@@ -21,37 +21,42 @@ if TYPE_CHECKING:
     from dspark_workers.worker import Worker
 
 TO_PARENT = "DSPARK_WORKER_TELLS_PARENT"
-"""With this variable a worker prints its activity for a program, in lines that begin with PREFIX."""
+"""The environment variable that makes a worker print its activity for a program, in lines that begin with `PREFIX`."""
 PREFIX = "worker activity "
 READINGS = 4
-"""The speed is that over so many readings, because a slow target has less than one round in a second."""
+"""The number of readings that the speed is averaged over. A slow target has less than one round per second."""
 
 
 class Activity(NamedTuple):
-    """tokens_per_s: of the answers that it drafts for. accepted, judged: drafts since the start."""
+    """A snapshot of a worker's load.
+
+    `tokens_per_s` is the speed of the answers that it drafts for. `accepted` and `verified` count drafts since the
+    start.
+    """
 
     verifiers: list[str]
     requests: int
     tokens_per_s: float
     accepted: int
-    judged: int
+    verified: int
 
     def line(self, verifier: str | None = None) -> str:
-        """verifier: its name, where the worker sees only the end of a tunnel."""
+        """Format the status line. `verifier` names the verifier when the worker sees only the end of a tunnel."""
         if not self.verifiers:
             return f"waiting for {verifier or 'a verifier'}"
         first, *others = [verifier] if verifier else self.verifiers
-        who = first + f" and {len(others)} more" * bool(others)
-        # During a prompt, and while drafting rests, an answer grows without this worker.
+        who = f"{first} and {len(others)} more" if others else first
+        # During prefill, and while speculation is paused, an answer grows without this worker.
         speed = f"{self.tokens_per_s:.1f} tokens/s" if self.tokens_per_s else "no drafts asked for"
-        requests = f"{self.requests} request{'s' * (self.requests > 1)}, {speed}"
-        share = f", {self.accepted / self.judged:.0%} of drafts accepted" if self.judged else ""
+        noun = "requests" if self.requests > 1 else "request"
+        requests = f"{self.requests} {noun}, {speed}"
+        share = f", {self.accepted / self.verified:.0%} of drafts accepted" if self.verified else ""
         return f"drafting for {who}: {requests if self.requests else 'idle'}{share}"
 
     @classmethod
     def read(cls, line: str) -> Activity | None:
-        """Of a line of a worker's output; None for any other."""
-        with suppress(ValueError, TypeError):  # another thread's words may have got into it
+        """Parse a line of a worker's output, or return None if it is not an activity report."""
+        with suppress(ValueError, TypeError):  # another thread's output may be interleaved with it
             return cls(*json.loads(line.removeprefix(PREFIX))) if line.startswith(PREFIX) else None
         return None
 
@@ -77,17 +82,17 @@ class Meter:
         ]
         requests = sum(len(peer.leases) for peer in peers)
         tokens = counters.answer_tokens
-        then, before = self._readings[0]
+        oldest_ns, oldest_tokens = self._readings[0]
         if not requests:
             self._readings.clear()  # a pause is no part of the next answer's speed
         self._readings.append((now, tokens))
-        speed = (tokens - before) * 1e9 / max(1, now - then)
+        speed = (tokens - oldest_tokens) * 1e9 / max(1, now - oldest_ns)
         hosts = sorted({peer.host for peer in peers})
         return Activity(hosts, requests, speed, counters.accepted_tokens, counters.judged_tokens)
 
 
 def shown(worker: Worker) -> AbstractContextManager[None]:
-    """For the block's duration."""
+    """Return a context manager that reports the worker's activity, on the terminal or to the parent process."""
     meter = Meter(worker)
 
     def tell_parent() -> None:

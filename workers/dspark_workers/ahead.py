@@ -25,16 +25,17 @@ from dspark.drafters.kind import HostDrafter, Outlook
 from dspark_proto import CONFIDENCE_MAX
 from dspark_workers.chain import ChainSampler, Draft
 
-MOST_REQUESTS = 2
-"""A batch waits for its one miss, so with more requests next to no round would gain."""
-MOST_GUESSES, LEAST_CHANCE = 4, 0.05
-"""A STEP that comes during a pass waits for its end, so unlikely guesses cost more than they bring."""
+MAX_REQUESTS = 2
+"""The largest batch to work ahead for. One miss delays the whole batch, so larger ones would rarely gain."""
+MAX_GUESSES = 4
+MIN_GUESS_PROBABILITY = 0.05
+"""The probability below which a guess costs more than it saves, since a STEP has to wait for a running pass."""
 _RIVALS = 8
-"""Of the tokens beside a draft, the target's is nearly always one of so many."""
+"""The number of alternatives to a rejected draft that are tried. The target's token is nearly always among them."""
 
 
 class Guesses:
-    """The work on one request until its next STEP. sent: the round that the target verifies meanwhile."""
+    """The work ahead for one request until its next STEP. `sent` is the round that the target verifies meanwhile."""
 
     def __init__(self, drafter: HostDrafter, sampler: ChainSampler, sent: Draft) -> None:
         self._drafter = drafter
@@ -55,8 +56,8 @@ class Guesses:
         sent = self._sent
         tokens = sent.chain.tokens[: 1 + sent.drawn]
         self._ready.update(tuple(tokens[:end]) for end in range(1, len(tokens)))
-        for chance, guess in sorted(self._outcomes(tokens), reverse=True)[:MOST_GUESSES]:
-            if chance < LEAST_CHANCE:
+        for probability, guess in sorted(self._outcomes(tokens), reverse=True)[:MAX_GUESSES]:
+            if probability < MIN_GUESS_PROBABILITY:
                 return
             if guess is tokens:
                 if (outlook := self._outlook(tokens)) is None or outlook.logits is None:
@@ -71,12 +72,18 @@ class Guesses:
                 yield True
 
     def _outcomes(self, tokens: list[int]) -> Iterator[tuple[float, list[int]]]:
-        """Chances, and the tokens that the round would commit. All of `tokens` still lacks the bonus token."""
+        """Yield each outcome's probability and committed tokens. If all are accepted, the bonus is left to the
+        caller.
+        """
         confidences = [units / CONFIDENCE_MAX for units in self._sent.proposal.confidences[: len(tokens) - 1]]
         yield prod(confidences), tokens
         for kept, confidence in enumerate(confidences, start=1):
             rejected = prod(confidences[: kept - 1]) * (1 - confidence)
-            if rejected >= LEAST_CHANCE and (outlook := self._outlook(tokens[:kept])) and outlook.logits is not None:
+            if (
+                rejected >= MIN_GUESS_PROBABILITY
+                and (outlook := self._outlook(tokens[:kept]))
+                and outlook.logits is not None
+            ):
                 rivals = np.argpartition(outlook.logits, -_RIVALS - 1)[-_RIVALS - 1 :]
                 rivals = rivals[(self._drafter.draft_ids[rivals] != tokens[kept]) & (outlook.logits[rivals] > -np.inf)]
                 weights = np.exp(outlook.logits[rivals] - outlook.logits[rivals].max(initial=-np.inf))
@@ -88,7 +95,11 @@ class Guesses:
         return self._sampler.recalled(self._sent.answer, chain, next(self._drafter.next_logits([chain])))
 
     def _round_after(self, guess: list[int]) -> Draft:
-        """Verifiers number rounds one by one, or by the position of the anchor. A wrong number is a miss."""
+        """Build the round that would follow `guess`.
+
+        Verifiers number rounds consecutively or by the anchor's position. Predicting the wrong number only causes a
+        miss.
+        """
         sent = self._sent
         keys = self._sent.keys
         position = sent.anchor_position + len(guess) - 1

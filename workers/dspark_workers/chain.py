@@ -1,16 +1,16 @@
-"""The sequential part of a round: one token after the other, each drawn from the row that goes on the wire.
+"""Samples a round's draft tokens one after the other, each from the distribution that is sent to the verifier.
 
-The drafter gives the next logits of all requests of a batch at once. The draw uses the proposal domain of the request's
-key and integer counts only: whoever holds the row and the key can repeat it. Where only ids are wanted (every lane but
-ratio), the row of the draw stays here and a one-entry row of the drafted token is sent: a true statement about it,
-whatever distribution it came from.
+The drafter returns the next logits for all requests of a batch at once. A draw uses only integer counts and the
+proposal domain of the request's key, so whoever has the row and the key can repeat it. Every acceptance mode except
+`ratio` needs only token ids. There the worker sends a one-entry row of the drafted token, which is valid whatever
+distribution the token came from.
 
-A position's confidence, and whether the chain ends before it, are settled before its draw: the verifier may stop a
-round at a confidence (`dspark.sampling.stopping_rules`).
+A position's confidence, and whether the chain ends before it, are fixed before its draw, because the verifier may stop
+a round based on a confidence (`dspark.sampling.stopping_rules`).
 
-In the ratio lane a reply that is late is not verified, so its time must tell nothing of its draws: all passes of a
-round are settled before its first draw. Until then a chain takes the tokens that the drafter is sure of without a draw,
-and may end, or take remembered logits, as in any lane. The other lanes are exact at any timing.
+In `ratio` mode a late reply is not verified, so the reply's latency must not depend on its draws. All forward passes of
+a round are therefore fixed before its first draw. Until then a chain takes the tokens that the drafter is sure of
+without drawing, and may end early or use cached logits, as in any mode. The other modes are exact at any timing.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
 SURE = 0.85 * MASS
-"""A token with so many counts is accepted as often without a draw as with one."""
+"""The count from which a token is accepted as often without a draw as with one."""
 USUAL_CONFIDENCE = 0.75
-"""Stands for the confidences that lie behind a draw, when a chain's length is settled."""
+"""The confidence assumed for the positions after a draw, when a chain's length is fixed in advance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,11 +45,11 @@ class Proposal:
 
 @dataclass(slots=True)
 class Draft:
-    """A proposal in the making, after the last token of `chain`, which stands at `anchor_position`.
+    """A proposal under construction. It continues `chain`, whose last token is at `anchor_position`.
 
-    drawn: its drafts without the fillers. survival: the chance that they are all accepted. error: what has ended it,
-    such as a confidence that is no number, or logits that give no row. most: drafts after which it ends in any case.
-    answer: of a request whose scope's earlier answers are mixed in.
+    `drawn` counts the drafts without padding, and `most` bounds it. `survival` is the probability that all of
+    them are accepted. `error` is what ended the draft, such as a NaN confidence or logits that give no distribution.
+    `answer` is set if remembered answers of the request's scope are mixed in.
     """
 
     chain: Chain
@@ -71,7 +71,7 @@ class Draft:
         return self.error is None and len(self.proposal.tokens) < self.chain.depth
 
     def add(self, token: int, row: Row | None, confidence: int) -> None:
-        """row: None for one that has this token alone."""
+        """Append a draft token. A `row` of None means a distribution with all its mass on `token`."""
         self.chain.tokens.append(token)
         self.proposal.tokens.append(token)
         if isinstance(self.proposal.rows, list):
@@ -83,7 +83,7 @@ class Draft:
         return self.keys.draw24(Domain.PROPOSAL, self.anchor_position + 1 + index)
 
     def take(self, token: int, row: Row | None, belief: float | None, stop_below: float) -> None:
-        """Add a drawn token, with the belief that its outlook had, and end the chain if it is to end there."""
+        """Add a drawn token, and end the chain if it should stop here. `belief` is the logit of the confidence."""
         confidence = _confidence(belief)
         self.add(token, row, confidence)
         self.drawn += 1
@@ -101,13 +101,13 @@ class Draft:
         return length
 
     def fill(self) -> None:
-        """A reply has `depth` rows, also where the chain has ended: any token will do, at a confidence of 0."""
+        """Pad an ended chain to the `depth` rows that a reply must have. Any token will do, at a confidence of 0."""
         while self.grows:
             self.add(self.chain.tokens[-1], None, 0)
 
 
 class ChainSampler:
-    """Draws the drafts of a batch. vocab_size: the target's. recall: of a worker that remembers answers."""
+    """Samples the drafts of a batch. `vocab_size` is the target's. `recall` mixes in remembered answers."""
 
     def __init__(self, drafter: HostDrafter, vocab_size: int, recall: Recall | None = None) -> None:
         self._recall = recall
@@ -116,7 +116,7 @@ class ChainSampler:
         self._vocab_size = vocab_size
 
     def sample(self, drafts: Sequence[Draft]) -> None:
-        """Finish every draft. What goes wrong with one is its `error`; what the drafter raises concerns all."""
+        """Finish every draft. A single draft's failure is stored in its `error`; a failure of the drafter is raised."""
         self.drafter.begin([draft.chain for draft in drafts])
         self.finish(drafts)
         step_library.rest()  # the reply wakes a verifier, which may share these cores
@@ -139,7 +139,7 @@ class ChainSampler:
                 draft.error = error
 
     def recalled(self, answer: Answer | None, chain: Chain, outlook: Outlook | None) -> Outlook | None:
-        """The drafter's outlook with what earlier answers say. Valid until the next call."""
+        """Mix remembered answers into the drafter's prediction. The result is valid until the next call."""
         if self._recall is None or answer is None or outlook is None:
             return outlook
         return self._recall.mixed(answer, chain, outlook, self._ids if outlook.ids is None else outlook.ids)
@@ -157,18 +157,18 @@ class ChainSampler:
             token = ids.item(outlook.logits.argmax())
         else:
             row = self._row(outlook.logits, ids, policy)
-            if policy.ids_only or draft.chain.settled or self._settle(draft, row, outlook.belief):
+            if policy.ids_only or draft.chain.settled or self._try_fix_length(draft, row, outlook.belief):
                 token = draw(row, draft.word(len(draft.proposal.tokens)))
             else:
                 token = row.ids.item(row.counts.argmax())
                 row = None
         draft.take(token, row, outlook.belief, self.drafter.stop_below)
 
-    def _settle(self, draft: Draft, row: Row, belief: float | None) -> bool:
-        """Fix the length of a chain of the ratio lane, so that it may draw from this row; False puts that off.
+    def _try_fix_length(self, draft: Draft, row: Row, belief: float | None) -> bool:
+        """Fix the chain's length in `ratio` mode, so that it may draw from `row`. Return False to postpone that.
 
-        A chain that may end early waits as long as that costs nothing. One whose passes would tell of their tokens
-        waits for its last draft.
+        A chain that may end early postpones it as long as that costs nothing. If the duration of the drafter's passes
+        depends on their tokens, it is postponed until the last draft.
         """
         drafter = self.drafter
         length = draft.expected_length(belief, drafter.stop_below)

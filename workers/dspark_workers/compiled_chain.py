@@ -14,7 +14,9 @@ from dspark_workers.chain import ChainSampler, Draft, Proposal
 
 
 class CompiledSampler(ChainSampler):
-    """What that call declines is left to Python, which draws it or names the error."""
+    """Samples chains in C. A chain that the C code declines falls back to Python, which samples it or reports why
+    not.
+    """
 
     def __init__(self, drafter: CompiledDrafter, vocab_size: int, recall: Recall | None = None) -> None:
         super().__init__(drafter, vocab_size, recall)
@@ -26,11 +28,12 @@ class CompiledSampler(ChainSampler):
             super().finish(declined)
 
     def _draw_all(self, draft: Draft) -> bool:
-        """False leaves the draft as it was."""
+        """Sample the whole chain in one call. Return False, with `draft` unchanged, if the C code declines it."""
         chain = draft.chain
         policy = draft.chain.policy
         inputs = draft.keys.inputs(Domain.PROPOSAL, draft.anchor_position + 1)
-        shape, temperature = (chain.depth, policy.entries), policy.temperature or 1.0  # any will do for one entry
+        shape = (chain.depth, policy.entries)
+        temperature = policy.temperature or 1.0  # a greedy row has one entry, so any temperature will do
         outlook = self._outlook(chain)
         if self._recall is not None and draft.answer is not None:
             outlook = self._recall.compiled(draft.answer, chain, outlook, self._ids)

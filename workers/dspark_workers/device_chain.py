@@ -1,11 +1,12 @@
-"""The sequential part of a round on a GPU: `chain`'s rows and draws, without the host between two positions.
+"""Samples draft chains on a GPU, as `chain` does on the CPU, without synchronizing between positions.
 
-The host derives every random word from the requests' keys beforehand. It uploads once, launches a few graphs for each
-position, and downloads once. A round has the same passes whatever is drawn. Where a pass's time would tell of its
-tokens, the ratio lane draws nothing, and gets the likeliest ones.
+The host derives all random numbers from the requests' keys beforehand. It uploads once, launches a few CUDA graphs per
+position, and downloads once. A round runs the same passes whatever is drawn. If a pass's duration would depend on its
+tokens, `ratio` mode draws nothing and gets the likeliest tokens.
 
-Batches, spans of attention and widths of rows come in a few static sizes. At start each of them is rehearsed with
-made-up requests, captured, and replayed with others; graphs are used only if every replay gave the eager bytes.
+Batch sizes, attention spans and row widths are padded to a few static sizes. At start-up each shape is warmed up with
+dummy requests, captured, and replayed with other ones. Graphs are used only if every replay equals the eager result bit
+for bit.
 """
 
 from __future__ import annotations
@@ -30,26 +31,28 @@ from dspark_workers.device_recall import DeviceRecall
 from dspark_workers.report import logger
 
 TEMPERATURE, ENTRIES, WORDS = range(3)
-"""The sampler's words of a request's record."""
+"""The offsets of the sampler's fields in a request's record."""
 TOKEN, STATE, BELIEF, ROW = range(4)
-"""Words of a result. ROW: ids and counts; only counts where a row is as wide as the vocabulary; nothing at width 1."""
+"""The offsets of a result's fields. `ROW` holds ids and counts, only counts if dense, and nothing at width 1."""
 NO_ROW, DRAWN, OUTRIGHT = range(3)
-MOST_WHOLE_ROWS = 8
-"""Requests of a pass whose rows span the vocabulary: each takes megabytes of pinned memory."""
+MAX_DENSE_BATCH = 8
+"""The largest batch with rows over the whole vocabulary. Each request takes megabytes of pinned memory."""
 
 
 class DeviceSampler:
-    """Draws the drafts of a batch. most_support: of a sparse row. eager_because: why the drafter runs in no graph, if
-    so. recall: of a worker that remembers answers, which takes a second upload.
+    """Samples the drafts of a batch on a GPU.
+
+    `max_support` is the largest number of entries in a sparse row. `recall` mixes in remembered answers, at the cost of
+    a second upload. `eager_because` says why the drafter runs without CUDA graphs, if it does.
     """
 
-    def __init__(self, drafter: DeviceDrafter, most_support: int, recall: Recall | None = None) -> None:
+    def __init__(self, drafter: DeviceDrafter, max_support: int, recall: Recall | None = None) -> None:
         self._drafter = drafter
         self._buffers = drafter.buffers
         self._recall = recall and DeviceRecall(recall, drafter.buffers, drafter.draft_ids)
         device = self._buffers.device
         self._vocab_size = len(drafter.draft_ids)
-        self._widths = sorted({min(w, self._vocab_size) for w in (1, MATCH_SUPPORT, most_support, self._vocab_size)})
+        self._widths = sorted({min(w, self._vocab_size) for w in (1, MATCH_SUPPORT, max_support, self._vocab_size)})
         self._ids = torch.tensor(drafter.draft_ids, dtype=torch.int64, device=device)
         words = self._buffers.depth * max(shape.batch * self._result_words(shape) for shape in self._shapes())
         self._results = torch.zeros(words, dtype=torch.int32, device=device)
@@ -83,19 +86,19 @@ class DeviceSampler:
 
     @torch.inference_mode()
     def sample(self, drafts: Sequence[Draft]) -> None:
-        """Finish every draft. What goes wrong with one is its `error`; what the drafter raises concerns all."""
+        """Finish every draft. A single draft's failure is stored in its `error`; a failure of the drafter is raised."""
         sparse: list[Draft] = []
-        whole: list[Draft] = []
+        dense: list[Draft] = []
         for draft, ready in zip(drafts, self._drafter.ready([draft.chain for draft in drafts]), strict=True):
             if not ready:
                 draft.fill()
             elif draft.grows:
-                (whole if self._width([draft]) == self._vocab_size else sparse).append(draft)
-        for group in filter(None, (sparse, whole)):
+                (dense if self._width([draft]) == self._vocab_size else sparse).append(draft)
+        for group in filter(None, (sparse, dense)):
             width = self._width(group)
-            most = self._batches(width)[-1]
-            for first in range(0, len(group), most):
-                self._draft(group[first : first + most], width)
+            max_batch = self._batches(width)[-1]
+            for first in range(0, len(group), max_batch):
+                self._draft(group[first : first + max_batch], width)
 
     def _entries(self, draft: Draft) -> int:
         policy = draft.chain.policy
@@ -107,10 +110,12 @@ class DeviceSampler:
         return rounded_up(max(map(self._entries, drafts)), self._widths)
 
     def _batches(self, width: int) -> list[int]:
-        return [n for n in self._buffers.batches if n <= MOST_WHOLE_ROWS or width < self._vocab_size]
+        return [n for n in self._buffers.batches if n <= MAX_DENSE_BATCH or width < self._vocab_size]
 
     def _shapes(self) -> Iterator[Shape]:
-        """Every batch with every span and every width, which no graph depends on together; the largest first."""
+        """Yield shapes, largest first, that cover every span and width for each batch size. No graph depends on
+        both.
+        """
         spans = self._drafter.spans[::-1]
         for batch in reversed(self._buffers.batches):
             widths = [width for width in reversed(self._widths) if batch in self._batches(width)]
@@ -118,7 +123,11 @@ class DeviceSampler:
                 yield Shape(batch, spans[min(n, len(spans) - 1)], widths[min(n, len(widths) - 1)])
 
     def _result_words(self, shape: Shape) -> int:
-        return ROW + shape.width * (0 if shape.width == 1 else 1 if shape.width == self._vocab_size else 2)
+        if shape.width == 1:
+            return ROW
+        if shape.width == self._vocab_size:
+            return ROW + shape.width
+        return ROW + 2 * shape.width
 
     @torch.inference_mode()
     def _rehearse(self, shape: Shape, mode: Mode, seed: int) -> bytes:
@@ -142,7 +151,8 @@ class DeviceSampler:
         records[:, ENTRIES] = 1
         for number, draft in enumerate(drafts):
             if draft.chain.policy.temperature:
-                temperatures[number], records[number, ENTRIES] = draft.chain.policy.temperature, self._entries(draft)
+                temperatures[number] = draft.chain.policy.temperature
+                records[number, ENTRIES] = self._entries(draft)
                 records[number, WORDS : WORDS + draft.chain.depth] = [draft.word(n) for n in range(draft.chain.depth)]
         if self._recall:
             self._recall.stage(drafts, batch)
@@ -196,8 +206,8 @@ class DeviceSampler:
             temperatures = records.view(torch.float64)[:, TEMPERATURE]
             places, counts = device_rows.rows(logits, temperatures, records[:, ENTRIES], shape.width)
             drawn = device_rows.draw(places, counts, records[:, WORDS:].index_select(1, buffers.position)[:, 0])
-            is_whole = shape.width == self._vocab_size
-            row = [torch.empty_like(counts).scatter_(1, places, counts)] if is_whole else [self._ids[places], counts]
+            is_dense = shape.width == self._vocab_size
+            row = [torch.empty_like(counts).scatter_(1, places, counts)] if is_dense else [self._ids[places], counts]
         tokens = buffers.previous[:batch].copy_(self._ids[drawn].where(outright < 0, outright))
         if self._recall:
             self._recall.follow(tokens)
@@ -208,7 +218,7 @@ class DeviceSampler:
 
     def _finish(self, draft: Draft, results: NDArray[np.int32], width: int) -> None:
         ids_only = draft.chain.policy.ids_only or self._entries(draft) == 1
-        draft.chain.settled = not ids_only  # even packing fewer rows would tell of the draws
+        draft.chain.settled = not ids_only  # even the time to pack fewer rows would leak the draws
         beliefs = results.view(np.float32)[:, BELIEF].tolist()
         for (token, state), belief, row in zip(results[:, :BELIEF].tolist(), beliefs, results[:, ROW:], strict=True):
             if not draft.grows:

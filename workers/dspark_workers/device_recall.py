@@ -23,16 +23,20 @@ NEXT, PLACES, BOOSTS, MASSES = range(4)
 
 
 class DeviceRecall:
-    """`begin`, `mix` and `follow` may be captured as CUDA graphs. draft_ids: the target's id of each logit."""
+    """Mixes remembered answers into the draft logits on the device.
+
+    `begin`, `mix` and `follow` may be captured as CUDA graphs. `draft_ids` maps each logit to the target's token id.
+    """
 
     def __init__(self, recall: Recall, buffers: RoundBuffers, draft_ids: NDArray[np.int32]) -> None:
         self._recall = recall
         self._buffers = buffers
         self._ids = draft_ids
-        most = buffers.batches[-1]
-        self._pinned = torch.zeros(most, buffers.depth, 4, CANDIDATES, pin_memory=True)
-        self._host, self._tables = self._pinned.numpy(), torch.zeros_like(self._pinned, device=buffers.device)
-        self._on_path = torch.ones(most, dtype=torch.bool, device=buffers.device)
+        max_batch = buffers.batches[-1]
+        self._pinned = torch.zeros(max_batch, buffers.depth, 4, CANDIDATES, pin_memory=True)
+        self._host = self._pinned.numpy()
+        self._tables = torch.zeros_like(self._pinned, device=buffers.device)
+        self._on_path = torch.ones(max_batch, dtype=torch.bool, device=buffers.device)
 
     def stage(self, drafts: Sequence[Draft], batch: int) -> None:
         self._host[:batch] = 0
@@ -40,12 +44,13 @@ class DeviceRecall:
             if draft.answer is None:
                 continue
             path = self._recall.path(draft.answer, min(draft.chain.depth, len(tables)), cold=draft.chain.policy.cold)
-            own = tables[: len(path)]
+            path_tables = tables[: len(path)]
             places = self._ids.searchsorted(path["tokens"]).clip(max=len(self._ids) - 1)
-            has_logit = self._ids[places] == path["tokens"]
-            own[:, NEXT, 0] = path["likeliest"]
-            own[:, PLACES] = places
-            own[:, BOOSTS], own[:, MASSES] = path["boosts"] * has_logit, path["masses"] * has_logit
+            logit_mask = self._ids[places] == path["tokens"]
+            path_tables[:, NEXT, 0] = path["likeliest"]
+            path_tables[:, PLACES] = places
+            path_tables[:, BOOSTS] = path["boosts"] * logit_mask
+            path_tables[:, MASSES] = path["masses"] * logit_mask
 
     def rehearse(self, batch: int, random: np.random.Generator) -> None:
         self._host[:batch] = random.random(self._host[:batch].shape)
@@ -63,21 +68,21 @@ class DeviceRecall:
         beliefs = self._buffers.beliefs[:batch]
         table = self._table(batch)
         applies = self._on_path[:batch] & (self._buffers.outright[:batch] < 0)
-        counts = (table[:, MASSES] > 0) & applies[:, None]
+        candidate_mask = (table[:, MASSES] > 0) & applies[:, None]
         places = table[:, PLACES].long()
         has_opinion = beliefs != torch.inf
         peak = logits.amax(1, keepdim=True)
-        own = beliefs.where(has_opinion, 0.0).clamp(-SUREST, SUREST).sigmoid()[:, None]
-        chances = own * (logits.gather(1, places) - peak).exp()
-        gains = (chances * table[:, BOOSTS] + table[:, MASSES]) * counts
-        mixed = (peak + ((chances + gains) / own).log()).where(counts, -torch.inf)
+        confidence = beliefs.where(has_opinion, 0.0).clamp(-SUREST, SUREST).sigmoid()[:, None]
+        probabilities = confidence * (logits.gather(1, places) - peak).exp()
+        gains = (probabilities * table[:, BOOSTS] + table[:, MASSES]) * candidate_mask
+        mixed = (peak + ((probabilities + gains) / confidence).log()).where(candidate_mask, -torch.inf)
         logits.scatter_reduce_(1, places, mixed, "amax")
-        best = torch.maximum(chances + gains, own).amax(1)
+        best = torch.maximum(probabilities + gains, confidence).amax(1)
         odds = (best / (1 + gains.sum(1) - best)).log().clamp(-SUREST, SUREST)
-        beliefs.copy_(odds.where(has_opinion & counts.any(1), beliefs))
+        beliefs.copy_(odds.where(has_opinion & candidate_mask.any(1), beliefs))
 
     def follow(self, tokens: Tensor) -> None:
-        """These were drawn at the buffers' position."""
+        """Record which requests are still on their remembered path after drawing `tokens`."""
         self._on_path[: len(tokens)].logical_and_(tokens == self._table(len(tokens))[:, NEXT, 0].long())
 
     def _table(self, batch: int) -> Tensor:

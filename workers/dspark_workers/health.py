@@ -29,17 +29,17 @@ from dspark_workers.worker import Worker
 logger = logging.getLogger(__name__)
 
 STUCK_S = 60.0
-"""A loop that has not turned for so long is taken to hang."""
+"""The time without an iteration after which the worker's loop counts as hung."""
 CLIENTS_MAX = 32
 _PREFIX = "dspark:worker_"
 _COUNTERS = {
     "rounds": "Proposals sent",
     "drafted_tokens": "Tokens in proposals",
-    "judged_tokens": "Drafts of which a verifier has said whether it took them",
-    "accepted_tokens": "Those that it took",
-    "context_rows": "Positions of contexts taken in",
+    "judged_tokens": "Draft tokens whose verification result a verifier has reported",
+    "accepted_tokens": "Draft tokens that a verifier accepted",
+    "context_rows": "Context tokens received",
     "ahead_hits": "Steps whose text the worker had guessed while the target verified",
-    "ahead_misses": "Steps for which it had worked ahead on other texts",
+    "ahead_misses": "Steps for which the worker had worked ahead on other texts",
     "remembered_answers": "Answers that the worker has learned from, with --remember-answers",
     "failed_steps": "Steps refused: no slot, a context that is too long, or an error",
     "stolen_slots": "Slots taken from a silent verifier",
@@ -49,11 +49,11 @@ _USUAL_REFUSALS = ("auth_failed", "auth_required", "auth_unsupported", "bad_vers
 
 
 class Health:
-    """The worker as seen from outside. The loop sets `worker` once it listens, `turned_s` and `is_draining`."""
+    """The worker as seen from outside. The loop sets `worker` once it listens, `last_step_s` and `is_draining`."""
 
     def __init__(self, slots: int) -> None:
         self.worker: Worker | None = None
-        self.turned_s = 0.0
+        self.last_step_s = 0.0
         self.is_draining = False
         self._slots = slots
         self._registry = CollectorRegistry()
@@ -63,10 +63,10 @@ class Health:
 
     @property
     def status(self) -> str:
-        """loading, ready, draining or stuck."""
+        """The worker's state: loading, ready, draining or stuck."""
         if self.worker is None:
             return "loading"
-        if time.monotonic() - self.turned_s > STUCK_S:
+        if time.monotonic() - self.last_step_s > STUCK_S:
             return "stuck"
         return "draining" if self.is_draining else "ready"
 
@@ -83,18 +83,18 @@ class Health:
 
     def collect(self) -> Iterator[Metric]:
         """The series, for the registry."""
-        yield GaugeMetricFamily(_PREFIX + "ready", "1 while it takes verifiers", self.status == "ready")
+        yield GaugeMetricFamily(_PREFIX + "ready", "1 while the worker accepts verifiers", self.status == "ready")
         yield GaugeMetricFamily(_PREFIX + "slots", "Requests that it can draft for at once", self._slots)
         if self.worker is None:
             return
         counters = self.worker.counters
         verifiers = _verifiers(self.worker)
         yield GaugeMetricFamily(_PREFIX + "verifiers", "Verifiers that are connected", len(verifiers))
-        held: Counter[str] = Counter()
+        slots_by_host: Counter[str] = Counter()
         for verifier in verifiers:
-            held[verifier["host"]] += verifier["slots"]
+            slots_by_host[verifier["host"]] += verifier["slots"]
         used = GaugeMetricFamily(_PREFIX + "slots_used", "Slots taken, by the verifier's host", labels=["verifier"])
-        for host, count in held.items():
+        for host, count in slots_by_host.items():
             used.add_metric([host], count)
         refusals = CounterMetricFamily(_PREFIX + "refusals", "Handshakes refused, by cause", labels=["cause"])
         for cause, count in (dict.fromkeys(_USUAL_REFUSALS, 0) | dict(counters.refusals)).items():
@@ -140,18 +140,18 @@ class _Server(ThreadingTCPServer):
     def __init__(self, health: Health, host: str, port: int) -> None:
         self.health = health
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._room = threading.Semaphore(CLIENTS_MAX)
+        self._client_permits = threading.Semaphore(CLIENTS_MAX)
         super().__init__((host, port), _Handler)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._room.acquire(blocking=False)
+        return self._client_permits.acquire(blocking=False)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         try:
             with suppress(OSError):  # the client has left
                 super().finish_request(request, client_address)
         finally:
-            self._room.release()
+            self._client_permits.release()
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -1,4 +1,4 @@
-"""What a worker does between STEPs, a short slice at a time: it takes prompts in, and then works ahead."""
+"""Background work between STEPs, in short slices: first the prefill of prompts, then working ahead."""
 
 from __future__ import annotations
 
@@ -10,20 +10,26 @@ import numpy as np
 
 from dspark.drafters.kind import DrafterSlots
 from dspark_proto import StepItem
-from dspark_workers.ahead import MOST_REQUESTS, Guesses, is_elsewhere
+from dspark_workers.ahead import MAX_REQUESTS, Guesses, is_elsewhere
 from dspark_workers.chain import Draft
 from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import WorkerCounters, logger
 
 WorkAhead = Literal["auto", "on", "off"]
-"""auto: for verifiers on other machines. On the target's own cores it would slow the pass that it means to hide in."""
+"""When to work ahead. `auto` does so only for remote verifiers: on shared cores it would slow the target's pass."""
 STEP_FOLLOWS_NS = 2_000_000
-"""A prompt is left alone for so long, because its last rows have a STEP right behind them. Taking them in at once would
-push a verifier on the same cores aside, which has yet to send that STEP, and the first token to its client."""
+"""The delay before a prompt is prefilled, because a STEP follows right after its last tokens.
+
+Prefilling at once would take the cores from a local verifier that has yet to send that STEP, and the first token to its
+client.
+"""
 
 
 class IdleWork:
-    """pending: whether `advance` may have something to do. A slice that fails costs speed, and no step."""
+    """Schedules the background work. A slice that fails costs speed, but never fails a step.
+
+    `pending` says whether `advance` may have something to do.
+    """
 
     def __init__(
         self,
@@ -32,7 +38,7 @@ class IdleWork:
         counters: WorkerCounters,
         ahead: WorkAhead,
     ) -> None:
-        """guess: starts the work after a round that was sent; None for a drafter that cannot work ahead."""
+        """Set up the scheduler. `guess` starts working ahead after a reply, and is None if the drafter cannot."""
         self.pending = False
         self._drafter = drafter
         self._guesses_after = guess
@@ -46,16 +52,16 @@ class IdleWork:
             self.pending = True
             self._due_ns = now_ns + STEP_FOLLOWS_NS
 
-    def wait_ms(self, now_ns: int, most_ms: int) -> int:
+    def wait_ms(self, now_ns: int, max_wait_ms: int) -> int:
         """How long the worker may sleep before the next slice; 0 when that is due."""
-        return min(most_ms, max(0, math.ceil((self._due_ns - now_ns) / 1e6))) if self.pending else most_ms
+        return min(max_wait_ms, max(0, math.ceil((self._due_ns - now_ns) / 1e6))) if self.pending else max_wait_ms
 
     def is_due(self, now_ns: int) -> bool:
         return self.pending and now_ns >= self._due_ns
 
     def works_ahead_for(self, peer: Peer, requests: int) -> bool:
-        """requests: how many the worker holds in all."""
-        if self._ahead == "off" or requests > MOST_REQUESTS:
+        """Return whether to work ahead for `peer`, given the total number of `requests` on this worker."""
+        if self._ahead == "off" or requests > MAX_REQUESTS:
             return False
         return self._ahead == "on" or is_elsewhere(peer.host)
 
@@ -69,8 +75,10 @@ class IdleWork:
         """Count whether the guesses, which this step ends, have foreseen it."""
         if lease is not None and lease.guesses is not None:
             hit = lease.guesses.foresaw([*np.frombuffer(item.token_ids, "<i4").tolist(), item.anchor_token])
-            self._counters.ahead_hits += hit
-            self._counters.ahead_misses += not hit
+            if hit:
+                self._counters.ahead_hits += 1
+            else:
+                self._counters.ahead_misses += 1
 
     def advance(self) -> None:
         try:

@@ -1,7 +1,8 @@
-"""A worker in its verifier's process, for a drafter that shares the target's weights or cache.
+"""A worker inside the verifier's process, for a drafter that shares the target's weights or KV cache.
 
-It speaks the same frames as any other, so rows, draws and audit are the same. But it has no thread: it takes its turn
-when the verifier looks for a reply. So it never computes while the target does, on whose device and threads it runs.
+It exchanges the same frames as any other worker, so distributions, draws and the audit are the same. It has no thread,
+and runs a step when the verifier polls for a reply. It therefore never competes with the target, whose device and
+threads it uses.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class InProcessWorker:
         self._worker: Worker | None = None
 
     def load(self, target: Target, cache: Any, place_of: PlaceOf) -> None:
-        """Raises UserError."""
+        """Load the drafter next to the loaded `target`. Raises UserError if that fails."""
 
         def place(state_slot: int) -> tuple[int, int] | None:
             leases = (lease for peer in peers.values() for lease in peer.leases.values())
@@ -51,33 +52,33 @@ class InProcessWorker:
         peers = self._worker.peers
 
     def start(self) -> None:
-        """`load` does that."""
+        """Do nothing, because `load` has already started the worker."""
 
     def stop(self) -> int | None:
         return None
 
     def connect(self) -> _Client:
-        return _Client(self._server, self._turn)
+        return _Client(self._server, self._run_step)
 
-    def _turn(self) -> None:
+    def _run_step(self) -> None:
         if (worker := self._worker) is not None:
             server.turn(worker, self._server, 0)
 
 
 class _Client:
-    """A `ClientTransport`."""
+    """A `ClientTransport` that runs one step of the worker whenever it is polled."""
 
     place: Place | None = None
 
-    def __init__(self, own: InprocServer, turn: Callable[[], None]) -> None:
-        self._client = own.connect()
-        self._turn = turn
+    def __init__(self, transport: InprocServer, run_step: Callable[[], None]) -> None:
+        self._client = transport.connect()
+        self._run_step = run_step
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         return self._client.send(frames)
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
-        self._turn()
+        self._run_step()
         return self._client.poll(0)
 
     def close(self) -> None:

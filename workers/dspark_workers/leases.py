@@ -44,7 +44,7 @@ class Leases:
         return 1000 * taken // self._state.slots
 
     def state_slot(self, peer: Peer, slot: int) -> int | None:
-        """The state slot behind a slot of the wire, if there is one."""
+        """Return the state slot that a wire slot maps to, if any."""
         lease = peer.leases.get(slot)
         return None if lease is None else lease.state_slot
 
@@ -92,9 +92,9 @@ class Leases:
         return False
 
     def commit(self, peer: Peer, slot: int, accepted: int) -> bool:
-        """The first drafts of the last round have survived. Where taps travel, a STEP does not repeat their ids.
+        """Commit the first `accepted` drafts of the last round, whose ids a STEP with taps does not repeat.
 
-        False, as of `extend`, when the slot has been given up.
+        Return False if the state slot had to be given up, as `extend` does.
         """
         lease = peer.leases.get(slot)
         if lease is not None and lease.state_slot is not None:
@@ -140,5 +140,6 @@ class Leases:
         if victim is None or now_ns - victim.heard_ns < STALE_NS:
             return
         for lease in victim.leases.values():
-            self._counters.stolen_slots += lease.state_slot is not None
+            if lease.state_slot is not None:
+                self._counters.stolen_slots += 1
             self.vacate(lease)

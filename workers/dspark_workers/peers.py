@@ -12,11 +12,11 @@ from dspark_workers.ahead import Guesses
 
 @dataclass(slots=True)
 class Lease:
-    """What a live wire slot maps to: how its request drafts, and the state slot that it owns, if it has one.
+    """The request in a live wire slot: how it drafts, and which state slot it owns.
 
-    drafted: position of the first draft of the last round, and its drafts. Without a state slot (none was free, or the
-    context failed) steps are refused; RESET tries again. guesses: the work ahead, until the context changes.
-    answer: where the worker remembers answers, and the verifier has named a scope.
+    `state_slot` is None if none was free or the context failed. Steps are then refused until a RESET tries again.
+    `drafted` holds the last round's first position and its drafts. `guesses` is the work ahead, valid until the context
+    changes. `answer` is set if the worker remembers answers and the verifier has named a scope.
     """
 
     policy: DraftPolicy
@@ -25,7 +25,7 @@ class Lease:
     session: int = 0
     state_slot: int | None = None
     drafted: tuple[int, list[int]] = (0, [])
-    drawn: int = 0  # of those drafts; the others are fillers
+    drawn: int = 0  # how many of those drafts are not padding
     guesses: Guesses | None = None
     answer: Answer | None = None
 

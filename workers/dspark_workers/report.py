@@ -20,14 +20,16 @@ logger = logging.getLogger(__name__)
 # The conformance harness is refused hundreds of times, and sets up no log.
 logger.addHandler(logging.NullHandler())
 
-MOST_NAMES = 64
+MAX_TARGET_NAMES = 64
 
 
 @dataclass(slots=True)
 class WorkerCounters:
-    """Totals since start; `draft_ns` is time inside drafting, link excluded. refusals: of verifiers, by cause.
+    """The worker's totals since its start.
 
-    judged_tokens: drafts whose fate a later step has told. answer_tokens: by which answers have grown between steps.
+    `draft_ns` is the time spent drafting, without the link. `judged_tokens` counts drafts whose verification result a
+    later step has reported, and `answer_tokens` the growth of answers between steps. `refusals` counts refused
+    verifiers by cause.
     """
 
     rounds: int = 0
@@ -55,7 +57,10 @@ class WorkerCounters:
 
 
 class VerifierLog:
-    """Who joins, is refused and is lost. names: of the worker's models. origin: finds a frame's host."""
+    """Logs verifiers that connect, are refused or are lost.
+
+    `names` holds the names of the worker's models, and `origin` returns the host that a frame came from.
+    """
 
     def __init__(self, counters: WorkerCounters) -> None:
         self.names = ModelNames()
@@ -67,23 +72,24 @@ class VerifierLog:
     def follow(self, server: ServerTransport) -> None:
         """Learn hosts and refused keys from the transport, if it is one on a network."""
         if isinstance(server, KnowsHosts):
-            self.origin, server.on_refusal = server.origin, self.turned_away
+            self.origin = server.origin
+            server.on_refusal = self.turned_away
 
     def joined(self, peer: Peer, hello: Hello | None) -> None:
-        """Its HELLO was accepted."""
+        """Log that a verifier's HELLO was accepted."""
         peer.is_probe |= hello is not None and (hello.max_slots, hello.max_in_flight) == PROBE_OFFER
         if not peer.is_probe:
             self._latest[peer.host] = peer
-        _say(logging.INFO, peer, "joined", "accepted", "joined")
+        _log_event(logging.INFO, peer, "joined", "accepted", "joined")
 
     def refused(self, peer: Peer, code: ErrorCode, mismatch: Mismatch | None = None, hello: Hello | None = None) -> str:
-        """Its HELLO was refused; returns the remark for the REJECT.
+        """Log that a verifier's HELLO was refused, and return the remark for the REJECT.
 
-        `dspark check` learns the identities from refusals, which are no trouble.
+        `dspark check` provokes refusals to learn the models' identities, so its refusals are not counted.
         """
         found = mismatch or Mismatch("", "", "")
-        said = ""
-        theirs = ""
+        reject_remark = ""
+        peer_target = ""
         name = ""
         peer.is_probe |= (found.field, found.peer) == ("vocab_size", str(PROBE_VOCABULARY))
         # These two come after authentication: a stranger learns no name.
@@ -91,37 +97,41 @@ class VerifierLog:
             with suppress(RemoteProtocolError):  # the fields of a version that is not ours
                 offered = compatibility_of(hello)
                 peer.is_probe |= offered.vocab_size == PROBE_VOCABULARY  # also where its version is refused first
-                said = remark(peer.connection.parameters.compatibility, offered, self.names)
-                theirs = offered.target_identity
+                reject_remark = remark(peer.connection.parameters.compatibility, offered, self.names)
+                peer_target = offered.target_identity
                 name = introduced(offered)
         if name:
-            if self._targets.get(theirs) == name:
-                return said
-            if len(self._targets) >= MOST_NAMES:
+            if self._targets.get(peer_target) == name:
+                return reject_remark
+            if len(self._targets) >= MAX_TARGET_NAMES:
                 self._targets.clear()
-            self._targets[theirs] = name
-        self._counters.refusals[code.counter] += not (peer.is_probe or name)
-        reason = explain_to_worker(code, found, self.names, said, theirs, self._targets.get(theirs, ""))
-        _say(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
-        return said
+            self._targets[peer_target] = name
+        self._counters.refusals[code.counter] += 0 if peer.is_probe or name else 1
+        reason = explain_to_worker(
+            code, found, self.names, reject_remark, peer_target, self._targets.get(peer_target, "")
+        )
+        _log_event(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
+        return reject_remark
 
     def turned_away(self, host: str, cause: str, remedy: str) -> None:
-        """The transport has refused its key or certificate."""
+        """Log that the transport refused a verifier's key or certificate."""
         self._counters.refusals[cause] += 1
         fields = logs.event("refused", verifier=host, cause=cause)
         logger.warning("verifier %s was refused: %s", host, remedy, extra=fields)
 
     def lost(self, peer: Peer) -> None:
-        """It has fallen silent. The wire has no farewell, so one that holds no slot has probably just ended."""
+        """Log that a verifier fell silent. The wire has no goodbye, so one without leases has probably just exited."""
         if is_latest := self._latest.get(peer.host) is peer:
             del self._latest[peer.host]
         if peer.leases:
-            _say(logging.WARNING, peer, "lost", "silent", f"has fallen silent; {len(peer.leases)} slots are free again")
-        else:  # of a verifier that has restarted, this is a minute late and would read as if the new one had gone
+            _log_event(
+                logging.WARNING, peer, "lost", "silent", f"has fallen silent; {len(peer.leases)} slots are free again"
+            )
+        else:  # if the verifier has restarted, this is a minute late and would read as if the new one had gone
             is_back = not is_latest and peer.host in self._latest
-            _say(logging.DEBUG if is_back else logging.INFO, peer, "lost", "silent", "has left")
+            _log_event(logging.DEBUG if is_back else logging.INFO, peer, "lost", "silent", "has left")
 
 
-def _say(level: int, peer: Peer, event: str, cause: str, text: str) -> None:
+def _log_event(level: int, peer: Peer, event: str, cause: str, text: str) -> None:
     fields = logs.event(event, verifier=peer.host, cause=cause)
     logger.log(logging.DEBUG if peer.is_probe else level, "verifier %s %s", peer.host, text, extra=fields)

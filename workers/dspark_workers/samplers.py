@@ -1,4 +1,4 @@
-"""Which sampler draws for a drafter: the one on the side where its logits are."""
+"""Chooses the sampler for a drafter, according to where its logits are computed."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 
 def sampler_for(
-    drafter: Drafter, vocab_size: int, most_support: int, recall: Recall | None = None
+    drafter: Drafter, vocab_size: int, max_support: int, recall: Recall | None = None
 ) -> tuple[ChainSampler | DeviceSampler, Callable[[Draft], Guesses] | None]:
     """The sampler, and what works ahead after a round if the drafter can. No slot may be open yet."""
     if isinstance(drafter, DeviceDrafter):
         from dspark_workers.device_chain import DeviceSampler  # a worker on a CPU does without torch
 
-        return DeviceSampler(drafter, most_support, recall), None
+        return DeviceSampler(drafter, max_support, recall), None
     if isinstance(drafter, CompiledDrafter):
         return CompiledSampler(drafter, vocab_size, recall), None
     sampler = ChainSampler(drafter, vocab_size, recall)

@@ -1,4 +1,4 @@
-"""The worker process: load the drafter, listen, turn the loop until told to stop.
+"""The worker process: loads the drafter, listens, and runs steps until it is told to stop.
 
 SIGTERM drains (verifiers are told, running steps are answered) and ends; a second one ends at once. The loop sleeps in
 the socket, so an idle worker costs nothing.
@@ -64,11 +64,13 @@ NO_SHORTLIST = "is no MTP head that dspark computes itself, and only those have 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """How to start a worker. `length` bounds the positions that a slot holds, and 0 leaves that to drafter and memory;
-    `slots` is how many requests it serves; `copy` lets it continue what a text has said before. `security` protects the
-    link; an address that other machines can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` serves
-    verifiers of wire version 1 too, which draft greedily and take tokens without rows. `group`: the ranks that share
-    the drafter, where there are several. An `answers_folder` implies `remember_answers`.
+    """The settings of a worker process.
+
+    `slots` is the number of concurrent requests. `length` bounds the positions in a slot, and 0 derives that from the
+    drafter and the memory. `copy` enables prompt lookup. `security` protects the link: an address that other machines
+    can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` also serves verifiers of wire version 1, which
+    draft greedily and take tokens without distributions. `group` holds the ranks of a sharded drafter. An
+    `answers_folder` implies `remember_answers`.
     """
 
     endpoint: str
@@ -101,16 +103,18 @@ class WorkerSettings:
 
 
 def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, Loading]:
-    """Target and drafter, and how to load it. Raises ModelConfigError unless they fit."""
+    """Return the target, the drafter and how to load it. Raises ModelConfigError if they are incompatible."""
     target = open_outline(settings.target, settings.digest_whole_files, in_parts=True)
-    where = str(settings.drafter or usual_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target))
-    where = mtp.name_of(settings.target) if where == mtp.METHOD else where
-    kind = kind_of(where)
-    if kind is mtp and settings.draft_shortlist is None and on_llama_cpp.takes_over(where, settings.engine_options):
+    location = str(
+        settings.drafter or usual_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target)
+    )
+    location = mtp.name_of(settings.target) if location == mtp.METHOD else location
+    kind = kind_of(location)
+    if kind is mtp and settings.draft_shortlist is None and on_llama_cpp.takes_over(location, settings.engine_options):
         kind = on_llama_cpp
     if 0 < (settings.draft_reach or 0) < LEAST_REACH:
         raise UserError(f"--draft-reach {settings.draft_reach}: give at least {LEAST_REACH}, or 0 for the whole text")
-    spec = with_reach(kind.read(where, target.config), settings.draft_reach)
+    spec = with_reach(kind.read(location, target.config), settings.draft_reach)
     if settings.draft_shortlist is not None and kind is not mtp:
         raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
     if isinstance(spec, GraphSpec):
@@ -140,7 +144,7 @@ def _loading(settings: WorkerSettings, spec: DrafterSpec) -> Loading:
 
 
 def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
-    """None for a drafter that drafts token by token."""
+    """Validate and return the draft block size, or None for a drafter that drafts token by token."""
     if wanted is None:
         return None if drafts_in_passes(spec) else spec.usual_depth
     if drafts_in_passes(spec):
@@ -157,7 +161,7 @@ def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
 
 
 def plan_drafter(spec: DrafterSpec, loading: Loading, memories: int = 1, *, steady: bool = False) -> Plan:
-    """See `memory_for`. Raises UserError."""
+    """Plan the drafter's memory, or raise UserError. `memories` and `steady` are passed to `memory_for`."""
     own = spec.footprint(loading.options)
     pool = loading.pool and max(loading.pool, loading.length)
     wishes = Wishes(slots=loading.slots, context=loading.length, kv_cache_tokens=pool, spare_slots=int(own.on_gpu))
@@ -174,7 +178,7 @@ def follow(settings: WorkerSettings) -> None:
 
 
 def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Worker:
-    """Load the drafter. at_exit: takes what to call when the worker ends. Raises UserError before anything listens."""
+    """Load the drafter and return its worker, or raise UserError. `at_exit` registers clean-up callbacks."""
     target, kind, spec, loading = find_drafter(settings)
     option = replace(loading.options, role="draft model").needs_llama
     if option and not isinstance(spec, ModelSpec | GraphSpec):
@@ -188,7 +192,9 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
         loading = replace(loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.layers))
     spec.download()
     if settings.parent_pid is None:  # `serve` has said it
-        read = f"its reach is {spec.reach:,} tokens (--draft-reach)" if context.tokens == spec.reach else str(context)
+        read = str(context)
+        if context.tokens == spec.reach:
+            read = f"the draft context window is {spec.reach:,} tokens (--draft-reach)"
         logger.info("drafting for the target %s; %s", target.name, read.replace("the model", "the drafter"))
     return _worker(settings, target, kind, spec, loading, at_exit)
 
@@ -196,7 +202,7 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
 def build_beside(
     settings: WorkerSettings, target: TargetOutline, spec: DrafterSpec, beside: Beside, at_exit: AtExit
 ) -> Worker:
-    """`build` in the process of a verifier, which has planned the memory and downloaded the files."""
+    """Build a worker inside a verifier's process, which has already planned the memory and downloaded the files."""
     if settings.draft_shortlist is not None:
         raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
     loading = replace(_loading(settings, spec), beside=beside)
@@ -278,7 +284,7 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
     signal.signal(signal.SIGINT, ask_to_stop)
     server = _listen(settings)
     worker.log.follow(server)
-    health.turned_s = time.monotonic()
+    health.last_step_s = time.monotonic()
     health.worker = worker
     device = device_health.DeviceWatch(settings.device)
     try:
@@ -288,7 +294,7 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
                 settings.group.check()
             turn(worker, server, IDLE_POLL_MS)
             device.look(worker.counters.rounds, worker.counters.failed_steps)
-            health.turned_s = time.monotonic()
+            health.last_step_s = time.monotonic()
         health.is_draining = True
         if settings.group is not None:
             settings.group.heartbeats.draining = True
@@ -320,29 +326,30 @@ def _listen(settings: WorkerSettings) -> ServerTransport:
 
 
 def turn(worker: Worker, server: ServerTransport, timeout_ms: int) -> None:
-    """One turn: receive, extend, draft, reply; large replies leave while drafting goes on. Then a slice of idle
-    work.
+    """Run one step: receive frames, extend contexts, draft and reply, then do a slice of background work.
+
+    Large replies are sent while drafting continues.
     """
-    out_of_reach: set[bytes] = set()
+    unreachable: set[bytes] = set()
     worker.receive(server.poll(worker.idle.wait_ms(time.monotonic_ns(), timeout_ms)), time.monotonic_ns())
     for _pause in worker.drafting():
-        _send(worker, server, out_of_reach)
-    _send(worker, server, out_of_reach)  # the verifier waits for this, and for no timer
+        _send(worker, server, unreachable)
+    _send(worker, server, unreachable)  # the verifier waits for this, and for no timer
     worker.expire(time.monotonic_ns())
-    _send(worker, server, out_of_reach)
+    _send(worker, server, unreachable)
     if worker.idle.is_due(time.monotonic_ns()):
         worker.idle.advance()
 
 
-def _send(worker: Worker, server: ServerTransport, out_of_reach: set[bytes]) -> None:
-    """Send what the worker has. A peer that a send did not reach gets no more in this turn: nothing follows a gap.
+def _send(worker: Worker, server: ServerTransport, unreachable: set[bytes]) -> None:
+    """Send the outbox. After a failed send, a peer gets nothing more in this step, so that no frame follows a gap.
 
-    Its replies are kept whole by the connection, for the STEP to be repeated.
+    The connection keeps the complete replies in case the verifier repeats its STEP.
     """
     for peer, frames in worker.outbox():
-        if peer in out_of_reach or not server.send(peer, frames):
+        if peer in unreachable or not server.send(peer, frames):
             worker.counters.unsent_messages += 1
-            out_of_reach.add(peer)
+            unreachable.add(peer)
 
 
 def _drain(worker: Worker, server: ServerTransport, abort: threading.Event) -> None:

@@ -1,10 +1,10 @@
-"""Where the context of each of the drafter's slots begins and ends, and which part of it the drafter reads.
+"""Tracks the context in each of the drafter's slots, and the sliding window of it that the drafter reads.
 
-State is keyed by slot and cleared by `open`; the protocol's ledger guarantees that a slot's generation matches before
-anything here is called, and nothing is ever addressed by batch row.
+State is keyed by slot, never by batch row, and is cleared by `open`. The protocol's ledger guarantees that a slot's
+generation matches before anything here is called.
 
-A window is stored from row 0 on, wherever it begins: rotary attention sees only the distances between positions. So
-its rows are computed again when it moves, from taps that are kept here.
+A window is stored from KV entry 0 on, wherever it begins, since rotary attention sees only relative positions. When the
+window moves, its KV entries are therefore recomputed from taps that are kept here.
 """
 
 from __future__ import annotations
@@ -19,28 +19,30 @@ from dspark.drafters.reach import Window
 from dspark.models.segments import Taps
 
 LONGEST_TEXT = 1 << 21
-"""Tokens are kept beyond the window, so they need a bound of their own."""
+"""The limit on a request's tokens, which are kept even outside the window."""
 
 
 @dataclass(slots=True)
 class _Context:
-    """origin: its position on the wire. From there count its `end`, the `start` of its window, and `tapped`, before
-    which an MTP head has had no taps. held: the most positions that it has had in memory.
+    """The extent of one slot's context.
+
+    `origin` is its first position on the wire, and the other positions are relative to it. `start` is where the window
+    begins, and `end` where the context ends. An MTP head has had no taps before `tapped`. `peak_tokens` is the largest
+    number of positions that the context has had in memory.
     """
 
     origin: int = 0
     start: int = 0
     tapped: int = 0
     end: int = 0
-    held: int = 0
+    peak_tokens: int = 0
 
 
 class DraftSlots:
-    """`slots` contexts in the memory of the drafter, which has room for `length` positions of each. Positions are the
-    wire's.
+    """The drafter's `slots` contexts, each with capacity for `length` positions. Callers use the wire's positions.
 
-    window: of that size; by default it moves by half. reads_tokens: rows without taps count, too; else the window
-    leaves them out. pool: the most positions of all windows together.
+    `window` has that size, and by default slides by half. If `reads_tokens` is set, positions without taps count
+    towards the window; otherwise it skips them. `pool` bounds the positions of all windows together.
     """
 
     def __init__(
@@ -68,18 +70,20 @@ class DraftSlots:
         self._drafter.open(slot, (start, start_digest))
 
     def close(self, slot: int) -> None:
-        self._contexts[slot].held = 0
+        self._contexts[slot].peak_tokens = 0
         self._drafter.close(slot)
 
     def context_end(self, slot: int) -> int:
         return self._contexts[slot].origin + self._contexts[slot].end
 
     def tell(self, slot: int, first: int, tokens: Sequence[int]) -> None:
-        """Committed tokens from position `first` on. Those of rows that move the window must come before the rows."""
+        """Record committed tokens from position `first` on. They must arrive before an `extend` that moves the
+        window.
+        """
         self._drafter.add_tokens(slot, first - self._contexts[slot].origin, tokens)
 
     def extend(self, slot: int, first: int, taps: Taps) -> None:
-        """Append the context rows of positions `first` on; they may have no width. Raises ContextError."""
+        """Append the taps of the positions from `first` on, which may have width 0. Raises ContextError."""
         if first != self.context_end(slot):
             raise AssertionError(f"context of slot {slot} ends at {self.context_end(slot)}, rows start at {first}")
         context = self._contexts[slot]
@@ -89,17 +93,17 @@ class DraftSlots:
         if end > LONGEST_TEXT:
             raise ContextError(f"a request has more than {LONGEST_TEXT:,} tokens, and goes on without drafts")
         start = context.start + window.start(end - context.start)
-        if self._pool is not None and (more := end - start - context.held) > 0:
-            if sum(one.held for one in self._contexts) + more > self._pool:
+        if self._pool is not None and (growth := end - start - context.peak_tokens) > 0:
+            if sum(one.peak_tokens for one in self._contexts) + growth > self._pool:
                 raise ContextError(
                     f"the contexts of all requests would outgrow {self._pool:,} positions, so one goes without drafts "
                     "until there is room: give more --kv-cache-tokens, or a --draft-reach"
                 )
-            context.held += more
+            context.peak_tokens += growth
         if taps.shape[1]:
             self._keep_opening(slot, first - context.start, taps)
             if start > context.start:
-                first, taps = self._moved(slot, max(start, context.tapped), taps)
+                first, taps = self._move_with_taps(slot, max(start, context.tapped), taps)
             self._drafter.add_taps(slot, first, taps)
             self._keep_end(slot, first - context.start, taps)
         elif self._reads_tokens:
@@ -118,24 +122,24 @@ class DraftSlots:
             self._drafter.move(slot, start)
             self._contexts[slot].start = start
 
-    def _moved(self, slot: int, start: int, taps: Taps) -> tuple[int, Taps]:
-        """Move the window. Returns its start and all its taps, of which these are the next."""
+    def _move_with_taps(self, slot: int, start: int, taps: Taps) -> tuple[int, Taps]:
+        """Move the window, and return its start and all its taps, which end with the new `taps`."""
         context = self._contexts[slot]
         opening = self._window.opening
         kept = self._kept_for(slot, taps)
-        behind = context.start + self._window.step
-        old = kept[start + opening - behind : max(0, context.end - behind)]
+        next_start = context.start + self._window.step
+        old = kept[start + opening - next_start : max(0, context.end - next_start)]
         parts = kept[:opening], old, taps[max(0, start + opening - context.end) :]
         self._move(slot, start)
         return start, np.concatenate(parts)
 
     def _keep_opening(self, slot: int, row: int, taps: Taps) -> None:
-        """row: where in the window the taps begin."""
+        """Save the taps of the text's opening, which every window keeps. `taps` begin at index `row` of the window."""
         if (count := min(self._window.opening - row, len(taps))) > 0:
             self._kept_for(slot, taps)[row : row + count] = taps[:count]
 
     def _keep_end(self, slot: int, row: int, taps: Taps) -> None:
-        """A second copy of a round's taps, which saves sending them again."""
+        """Save the taps that the next window will need, so that the verifier need not send them again."""
         place = row - self._window.step
         if (first := max(place, self._window.opening)) < (end := place + len(taps)):
             self._kept_for(slot, taps)[first:end] = taps[first - place :]

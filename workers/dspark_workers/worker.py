@@ -1,13 +1,13 @@
-"""The drafter worker: v2 events in, drafts out.
+"""The draft worker: turns the wire protocol's events into drafts.
 
-`Worker` owns the drafter's state and one `DrafterConnection` per verifier; it is driven by `server.serve` (sockets) or
-by a test (frames in memory). Turn order: take every frame that has arrived, extend contexts, then draft all pending
-steps of all verifiers as one batch, then reply. Slots of different verifiers share one pool of `DraftSlots`. What there
-is to send waits in the outbox, for the end of the turn, or for a pause of `drafting` when it has become large.
+`Worker` owns the drafter's state and one `DrafterConnection` per verifier. It is driven by `server.serve` over sockets,
+or by a test with frames in memory. Each iteration takes all frames that have arrived, extends the contexts, drafts the
+pending steps of all verifiers as one batch, and replies. All verifiers share one set of `DraftSlots`. Outgoing frames
+wait in the outbox until the iteration ends, or until they are so large that `drafting` pauses.
 
-Invariants: every step that arrives is answered, with a proposal or with a failure; a request that fails, or finds no
-state slot, costs itself only; verifiers that are gone leave nothing behind. No frame and no failing request ends the
-worker: what it cannot do it refuses, and counts. A worker that drains finishes what is open and takes nothing new.
+Invariants: every step is answered, with a proposal or a failure. A request that fails or finds no state slot affects no
+other. A verifier that is gone leaves no state. No frame and no failing request ends the worker: it refuses and counts
+what it cannot do. A draining worker finishes open requests and accepts no new ones.
 """
 
 from __future__ import annotations
@@ -73,9 +73,9 @@ class Worker:
         ahead: WorkAhead = "auto",
         answers: AnswerMemory | None = None,
     ) -> None:
-        """slots, length: what the drafter has memory for. window, pool: see `DraftSlots`.
+        """Set up a worker whose drafter has memory for `slots` contexts of `length` positions.
 
-        answers: where it remembers those that it has drafted for.
+        `window` and `pool` are passed to `DraftSlots`. `answers` stores the answers that the worker has drafted for.
         """
         self._vocab = parameters.compatibility.vocab_size
         self._recall = Recall(answers, self._vocab) if answers else None
@@ -117,14 +117,14 @@ class Worker:
             # All verifiers' slots count: each of them compares workers by it, and sees only its own leases.
             peer.connection.load_permille = self._leases.load_permille(now_ns)
             for event in peer.connection.receive(arrival.frame, now_ns):
-                self._on(event, peer, now_ns)
+                self._handle_event(event, peer, now_ns)
             self._send(peer, peer.connection.frames_to_send())
 
     def expire(self, now_ns: int) -> None:
         """Let the connections' timers run, and forget peers that never became, or no longer are, verifiers."""
         for peer in list(self.peers.values()):
             for event in peer.connection.expire(now_ns):
-                self._on(event, peer, now_ns)
+                self._handle_event(event, peer, now_ns)
             self._send(peer, peer.connection.frames_to_send())
             accepted = peer.connection.state in (DrafterState.ACTIVE, DrafterState.DRAINING)
             if not accepted and now_ns - peer.heard_ns >= STRANGER_NS:
@@ -136,13 +136,17 @@ class Worker:
             pass
 
     def drafting(self) -> Iterator[None]:
-        """`draft_pending`, with a pause each time that the outbox holds enough for a send of its own.
+        """Draft as `draft_pending` does, but yield whenever the outbox is large enough to be worth sending.
 
-        Whoever empties it then has large replies travel while the rest of them, and other steps' replies, are written.
+        If the caller sends it then, the transfer of large replies overlaps with encoding the remaining ones.
         """
         pending = self._pending
         self._pending = []
-        live = [(p, i, _draft(p, i, s)) for p, i in pending if (s := self._leases.state_slot(p, i.slot)) is not None]
+        live = []
+        for peer, item in pending:
+            state_slot = self._leases.state_slot(peer, item.slot)
+            if state_slot is not None:
+                live.append((peer, item, _draft(peer, item, state_slot)))
         if not live:
             return
         for peer, _, draft in live:
@@ -161,7 +165,7 @@ class Worker:
         self.counters.draft_ns += self._elapsed_ns()
 
     def outbox(self) -> list[tuple[bytes, list[memoryview]]]:
-        """Frames to send, per verifier, in order; emptied by the call. They are valid until the next turn."""
+        """Remove and return the frames to send, per verifier and in order. They are valid until the next iteration."""
         out = self._outbox
         self._outbox = []
         self._outbox_bytes = 0
@@ -175,7 +179,7 @@ class Worker:
                 self._send(peer, [peer.connection.drain(deadline_ms)])
 
     def _elapsed_ns(self) -> int:
-        """Since the first pending step arrived: context rows, backbone and sampling, no link."""
+        """Return the time since the first pending step arrived: context, backbone and sampling, without the link."""
         return time.perf_counter_ns() - self._started_ns
 
     def _send(self, peer: Peer, frames: Sequence[memoryview]) -> None:
@@ -191,7 +195,7 @@ class Worker:
     # -- drafting ----------------------------------------------------------------------------------------------
 
     def _answer(self, peer: Peer, item: StepItem, draft: Draft) -> Iterator[None]:
-        """Reply to one step, see `drafting`; whatever fails in it fails it alone, and is never repaired."""
+        """Reply to one step, yielding as `drafting` does. An error fails only this step, and is never repaired."""
         is_large = False
         try:
             if draft.error is not None:
@@ -252,8 +256,8 @@ class Worker:
 
     # -- events ------------------------------------------------------------------------------------------------
 
-    def _on(self, event: DrafterEvent, peer: Peer, now_ns: int) -> None:
-        """Events that need no action here (commits, peer errors) are counted by the connection itself."""
+    def _handle_event(self, event: DrafterEvent, peer: Peer, now_ns: int) -> None:  # noqa: C901 - a flat match
+        """Handle one event. Those that need no action (commits, peer errors) are counted by the connection."""
         match event:
             case StepArrived():
                 self._take_steps(peer, event.items)
@@ -303,10 +307,12 @@ class Worker:
             self._started_ns = time.perf_counter_ns()
         for item in items:
             self.idle.stepped(peer.leases.get(item.slot), item)
-            held = self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, item.token_ids)
-            if held and (item.accepted_count == NO_COMMIT or self._leases.commit(peer, item.slot, item.accepted_count)):
+            extended = self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, item.token_ids)
+            if extended and (
+                item.accepted_count == NO_COMMIT or self._leases.commit(peer, item.slot, item.accepted_count)
+            ):
                 self.counters.stepped(peer.leases[item.slot], item)
-                _note_answer(peer.leases[item.slot], item)
+                _record_committed_tokens(peer.leases[item.slot], item)
                 self._pending.append((peer, item))
             else:
                 self._refuse(peer, item)
@@ -316,8 +322,8 @@ def _ids(tokens: Buffer) -> list[int]:
     return cast("list[int]", np.frombuffer(tokens, "<i4").tolist())
 
 
-def _note_answer(lease: Lease, item: StepItem) -> None:
-    """What a step says has been committed. An answer begins with the first anchor, as far as a worker can tell."""
+def _record_committed_tokens(lease: Lease, item: StepItem) -> None:
+    """Add a step's committed tokens to the answer, which for a worker begins at the first anchor."""
     if (answer := lease.answer) is None:
         return
     answer.begins_at(item.anchor_position)
