@@ -14,20 +14,29 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.lab.bench.peer_servers import DsparkServer
-from dspark.lab.bench.record import Turn, pooled, pooled_ratio, remarks, shown
+from dspark.lab.bench.record import Repetition, pooled, pooled_ratio, remarks, shown
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.speculation import BenchOptions
-from dspark.lab.bench.turns import Arm, Turns
 from dspark.reports import tables
 
 THIS = "this"
 OTHER = "other"
-_FIGURES: dict[str, tuple[str, Callable[[Turn], tuple[float, float]]]] = {
-    "tok_s": ("tokens/s, whole request", lambda turn: turn.work),
-    "decode_tok_s": ("tokens/s after the first", lambda turn: (turn.decoded, turn.decoded / (turn.decode_rate or 1))),
-    "tokens_per_step": ("tokens a step", lambda turn: (turn.decoded, turn.steps)),
-    "step_ms": ("ms a step", lambda turn: (1000 * sum(a.total_s - a.first_s for a in turn.answers), turn.steps)),
-    "drafted_per_step": ("drafts a step", lambda turn: (turn.said("drafted"), turn.steps)),
-    "ttft_ms": ("ms to the first token", lambda turn: (1000 * turn.first_s, 1)),
+_FIGURES: dict[str, tuple[str, Callable[[Repetition], tuple[float, float]]]] = {
+    "tok_s": ("tokens/s, whole request", lambda repetition: repetition.work),
+    "decode_tok_s": (
+        "tokens/s after the first",
+        lambda repetition: (repetition.decoded, repetition.decoded / (repetition.decode_rate or 1)),
+    ),
+    "tokens_per_step": ("tokens a step", lambda repetition: (repetition.decoded, repetition.steps)),
+    "step_ms": (
+        "ms a step",
+        lambda repetition: (1000 * sum(a.total_s - a.first_s for a in repetition.answers), repetition.steps),
+    ),
+    "drafted_per_step": (
+        "drafts a step",
+        lambda repetition: (repetition.speculation_total("drafted"), repetition.steps),
+    ),
+    "ttft_ms": ("ms to the first token", lambda repetition: (1000 * repetition.first_s, 1)),
 }
 """By key: what people read, and a turn's share of the numerator and of the denominator."""
 
@@ -46,26 +55,31 @@ def other_build(path: Path) -> Path:
 
 def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
-    served = options.target, options.speculative, options.room, [*options.of_verifiers, *options.local_arguments]
+    served = (
+        options.target,
+        options.speculative,
+        options.capacity,
+        [*options.verifier_arguments, *options.local_arguments],
+    )
     ours = DsparkServer("this build", *served)
     theirs = DsparkServer(f"the other build ({other})", *served, other)
-    with Turns(log) as turns:
-        turns.start(theirs, ours)  # first the one that may refuse an option
+    with BenchRunner(log) as runner:
+        runner.start(theirs, ours)  # first the one that may refuse an option
         builds = {THIS: ours.facts(), OTHER: theirs.facts() | {"program": str(other)}}
         prompts = options.prompts_for(ours)
         for case in options.cases:
-            count = options.prompts if case.one_by_one else options.turns
-            turns.measure(case, [Arm(THIS, ours), Arm(OTHER, theirs)], prompts, count)
-    cases = {case: compared(arms[THIS], arms[OTHER]) for case, arms in turns.record.turns.items()}
-    return {"builds": builds, **options.facts, "cases": cases, **turns.record.shared_keys()}
+            count = options.prompts if case.one_by_one else options.repetitions
+            runner.measure(case, [Arm(THIS, ours), Arm(OTHER, theirs)], prompts, count)
+    cases = {case: compared(arms[THIS], arms[OTHER]) for case, arms in runner.record.repetitions.items()}
+    return {"builds": builds, **options.facts, "cases": cases, **runner.record.shared_keys()}
 
 
-def compared(ours: Sequence[Turn], theirs: Sequence[Turn]) -> dict[str, dict[str, float | None]]:
+def compared(ours: Sequence[Repetition], theirs: Sequence[Repetition]) -> dict[str, dict[str, float | None]]:
     """Every figure of both builds, and ours over theirs with its standard error."""
     found = {}
     for key, (_, shares) in _FIGURES.items():
-        this = [shares(turn) for turn in ours]
-        other = [shares(turn) for turn in theirs]
+        this = [shares(repetition) for repetition in ours]
+        other = [shares(repetition) for repetition in theirs]
         ratio, error = pooled_ratio(this, other)
         found[key] = {THIS: pooled(this), OTHER: pooled(other), "ratio": ratio, "error": error}
     return found

@@ -13,7 +13,7 @@ from typing import Any
 
 from dspark.app.serving import cores
 from dspark.lab.bench import answer_prompts
-from dspark.lab.bench.peer_servers import DsparkServer, Room, Server
+from dspark.lab.bench.peer_servers import Capacity, DsparkServer, Server
 from dspark.lab.bench.streamed_completions import Answer, Body
 from dspark.reports import plots
 from dspark.reports.tables import as_columns
@@ -21,7 +21,7 @@ from dspark.training.held_out import chat
 
 WAVE = 10
 """Earlier prompts that are asked at once. Each wave is a point of the plot."""
-PROMPT_ROOM = 384
+MAX_PROMPT_TOKENS = 384
 REMEMBERS = "remembers"
 FORGETS = "forgets"
 NO_DRAFTS = "no drafts"
@@ -45,12 +45,12 @@ class AnswerOptions:
 def run(target: str, speculative: str, options: AnswerOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Raises UserError."""
     prompts = {kind: answer_prompts.prompts(kind, options.earlier + options.prompts) for kind in options.traffic}
-    room = Room(WAVE if options.timed else max(WAVE, options.prompts), options.max_tokens + PROMPT_ROOM)
+    capacity = Capacity(WAVE if options.timed else max(WAVE, options.prompts), options.max_tokens + MAX_PROMPT_TOKENS)
     patient = ["--draft-deadline-ms", "600000"]  # so that a busy machine changes no count
-    server = DsparkServer("dspark", target, speculative, room, ["--remember-answers", *patient, *options.arguments])
+    server = DsparkServer("dspark", target, speculative, capacity, ["--remember-answers", *patient, *options.arguments])
     try:
         server.start()
-        server.settle()
+        server.wait_until_idle()
         facts = server.facts()
         traffic = {kind: _measure(server, kind, texts, options, log) for kind, texts in prompts.items()}
     finally:
@@ -83,8 +83,8 @@ def _measure(
     log(f"{kind}: {len(new)} new prompts")
     arms |= {NO_DRAFTS: {"dspark_speculate": False}} if options.timed else {}
     found: dict[str, list[Answer]] = {arm: [] for arm in arms}
-    for turn, questions in enumerate([[one] for one in new] if options.timed else [new]):
-        for arm in [*arms, *arms][turn % len(arms) :][: len(arms)]:
+    for repetition, questions in enumerate([[one] for one in new] if options.timed else [new]):
+        for arm in [*arms, *arms][repetition % len(arms) :][: len(arms)]:
             found[arm] += ask(arm, questions)
     steps = {arm: _tokens_per_step(found[arm]) for arm in arms}
     texts = [one.text for one in found[REMEMBERS]]
@@ -94,7 +94,7 @@ def _measure(
         "by_answers_seen": [*curve, [len(old), steps[REMEMBERS]]],
         "prompt_likeness": round(answer_prompts.likeness(new, old), 3),
         "repeated_runs": round(answer_prompts.repeated(texts, [one.text for one in earlier]), 3),
-        "steps_without_drafts": {arm: _said(found[arm], "target_only_steps") for arm in arms},
+        "steps_without_drafts": {arm: _speculation_total(found[arm], "target_only_steps") for arm in arms},
         "text_differences": sum(one.text != text for arm in arms for one, text in zip(found[arm], texts, strict=True)),
     }
     if options.timed:
@@ -104,13 +104,13 @@ def _measure(
     return result
 
 
-def _said(answers: Sequence[Answer], name: str) -> int:
+def _speculation_total(answers: Sequence[Answer], name: str) -> int:
     return sum(one.speculation.get(name, 0) for one in answers)
 
 
 def _tokens_per_step(answers: Sequence[Answer]) -> float:
     """After the first token, which no step drafts."""
-    steps = _said(answers, "rounds") + _said(answers, "target_only_steps")
+    steps = _speculation_total(answers, "rounds") + _speculation_total(answers, "target_only_steps")
     return round(sum(one.completion_tokens - 1 for one in answers) / steps, 3) if steps else 1.0
 
 

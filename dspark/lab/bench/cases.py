@@ -11,13 +11,13 @@ from dspark.errors import UserError
 from dspark.lab.bench.history import Messages, history, question_about
 from dspark.training.held_out import PREDICTIONS, PROMPT_SETS, chat
 
-WHOLE_LAW = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
+UNTRUNCATED_SAMPLING = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 """No server may put the model's recommended defaults in place of what is compared."""
 TARGET_ONLY: dict[str, object] = {"dspark_speculate": False}
 WARM_UP_TOKENS = 16
 """Of a warm-up's prompt, and of its answer."""
-MOST_STREAMS = 256
-HOTTEST = 2.0
+MAX_STREAMS = 256
+MAX_TEMPERATURE = 2.0
 _ANSWERS = re.compile(rf"(?:({'|'.join(PROMPT_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?t([0-9](?:\.[0-9]+)?)")
 _PREFILL = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
 _HISTORY = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
@@ -62,11 +62,11 @@ def named_case(name: str) -> Case:
     if found := _PREFILL.fullmatch(name):
         return Case(name, 1, prefill=int(found[2]), alone=found[1] == "after", answered=found[1] == "after")
     found = _ANSWERS.fullmatch(name)
-    if not found or int(found[2] or 1) > MOST_STREAMS or float(found[3]) > HOTTEST:
+    if not found or int(found[2] or 1) > MAX_STREAMS or float(found[3]) > MAX_TEMPERATURE:
         raise UserError(
             f"--case {name}: write [SET_][REQUESTS_]tTEMPERATURE, such as t0, code_t0.7 or people_16_t0, or "
             f"prefill_TOKENS, after_TOKENS, behind_TOKENS or about_TOKENS; the sets are {', '.join(PROMPT_SETS)}, "
-            f"with at most {MOST_STREAMS} requests and a temperature of at most {HOTTEST:g}"
+            f"with at most {MAX_STREAMS} requests and a temperature of at most {MAX_TEMPERATURE:g}"
         )
     return Case(name, int(found[2] or 1), float(found[3]), prompt_set=found[1])
 
@@ -95,7 +95,7 @@ class Request:
         if self.cached:
             prompt["cache_salt"] = "history"
         sampling = {"max_tokens": self.max_tokens, "temperature": self.temperature, "ignore_eos": self.ignore_eos}
-        return {**prompt, **sampling, **WHOLE_LAW, **({} if self.seed is None else {"seed": self.seed})}
+        return {**prompt, **sampling, **UNTRUNCATED_SAMPLING, **({} if self.seed is None else {"seed": self.seed})}
 
 
 class Prompts:
@@ -134,28 +134,28 @@ class Prompts:
     def have_predictions(self, case: Case) -> bool:
         return not case.prefill and case.history is None and all(text in PREDICTIONS for text in self.texts(case))
 
-    def requests(self, case: Case, turn: int) -> list[Request]:
+    def requests(self, case: Case, repetition: int) -> list[Request]:
         """The requests of one turn; no two turns begin alike, as far as there are prompts."""
         texts = self.texts(case)
         if case.history is not None:
             earlier = self._history(case.history)
-            question = question_about(earlier, turn, _ABOUT) if case.about else texts[turn % len(texts)]
-            return [self._behind(case.history, question, self._max_tokens)]
+            question = question_about(earlier, repetition, _ABOUT) if case.about else texts[repetition % len(texts)]
+            return [self._request_after_history(case.history, question, self._max_tokens)]
         if case.prefill:
             whole = [token for text in texts for token in self._tokens(text)]
-            excerpt = [whole[at % len(whole)] for at in range(61 * turn, 61 * turn + case.prefill)]
+            excerpt = [whole[at % len(whole)] for at in range(61 * repetition, 61 * repetition + case.prefill)]
             length = self._max_tokens if case.answered else self._after_prefill
             return [Request(excerpt, length, case.temperature, ignore_eos=True)]
         count = case.requests or case.streams
-        seed = turn if case.seeded else None
-        chosen = [texts[number % len(texts)] for number in range(turn * count, (turn + 1) * count)]
+        seed = repetition if case.seeded else None
+        chosen = [texts[number % len(texts)] for number in range(repetition * count, (repetition + 1) * count)]
         return [Request(self._tokens(t), self._max_tokens, case.temperature, self._ignore_eos, t, seed) for t in chosen]
 
     def earlier_turn(self, case: Case) -> list[Request]:
         """What lets a server and its drafter compute the history of a case."""
-        return [self._behind(case.history, "Count to ten.", WARM_UP_TOKENS)] if case.history else []
+        return [self._request_after_history(case.history, "Count to ten.", WARM_UP_TOKENS)] if case.history else []
 
-    def _behind(self, length: int, question: str, max_tokens: int) -> Request:
+    def _request_after_history(self, length: int, question: str, max_tokens: int) -> Request:
         assert self._tokenize_chat is not None
         tokens = self._tokenize_chat([*self._history(length), {"role": "user", "content": question}])
         return Request(tokens, max_tokens, 0.0, self._ignore_eos, question, cached=True)

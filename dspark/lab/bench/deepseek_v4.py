@@ -89,7 +89,7 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
     checkpoint = V4Checkpoint(ModelFiles(directory))
     files = sorted((np.memmap(path, np.uint8, "r") for path in checkpoint.paths()), key=len)
     steps = _steps(checkpoint, WARM_UP + rounds)
-    turns = []
+    repetitions = []
     log("counting the experts of each round")
     touched = list(map(Touched(checkpoint).by, steps))
     gc.collect()  # that network has as much memory as the worker's, and mocks hold it in a circle
@@ -100,16 +100,16 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
         _reading_ms(files[-1], len(files[-1]), threads)  # so that no turn waits for the disk
         for step, (experts, size) in zip(steps, touched, strict=True):
             reading = _reading_ms(files[-1], size, threads)
-            turns.append({"experts": experts, "bytes": size, "reading": reading, **ask(step)})
+            repetitions.append({"experts": experts, "bytes": size, "reading": reading, **ask(step)})
         (alone,) = memory()
     log("two ranks")
     group = ["--tp", "2", "--threads", str(max(1, threads // 2)), "--step-deadline-s", str(_PATIENCE_S)]
     with _worker(directory, group) as (ask, memory):
         shared = [ask(step) for step in steps][WARM_UP:]
         ranks = memory()
-    counted = turns[WARM_UP:]
+    counted = repetitions[WARM_UP:]
     stored = sum(map(len, files))
-    ratios = [turn["round"] / turn["reading"] for turn in counted]
+    ratios = [repetition["round"] / repetition["reading"] for repetition in counted]
     return {
         "instructions": best_instructions(),
         "threads": threads,
@@ -117,16 +117,16 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
         "start_s": round(start_s, 1),
         "resident_gb": round(alone / 1e9, 3),
         "ratio_memory_to_files": round(alone / stored, 3),
-        "experts_a_round": median(turn["experts"] for turn in counted),
-        "touched_gb": round(median(turn["bytes"] for turn in counted) / 1e9, 4),
-        "reading_ms": round(median(turn["reading"] for turn in counted), 2),
-        "round_ms": round(median(turn["round"] for turn in counted), 2),
+        "experts_a_round": median(repetition["experts"] for repetition in counted),
+        "touched_gb": round(median(repetition["bytes"] for repetition in counted) / 1e9, 4),
+        "reading_ms": round(median(repetition["reading"] for repetition in counted), 2),
+        "round_ms": round(median(repetition["round"] for repetition in counted), 2),
         "ratio_round_to_reading": round(median(ratios), 3),
         "quartiles": spread(ratios),
-        "first_round_ms": round(turns[0]["round"], 2),
+        "first_round_ms": round(repetitions[0]["round"], 2),
         "rank_resident_gb": [round(rank / 1e9, 3) for rank in ranks],
         "ratio_rank_to_whole": round(max(ranks) / alone, 3),
-        "two_ranks_round_ms": round(median(turn["round"] for turn in shared), 2),
+        "two_ranks_round_ms": round(median(repetition["round"] for repetition in shared), 2),
         "rounds": rounds,
         "rounds_with_equal_drafts": sum(a["drafts"] == b["drafts"] for a, b in zip(counted, shared, strict=True)),
     }

@@ -1,6 +1,6 @@
 """`dspark bench features`: what grammars and logprobs cost, what the prefix cache gains, and whether memory stays flat.
 
-One server answers each prompt greedily in every arm (see `turns`). Rates count from the first token to the last. A
+One server answers each prompt greedily in every arm (see `runner`). Rates count from the first token to the last. A
 grammar changes the text, and with it how well it is drafted; the arm 'any text' has a grammar that forbids nothing,
 which shows the cost of the masks alone.
 """
@@ -15,11 +15,11 @@ from itertools import cycle, islice
 from typing import Any
 
 from dspark.lab.bench.cases import TARGET_ONLY, Case, Prompts, Request
-from dspark.lab.bench.peer_servers import DsparkServer, Room
-from dspark.lab.bench.record import Turn, median, ratios
+from dspark.lab.bench.peer_servers import Capacity, DsparkServer
+from dspark.lab.bench.record import Repetition, median, ratios
 from dspark.lab.bench.report import three_quartiles
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.streamed_completions import abandon
-from dspark.lab.bench.turns import Arm, Turns
 from dspark.reports import tables
 from dspark.startup.capacity import VERIFIER_SLOTS
 from dspark.training.held_out import PROMPTS, SELF_WRITTEN
@@ -53,14 +53,16 @@ class FeatureOptions:
 
 
 def run(target: str, speculative: str, options: FeatureOptions, log: Callable[[str], None]) -> dict[str, Any]:
-    room = Room(VERIFIER_SLOTS, options.long_prompt + options.max_tokens)
-    server = DsparkServer("dspark serve", target, speculative, room, [*options.arguments, "--enable-prefix-caching"])
+    capacity = Capacity(VERIFIER_SLOTS, options.long_prompt + options.max_tokens)
+    server = DsparkServer(
+        "dspark serve", target, speculative, capacity, [*options.arguments, "--enable-prefix-caching"]
+    )
     arms = [Arm(name, server, fields) for name, fields in FEATURES.items()]
     arms += [Arm(alone, server, FEATURES[name] | TARGET_ONLY) for name, alone in WITHOUT_DRAFTS.items()]
-    with Turns(log) as turns:
-        turns.start(server)
+    with BenchRunner(log) as runner:
+        runner.start(server)
         prompts = Prompts(server.tokenize, PROMPTS, options.max_tokens, ignore_eos=False)
-        found = turns.measure(Case("greedy", 1), arms, prompts, min(options.prompts, len(PROMPTS)))
+        found = runner.measure(Case("greedy", 1), arms, prompts, min(options.prompts, len(PROMPTS)))
         quartiles = {f"{a} / {b}": three_quartiles(ratios(found[a], found[b], "decode_rate")) for a, b in RATIOS}
         return {
             "model": server.facts()["model"],
@@ -71,25 +73,25 @@ def run(target: str, speculative: str, options: FeatureOptions, log: Callable[[s
         }
 
 
-def _medians(turns: Sequence[Turn]) -> dict[str, float | None]:
+def _medians(repetitions: Sequence[Repetition]) -> dict[str, float | None]:
     return {
-        "cached_tokens": median([turn.answers[0].cached_tokens for turn in turns]),
-        "first_s": median([turn.first_s for turn in turns]),
-        "tokens_per_step": median([turn.decoded / max(1, turn.steps) for turn in turns]),
-        "tok_s": median([turn.decode_rate for turn in turns]),
+        "cached_tokens": median([repetition.answers[0].cached_tokens for repetition in repetitions]),
+        "first_s": median([repetition.first_s for repetition in repetitions]),
+        "tokens_per_step": median([repetition.decoded / max(1, repetition.steps) for repetition in repetitions]),
+        "tok_s": median([repetition.decode_rate for repetition in repetitions]),
     }
 
 
 def _prefix_cache(server: DsparkServer, options: FeatureOptions) -> dict[str, Any]:
     """Each long prompt is sent twice with one salt."""
     background = list(islice(cycle(server.tokenize("\n".join(SELF_WRITTEN))), options.long_prompt))
-    turns = []
+    repetitions = []
     for text in PROMPTS[: min(3, options.prompts)]:
         tokens = [*background, *server.tokenize(text)][-options.long_prompt :]
         body = Request(tokens, options.max_tokens, 0.0, ignore_eos=True).body() | {"cache_salt": text}
-        turns += [Turn.of(*server.ask([body])) for _ in range(2)]
-    fresh = turns[::2]
-    cached = turns[1::2]
+        repetitions += [Repetition.of(*server.ask([body])) for _ in range(2)]
+    fresh = repetitions[::2]
+    cached = repetitions[1::2]
     share = median(ratios(cached, fresh, "first_s"))
     return {"fresh": _medians(fresh), "cached": _medians(cached), "first_s_ratio": share}
 

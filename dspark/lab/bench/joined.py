@@ -17,11 +17,18 @@ from typing import Any
 from dspark.app.serving.local_worker import free_port
 from dspark.errors import UserError
 from dspark.lab.bench.against import THIS, compared
-from dspark.lab.bench.peer_servers import NO_DRAFTS, SETTLE_S, START_TIMEOUT_S, DsparkServer, Room, dspark_child
+from dspark.lab.bench.peer_servers import (
+    IDLE_WINDOW_S,
+    NO_DRAFTS,
+    START_TIMEOUT_S,
+    Capacity,
+    DsparkServer,
+    dspark_child,
+)
 from dspark.lab.bench.record import remarks, shown
 from dspark.lab.bench.remote_pair import ServerOnShare, Split, split_cores
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.speculation import BenchOptions
-from dspark.lab.bench.turns import Arm, Turns
 from dspark.lab.bench.wire_peers import bound_to
 from dspark.lab.chaos.processes import cpu_seconds, family
 from dspark.lab.relay import DelayedLink
@@ -37,13 +44,13 @@ class JoinedPair(ServerOnShare):
     """`dspark serve` and `dspark join`, paired in a temporary folder, with a relay in their link."""
 
     def __init__(
-        self, target: str, speculative: str, room: Room, arguments: Sequence[str], cores: Split, delay_ms: float
+        self, target: str, speculative: str, capacity: Capacity, arguments: Sequence[str], cores: Split, delay_ms: float
     ) -> None:
         self._address = f"127.0.0.1:{free_port()}"
         self._delay_ms = delay_ms
         self._stack = ExitStack()
         arguments = [*arguments, "--join-listen", self._address]
-        super().__init__(f"joined, {delay_ms:g} ms", target, speculative, room, arguments, cores)
+        super().__init__(f"joined, {delay_ms:g} ms", target, speculative, capacity, arguments, cores)
 
     def start(self) -> None:
         folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-")))
@@ -65,11 +72,11 @@ class JoinedPair(ServerOnShare):
         link.delay(self._delay_ms)  # only now, or fetching the drafter would take minutes
         self._guest.wait_until(lambda: self._is_up(0.9 * self._delay_ms), START_TIMEOUT_S)
 
-    def _is_up(self, least_ms: float) -> bool:
-        time.sleep(SETTLE_S)
+    def _is_up(self, min_round_trip_ms: float) -> bool:
+        time.sleep(IDLE_WINDOW_S)
         if error := (row := self.row())["last_error"]:
             raise UserError(f"{self.name}: the second machine cannot draft: {error}")
-        return row["state"] == "up" and (row["round_trip_ms"] or 0) >= least_ms
+        return row["state"] == "up" and (row["round_trip_ms"] or 0) >= min_round_trip_ms
 
     def row(self) -> dict[str, Any]:
         """What the server says of the second machine."""
@@ -86,36 +93,36 @@ class JoinedPair(ServerOnShare):
 def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
     target = options.target
-    rest = (options.room, options.of_verifiers, split_cores())
+    rest = (options.capacity, options.verifier_arguments, split_cores())
     alone, bare = (
         ServerOnShare(name, target, config, *rest)
         for name, config in ((ALONE, options.speculative), (TARGET, NO_DRAFTS))
     )
     pairs = [JoinedPair(target, options.speculative, *rest, ms) for ms in options.delays_ms]
-    with Turns(log) as turns:
-        turns.start(alone, bare)
+    with BenchRunner(log) as runner:
+        runner.start(alone, bare)
         facts = alone.facts()
         prompts = options.prompts_for(alone)
         if facts["worker"] == "none":
             raise UserError("--joined: these drafts need no worker: name a drafter in --speculative-config")
         for case in options.cases:
             bare.ask([one.body(False) for one in prompts.requests(case, 0)], case.streams)
-        turns.stop(bare)
-        turns.start(*pairs)
+        runner.stop(bare)
+        runner.start(*pairs)
         servers: list[DsparkServer] = [alone, *pairs]
         for case in options.cases:
-            count = options.prompts if case.one_by_one else options.turns
-            turns.measure(case, [Arm(server.name, server) for server in servers], prompts, count)
+            count = options.prompts if case.one_by_one else options.repetitions
+            runner.measure(case, [Arm(server.name, server) for server in servers], prompts, count)
         machines = {pair.name: pair.row() for pair in pairs}
         for server in servers:
-            turns.stop(server)
-    memory = {name: round(sum(mib), 1) for name, mib in turns.record.memory.items()}
+            runner.stop(server)
+    memory = {name: round(sum(mib), 1) for name, mib in runner.record.memory.items()}
     cases = {
         case: {pair.name: compared(arms[pair.name], arms[ALONE]) for pair in pairs}
-        for case, arms in turns.record.turns.items()
+        for case, arms in runner.record.repetitions.items()
     }
     measured = {"cases": cases, "memory_mib": memory, "machines": machines}
-    return {**facts, **options.facts, **measured, **turns.record.shared_keys()}
+    return {**facts, **options.facts, **measured, **runner.record.shared_keys()}
 
 
 def as_table(result: Mapping[str, Any]) -> str:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dspark.app.serving.local_worker import free_port
 from dspark.errors import UserError
-from dspark.lab.bench.peer_servers import START_TIMEOUT_S, ChildServer, Room
+from dspark.lab.bench.peer_servers import START_TIMEOUT_S, Capacity, ChildServer
 from dspark.lab.bench.streamed_completions import Body, RequestFailed, call
 from dspark.lab.chaos.processes import Child
 
@@ -84,10 +84,10 @@ class Peer:
             )
         return Peer(kind, program, _words(f"{kind.prefix}-args", arguments), peer_modes(kind, modes, draft_model))
 
-    def servers(self, model: Path, threads: int, room: Room, *, alone: bool) -> list[LlamaServer]:
+    def servers(self, model: Path, threads: int, capacity: Capacity, *, alone: bool) -> list[LlamaServer]:
         """One for each of its settings, without drafts and with each way to speculate. alone: memory is short."""
         return [
-            LlamaServer(self, model, threads, room, setting, mode, alone=alone)
+            LlamaServer(self, model, threads, capacity, setting, mode, alone=alone)
             for mode in ("", *self.modes)
             for setting in self.kind.settings
         ]
@@ -125,17 +125,24 @@ class LlamaServer(ChildServer):
     """
 
     def __init__(
-        self, peer: Peer, model: Path, threads: int, room: Room, setting: str = "", mode: str = "", alone: bool = False
+        self,
+        peer: Peer,
+        model: Path,
+        threads: int,
+        capacity: Capacity,
+        setting: str = "",
+        mode: str = "",
+        alone: bool = False,
     ) -> None:
         self.kind = peer.kind
         self.model = model
         self.drafts = bool(mode)
         self.version = ""
         self.one_slot = self.drafts and peer.kind.one_slot
-        slots = 1 if self.one_slot else room.slots
+        slots = 1 if self.one_slot else capacity.slots
         self.tuning = ["-fa", "on", *peer.kind.settings[setting], *peer.arguments, *peer.modes.get(mode, ())]
         self._command = [peer.program, "--model", str(model), "--host", "127.0.0.1", "--threads", str(threads)]
-        self._command += ["-np", str(slots), "-c", str(slots * room.context), *self.tuning]
+        self._command += ["-np", str(slots), "-c", str(slots * capacity.context), *self.tuning]
         name = ", ".join(filter(None, (f"{peer.kind.server} with {model.name}", setting, mode)))
         environment = _ENVIRONMENT | (_ALONE if alone else {})
         super().__init__(name, Child(name, self._command, NEVER, Path(os.devnull), environment=environment))

@@ -1,6 +1,6 @@
 """`dspark bench load`: latencies over HTTP at several numbers of streams, with speculation on and off.
 
-Two `dspark serve` take turns (see `turns`). Each stream sends its next request when the last has ended. A speculative
+Two `dspark serve` take turns (see `runner`). Each stream sends its next request when the last has ended. A speculative
 step sends several tokens at once, so there are two measures: the gaps between arrivals, and each request's mean time
 per token.
 
@@ -17,14 +17,14 @@ from typing import Any
 import numpy as np
 
 from dspark.lab.bench.cases import Case, Prompts
-from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, Room
-from dspark.lab.bench.record import Turn, pooled, pooled_ratio, shown
-from dspark.lab.bench.turns import Arm, Turns
+from dspark.lab.bench.peer_servers import NO_DRAFTS, Capacity, DsparkServer
+from dspark.lab.bench.record import Repetition, pooled, pooled_ratio, shown
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.reports import tables
 from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPTS
 
-FEWEST_REQUESTS = 8
+MIN_REQUESTS = 8
 """Of a repetition."""
 _LATENCIES = {"first_token_ms": "first token", "gap_ms": "between chunks", "per_token_ms": "per token"}
 
@@ -44,23 +44,25 @@ def run(target: str, speculative: str, options: LoadOptions, log: Callable[[str]
     """One row for each number of streams and each server."""
     tokenizer = open_target(target).tokenizer()
     longest = max(len(tokenizer.encode_chat([{"role": "user", "content": text}])) for text in PROMPTS)
-    room = Room(max(options.streams), longest + options.max_tokens)
+    capacity = Capacity(max(options.streams), longest + options.max_tokens)
     configs = {"on": speculative, "off": NO_DRAFTS}
-    arms = [Arm(n, DsparkServer(f"speculation {n}", target, c, room, options.arguments)) for n, c in configs.items()]
+    arms = [
+        Arm(n, DsparkServer(f"speculation {n}", target, c, capacity, options.arguments)) for n, c in configs.items()
+    ]
     levels = {}
-    with Turns(log, counts_failures=True) as turns:
-        turns.start(*(arm.server for arm in arms))
+    with BenchRunner(log, counts_failures=True) as runner:
+        runner.start(*(arm.server for arm in arms))
         prompts = Prompts(arms[0].server.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
         for streams in dict.fromkeys(options.streams):
-            requests, count = (1, FEWEST_REQUESTS) if streams == 1 else (max(FEWEST_REQUESTS, streams), 1)
+            requests, count = (1, MIN_REQUESTS) if streams == 1 else (max(MIN_REQUESTS, streams), 1)
             case = Case(f"{streams} streams", streams, options.temperature, requests=requests)
-            levels[streams] = turns.measure(case, arms, prompts, count * options.repetitions)
+            levels[streams] = runner.measure(case, arms, prompts, count * options.repetitions)
     return rows_of(levels)
 
 
-def rows_of(levels: Mapping[int, Mapping[str, Sequence[Turn]]]) -> list[dict[str, Any]]:
+def rows_of(levels: Mapping[int, Mapping[str, Sequence[Repetition]]]) -> list[dict[str, Any]]:
     """The rows with speculation also say how it compares with none, and which of them is the worst load."""
-    rows = {(n, name): _row(n, name, turns) for n, arms in levels.items() for name, turns in arms.items()}
+    rows = {(n, name): _row(n, name, repetitions) for n, arms in levels.items() for name, repetitions in arms.items()}
     ratios = {n: pooled_ratio(*([t.work for t in arms[name]] for name in ("on", "off"))) for n, arms in levels.items()}
     worst = min(ratios, key=lambda streams: ratios[streams][0] or 0.0)
     for streams, (speedup, error) in ratios.items():
@@ -68,16 +70,16 @@ def rows_of(levels: Mapping[int, Mapping[str, Sequence[Turn]]]) -> list[dict[str
     return list(rows.values())
 
 
-def _row(streams: int, name: str, turns: Sequence[Turn]) -> dict[str, Any]:
-    answers = [a for turn in turns for a in turn.answers]
-    failures = [f for turn in turns for f in turn.failures]
+def _row(streams: int, name: str, repetitions: Sequence[Repetition]) -> dict[str, Any]:
+    answers = [a for repetition in repetitions for a in repetition.answers]
+    failures = [f for repetition in repetitions for f in repetition.failures]
     return {
         "speculation": name,
         "streams": streams,
         "answered": len(answers),
         "requests": len(answers) + len(failures),
         "failures": sorted(set(failures)),
-        "tok_s": pooled([turn.work for turn in turns]),
+        "tok_s": pooled([repetition.work for repetition in repetitions]),
         "first_token_ms": _percentiles([a.first_s for a in answers]),
         "gap_ms": _percentiles([gap for a in answers for gap in a.gaps_s]),
         "per_token_ms": _percentiles([(a.total_s - a.first_s) / (a.completion_tokens - 1) for a in answers]),

@@ -31,7 +31,7 @@ from dspark.process.host_memory import free_bytes
 from dspark.reports.tables import Rows, as_markdown
 from dspark.training.held_out import PROMPT_SETS, chat
 
-PROMPT_ROWS = 128
+PROMPT_TOKENS = 128
 ANSWER_TOKENS = 96
 Log = Callable[[str], None]
 
@@ -78,30 +78,30 @@ def thread_counts(chosen: int, physical: int, cpus: int) -> list[int]:
 
 def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     """The counts take turns, so that drift of the machine cancels."""
-    text = engine.source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))[: PROMPT_ROWS + 6]
+    text = engine.source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))[: PROMPT_TOKENS + 6]
     if not isinstance(model := engine.load(len(text)), PackedTarget):
         raise UserError("the compiled kernels are missing: `dspark doctor` says how to get them")
     cache = model.new_cache(1, len(text))
     weights = model.read_weights()
     cases: list[Callable[[], object]] = [
-        lambda: model.forward(cache, [Segment(0, 0, text[:PROMPT_ROWS])], logit_rows=()),
-        lambda: model.forward(cache, [Segment(0, PROMPT_ROWS, text[PROMPT_ROWS:][:1])]),
-        lambda: model.forward(cache, [Segment(0, PROMPT_ROWS, text[PROMPT_ROWS:])]),
+        lambda: model.forward(cache, [Segment(0, 0, text[:PROMPT_TOKENS])], logit_rows=()),
+        lambda: model.forward(cache, [Segment(0, PROMPT_TOKENS, text[PROMPT_TOKENS:][:1])]),
+        lambda: model.forward(cache, [Segment(0, PROMPT_TOKENS, text[PROMPT_TOKENS:])]),
         model.read_weights,
     ]
     counts = thread_counts(step_library.threads(), len(topology.cores()), len(system.allowed_cpus()))
     log(f"timing passes on {', '.join(map(str, counts))} threads, for {seconds:.0f} s")
     timed: dict[int, list[list[float]]] = {threads: [] for threads in counts}
-    for _ in _turns(seconds):
+    for _ in _repeat_for(seconds):
         for threads in counts:
             model.use_threads(threads)
             timed[threads].append([_seconds(case) for case in cases])
     rows: list[Sequence[object]] = [
         ["threads", "prompt, tokens/s", "one row, tokens/s", "six rows over one", "GB/s read"]
     ]
-    for threads, turns in timed.items():
-        prompt, one, six, reading = map(median, zip(*turns, strict=True))
-        rows.append([threads, round(PROMPT_ROWS / prompt), *_rounded(1 / one, six / one, weights / 1e9 / reading)])
+    for threads, repetitions in timed.items():
+        prompt, one, six, reading = map(median, zip(*repetitions, strict=True))
+        rows.append([threads, round(PROMPT_TOKENS / prompt), *_rounded(1 / one, six / one, weights / 1e9 / reading)])
     return rows
 
 
@@ -115,12 +115,12 @@ def _gains(url: str, seconds: float, log: Log) -> Rows:
         log(f"answering with and without drafts at temperature {temperature}, for {0.3 * seconds:.0f} s")
         arms: dict[bool, list[Answer]] = {False: [], True: []}
         ask(url, {**chat("Say hello."), "temperature": temperature, "max_tokens": 16})
-        for turn in _turns(0.3 * seconds):
-            for drafts in (turn % 2 == 0, turn % 2 == 1):
+        for repetition in _repeat_for(0.3 * seconds):
+            for drafts in (repetition % 2 == 0, repetition % 2 == 1):
                 fields = {"temperature": temperature, "max_tokens": ANSWER_TOKENS, "dspark_speculate": drafts}
                 # With a salt of its own, an answer gets nothing from an earlier one.
-                salt = {"cache_salt": f"{temperature} {turn} {drafts}"}
-                arms[drafts].append(ask(url, {**chat(prompts[turn % len(prompts)]), **fields, **salt}))
+                salt = {"cache_salt": f"{temperature} {repetition} {drafts}"}
+                arms[drafts].append(ask(url, {**chat(prompts[repetition % len(prompts)]), **fields, **salt}))
         tokens = {drafts: sum(one.completion_tokens for one in arm) for drafts, arm in arms.items()}
         alone, drafted = (tokens[drafts] / sum(one.total_s for one in arm) for drafts, arm in arms.items())
         steps = tokens[True] - sum(one.speculation.get("accepted", 0) for one in arms[True])
@@ -158,11 +158,11 @@ def _served(target: str | None, log: Log) -> Iterator[str]:
             server.wait()
 
 
-def _turns(seconds: float) -> Iterator[int]:
+def _repeat_for(seconds: float) -> Iterator[int]:
     """At least one."""
     end = time.monotonic() + seconds
-    for turn in count():
-        yield turn
+    for repetition in count():
+        yield repetition
         if time.monotonic() >= end:
             return
 

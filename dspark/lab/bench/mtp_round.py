@@ -28,22 +28,30 @@ _PLAIN, _DRAFTED = range(2)
 _CHUNK = 256
 
 
-def positions(context: int, turns: int) -> int:
+def positions(context: int, repetitions: int) -> int:
     """The most that a slot gets, with the turn that warms up."""
-    return context + (turns + 2) * (DEPTH + 1)
+    return context + (repetitions + 2) * (DEPTH + 1)
 
 
 def run(
-    model: Target, name: str, outline: TargetOutline, loading: Loading, context: int, turns: int, text: Sequence[int]
+    model: Target,
+    name: str,
+    outline: TargetOutline,
+    loading: Loading,
+    context: int,
+    repetitions: int,
+    text: Sequence[int],
 ) -> dict[str, object]:
     """Mean milliseconds, since a recurrent state catches up only in some passes. Raises UserError."""
-    if (room := positions(context, turns)) > model.description.max_context:
-        raise UserError(f"--context {context} and --turns {turns} take {room} positions, which the target lacks")
-    tokens = [text[at % len(text)] for at in range(room)]
+    if (max_positions := positions(context, repetitions)) > model.description.max_context:
+        raise UserError(
+            f"--context {context} and --turns {repetitions} take {max_positions} positions, which the target lacks"
+        )
+    tokens = [text[at % len(text)] for at in range(max_positions)]
     drafter = mtp.load(mtp.inside(name, outline).location, outline, loading)
     sampler, _ = sampler_for(drafter, model.description.vocab_size, 1)
-    slots = DraftSlots(drafter, 1, room)
-    cache = model.new_cache(2, room)
+    slots = DraftSlots(drafter, 1, max_positions)
+    cache = model.new_cache(2, max_positions)
     slots.open(0)
     for start in range(0, context, _CHUNK):
         chunk = tokens[start : min(start + _CHUNK, context)]
@@ -55,12 +63,12 @@ def run(
         pass
     timed = []
     end = context
-    for turn in range(turns + 1):
-        kept = turn % (DEPTH + 1) + 1
+    for repetition in range(repetitions + 1):
+        kept = repetition % (DEPTH + 1) + 1
         clock = [time.perf_counter()]
-        model.forward(cache, [Segment(_PLAIN, context + turn, [tokens[context + turn]])])
+        model.forward(cache, [Segment(_PLAIN, context + repetition, [tokens[context + repetition]])])
         clock.append(time.perf_counter())
-        sampler.sample([draft := Draft(Chain(0, DEPTH, GREEDY, [tokens[end]]), end, Keys(0, 0, turn))])
+        sampler.sample([draft := Draft(Chain(0, DEPTH, GREEDY, [tokens[end]]), end, Keys(0, 0, repetition))])
         clock.append(time.perf_counter())
         if draft.drawn < DEPTH:
             raise UserError(f"the MTP head of {name} gave {draft.drawn} of {DEPTH} drafts ({draft.error})")

@@ -2,7 +2,7 @@
 
 One engine, one worker process, and between them a relay process that adds a delay to every round trip
 (`dspark.lab.relay`). For each delay and each number of concurrent requests, one group, two groups and the engine's
-choice take turns at temperature 0 (see `turns`). Their texts must be the same, so that times alone differ.
+choice take turns at temperature 0 (see `runner`). Their texts must be the same, so that times alone differ.
 
 The engine runs in this process, since no route changes the arrangement of a server or says what it has settled on.
 """
@@ -22,9 +22,9 @@ from typing import Any
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts
 from dspark.lab.bench.peer_servers import Server
-from dspark.lab.bench.record import Turn, median, ratios, remarks
+from dspark.lab.bench.record import Repetition, median, ratios, remarks
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed
-from dspark.lab.bench.turns import Arm, Turns
 from dspark.lab.relay import DelayedLink
 from dspark.reports import tables
 from dspark.training.held_out import SELF_WRITTEN
@@ -85,13 +85,13 @@ def run(
     of one that is ready.
     """
     result: dict[str, object] = {}
-    with Turns(log) as turns:
-        link = turns.enter_context(DelayedLink(worker))
+    with BenchRunner(log) as runner:
+        link = runner.enter_context(DelayedLink(worker))
         spark = build(link.endpoint)
         engine = spark.engine
         server = _Engine(spark)
         engine.start()
-        turns.callback(engine.stop)
+        runner.callback(engine.stop)
         if engine.link is not None and not engine.link.wait_up(LINK_TIMEOUT_S):
             raise UserError(f"the drafter worker did not come up in {LINK_TIMEOUT_S:.0f} s: {engine.link.last_error}")
         arms = [Arm(n, server, prepare=partial(setattr, engine.groups, "fixed", g)) for n, g in ARRANGEMENTS.items()]
@@ -102,10 +102,10 @@ def run(
             for requests in options.concurrency:
                 engine.groups.forget()
                 case = Case(f"{delay:g}ms_n{requests}", requests)
-                cells[case.name] = turns.measure(case, arms, prompts, WARM_UPS + options.repetitions)
+                cells[case.name] = runner.measure(case, arms, prompts, WARM_UPS + options.repetitions)
                 result[f"groups_chosen_{case.name}"] = engine.groups.settled(requests)
-                if turns.record.differences:
-                    raise UserError("\n".join(remarks(turns.record.shared_keys())))
+                if runner.record.differences:
+                    raise UserError("\n".join(remarks(runner.record.shared_keys())))
             result |= figures(delay, cells)
     sizes = {"delays_ms": list(options.delays_ms), "concurrency": list(options.concurrency)}
     counts = {"repetitions": options.repetitions, "max_tokens": options.max_tokens}
@@ -113,13 +113,13 @@ def run(
     return {"model": spark.model_name, **spark.facts, **sizes, **counts, "relay_adds_us": hop_us, **result}
 
 
-def figures(delay_ms: float, cells: Mapping[str, Mapping[str, Sequence[Turn]]]) -> dict[str, object]:
+def figures(delay_ms: float, cells: Mapping[str, Mapping[str, Sequence[Repetition]]]) -> dict[str, object]:
     """The keys of one delay, from the turns of each case and arrangement."""
     result: dict[str, object] = {}
     for name in ARRANGEMENTS:
         everywhere = []
         for place, arms in cells.items():
-            result[f"tok_s_{name}_{place}"] = median([turn.rate for turn in arms[name][WARM_UPS:]])
+            result[f"tok_s_{name}_{place}"] = median([repetition.rate for repetition in arms[name][WARM_UPS:]])
             if name != "1_group":
                 everywhere += (here := ratios(arms[name], arms["1_group"], "rate")[WARM_UPS:])
                 result[f"speedup_{name}_{place}"] = median(here)

@@ -24,13 +24,13 @@ from dspark.pairing.store import FOLDER as PAIRINGS
 from dspark.training.held_out import chat
 
 START_TIMEOUT_S = 900.0
-SETTLE_S, LONGEST_SETTLING_S, SETTLED_CORES = 0.1, 60.0, 0.25
+IDLE_WINDOW_S, IDLE_TIMEOUT_S, IDLE_CORES = 0.1, 60.0, 0.25
 """A server has come to rest when it uses less than so many cores for such a moment."""
 NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class Capacity:
     """What both sides get alike: requests at once, and the context of each in tokens."""
 
     slots: int
@@ -72,7 +72,7 @@ class Server:
     def tokenize_chat(self, messages: Sequence[Mapping[str, str]]) -> list[int]:
         return list(call(self.url, "/tokenize", {**chat(""), "messages": messages})["tokens"])
 
-    def settle(self) -> None:
+    def wait_until_idle(self) -> None:
         """Wait for the end of any work that a start leaves behind."""
 
     def counters(self) -> dict[str, float]:
@@ -147,20 +147,22 @@ class DsparkServer(ChildServer):
         name: str,
         target: str,
         speculative: str,
-        room: Room,
+        capacity: Capacity,
         arguments: Sequence[str] = (),
         program: Path | None = None,
     ) -> None:
         """program: the executable of another build."""
         words = [self.ROLE, "--port", "0", "--speculative-config", speculative, "--no-enable-prefix-caching"]
-        super().__init__(name, dspark_child(name, [*words, *room.arguments(target), *arguments], "ready: ", program))
+        super().__init__(
+            name, dspark_child(name, [*words, *capacity.arguments(target), *arguments], "ready: ", program)
+        )
 
-    def settle(self) -> None:
+    def wait_until_idle(self) -> None:
         """Its planner completes its profile once it is idle, which would slow down whoever is measured first."""
-        for _ in range(round(LONGEST_SETTLING_S / SETTLE_S)):
+        for _ in range(round(IDLE_TIMEOUT_S / IDLE_WINDOW_S)):
             before = self.cpu_seconds()
-            time.sleep(SETTLE_S)
-            if self.cpu_seconds() - before < SETTLED_CORES * SETTLE_S:
+            time.sleep(IDLE_WINDOW_S)
+            if self.cpu_seconds() - before < IDLE_CORES * IDLE_WINDOW_S:
                 return
 
     def counters(self) -> dict[str, float]:

@@ -1,6 +1,6 @@
 """`dspark bench peers`: `dspark serve` against llama.cpp and ik_llama.cpp, same model and prompts, through HTTP.
 
-The servers take turns (see `turns`). Where a peer has several model files, settings or ways to speculate, each is a
+The servers take turns (see `runner`). Where a peer has several model files, settings or ways to speculate, each is a
 server of its own, and each case is held against the one that is fastest in it.
 """
 
@@ -16,9 +16,9 @@ from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, named_case
 from dspark.lab.bench.far_side import FarSide, Spreading
 from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer
-from dspark.lab.bench.peer_servers import NO_DRAFTS, ChildServer, DsparkServer, Room, Server
+from dspark.lab.bench.peer_servers import NO_DRAFTS, Capacity, ChildServer, DsparkServer, Server
 from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_LENT, OWN_PREDICTED, result_of
-from dspark.lab.bench.turns import Arm, Turns
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.process.topology import usual_threads
@@ -40,7 +40,7 @@ INSTRUCTION_SETS = (
     "bf16",
     "sve",
 )
-ROOM = Room(slots=16, context=2048)
+CAPACITY = Capacity(slots=16, context=2048)
 CASES = (
     Case("1_t0", 1),
     Case("1_t1", 1, temperature=1.0),
@@ -87,9 +87,9 @@ class PeersOptions:
     speculative: str
     prompts: Sequence[str]
     peer_threads: int = field(default_factory=usual_threads)
-    turns: int = 8
+    repetitions: int = 8
     max_tokens: int = 128
-    room: Room = ROOM
+    capacity: Capacity = CAPACITY
     cases: Sequence[Case] = CASES
     serve_arguments: Sequence[str] = ()
     starts: int = 0
@@ -100,8 +100,10 @@ class PeersOptions:
             raise UserError(f"name a server to compare with: give {LLAMA.option}, {IK.option} or both")
         if self.spreading and any(peer.kind is IK for peer in self.peers):
             raise UserError(f"--rpc-server is llama.cpp's, which {IK.engine} cannot use: leave out {IK.option}")
-        if self.starts > self.turns:
-            raise UserError(f"--starts {self.starts}: each start needs a turn: give at most --turns, {self.turns}")
+        if self.starts > self.repetitions:
+            raise UserError(
+                f"--starts {self.starts}: each start needs a turn: give at most --turns, {self.repetitions}"
+            )
 
 
 def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
@@ -110,38 +112,38 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
         server
         for peer in options.peers
         for model in options.peer_models
-        for server in peer.servers(model, options.peer_threads, options.room, alone=bool(options.starts))
+        for server in peer.servers(model, options.peer_threads, options.capacity, alone=bool(options.starts))
     ]
     peers.sort(key=lambda server: server.drafts)
     own = {
-        alone: DsparkServer(name, options.target, speculative, options.room, options.serve_arguments)
+        alone: DsparkServer(name, options.target, speculative, options.capacity, options.serve_arguments)
         for alone, name, speculative in ((False, OWN, options.speculative), (True, OWN_ALONE, NO_DRAFTS))
     }
     plan = {case: _arms(case, own[case.alone], peers) for case in sorted(options.cases, key=lambda case: case.alone)}
     lent = _spread(options, [*own.values(), *peers], plan)
     first = own[next(iter(plan)).alone]
     peers = [peer for peer in peers if _cases_of(peer, plan)]
-    with Turns(log) as turns:
-        turns.start(*([] if options.starts else peers), first)
+    with BenchRunner(log) as runner:
+        runner.start(*([] if options.starts else peers), first)
         dtype = first.facts()["dtype"]
         prompts = Prompts(first.tokenize, options.prompts, options.max_tokens, ignore_eos=True)
         prompts.tokenize_all(options.cases)
         if options.starts:
-            turns.measure_one_at_a_time(plan, prompts, options.turns, options.starts)
+            runner.measure_one_at_a_time(plan, prompts, options.repetitions, options.starts)
         else:
             for server in own.values():
                 if cases := _cases_of(server, plan):
-                    turns.start(server, *(one for one in lent if server is own[True]))
+                    runner.start(server, *(one for one in lent if server is own[True]))
                     for case in cases:
-                        turns.measure(case, plan[case], prompts, options.turns)
-                    turns.stop(server)
+                        runner.measure(case, plan[case], prompts, options.repetitions)
+                    runner.stop(server)
             for other in (*peers, *lent):
-                turns.stop(other)
+                runner.stop(other)
     files = {peer.name: peer.model for peer in peers}
     if not Path(options.target).is_dir():
         files |= dict.fromkeys((OWN, OWN_ALONE), peer_files(options.target, ())[0])
     file_mib = {name: sum(part.stat().st_size for part in gguf_paths(file)) / 2**20 for name, file in files.items()}
-    return {**_facts(options, peers), "dtype": dtype, **result_of(turns.record, file_mib)}
+    return {**_facts(options, peers), "dtype": dtype, **result_of(runner.record, file_mib)}
 
 
 class _Borrower(DsparkServer):
@@ -152,7 +154,7 @@ def _spread(options: PeersOptions, servers: Sequence[ChildServer], plan: Mapping
     """Gives each server a far side. Cases without drafts also get an arm with a lender, whose server is returned."""
     if options.spreading is None:
         return []
-    lent = _Borrower(OWN_LENT, options.target, NO_DRAFTS, options.room, options.serve_arguments)
+    lent = _Borrower(OWN_LENT, options.target, NO_DRAFTS, options.capacity, options.serve_arguments)
     for server in (*servers, lent):
         server.far = FarSide(options.spreading, is_lender=server is lent)
     for case, arms in plan.items():
@@ -191,9 +193,9 @@ def _facts(options: PeersOptions, servers: Sequence[LlamaServer]) -> dict[str, o
         "processor": cores.cpu_name(),
         "instruction_sets": [name for name in INSTRUCTION_SETS if name in flags],
         "cores": len(cores.choose().cores),
-        "slots": options.room.slots,
-        "max_context": options.room.context,
+        "slots": options.capacity.slots,
+        "max_context": options.capacity.context,
         "max_tokens": options.max_tokens,
-        "turns": options.turns,
+        "turns": options.repetitions,
         "starts": options.starts,
     } | ({"rpc_layers": options.spreading.layers, "link_ms": options.spreading.link_ms} if options.spreading else {})

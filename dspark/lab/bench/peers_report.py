@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dspark.lab.bench.record import Record, Turn, median, pooled, ratios, remarks, shown
+from dspark.lab.bench.record import Record, Repetition, median, pooled, ratios, remarks, shown
 from dspark.lab.bench.report import spread
 
 OWN = "dspark"
@@ -21,8 +21,8 @@ def result_of(record: Record, file_mib: Mapping[str, float] | None = None) -> di
     """The measured part of the result object. Our server is the first of each case. file_mib: of servers' models."""
     result: dict[str, object] = {}
     quartiles: dict[str, list[float]] = {}
-    for case, turns in record.turns.items():
-        _add_case(result, quartiles, case, turns)
+    for case, repetitions in record.repetitions.items():
+        _add_case(result, quartiles, case, repetitions)
     prefills = [value for key, value in result.items() if key.startswith("ratio_prefill_")]
     if prefills:
         result["ratio_prefill"] = min(prefills)  # type: ignore[type-var]
@@ -43,47 +43,54 @@ def result_of(record: Record, file_mib: Mapping[str, float] | None = None) -> di
 
 
 def _add_case(
-    result: dict[str, Any], quartiles: dict[str, list[float]], case: str, turns: Mapping[str, Sequence[Turn]]
+    result: dict[str, Any],
+    quartiles: dict[str, list[float]],
+    case: str,
+    repetitions: Mapping[str, Sequence[Repetition]],
 ) -> None:
     """Our median and that of the fastest peer, and the median of the ratios inside the turns; the same of every arm."""
-    own, *peers = (name for name in turns if name not in (OWN_PREDICTED, OWN_LENT))
-    best = max(peers, key=lambda name: _median(turns[name], "rate"))
-    best_decoding = max(peers, key=lambda name: _median(turns[name], "decode_rate"))
+    own, *peers = (name for name in repetitions if name not in (OWN_PREDICTED, OWN_LENT))
+    best = max(peers, key=lambda name: _median(repetitions[name], "rate"))
+    best_decoding = max(peers, key=lambda name: _median(repetitions[name], "decode_rate"))
     arms = result.setdefault("arms", {})[case] = {
         name: {
             "tok_s": round(_median(found, "rate"), 2),
-            "ratio": median(ratios(found, turns[best], "rate")),
+            "ratio": median(ratios(found, repetitions[best], "rate")),
             "decode_tok_s": round(_median(found, "decode_rate"), 2) or None,
-            "decode_ratio": median(ratios(found, turns[best_decoding], "decode_rate")),
+            "decode_ratio": median(ratios(found, repetitions[best_decoding], "decode_rate")),
             "ttft_ms": round(1000 * _median(found, "first_s"), 1),
             **_round_trips(found),
         }
-        for name, found in turns.items()
+        for name, found in repetitions.items()
     }
     result[f"ratio_{case}"], result[f"decode_ratio_{case}"] = arms[own]["ratio"], arms[own]["decode_ratio"]
-    quartiles[f"ratio_{case}"] = spread(ratios(turns[own], turns[best], "rate"))
+    quartiles[f"ratio_{case}"] = spread(ratios(repetitions[own], repetitions[best], "rate"))
     for prefix, name in (("", own), ("peer_", best)):
         result |= {f"{prefix}{key}_{case}": arms[name][key] for key in ("tok_s", "ttft_ms")}
     result[f"peer_{case}"] = best
-    if OWN_LENT in turns:
-        result["ratio_lender"] = median(ratios(turns[OWN_LENT], turns[own], "rate"))
-        quartiles["ratio_lender"] = spread(ratios(turns[OWN_LENT], turns[own], "rate"))
+    if OWN_LENT in repetitions:
+        result["ratio_lender"] = median(ratios(repetitions[OWN_LENT], repetitions[own], "rate"))
+        quartiles["ratio_lender"] = spread(ratios(repetitions[OWN_LENT], repetitions[own], "rate"))
 
 
-def _round_trips(turns: Sequence[Turn]) -> dict[str, float | None]:
+def _round_trips(repetitions: Sequence[Repetition]) -> dict[str, float | None]:
     """As the relay counted them. Only our answers tell their passes; without drafts there is one for each token."""
-    if ROUND_TRIPS not in turns[0].counts:
+    if ROUND_TRIPS not in repetitions[0].counts:
         return {}
     found = {
-        "round_trips_a_token": pooled([(one.counts[ROUND_TRIPS], one.decoded + len(one.answers)) for one in turns])
+        "round_trips_a_token": pooled(
+            [(one.counts[ROUND_TRIPS], one.decoded + len(one.answers)) for one in repetitions]
+        )
     }
-    if turns[0].answers[0].speculation:
-        found["round_trips_a_pass"] = pooled([(one.counts[ROUND_TRIPS], one.steps + len(one.answers)) for one in turns])
+    if repetitions[0].answers[0].speculation:
+        found["round_trips_a_pass"] = pooled(
+            [(one.counts[ROUND_TRIPS], one.steps + len(one.answers)) for one in repetitions]
+        )
     return found
 
 
-def _median(turns: Sequence[Turn], figure: str) -> float:
-    return float(statistics.median(getattr(turn, figure) for turn in turns))
+def _median(repetitions: Sequence[Repetition], figure: str) -> float:
+    return float(statistics.median(getattr(repetition, figure) for repetition in repetitions))
 
 
 def peer_builds(result: Mapping[str, Any]) -> str:

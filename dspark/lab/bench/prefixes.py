@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from dspark.lab.bench.cases import TARGET_ONLY, Request
-from dspark.lab.bench.peer_servers import DsparkServer, Room
+from dspark.lab.bench.peer_servers import Capacity, DsparkServer
+from dspark.lab.bench.runner import BenchRunner
 from dspark.lab.bench.streamed_completions import Answer
-from dspark.lab.bench.turns import Turns
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.models.saved import PIECE
 from dspark.reports import tables
@@ -34,9 +34,9 @@ def run(
     with tempfile.TemporaryDirectory() as folder:
         words = [*arguments, "--enable-prefix-caching", "--prefix-cache-dir", folder]
         for start in STARTS:
-            server = DsparkServer("dspark serve", target, speculative, Room(2, length + 2 * stream_tokens), words)
-            with Turns(log) as turns:
-                turns.start(server)
+            server = DsparkServer("dspark serve", target, speculative, Capacity(2, length + 2 * stream_tokens), words)
+            with BenchRunner(log) as runner:
+                runner.start(server)
                 prompt = list(islice(cycle(server.tokenize("\n".join(SELF_WRITTEN))), length))
                 if start == STARTS[-1]:
                     _leave_page_cache(Path(folder))

@@ -13,8 +13,8 @@ from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts
 from dspark.lab.bench.peer_servers import START_TIMEOUT_S, ChildServer, Server, dspark_child
 from dspark.lab.bench.record import median, ratios
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.streamed_completions import SILENCE_S, RequestFailed, call
-from dspark.lab.bench.turns import Arm, Turns
 from dspark.lab.chaos.processes import family
 from dspark.reports import tables
 from dspark.training.held_out import PROMPTS
@@ -35,28 +35,28 @@ def run(
 
     one = server(1)
     group = server(size)
-    with Turns(log) as turns:
-        turns.start(one)
+    with BenchRunner(log) as runner:
+        runner.start(one)
         began = time.monotonic()
-        turns.start(group)
+        runner.start(group)
         result = {"start_s": time.monotonic() - began, **compare([one, group], prompts, tokens, log)}
         return result | {name: _fault(group, _FAULTS[name]) for name in _FAULTS if faults}
 
 
 def compare(servers: Sequence[Server], prompts: int, tokens: int, log: Callable[[str], None]) -> dict[str, Any]:
-    """One rank and the group, which both run, answer each prompt (see `turns`)."""
+    """One rank and the group, which both run, answer each prompt (see `runner`)."""
     names = ("one rank", "group")
     fields = {"dspark_token_origins": True}
     arms = [Arm(name, server, fields) for name, server in zip(names, servers, strict=True)]
     requests = Prompts(servers[0].tokenize, PROMPTS, tokens, ignore_eos=True)
-    turns = Turns(log)
+    runner = BenchRunner(log)
     result = {}
     for case in CASES:
-        one, group = turns.measure(case, arms, requests, prompts).values()
+        one, group = runner.measure(case, arms, requests, prompts).values()
         result[case.name] = {
             "identical": sum(a.answers[0].token_ids == b.answers[0].token_ids for a, b in zip(one, group, strict=True)),
             "prompts": prompts,
-            "tokens_per_s": [median([turn.rate for turn in side]) for side in (one, group)],
+            "tokens_per_s": [median([repetition.rate for repetition in side]) for side in (one, group)],
             "ratio": median(ratios(group, one, "rate")),
         }
     return result

@@ -18,7 +18,7 @@ Shares = Sequence[tuple[float, float]]
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class Repetition:
     """One arm's part of a turn.
 
     rate: tokens a second from sending to the end; in a prefill, tokens read until the first was written.
@@ -42,19 +42,19 @@ class Turn:
         counts: Mapping[str, float] | None = None,
         *,
         prefill: bool = False,
-    ) -> Turn:
+    ) -> Repetition:
         written = sum(answer.completion_tokens for answer in answers)
         firsts = [answer.first_s for answer in answers]
         rate = sum(answer.prompt_tokens for answer in answers) / max(firsts) if prefill else written / seconds
         decode_rate = (written - len(answers)) / (seconds - min(firsts))
-        return Turn(rate, statistics.median(firsts), decode_rate, seconds, answers, counts or {}, failures)
+        return Repetition(rate, statistics.median(firsts), decode_rate, seconds, answers, counts or {}, failures)
 
     @property
     def work(self) -> tuple[float, float]:
         """Its share of a pooled rate."""
         return self.rate * self.seconds, self.seconds
 
-    def said(self, key: str) -> int:
+    def speculation_total(self, key: str) -> int:
         """What the answers of a dspark server say of their drafts, in sum."""
         return sum(answer.speculation[key] for answer in self.answers)
 
@@ -65,7 +65,7 @@ class Turn:
 
     @property
     def steps(self) -> int:
-        return self.said("rounds") + self.said("target_only_steps")
+        return self.speculation_total("rounds") + self.speculation_total("target_only_steps")
 
 
 @dataclass
@@ -92,7 +92,7 @@ class Record:
     them; differences: greedy answers that are not those of their case's first arm.
     """
 
-    turns: dict[str, dict[str, list[Turn]]] = field(default_factory=dict)
+    repetitions: dict[str, dict[str, list[Repetition]]] = field(default_factory=dict)
     idle: dict[str, Cores] = field(default_factory=dict)
     others: Cores = field(default_factory=Cores)
     memory: dict[str, list[float]] = field(default_factory=dict)
@@ -100,19 +100,19 @@ class Record:
     compared: int = 0
     differences: list[dict[str, object]] = field(default_factory=list)
 
-    def compare_texts(self, case: str, turn: int) -> None:
+    def compare_texts(self, case: str, repetition: int) -> None:
         """Hold the answers of a case's turn, counted from 0, against those of its first arm, unless any has failed."""
-        (first, expected), *others = self.turns[case].items()
-        if any(turns[turn].failures for turns in self.turns[case].values()):
+        (first, expected), *others = self.repetitions[case].items()
+        if any(repetitions[repetition].failures for repetitions in self.repetitions[case].values()):
             return
-        for arm, turns in others:
-            for ours, theirs in zip(expected[turn].answers, turns[turn].answers, strict=True):
+        for arm, repetitions in others:
+            for ours, theirs in zip(expected[repetition].answers, repetitions[repetition].answers, strict=True):
                 self.compared += 1
                 # Some tokenizers begin a completion with a space, and a chat's answer without.
                 texts = [ours.text.lstrip(), theirs.text.lstrip()]
                 if texts[0] != texts[1]:
                     at = next(at for at, (a, b) in enumerate(zip_longest(*texts)) if a != b)
-                    self.differences.append({"case": case, "turn": turn + 1, "arm": arm, "from": first, "at": at})
+                    self.differences.append({"case": case, "turn": repetition + 1, "arm": arm, "from": first, "at": at})
 
     def shared_keys(self) -> dict[str, object]:
         """What every result has: texts, what disturbed, and every turn."""
@@ -121,19 +121,22 @@ class Record:
             "text_differences": self.differences,
             "idle_cores": {name: cores.used for name, cores in self.idle.items()},
             "other_programs_cores": self.others.used,
-            "raw": {case: {arm: _raw(turns) for arm, turns in arms.items()} for case, arms in self.turns.items()},
+            "raw": {
+                case: {arm: _raw(repetitions) for arm, repetitions in arms.items()}
+                for case, arms in self.repetitions.items()
+            },
         }
 
 
-def _raw(turns: Sequence[Turn]) -> dict[str, list[float]]:
+def _raw(repetitions: Sequence[Repetition]) -> dict[str, list[float]]:
     return {
-        "tok_s": [round(turn.rate, 2) for turn in turns],
-        "decode_tok_s": [round(turn.decode_rate, 2) for turn in turns],
-        "ttft_ms": [round(1000 * turn.first_s, 1) for turn in turns],
+        "tok_s": [round(repetition.rate, 2) for repetition in repetitions],
+        "decode_tok_s": [round(repetition.decode_rate, 2) for repetition in repetitions],
+        "ttft_ms": [round(1000 * repetition.first_s, 1) for repetition in repetitions],
     }
 
 
-def ratios(ours: Sequence[Turn], theirs: Sequence[Turn], figure: str) -> list[float]:
+def ratios(ours: Sequence[Repetition], theirs: Sequence[Repetition], figure: str) -> list[float]:
     """Of a field of `Turn`, inside each turn in which both sides have one."""
     pairs = ((getattr(a, figure), getattr(b, figure)) for a, b in zip(ours, theirs, strict=True))
     return [a / b for a, b in pairs if a and b]
@@ -150,13 +153,13 @@ def pooled_ratio(ours: Shares, theirs: Shares) -> tuple[float | None, float | No
 
     The error is the delta method's. What a turn does to both sides alike, by its prompt or the machine, cancels in it.
     """
-    turns = [(*own, *other) for own, other in zip(ours, theirs, strict=True)]
-    sums = [sum(column) for column in zip(*turns, strict=True)]
+    repetitions = [(*own, *other) for own, other in zip(ours, theirs, strict=True)]
+    sums = [sum(column) for column in zip(*repetitions, strict=True)]
     if not all(sums):
         return None, None
     ratio = sums[0] / sums[1] / (sums[2] / sums[3])
-    pulls = [a / sums[0] - b / sums[1] - c / sums[2] + d / sums[3] for a, b, c, d in turns]
-    error = round(ratio * statistics.stdev(pulls) * math.sqrt(len(turns)), 3) if len(turns) > 1 else None
+    pulls = [a / sums[0] - b / sums[1] - c / sums[2] + d / sums[3] for a, b, c, d in repetitions]
+    error = round(ratio * statistics.stdev(pulls) * math.sqrt(len(repetitions)), 3) if len(repetitions) > 1 else None
     return round(ratio, 3), error
 
 

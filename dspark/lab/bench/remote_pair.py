@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
 from dspark.errors import UserError
-from dspark.lab.bench.peer_servers import ChildServer, DsparkServer, Room, counters_at, dspark_child
+from dspark.lab.bench.peer_servers import Capacity, ChildServer, DsparkServer, counters_at, dspark_child
 from dspark.lab.bench.wire_peers import bound_to
 from dspark.lab.relay import DelayedLink
 from dspark.process import topology
@@ -40,9 +40,9 @@ class ServerOnShare(DsparkServer):
     """A server that has only the target's cores, for its own drafter too."""
 
     def __init__(
-        self, name: str, target: str, speculative: str, room: Room, arguments: Sequence[str], cores: Split
+        self, name: str, target: str, speculative: str, capacity: Capacity, arguments: Sequence[str], cores: Split
     ) -> None:
-        super().__init__(name, target, speculative, room, [*arguments, "--threads", str(len(cores.target))])
+        super().__init__(name, target, speculative, capacity, [*arguments, "--threads", str(len(cores.target))])
         self._cores = cores
 
     def start(self) -> None:
@@ -60,17 +60,17 @@ class RemotePair(ServerOnShare):
         name: str,
         target: str,
         speculative: str,
-        room: Room,
+        capacity: Capacity,
         arguments: Sequence[str],
         worker_arguments: Sequence[str],
         cores: Split,
     ) -> None:
-        super().__init__(name, target, speculative, room, arguments, cores)
+        super().__init__(name, target, speculative, capacity, arguments, cores)
         self._stack = ExitStack()
         self._metrics_port = ReservedPort()
         self._stack.callback(self._metrics_port.close)
         words = ["worker", "--listen", "plain+tcp://127.0.0.1:0", "--http-port", str(self._metrics_port.number)]
-        words += ["--threads", str(len(cores.worker)), *room.arguments(target), *worker_arguments]
+        words += ["--threads", str(len(cores.worker)), *capacity.arguments(target), *worker_arguments]
         name = f"the worker of {name}"
         self._worker = ChildServer(name, dspark_child(name, words, READY_PREFIX))
 

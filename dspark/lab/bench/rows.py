@@ -64,7 +64,7 @@ def run(
     rounds: int, vocabularies: Sequence[int] = VOCABULARIES, supports: Sequence[int] = SUPPORTS
 ) -> dict[str, object]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
-    _settle_allocator()
+    _warm_up_allocator()
     chosen = native.choice()
     result: dict[str, object] = {
         "native": chosen.library is not None,
@@ -85,7 +85,7 @@ def run(
     return {**result, "quartiles": quartiles}
 
 
-def _settle_allocator() -> None:
+def _warm_up_allocator() -> None:
     """Free one large block, as every process has that loaded a model.
 
     Until then glibc hands the memory of freed rows back to the system, and each new row takes it again page by page.
@@ -169,14 +169,14 @@ def _sparse_reader(support: int, vocab: int) -> Kernel:
 def _measure(kernels: Sequence[Kernel], rounds: int) -> None:
     """Time every kernel once a round, each beside a copy of its bytes."""
     blocks = [np.ones((2, kernel.moved // 2), dtype=np.uint8) for kernel in kernels]
-    for turn in range(-_WARM_UP_ROUNDS, rounds):
+    for repetition in range(-_WARM_UP_ROUNDS, rounds):
         for kernel, block in zip(kernels, blocks, strict=True):
             started = time.perf_counter()
             kernel.call()
             middle = time.perf_counter()
             block[1] = block[0]
             copied = time.perf_counter()
-            if turn >= 0:
+            if repetition >= 0:
                 kernel.seconds.append(middle - started)
                 kernel.copy_seconds.append(copied - middle)
 

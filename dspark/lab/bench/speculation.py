@@ -1,4 +1,4 @@
-"""`dspark bench spec`: what speculation gains, as it is served: through HTTP, one arm after the other (see `turns`).
+"""`dspark bench spec`: what speculation gains, as it is served: through HTTP, one arm after the other (see `runner`).
 
 The target alone is the same `dspark serve`, asked with `dspark_speculate: false`, so that one thing differs and one
 model is loaded. With delays of a link, remote drafters take turns too: `dspark spark` and `dspark worker` on cores of
@@ -17,10 +17,10 @@ from typing import Any
 from dspark.app.serving import roles
 from dspark.errors import UserError
 from dspark.lab.bench.cases import QUESTION_TOKENS, TARGET_ONLY, WARM_UP_TOKENS, Case, Prompts
-from dspark.lab.bench.peer_servers import DsparkServer, Room
+from dspark.lab.bench.peer_servers import Capacity, DsparkServer
 from dspark.lab.bench.remote_pair import RemotePair, ServerOnShare, split_cores
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.speculation_report import ALONE, SPECULATIVE, WHOLE_TEXT, result_of
-from dspark.lab.bench.turns import Arm, Turns
 from dspark.training.held_out import PROMPT_SETS
 
 CASES = (Case("t0", 1), Case("t1", 1, temperature=1.0))
@@ -41,7 +41,7 @@ class BenchOptions:
     max_tokens: int
     prompt_set: str = "self"
     cases: Sequence[Case] = CASES
-    turns: int = 3
+    repetitions: int = 3
     max_context: int = 1024
     arguments: Sequence[str] = ()
     local_arguments: Sequence[str] = ()
@@ -50,13 +50,13 @@ class BenchOptions:
     whole_text: bool = False
 
     @property
-    def room(self) -> Room:
+    def capacity(self) -> Capacity:
         behind = (case.history + QUESTION_TOKENS + self.max_tokens for case in self.cases if case.history)
         context = max(self.max_context, *(case.prefill + WARM_UP_TOKENS for case in self.cases), *behind)
-        return Room(max(case.streams for case in self.cases), context)
+        return Capacity(max(case.streams for case in self.cases), context)
 
     @property
-    def of_verifiers(self) -> list[str]:
+    def verifier_arguments(self) -> list[str]:
         """Their arguments. Requests without a history never share a prefix, also where the cache is on."""
         return ["--enable-prefix-caching"] * any(case.history for case in self.cases) + [*self.arguments]
 
@@ -80,24 +80,24 @@ class BenchOptions:
 
 def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
-    arguments = [*options.of_verifiers, *options.local_arguments]
-    local = DsparkServer("dspark serve", options.target, options.speculative, options.room, arguments)
+    arguments = [*options.verifier_arguments, *options.local_arguments]
+    local = DsparkServer("dspark serve", options.target, options.speculative, options.capacity, arguments)
     arms = [Arm(ALONE, local, TARGET_ONLY), Arm(SPECULATIVE, local), Arm("with prediction", local, predicts=True)]
     if options.whole_text:
         config = json.dumps({**json.loads(options.speculative), "draft_reach": 0})
-        whole = DsparkServer("dspark serve, draft_reach 0", options.target, config, options.room, arguments)
+        whole = DsparkServer("dspark serve, draft_reach 0", options.target, config, options.capacity, arguments)
         arms.append(Arm(WHOLE_TEXT, whole, versus=SPECULATIVE))
     if options.delays_ms:
         arms += _remote_arms(options)
-    with Turns(log) as turns:
-        turns.start(*(arm.server for arm in arms))
+    with BenchRunner(log) as runner:
+        runner.start(*(arm.server for arm in arms))
         facts = local.facts()
         prompts = options.prompts_for(local)
         for case in options.cases:
-            count = min(options.prompts, len(prompts.texts(case))) if case.one_by_one else options.turns
-            turns.measure(case, arms, prompts, count)
+            count = min(options.prompts, len(prompts.texts(case))) if case.one_by_one else options.repetitions
+            runner.measure(case, arms, prompts, count)
     versus = {arm.name: arm.versus for arm in arms if arm.versus}
-    return {**facts, **options.facts, **result_of(turns.record, versus)}
+    return {**facts, **options.facts, **result_of(runner.record, versus)}
 
 
 def _remote_arms(options: BenchOptions) -> list[Arm]:
@@ -111,14 +111,16 @@ def _remote_arms(options: BenchOptions) -> list[Arm]:
     def pair(work_ahead: str) -> RemotePair:
         name = f"dspark spark, --work-ahead {work_ahead}"
         worker = ["--drafter", str(drafter.directory), "--work-ahead", work_ahead, *options.worker_arguments]
-        return RemotePair(name, options.target, options.speculative, options.room, options.of_verifiers, worker, cores)
+        return RemotePair(
+            name, options.target, options.speculative, options.capacity, options.verifier_arguments, worker, cores
+        )
 
     in_turn = pair("off")
     ahead = pair("on")
     share = f"on {len(cores.target)} of {len(cores.target) + len(cores.worker)} cores"
     alone = f"alone {share}"
     local = f"local {share}"
-    served = options.target, options.speculative, options.room, options.of_verifiers
+    served = options.target, options.speculative, options.capacity, options.verifier_arguments
     arms = [
         Arm(alone, in_turn, TARGET_ONLY),
         Arm(local, ServerOnShare(f"dspark serve {share}", *served, cores), versus=alone),

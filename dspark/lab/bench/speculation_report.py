@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dspark.lab.bench.record import Record, Turn, median, pooled, pooled_ratio, ratios, remarks, shown
+from dspark.lab.bench.record import Record, Repetition, median, pooled, pooled_ratio, ratios, remarks, shown
 from dspark.lab.bench.report import three_quartiles
 from dspark.lab.chaos.endpoint_view import Metrics
 
@@ -26,7 +26,7 @@ def result_of(record: Record, versus: Mapping[str, str]) -> dict[str, Any]:
     """The measured part of the result object. versus: arms that are also held against another than `ALONE`."""
     arms = {
         case: {name: _figures(name, of_case, versus.get(name)) for name in of_case}
-        for case, of_case in record.turns.items()
+        for case, of_case in record.repetitions.items()
     }
     result: dict[str, Any] = {}
     for case, figures in arms.items():
@@ -40,42 +40,48 @@ def result_of(record: Record, versus: Mapping[str, str]) -> dict[str, Any]:
     return {**result, "arms": arms, **record.shared_keys()}
 
 
-def _figures(name: str, of_case: Mapping[str, Sequence[Turn]], versus: str | None) -> dict[str, Any]:
-    turns = of_case[name]
+def _figures(name: str, of_case: Mapping[str, Sequence[Repetition]], versus: str | None) -> dict[str, Any]:
+    repetitions = of_case[name]
     alone = of_case[ALONE]
-    speedups = ratios(turns, alone, "rate")
+    speedups = ratios(repetitions, alone, "rate")
     figures = {
-        "tok_s": round(_pooled_rate(turns), 2),
-        "speedup": round(_pooled_rate(turns) / _pooled_rate(alone), 3),
+        "tok_s": round(_pooled_rate(repetitions), 2),
+        "speedup": round(_pooled_rate(repetitions) / _pooled_rate(alone), 3),
         "speedup_median": median(speedups),
         "speedup_quartiles": three_quartiles(speedups),
-        "decode_tok_s": median([turn.decode_rate for turn in turns if turn.decode_rate]),
-        "decode_speedup": median(ratios(turns, alone, "decode_rate")),
-        "ttft_ms": round(1000 * statistics.median(turn.first_s for turn in turns), 1),
-        "ttft_ratio": median(ratios(turns, alone, "first_s")),
-        **_drafts(turns),
+        "decode_tok_s": median([repetition.decode_rate for repetition in repetitions if repetition.decode_rate]),
+        "decode_speedup": median(ratios(repetitions, alone, "decode_rate")),
+        "ttft_ms": round(1000 * statistics.median(repetition.first_s for repetition in repetitions), 1),
+        "ttft_ratio": median(ratios(repetitions, alone, "first_s")),
+        **_drafts(repetitions),
     }
     if versus:
         figures["versus"] = {
             "arm": versus,
-            "speedup_median": median(ratios(turns, of_case[versus], "rate")),
-            "decode_speedup": median(ratios(turns, of_case[versus], "decode_rate")),
-            "tokens_per_step": pooled_ratio(*([(t.decoded, t.steps) for t in one] for one in (turns, of_case[versus]))),
+            "speedup_median": median(ratios(repetitions, of_case[versus], "rate")),
+            "decode_speedup": median(ratios(repetitions, of_case[versus], "decode_rate")),
+            "tokens_per_step": pooled_ratio(
+                *([(t.decoded, t.steps) for t in one] for one in (repetitions, of_case[versus]))
+            ),
         }
     return figures
 
 
-def _pooled_rate(turns: Sequence[Turn]) -> float:
-    return statistics.fmean([turn.rate for turn in turns], [turn.seconds for turn in turns])
+def _pooled_rate(repetitions: Sequence[Repetition]) -> float:
+    return statistics.fmean(
+        [repetition.rate for repetition in repetitions], [repetition.seconds for repetition in repetitions]
+    )
 
 
-def _drafts(turns: Sequence[Turn]) -> dict[str, Any]:
+def _drafts(repetitions: Sequence[Repetition]) -> dict[str, Any]:
     """What the answers and the server's metrics say of speculation."""
-    answers = [answer for turn in turns for answer in turn.answers]
-    said = {key: sum(turn.said(key) for turn in turns) for key in (*DRAFT_COUNTS, "rounds")}
+    answers = [answer for repetition in repetitions for answer in repetition.answers]
+    said = {
+        key: sum(repetition.speculation_total(key) for repetition in repetitions) for key in (*DRAFT_COUNTS, "rounds")
+    }
     counts: Counter[str] = Counter()
-    for turn in turns:
-        counts.update(turn.counts)
+    for repetition in repetitions:
+        counts.update(repetition.counts)
     grown = Metrics(dict(counts))
     accepted_at: list[float] = []
     while count := grown.total("spec_decode_num_accepted_tokens_per_pos_total", position=str(len(accepted_at))):
@@ -84,7 +90,7 @@ def _drafts(turns: Sequence[Turn]) -> dict[str, Any]:
     misses = grown.total("worker_ahead_misses_total")
     return {
         **{key: said[key] for key in DRAFT_COUNTS},
-        "tokens_per_step": pooled([(turn.decoded, turn.steps) for turn in turns]) or 0.0,
+        "tokens_per_step": pooled([(repetition.decoded, repetition.steps) for repetition in repetitions]) or 0.0,
         "acceptance_per_position": accepted_at,
         "sent_bytes": round(grown.total("wire_sent_bytes_total") / len(answers)),
         "accepted_prediction_tokens": sum(answer.predicted_tokens for answer in answers),

@@ -19,7 +19,7 @@ from dspark.models.segments import Segment, Target
 
 ROWS = (1, 2, 4, 6)
 STREAMS = 16
-PROMPT_ROWS = 64
+PROMPT_TOKENS = 64
 READING = "reading the weights"
 MULTIPLYING = "multiplying 6 rows"
 
@@ -43,15 +43,20 @@ def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[st
 
     for slot in range(STREAMS):
         forward([segment(slot, 0, context)], logit_rows=())
-    timed = [{name: _milliseconds(case) for name, case in cases(turn % STREAMS).items()} for turn in range(turns)]
+    timed = [
+        {name: _milliseconds(case) for name, case in cases(repetition % STREAMS).items()}
+        for repetition in range(turns)
+    ]
     return {
         "instructions": best_instructions(),
         "context": context,
         "weights_mb": round(model.read_weights() / 1e6, 1),
-        **{f"ms, {name}": round(median(turn[name] for turn in timed), 2) for name in timed[0]},
-        "ratio_step_to_reading": round(median(turn["1 row(s)"] / turn[READING] for turn in timed), 3),
-        "ratio_6_rows_to_1": round(median(turn["6 row(s)"] / turn["1 row(s)"] for turn in timed), 3),
-        "ratio_6_rows_to_multiplying": round(median(turn["6 row(s)"] / turn[MULTIPLYING] for turn in timed), 3),
+        **{f"ms, {name}": round(median(repetition[name] for repetition in timed), 2) for name in timed[0]},
+        "ratio_step_to_reading": round(median(repetition["1 row(s)"] / repetition[READING] for repetition in timed), 3),
+        "ratio_6_rows_to_1": round(median(repetition["6 row(s)"] / repetition["1 row(s)"] for repetition in timed), 3),
+        "ratio_6_rows_to_multiplying": round(
+            median(repetition["6 row(s)"] / repetition[MULTIPLYING] for repetition in timed), 3
+        ),
     }
 
 
@@ -65,14 +70,14 @@ def slowed(model: Target, context: int, turns: int, text: Sequence[int]) -> dict
     cache = packed.new_cache(2, context + max(ROWS))
     packed.forward(cache, [_segment(text, 0, 0, context)], logit_rows=())
     passes = {f"{rows} row(s)": _segment(text, 0, context, rows) for rows in (1, max(ROWS))}
-    passes["prompt"] = _segment(text, 1, 0, min(context, PROMPT_ROWS))
+    passes["prompt"] = _segment(text, 1, 0, min(context, PROMPT_TOKENS))
 
     def timed(segment: Segment, threads: int, work_ns: ctypes.c_int64 | None = None) -> float:
         packed.use_threads(threads, work_ns)
         rows = [len(segment.tokens) - 1] if segment.slot else None
         return _milliseconds(partial(packed.forward, cache, [segment], logit_rows=rows))
 
-    def turn(segment: Segment) -> dict[str, float]:
+    def repetition(segment: Segment) -> dict[str, float]:
         work_ns = ctypes.c_int64()
         two = timed(segment, 2)
         uneven = timed(segment, 2, work_ns)
@@ -88,7 +93,7 @@ def slowed(model: Target, context: int, turns: int, text: Sequence[int]) -> dict
 
     result: dict[str, object] = {"instructions": best_instructions(), "context": context}
     for name, segment in passes.items():
-        figures = [turn(segment) for _ in range(turns)]
+        figures = [repetition(segment) for _ in range(turns)]
         result |= {f"{key}, {name}": round(median(one[key] for one in figures), 3) for key in figures[0]}
     return result
 

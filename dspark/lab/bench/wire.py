@@ -67,8 +67,8 @@ ACCEPTED = 2
 
 TAP_ROWS = ACCEPTED + 1
 _COMMIT = 11
-_WARM_UP_TURNS = 5
-_TRACED_TURNS = 30
+_WARM_UP_REPETITIONS = 5
+_TRACED_REPETITIONS = 30
 _WAIT_S = 60.0
 _PARTS = ("encode", "send", "wait", "validate", "stub")
 
@@ -225,7 +225,7 @@ def _verifiers(
 
 
 def run(
-    turns: int,
+    repetitions: int,
     transports: Sequence[str] = ("zmq", "tcp"),
     cases: Sequence[tuple[Layout, int]] = CASES,
     trace: bool = False,
@@ -238,7 +238,12 @@ def run(
     that the verifier's side of a round takes is measured too, in rounds of its own. Before each round and each plain
     exchange, `evict_mb` megabytes are read, as a target's pass on this processor would read its weights.
     """
-    result: dict[str, object] = {"turns": turns, "transports": list(transports), "depth": DEPTH, "tap_rows": TAP_ROWS}
+    result: dict[str, object] = {
+        "turns": repetitions,
+        "transports": list(transports),
+        "depth": DEPTH,
+        "tap_rows": TAP_ROWS,
+    }
     quartiles: dict[str, list[float]] = {}
     near, far = split_cores()
     result |= {"cores_apart": bool(near), "evict_mb": evict_mb}
@@ -247,7 +252,7 @@ def run(
         for layout, requests in cases:
             log(f"{layout.name} rows, {requests} requests")
             with _verifiers(layout, requests, transports, far) as verifiers:
-                _measure_case(result, quartiles, layout, requests, verifiers, port, turns, evict)
+                _measure_case(result, quartiles, layout, requests, verifiers, port, repetitions, evict)
                 if trace:
                     for transport, verifier in verifiers.items():
                         _trace(result, f"{layout.name}_{{}}_{transport}_{requests}", verifier)
@@ -265,11 +270,11 @@ def _measure_case(
     requests: int,
     verifiers: dict[str, Verifier],
     port: int,
-    turns: int,
+    repetitions: int,
     evict: Callable[[], object],
 ) -> None:
     for verifier in verifiers.values():
-        for _ in range(_WARM_UP_TURNS):
+        for _ in range(_WARM_UP_REPETITIONS):
             verifier.round(verifier.prepare())
     one = next(iter(verifiers.values()))
     up_bytes = one.step_bytes
@@ -277,10 +282,10 @@ def _measure_case(
     result[f"{layout.name}_bytes_up_{requests}"] = up_bytes
     result[f"{layout.name}_bytes_down_{requests}"] = down_bytes
     plain = PlainEnd(port, up_bytes, down_bytes)
-    for _ in range(_WARM_UP_TURNS):
+    for _ in range(_WARM_UP_REPETITIONS):
         plain.round()
     series = [Series(transport) for transport in verifiers]
-    for _ in range(max(8, turns // requests if layout.support else turns // (10 * requests))):
+    for _ in range(max(8, repetitions // requests if layout.support else repetitions // (10 * requests))):
         for one_series in series:
             verifier = verifiers[one_series.transport]
             items = verifier.prepare()
@@ -316,19 +321,19 @@ def _trace(result: dict[str, object], key: str, verifier: Verifier) -> None:
     the caller gets. Frames, taps and rows are in memory that was taken before. A collection empties the interpreter's
     own lists of freed objects, which would count as kept until they are full.
     """
-    peaks = array("q", bytes(8 * (_WARM_UP_TURNS + _TRACED_TURNS)))
+    peaks = array("q", bytes(8 * (_WARM_UP_REPETITIONS + _TRACED_REPETITIONS)))
     first = 0
     tracemalloc.start()
-    for turn in range(_WARM_UP_TURNS + _TRACED_TURNS):
-        if turn == _WARM_UP_TURNS:
+    for repetition in range(_WARM_UP_REPETITIONS + _TRACED_REPETITIONS):
+        if repetition == _WARM_UP_REPETITIONS:
             first = _held_bytes()
         items = verifier.prepare()
         tracemalloc.reset_peak()
         before, _ = tracemalloc.get_traced_memory()
         verifier.round(items)
-        peaks[turn] = tracemalloc.get_traced_memory()[1] - before
-    result[key.format("kept_bytes")] = round((_held_bytes() - first) / _TRACED_TURNS)
-    result[key.format("peak_bytes")] = round(statistics.median(peaks[_WARM_UP_TURNS:]))
+        peaks[repetition] = tracemalloc.get_traced_memory()[1] - before
+    result[key.format("kept_bytes")] = round((_held_bytes() - first) / _TRACED_REPETITIONS)
+    result[key.format("peak_bytes")] = round(statistics.median(peaks[_WARM_UP_REPETITIONS:]))
     tracemalloc.stop()
 
 

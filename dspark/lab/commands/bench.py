@@ -229,7 +229,7 @@ def bench_step(
     from dspark.targets.source import open_target
 
     source = open_target(target)
-    room = mtp_round.positions(context, turns) if mtp else context + max(step.ROWS)
+    max_positions = mtp_round.positions(context, turns) if mtp else context + max(step.ROWS)
     text = source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))
     model, _ = load_for_serving(
         source,
@@ -237,10 +237,10 @@ def bench_step(
         dtype=machine.dtype,
         quantization=quantization,
         kv_cache_dtype=kv_cache_dtype,
-        max_positions=room,
+        max_positions=max_positions,
     )
     if mtp:
-        loading = Loading("cpu", machine.dtype, 1, room, stop_below=0.0, shortlist=draft_shortlist)
+        loading = Loading("cpu", machine.dtype, 1, max_positions, stop_below=0.0, shortlist=draft_shortlist)
         result = mtp_round.run(model, target, SourceOutline(source, model.description), loading, context, turns, text)
     else:
         result = (step.slowed if slowed else step.run)(model, context, turns, text)

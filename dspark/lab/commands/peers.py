@@ -84,7 +84,7 @@ def peers(
     from dspark.lab.bench import peers_plot, peers_report
     from dspark.lab.bench.far_side import Spreading
     from dspark.lab.bench.llama_servers import IK, LLAMA, Peer
-    from dspark.lab.bench.peer_servers import Room
+    from dspark.lab.bench.peer_servers import Capacity
     from dspark.process.topology import usual_threads
     from dspark.training.held_out import PROMPT_SETS
 
@@ -98,9 +98,9 @@ def peers(
         speculative,
         PROMPT_SETS[prompt_set.value],
         peer_threads or usual_threads(),
-        turns=turns,
+        repetitions=turns,
         max_tokens=max_tokens,
-        room=Room(slots, max_context),
+        capacity=Capacity(slots, max_context),
         cases=peers_benchmark.chosen_cases(case or ()),
         serve_arguments=shlex.split(serve_args),
         starts=starts,

@@ -58,8 +58,8 @@ def test_the_standard_error_is_the_spread_of_repeated_runs_whatever_the_prompts_
     rng = random.Random(1)
 
     def run():
-        turns = [(rng.randint(40, 128), rng.uniform(1, 4)) for _ in range(40)]
-        sides = [[(n, n * slow * cost * rng.gauss(1, 0.1)) for n, slow in turns] for cost in (1, 1.25)]
+        repetitions = [(rng.randint(40, 128), rng.uniform(1, 4)) for _ in range(40)]
+        sides = [[(n, n * slow * cost * rng.gauss(1, 0.1)) for n, slow in repetitions] for cost in (1, 1.25)]
         return pooled_ratio(*sides)
 
     ratios, errors = zip(*(run() for _ in range(300)), strict=True)

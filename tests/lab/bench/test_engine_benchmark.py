@@ -12,7 +12,7 @@ import pytest
 from dspark.errors import UserError
 from dspark.lab.bench import joined, speculation, speculation_report
 from dspark.lab.bench.cases import Case, Prompts, named_case
-from dspark.lab.bench.record import Record, Turn
+from dspark.lab.bench.record import Record, Repetition
 from dspark.lab.bench.remote_pair import RemotePair, Split, split_cores
 from dspark.lab.bench.speculation import BenchOptions
 from dspark.lab.bench.streamed_completions import Answer
@@ -28,7 +28,7 @@ STAGES = {"send", "drafter", "link", "validate", "verify", "sample"}
 def options_for(pair, *cases, **others):
     chosen = [named_case(name) for name in cases]
     one_thread = ["--threads", "1"]
-    options = BenchOptions(str(pair.target), pair.speculative(), 2, 24, cases=chosen, turns=1, max_context=256)
+    options = BenchOptions(str(pair.target), pair.speculative(), 2, 24, cases=chosen, repetitions=1, max_context=256)
     return replace(options, arguments=["--fixed-depth"], local_arguments=one_thread, **others)
 
 
@@ -113,17 +113,20 @@ def test_the_cores_of_the_two_roles() -> None:
         split_cores([(0,)])
 
 
-def turn(seconds, text="abc", rounds=0, accepted=0, counts=None, first_s=1.0):
+def repetition(seconds, text="abc", rounds=0, accepted=0, counts=None, first_s=1.0):
     """One answer of seven tokens."""
     said = {"rounds": rounds, "drafted": 4 * rounds, "verified": 4 * rounds, "accepted": accepted}
     said["target_only_steps"] = 6 - rounds - accepted
-    return Turn.of(seconds, [Answer(first_s, seconds, 9, 7, 0, text=text, speculation=said)], counts=counts)
+    return Repetition.of(seconds, [Answer(first_s, seconds, 9, 7, 0, text=text, speculation=said)], counts=counts)
 
 
 def test_figures_count_decode_steps_only() -> None:
     """The first token is the prefill's; tokens per step, positions and the rate behind it come from the others."""
     counts = {f'spec_decode_num_accepted_tokens_per_pos_total{{position="{at}"}}': n for at, n in enumerate((2, 1, 0))}
-    arms = {"alone": [turn(7.0)], "speculative": [turn(3.5, rounds=2, accepted=3, counts=counts, first_s=1.5)]}
+    arms = {
+        "alone": [repetition(7.0)],
+        "speculative": [repetition(3.5, rounds=2, accepted=3, counts=counts, first_s=1.5)],
+    }
     result = speculation_report.result_of(Record({"t0": arms}), {})
     assert (result["tokens_per_step_t0"], result["acceptance_per_position_t0"]) == (2.0, [1.0, 0.5])
     assert (result["tok_s_t0"], result["speedup_t0"]) == (2.0, 2.0)
@@ -133,7 +136,7 @@ def test_figures_count_decode_steps_only() -> None:
 def test_the_overhead_of_a_round_is_a_share_of_a_plain_step() -> None:
     def timed(**stages):
         sums = {f'round_stage_seconds_sum{{stage="{stage}"}}': seconds for stage, seconds in stages.items()}
-        return [turn(1.5, counts={**sums, 'round_stage_seconds_count{stage="verify"}': 2})]
+        return [repetition(1.5, counts={**sums, 'round_stage_seconds_count{stage="verify"}': 2})]
 
     rounds = timed(send=1, link=2, drafter=30, validate=3, verify=300, sample=4)
     result = speculation_report.result_of(Record({"t0": {"alone": timed(verify=200), "speculative": rounds}}), {})
@@ -141,8 +144,10 @@ def test_the_overhead_of_a_round_is_a_share_of_a_plain_step() -> None:
 
 
 def test_a_greedy_text_that_differs_is_reported() -> None:
-    record = Record({"t0": {"alone": [turn(2)], "speculative": [turn(2, "abd")], "cut": [turn(2, "a")]}})
-    record.turns["t0"]["same"] = [turn(2)]
+    record = Record(
+        {"t0": {"alone": [repetition(2)], "speculative": [repetition(2, "abd")], "cut": [repetition(2, "a")]}}
+    )
+    record.repetitions["t0"]["same"] = [repetition(2)]
     record.compare_texts("t0", 0)
     facts = dict.fromkeys(["model", "dtype", "device", "speculative_config", "num_speculative_tokens"], "x")
     result = {**facts, "max_tokens": 7, "prompt_set": "self", **speculation_report.result_of(record, {})}

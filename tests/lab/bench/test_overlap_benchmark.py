@@ -19,7 +19,7 @@ from dspark.app.serving.local_worker import LocalWorker, ReservedPort
 from dspark.errors import UserError
 from dspark.lab.bench import overlap
 from dspark.lab.bench.overlap import ARRANGEMENTS, OverlapOptions
-from dspark.lab.bench.record import Turn
+from dspark.lab.bench.record import Repetition
 from dspark.lab.relay import CHUNK_BYTES, READY_PREFIX, DelayedLink, Relay
 from tests.conftest import TinyPair
 
@@ -204,6 +204,8 @@ def test_two_delays(packed_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch
 
 def test_ratios_are_taken_inside_a_repetition_and_without_the_warm_ups() -> None:
     rates = {"1_group": [1, 1, 10, 20], "2_groups": [9, 9, 15, 20], "auto": [9, 9, 20, 10]}
-    found = overlap.figures(0.1, {"0.1ms_n4": {name: [Turn(rate, 1) for rate in of] for name, of in rates.items()}})
+    found = overlap.figures(
+        0.1, {"0.1ms_n4": {name: [Repetition(rate, 1) for rate in of] for name, of in rates.items()}}
+    )
     assert (found["tok_s_1_group_0.1ms_n4"], found["speedup_range_2_groups_0.1ms_n4"]) == (15, [1.0, 1.5])
     assert found["speedup_auto_0.1ms_n4"] == found["speedup_auto_0.1ms"] == 1.25

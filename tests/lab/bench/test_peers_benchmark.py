@@ -19,17 +19,17 @@ from dspark.lab.bench import peers as peers_benchmark
 from dspark.lab.bench import peers_report
 from dspark.lab.bench.far_side import Spreading
 from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer, peer_modes
-from dspark.lab.bench.peer_servers import Room
+from dspark.lab.bench.peer_servers import Capacity
 from dspark.lab.bench.peers import CASES, PeersOptions, chosen_cases, peer_files
 from dspark.lab.bench.peers_plot import Panel
-from dspark.lab.bench.record import Cores, Record, Turn
+from dspark.lab.bench.record import Cores, Record, Repetition
+from dspark.lab.bench.runner import BenchRunner
 from dspark.lab.bench.streamed_completions import _read
-from dspark.lab.bench.turns import Turns
 from dspark.lab.chaos.processes import peak_rss_kib, process_state, rss_kib
 from tests.conftest import TinyPair
 from tests.stand_in_peer import stand_in
 
-ROOM = Room(2, 128)
+CAPACITY = Capacity(2, 128)
 
 
 @pytest.fixture(scope="session")
@@ -49,9 +49,9 @@ def options(packed_pair: TinyPair, tmp_path: Path, gguf: Path) -> PeersOptions:
         packed_pair.speculative(3),
         ("hello there", "and you", "what"),
         peer_threads=1,
-        turns=2,
+        repetitions=2,
         max_tokens=6,
-        room=ROOM,
+        capacity=CAPACITY,
         cases=[CASES[0], replace(CASES[2], streams=2), replace(CASES[4], prefill=40), CASES[6]],
         serve_arguments=("--threads", "1"),
     )
@@ -99,22 +99,24 @@ def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, ggu
 
 
 def test_two_peers_that_are_started_one_at_a_time(options: PeersOptions, monkeypatch: pytest.MonkeyPatch) -> None:
-    started, start = [], Turns.start
+    started, start = [], BenchRunner.start
 
-    def start_alone(turns, server):
-        if server not in turns._servers:
+    def start_alone(runner, server):
+        if server not in runner._servers:
             assert not any(process_state(pid) for _, pid in started)
-            start(turns, server)
+            start(runner, server)
             started.append((server.name, server.child.pid))
 
-    monkeypatch.setattr(Turns, "start", start_alone)
+    monkeypatch.setattr(BenchRunner, "start", start_alone)
     peers = [*options.peers, Peer(IK, options.peers[0].program)]
-    result = peers_benchmark.run(replace(options, peers=peers, cases=CASES[6:], turns=3, starts=2), lambda line: None)
+    result = peers_benchmark.run(
+        replace(options, peers=peers, cases=CASES[6:], repetitions=3, starts=2), lambda line: None
+    )
     ik = "ik_llama.cpp with tiny.gguf"
     names = ["dspark, target alone", "llama-server with tiny.gguf", ik, f"{ik}, repacked"]
     assert [name for name, _ in started] == [*names, *names[1:], names[0]]
     rates = {name: arm["tok_s"] for name, arm in result["raw"]["target_only"].items()}
-    assert {name: len(turns) for name, turns in rates.items()} == dict.fromkeys(names, 3)
+    assert {name: len(repetitions) for name, repetitions in rates.items()} == dict.fromkeys(names, 3)
     assert result["peer_target_only"] == max(names[1:], key=lambda name: sorted(rates[name])[1])
     assert result["greedy_texts_compared"] == 9
     for name in names[1:]:
@@ -139,13 +141,15 @@ def test_the_peak_of_memory_outlasts_the_memory() -> None:
 
 def test_ratios_are_taken_inside_a_turn_and_against_the_fastest_format() -> None:
     """Drift that slows every server of a turn changes no ratio."""
-    turns = {
-        "dspark": [Turn(60 / slow, 0.1 * slow) for slow in (1, 2, 4)],
-        "slow": [Turn(20 / slow, 0.3) for slow in (1, 2, 4)],
-        "fast": [Turn(40 / slow, 0.2) for slow in (1, 2, 4)],
+    repetitions = {
+        "dspark": [Repetition(60 / slow, 0.1 * slow) for slow in (1, 2, 4)],
+        "slow": [Repetition(20 / slow, 0.3) for slow in (1, 2, 4)],
+        "fast": [Repetition(40 / slow, 0.2) for slow in (1, 2, 4)],
     }
-    record = Record({"1_t0": turns, "prefill_330": turns}, memory={"dspark": [300, 100], "slow": [200], "fast": [500]})
-    record.turns["prefill_1250"] = {**turns, "slow": [Turn(120 / slow, 0.3) for slow in (1, 2, 4)]}
+    record = Record(
+        {"1_t0": repetitions, "prefill_330": repetitions}, memory={"dspark": [300, 100], "slow": [200], "fast": [500]}
+    )
+    record.repetitions["prefill_1250"] = {**repetitions, "slow": [Repetition(120 / slow, 0.3) for slow in (1, 2, 4)]}
     result = peers_report.result_of(record)
     assert (result["ratio_1_t0"], result["peer_1_t0"]) == (1.5, "fast")
     assert result["quartiles"]["ratio_1_t0"] == [1.5, 1.5]  # type: ignore[index]
@@ -157,24 +161,28 @@ def test_ratios_are_taken_inside_a_turn_and_against_the_fastest_format() -> None
 
 
 def test_our_prediction_is_no_peer_and_each_rate_has_its_own_fastest() -> None:
-    turns = {
-        "dspark": [Turn(30, 1, 60)],
-        "alone": [Turn(15, 1, 16)],
-        "drafting": [Turn(10, 2, 20)],
-        "dspark with prediction": [Turn(45, 1, 100)],
+    repetitions = {
+        "dspark": [Repetition(30, 1, 60)],
+        "alone": [Repetition(15, 1, 16)],
+        "drafting": [Repetition(10, 2, 20)],
+        "dspark with prediction": [Repetition(45, 1, 100)],
     }
-    result = peers_report.result_of(Record({"t0": turns}, memory={"dspark": [1], "alone": [1]}))
+    result = peers_report.result_of(Record({"t0": repetitions}, memory={"dspark": [1], "alone": [1]}))
     assert (result["peer_t0"], result["ratio_t0"], result["decode_ratio_t0"]) == ("alone", 2, 3)
     assert result["arms"]["t0"]["dspark with prediction"]["decode_ratio"] == 5
 
 
 def test_a_lender_is_no_peer_and_round_trips_count_for_each_pass() -> None:
-    def turn(rate: float, trips: int | None = None, **speculation: int) -> list[Turn]:
+    def repetition(rate: float, trips: int | None = None, **speculation: int) -> list[Repetition]:
         answer = SimpleNamespace(completion_tokens=10, speculation=speculation)
-        return [Turn(rate, 0.1, rate, 1.0, [answer], {} if trips is None else {peers_report.ROUND_TRIPS: trips})]
+        return [Repetition(rate, 0.1, rate, 1.0, [answer], {} if trips is None else {peers_report.ROUND_TRIPS: trips})]
 
-    turns = {"dspark": turn(10, 6, rounds=3, target_only_steps=1), "peer": turn(8, 10), peers_report.OWN_LENT: turn(9)}
-    result = peers_report.result_of(Record({"case": turns}, memory={"dspark": [2], "peer": [1]}))
+    repetitions = {
+        "dspark": repetition(10, 6, rounds=3, target_only_steps=1),
+        "peer": repetition(8, 10),
+        peers_report.OWN_LENT: repetition(9),
+    }
+    result = peers_report.result_of(Record({"case": repetitions}, memory={"dspark": [2], "peer": [1]}))
     ours, theirs, lent = result["arms"]["case"].values()
     assert (result["ratio_case"], result["ratio_lender"]) == (1.25, 0.9)
     assert (ours["round_trips_a_pass"], ours["round_trips_a_token"], theirs["round_trips_a_token"]) == (1.2, 0.6, 1)
@@ -202,17 +210,17 @@ def test_the_peer_s_ways_to_speculate(gguf: Path) -> None:
 
 
 def test_ik_speculates_with_one_slot_and_for_one_request(gguf: Path) -> None:
-    servers = Peer(IK, "ik", modes=peer_modes(IK, ["ngram-mod"], None)).servers(gguf, 1, ROOM, alone=False)
+    servers = Peer(IK, "ik", modes=peer_modes(IK, ["ngram-mod"], None)).servers(gguf, 1, CAPACITY, alone=False)
     assert [server.child.command[server.child.command.index("-np") + 1] for server in servers] == ["2", "2", "1", "1"]
     peers = [[arm.server for arm in peers_benchmark._arms(CASES[n], servers[0], servers)[1:-1]] for n in (0, 2)]
     assert peers == [servers, servers[:2]]
 
 
 def test_the_table_names_what_disturbed() -> None:
-    turns = {"dspark": [Turn(2, 1)], "peer": [Turn(1, 1)]}
+    repetitions = {"dspark": [Repetition(2, 1)], "peer": [Repetition(1, 1)]}
     facts = {"target": "t", "cores": 2, "turns": 1, "max_tokens": 9, "peer_version": "b1", "peer_threads": 2}
     lists = {"instruction_sets": ["avx2"], "peer_models": ["m"]}
-    quiet = Record({"1_t0": turns}, memory={"dspark": [1], "peer": [1]})
+    quiet = Record({"1_t0": repetitions}, memory={"dspark": [1], "peer": [1]})
     quiet.idle, quiet.others = {"peer": Cores(0.1, 10)}, Cores(0.2, 10)
     loud = replace(quiet, idle={"peer": Cores(5, 10)}, others=Cores(12, 10))
     tables = [peers_report.as_table({**facts, **lists, **peers_report.result_of(one)}) for one in (quiet, loud)]
@@ -222,7 +230,7 @@ def test_the_table_names_what_disturbed() -> None:
 
 
 def test_a_spinning_peer_is_seen(options: PeersOptions) -> None:
-    spinning = replace(with_peer(options, arguments=["--spin"]), cases=[CASES[6]], turns=4, max_tokens=40)
+    spinning = replace(with_peer(options, arguments=["--spin"]), cases=[CASES[6]], repetitions=4, max_tokens=40)
     idle = peers_benchmark.run(spinning, lambda line: None)["idle_cores"]
     assert isinstance(idle, dict)
     assert idle["llama-server with tiny.gguf"] > idle["dspark, target alone"]
@@ -241,14 +249,14 @@ def test_a_peer_that_cannot_be_compared(
     options: PeersOptions, arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[int] = []
-    original = Turns.start
+    original = BenchRunner.start
 
-    def start(turns, *servers):
+    def start(runner, *servers):
         for server in servers:
-            original(turns, server)
+            original(runner, server)
             started.append(server.child.pid)
 
-    monkeypatch.setattr(Turns, "start", start)
+    monkeypatch.setattr(BenchRunner, "start", start)
     with pytest.raises(UserError, match=message):
         peers_benchmark.run(replace(with_peer(options, arguments=arguments), cases=CASES[6:]), lambda line: None)
     assert [process_state(pid) for pid in started] == [""] * len(started)
@@ -276,7 +284,7 @@ def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, packed_pair
     broken.write_bytes(b"\x7fELF?")
     broken.chmod(0o755)
     with pytest.raises(UserError, match=r"tiny.gguf cannot be started: "):
-        LlamaServer(Peer(LLAMA, str(broken)), gguf, 1, ROOM).start()
+        LlamaServer(Peer(LLAMA, str(broken)), gguf, 1, CAPACITY).start()
     with pytest.raises(UserError, match="--peer-model"):
         peer_files(str(packed_pair.target), [])
     assert peer_files(str(packed_pair.target), [gguf]) == [gguf]

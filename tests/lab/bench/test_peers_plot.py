@@ -11,18 +11,18 @@ from dspark.app.cli import app
 from dspark.errors import UserError
 from dspark.lab.bench import peers_plot
 from dspark.lab.bench.peers_report import result_of
-from dspark.lab.bench.record import Record, Turn
+from dspark.lab.bench.record import Record, Repetition
 
 ROOT = Path(__file__).parents[3]
 FIGURES = ROOT / "docs/images/peers.json"
 
 
 def saved(file, model, rates, encoding="utf-8"):
-    def turns(*rates):
-        return [Turn(rate, 1) for rate in rates]
+    def repetitions(*rates):
+        return [Repetition(rate, 1) for rate in rates]
 
     peer = "llama-server with Tiny-Q4_0.gguf"
-    cases = {case: {"dspark": turns(*rates), peer: turns(10, 20, 30)} for case in ("16_t0", "prefill_330")}
+    cases = {case: {"dspark": repetitions(*rates), peer: repetitions(10, 20, 30)} for case in ("16_t0", "prefill_330")}
     facts = {"target": f"/home/me/{model}", "cores": 2, "turns": 3, "max_tokens": 9, "peer_version": "b7"}
     facts |= {"instruction_sets": ["avx2"], "processor": "Z80", "speculative_config": "{}"}
     file.write_text(json.dumps(facts | result_of(Record(cases, memory={"dspark": [1], peer: [1]}))), encoding)

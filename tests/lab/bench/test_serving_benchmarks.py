@@ -10,9 +10,9 @@ from dspark.errors import UserError
 from dspark.lab.bench import features, load, prefixes, ranks
 from dspark.lab.bench.cases import Case, Prompts
 from dspark.lab.bench.peer_servers import Server
-from dspark.lab.bench.record import Turn
+from dspark.lab.bench.record import Repetition
+from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.streamed_completions import Answer, RequestFailed
-from dspark.lab.bench.turns import Arm, Turns
 
 
 @pytest.fixture(scope="module")
@@ -101,16 +101,18 @@ def test_a_request_that_fails_is_counted_under_load_and_ends_any_other_benchmark
 
     arms = [Arm("on", Scripted(tokens)), Arm("off", Scripted(lambda body: ()))]
     measured = Case("2", 2, requests=3), arms, Prompts(arms[0].server.tokenize, "abc", 5, ignore_eos=True), 1
-    on, off = load.rows_of({2: Turns(print, counts_failures=True).measure(*measured)})
+    on, off = load.rows_of({2: BenchRunner(print, counts_failures=True).measure(*measured)})
     assert (on["answered"], on["requests"], on["failures"], off["answered"]) == (2, 3, ["503"], 3)
     assert [on[name]["p50"] for name in ("gap_ms", "per_token_ms")] == [200, 100]
     with pytest.raises(UserError, match="scripted failed: 503"):
-        Turns(print).measure(*measured)
+        BenchRunner(print).measure(*measured)
 
 
 def test_the_worst_load_is_found_by_all_turns_together_and_a_drift_of_the_machine_is_no_error():
     seconds = {1: {"on": [1, 2, 4], "off": [1.5, 3, 6]}, 4: {"on": [1, 1, 3], "off": [1, 1, 1]}}
-    turns = {n: {k: [Turn(8 / s, 0, seconds=s) for s in of] for k, of in arms.items()} for n, arms in seconds.items()}
-    rows = load.rows_of(turns)
+    repetitions = {
+        n: {k: [Repetition(8 / s, 0, seconds=s) for s in of] for k, of in arms.items()} for n, arms in seconds.items()
+    }
+    rows = load.rows_of(repetitions)
     assert [(r["speedup"], r["speedup_error"], r["worst"]) for r in rows[::2]] == [(1.5, 0, False), (0.6, 0.24, True)]
     assert load.as_table(rows).splitlines()[-2].split()[-5:] == ["0.600", "0.240", "the", "worst", "load"]

@@ -19,7 +19,7 @@ from typing import Self
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, Request
 from dspark.lab.bench.peer_servers import ChildServer, Server
-from dspark.lab.bench.record import Cores, Record, Turn
+from dspark.lab.bench.record import Cores, Record, Repetition
 from dspark.lab.bench.streamed_completions import Answer
 from dspark.process.signals import left_on_signals
 
@@ -40,7 +40,7 @@ class Arm:
     versus: str | None = None
 
 
-class Turns(ExitStack):
+class BenchRunner(ExitStack):
     """Starts servers, which end with its `with` block whatever ends that, and measures their arms into `record`.
 
     counts_failures: a request that fails is a result, as long as another of its turn is answered.
@@ -77,51 +77,53 @@ class Turns(ExitStack):
         self._servers.remove(server)
         server.stop()
 
-    def measure(self, case: Case, arms: Sequence[Arm], prompts: Prompts, turns: int) -> dict[str, list[Turn]]:
+    def measure(
+        self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: int
+    ) -> dict[str, list[Repetition]]:
         """The turns of each arm. Raises UserError for a server that fails, and for answers that cannot be compared."""
-        found = self.record.turns[case.name] = {}
-        self._take_turns(case, arms, prompts, range(turns))
-        self._compare(case, turns)
+        found = self.record.repetitions[case.name] = {}
+        self._measure_interleaved(case, arms, prompts, range(repetitions))
+        self._compare(case, repetitions)
         return found
 
     def measure_one_at_a_time(
-        self, plan: Mapping[Case, Sequence[Arm]], prompts: Prompts, turns: int, starts: int
+        self, plan: Mapping[Case, Sequence[Arm]], prompts: Prompts, repetitions: int, starts: int
     ) -> None:
         """As `measure` for each case, but a server runs only while it answers its part of them all.
 
         Each is started `starts` times, in an order that rotates, and takes an equal share of the turns each time.
         """
         for case, arms in plan.items():
-            self.record.turns[case.name] = {arm.name: [] for arm in _taking_part(case, arms, prompts)}
+            self.record.repetitions[case.name] = {arm.name: [] for arm in _taking_part(case, arms, prompts)}
         everyone = dict.fromkeys(arm.server for arms in plan.values() for arm in arms)
         servers = [server for server in everyone if isinstance(server, ChildServer)]
         for start in range(starts):
             first = start % len(servers)
-            numbers = range(start * turns // starts, (start + 1) * turns // starts)
+            numbers = range(start * repetitions // starts, (start + 1) * repetitions // starts)
             for server in (*servers[first:], *servers[:first]):
                 self.start(server)
                 for case, arms in plan.items():
                     if own := [arm for arm in arms if arm.server is server]:
-                        self._take_turns(case, own, prompts, numbers)
+                        self._measure_interleaved(case, own, prompts, numbers)
                 self.stop(server)
         for case in plan:
-            self._compare(case, turns)
+            self._compare(case, repetitions)
 
-    def _take_turns(self, case: Case, arms: Sequence[Arm], prompts: Prompts, turns: range) -> None:
+    def _measure_interleaved(self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: range) -> None:
         arms = _taking_part(case, arms, prompts)
         self._warm_up(case, arms, prompts)
-        found = {arm.name: self.record.turns[case.name].setdefault(arm.name, []) for arm in arms}
-        for turn in turns:
-            requests = prompts.requests(case, turn)
-            first = turn % len(arms)
+        found = {arm.name: self.record.repetitions[case.name].setdefault(arm.name, []) for arm in arms}
+        for repetition in repetitions:
+            requests = prompts.requests(case, repetition)
+            first = repetition % len(arms)
             for arm in (*arms[first:], *arms[:first]):
-                found[arm.name].append(self._turn(case, arm, requests))
+                found[arm.name].append(self._measure_once(case, arm, requests))
             rates = ", ".join(f"{name} {of_arm[-1].rate:.1f}" for name, of_arm in found.items())
-            self._log(f"{case.name}, turn {turn + 1}/{turns.stop}, tokens/s: {rates}")
+            self._log(f"{case.name}, turn {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
 
-    def _compare(self, case: Case, turns: int) -> None:
-        for turn in range(0 if case.temperature else turns):
-            self.record.compare_texts(case.name, turn)
+    def _compare(self, case: Case, repetitions: int) -> None:
+        for repetition in range(0 if case.temperature else repetitions):
+            self.record.compare_texts(case.name, repetition)
 
     def _warm_up(self, case: Case, arms: Sequence[Arm], prompts: Prompts) -> None:
         """Each server answers once, with drafts, under every kind of load that its planner tells apart."""
@@ -130,17 +132,17 @@ class Turns(ExitStack):
             if kind not in self._warm:
                 self._warm.add(kind)
                 self._ask(Arm("warm-up", server), prompts.warm_up(case), case.streams)
-                server.settle()
+                server.wait_until_idle()
             if earlier := prompts.earlier_turn(case):
                 self._ask(Arm("history", server), earlier, 1)
 
-    def _turn(self, case: Case, arm: Arm, requests: Sequence[Request]) -> Turn:
+    def _measure_once(self, case: Case, arm: Arm, requests: Sequence[Request]) -> Repetition:
         arm.prepare()
         before = arm.server.counters()
         with self._cores_watched(arm.server):
             asked = self._ask(arm, requests, case.streams)
         counts = {name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()}
-        return Turn.of(*asked, counts, prefill=bool(case.prefill))
+        return Repetition.of(*asked, counts, prefill=bool(case.prefill))
 
     def _ask(self, arm: Arm, requests: Sequence[Request], streams: int) -> tuple[float, list[Answer], list[str]]:
         bodies = [{**one.body(arm.predicts), **arm.fields} for one in requests]
