@@ -1,12 +1,12 @@
-"""`dspark bench acceptance`: what the width of a q row costs in acceptance, and what it costs in bytes.
+"""`dspark bench acceptance`: how truncating the draft distribution q trades acceptance against bytes per reply.
 
 One text, every width: the target answers held-out prompts alone at temperature T, then target and drafter are run once
 over the finished text, and every position of it is an anchor. With x the text, p and q the rows after it, a draft at
 position j is reached and accepted with probability
 
-    S_j = E[ prod_(i<j) min(1, q_i(x_i) / p_i(x_i)) * sum_v min(p_j(v), q_j(v)) ]        ratio lane, token by token
-    S_j = E[ sum_v min(m p_j(v), r q_j(v)) ]                                             ratio lane, as a block
-    S_j = E[ prod_(i<j) q_i(x_i) * sum_v p_j(v) q_j(v) ]                                 match lane
+    S_j = E[ prod_(i<j) min(1, q_i(x_i) / p_i(x_i)) * sum_v min(p_j(v), q_j(v)) ]        ratio mode, token by token
+    S_j = E[ sum_v min(m p_j(v), r q_j(v)) ]                                             ratio mode, as a block
+    S_j = E[ prod_(i<j) q_i(x_i) * sum_v p_j(v) q_j(v) ]                                 match mode
 
 with r = prod_(i<j) q_i(x_i) / p_i(x_i) and m the least such product over the prefixes of x_<j (1 for the empty one),
 because the text is distributed as p. Nothing is drawn for the estimate, so widths differ by nothing but their rows; the
@@ -56,7 +56,7 @@ BLOCK = " block"
 
 @dataclass(frozen=True, slots=True)
 class CurveOptions:
-    """prompts: how many of the set's held-out prompts; max_tokens: length bound of an answer."""
+    """The workload: the first `prompts` prompts of `prompt_set`, with answers of up to `max_tokens` tokens."""
 
     prompts: int
     max_tokens: int
@@ -91,10 +91,11 @@ class Survival:
 
 @dataclass
 class Text:
-    """One answer and what both models say about it.
+    """One answer, with both models' logits over it.
 
-    logits float32 [answer, V]: row i is the target's law of answer token i. base float32 [anchors, block, Vd]: draft
-    logits with the Markov bias of the text's own tokens; anchor a drafts answer tokens a to a + block - 1.
+    `logits` is float32 [answer, V], where row i holds the target's logits for answer token i. `base` is float32
+    [anchors, block, Vd], the draft logits with the Markov bias of the text's own tokens. Anchor a drafts answer tokens
+    a to a + block - 1.
     """
 
     answer: list[int]
@@ -126,7 +127,7 @@ def load_pair(target: str, speculative_config: str) -> Pair:
 
 
 def run(pair: Pair, options: CurveOptions, log: Callable[[str], None]) -> dict[str, object]:
-    """Measure every lane at every temperature; returns the result object."""
+    """Measure every acceptance mode at every temperature, and return the result object."""
     block = pair.drafter.config.block_size
     prompts = PROMPT_SETS[options.prompt_set][: options.prompts]
     tables: dict[str, object] = {}
@@ -147,7 +148,7 @@ def run(pair: Pair, options: CurveOptions, log: Callable[[str], None]) -> dict[s
 
 
 def lane_names() -> list[str]:
-    """The ratio lane by width, as a block and token by token, then the match lane."""
+    """Return the names of the variants: the ratio mode by width, per block and per token, then the match mode."""
     widths = [DENSE, *(f"k{k}" for k in WIDTHS)]
     return [*(f"{width}{rule}" for width in widths for rule in (BLOCK, "")), MATCH]
 
@@ -180,20 +181,20 @@ def _progress(lanes: dict[str, Survival]) -> str:
 @torch.inference_mode()
 def _text(pair: Pair, prompt: str, temperature: float, max_tokens: int, seed: int) -> Text:
     """The target's own answer, and both models' logits over it."""
-    asked = pair.tokenizer.encode(pair.tokenizer.apply_chat_template([{"role": "user", "content": prompt}]))
-    cache = pair.target.new_cache(1, len(asked) + max_tokens + 1)
-    answer = _answer(pair, cache, asked, SamplingPolicy(temperature), max_tokens, seed)
-    tokens = [*asked, *answer]
+    prompt_ids = pair.tokenizer.encode(pair.tokenizer.apply_chat_template([{"role": "user", "content": prompt}]))
+    cache = pair.target.new_cache(1, len(prompt_ids) + max_tokens + 1)
+    answer = _answer(pair, cache, prompt_ids, SamplingPolicy(temperature), max_tokens, seed)
+    tokens = [*prompt_ids, *answer]
     seen = pair.target.forward(cache, [Segment(0, 0, tokens[:-1])], tap_layers=pair.drafter.config.target_layer_ids)
     assert seen.taps is not None
-    first = len(asked) - 1
+    first = len(prompt_ids) - 1
     return Text(answer, seen.logits[first:].float().cpu().numpy(), _draft_logits(pair, seen.taps, tokens, first))
 
 
 def _answer(
-    pair: Pair, cache: KVCache, asked: Sequence[int], policy: SamplingPolicy, max_tokens: int, seed: int
+    pair: Pair, cache: KVCache, prompt_ids: Sequence[int], policy: SamplingPolicy, max_tokens: int, seed: int
 ) -> list[int]:
-    fed = list(asked)
+    fed = list(prompt_ids)
     start = 0
     answer = list[int]()
     keys = Keys(seed=seed, generation=0, round=1)
@@ -253,7 +254,7 @@ def _add(pair: Pair, text: Text, temperature: float, lanes: dict[str, Survival])
 
 
 def ratio_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[int]) -> Float64s:
-    """Probability that each draft is reached and accepted in the ratio lane, given the target's text; float64 [block].
+    """Probability that each draft is reached and accepted in the ratio mode, given the target's text; float64 [block].
 
     Its mean over texts drawn from p is the survival itself.
     """
@@ -267,20 +268,23 @@ def ratio_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[
 
 
 def block_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[int]) -> Float64s:
-    """The same as a block, where a prefix is kept with weight w and q w / p is its least product of q / p."""
+    """Return `ratio_survival` for block verification.
+
+    A prefix is kept with weight w, where q w / p is the minimum of the products of q / p over its prefixes.
+    """
     product = 1.0
-    least = 1.0
+    min_product = 1.0
     out = np.zeros(len(rows))
     for j, (truth, row, token) in enumerate(zip(p, rows, tokens, strict=True)):
         q = row.counts / MASS
-        out[j] = float(np.minimum(least * truth[row.ids], product * q).sum())
+        out[j] = float(np.minimum(min_product * truth[row.ids], product * q).sum())
         product *= row.count(token) / MASS / float(truth[token])
-        least = min(least, product)
+        min_product = min(min_product, product)
     return out
 
 
 def match_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[int]) -> Float64s:
-    """The same in the match lane, where a draft survives when the target's own sample equals it."""
+    """Return `ratio_survival` for the match mode, where a draft survives if the target's own sample equals it."""
     reached = 1.0
     out = np.zeros(len(rows))
     for j, (truth, row, token) in enumerate(zip(p, rows, tokens, strict=True)):

@@ -1,8 +1,8 @@
-"""`dspark bench spec --against`: this build over another one, both as served, with the same options and prompts.
+"""`dspark bench spec --against`: compare this build with another one, with the same options and prompts.
 
-Sampled texts differ between the two, and their luck in acceptance is most of the error. So the speed is also split
-into its two factors, tokens a step and the time of a step, each with an error of its own. All turns are pooled, since
-a build's rests and lucky copies fall into few of them and a median would hide those.
+Sampled texts differ between the two, and their luck in acceptance is most of the error. So the speed is also split into
+its two factors, tokens per step and the time of a step, each with an error of its own. All repetitions are pooled,
+since pauses of speculation and lucky lookup drafts fall into few of them, and a median would hide those.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ _FIGURES: dict[str, tuple[str, Callable[[Repetition], tuple[float, float]]]] = {
         "tokens/s after the first",
         lambda repetition: (repetition.decoded, repetition.decoded / (repetition.decode_rate or 1)),
     ),
-    "tokens_per_step": ("tokens a step", lambda repetition: (repetition.decoded, repetition.steps)),
+    "tokens_per_step": ("tokens per step", lambda repetition: (repetition.decoded, repetition.steps)),
     "step_ms": (
-        "ms a step",
+        "ms per step",
         lambda repetition: (1000 * sum(a.total_s - a.first_s for a in repetition.answers), repetition.steps),
     ),
     "drafted_per_step": (
-        "drafts a step",
+        "drafts per step",
         lambda repetition: (repetition.speculation_total("drafted"), repetition.steps),
     ),
-    "ttft_ms": ("ms to the first token", lambda repetition: (1000 * repetition.first_s, 1)),
+    "ttft_ms": ("TTFT, ms", lambda repetition: (1000 * repetition.first_s, 1)),
 }
-"""By key: what people read, and a turn's share of the numerator and of the denominator."""
+"""Each figure's label, and a function that returns what one repetition adds to its numerator and denominator."""
 
 
 def other_build(path: Path) -> Path:
-    """The executable that is meant. Raises UserError."""
+    """Return the `dspark` executable at `path`, which may be an environment or a checkout. Raises UserError."""
     path = path.expanduser().absolute()
     for file in (path, path / "bin/dspark", path / ".venv/bin/dspark"):
         if os.path.isfile(file) and os.access(file, os.X_OK):
@@ -86,13 +86,14 @@ def compared(ours: Sequence[Repetition], theirs: Sequence[Repetition]) -> dict[s
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """The same figures for people."""
+    """Format the result as text."""
     lines = [f"{result['speculative_config']}, answers of up to {result['max_tokens']} tokens, through HTTP"]
     for name, build in result["builds"].items():
         where = f", {build['program']}" if "program" in build else ""
         lines.append("{}: dspark {version}{}; {model} ({dtype}, {device})".format(name, where, **build))
     for case, figures in result["cases"].items():
-        rows = [[f"{case}, {len(result['raw'][case][THIS]['tok_s'])} turns", THIS, OTHER, "ratio", "standard error"]]
+        count = len(result["raw"][case][THIS]["tok_s"])
+        rows = [[f"{case}, {count} repetitions", THIS, OTHER, "ratio", "standard error"]]
         for key, one in figures.items():
             ratio = shown(one["ratio"], 3), shown(one["error"], 3)
             rows.append([f"  {_FIGURES[key][0]}", shown(one[THIS]), shown(one[OTHER]), *ratio])

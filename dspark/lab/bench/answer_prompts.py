@@ -47,21 +47,21 @@ KINDS = {
 
 
 def prompts(kind: str, count: int) -> list[str]:
-    """No two have the same template and topic. Raises UserError."""
+    """Return `count` prompts, no two of which share both template and topic. Raises UserError."""
     if kind not in KINDS:
         raise UserError(f"--traffic {kind}: use {', '.join(KINDS)}")
     pairs = list(product(*KINDS[kind]))
-    dice = random.Random(1)
+    rng = random.Random(1)
     if count > len(pairs):
         raise UserError(f"the traffic {kind} has {len(pairs)} prompts: give fewer --earlier and --prompts")
-    chosen = dice.sample(pairs, count)
-    return [template.format(topic).replace("#", str(dice.randrange(10_000, 100_000))) for template, topic in chosen]
+    chosen = rng.sample(pairs, count)
+    return [template.format(topic).replace("#", str(rng.randrange(10_000, 100_000))) for template, topic in chosen]
 
 
 def likeness(new: Sequence[str], earlier: Sequence[str]) -> float:
     """The mean share of a new prompt's words that the most similar earlier prompt has too."""
     known = [set(_words(text)) for text in earlier]
-    shares = [max(len(own & other) for other in known) / len(own) for own in map(set, map(_words, new))]
+    shares = [max(len(words & other) for other in known) / len(words) for words in map(set, map(_words, new))]
     return sum(shares) / len(shares)
 
 

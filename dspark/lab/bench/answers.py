@@ -29,9 +29,10 @@ NO_DRAFTS = "no drafts"
 
 @dataclass(frozen=True, slots=True)
 class AnswerOptions:
-    """earlier, prompts: how many are learned from, and measured. timed: those are asked singly, and without drafts too.
+    """The workload of the benchmark.
 
-    arguments: of `dspark serve`.
+    The server first answers `earlier` prompts, and is then measured on `prompts` new ones. With `timed`, the new ones
+    are sent one at a time, and also without drafts. `arguments` go to `dspark serve`.
     """
 
     traffic: Sequence[str]
@@ -43,11 +44,13 @@ class AnswerOptions:
 
 
 def run(target: str, speculative: str, options: AnswerOptions, log: Callable[[str], None]) -> dict[str, Any]:
-    """Raises UserError."""
+    """Measure each kind of traffic on one server, and return the result object. Raises UserError."""
     prompts = {kind: answer_prompts.prompts(kind, options.earlier + options.prompts) for kind in options.traffic}
     capacity = Capacity(WAVE if options.timed else max(WAVE, options.prompts), options.max_tokens + MAX_PROMPT_TOKENS)
-    patient = ["--draft-deadline-ms", "600000"]  # so that a busy machine changes no count
-    server = DsparkServer("dspark", target, speculative, capacity, ["--remember-answers", *patient, *options.arguments])
+    long_deadline = ["--draft-deadline-ms", "600000"]  # so that a busy machine changes no count
+    server = DsparkServer(
+        "dspark", target, speculative, capacity, ["--remember-answers", *long_deadline, *options.arguments]
+    )
     try:
         server.start()
         server.wait_until_idle()
@@ -109,7 +112,7 @@ def _speculation_total(answers: Sequence[Answer], name: str) -> int:
 
 
 def _tokens_per_step(answers: Sequence[Answer]) -> float:
-    """After the first token, which no step drafts."""
+    """Return the mean tokens per decode step. An answer's first token comes from its prefill, and does not count."""
     steps = _speculation_total(answers, "rounds") + _speculation_total(answers, "target_only_steps")
     return round(sum(one.completion_tokens - 1 for one in answers) / steps, 3) if steps else 1.0
 
@@ -119,7 +122,7 @@ def _rate(answers: Sequence[Answer]) -> float:
 
 
 def as_table(result: dict[str, Any]) -> str:
-    rows: list[list[object]] = [["traffic", "tokens a step", "forgetting", "gain", "likeness", "repeated runs"]]
+    rows: list[list[object]] = [["traffic", "tokens per step", "forgetting", "gain", "likeness", "repeated runs"]]
     lines = []
     for kind, one in result["traffic"].items():
         figures = (*(one["tokens_per_step"][arm] for arm in (REMEMBERS, FORGETS)), one["gain"])
@@ -135,7 +138,7 @@ def as_table(result: dict[str, Any]) -> str:
 
 
 def draw(result: dict[str, Any], file: Path) -> None:
-    """Tokens a step against the answers seen, with a panel for each traffic."""
+    """Plot tokens per step against the number of answers seen, with a panel for each kind of traffic."""
     traffic = result["traffic"]
     figure = plots.new_figure(max(5, 3 * len(traffic)), 3.3)
     panels = figure.subplots(1, len(traffic), sharey=True, squeeze=False)[0]

@@ -1,4 +1,4 @@
-"""What the benchmarks on `turns` ask for: the names of cases, and the requests of each turn."""
+"""The workloads of the serving benchmarks: the names of cases, and the requests of each repetition."""
 
 from __future__ import annotations
 
@@ -12,29 +12,33 @@ from dspark.lab.bench.history import Messages, history, question_about
 from dspark.training.held_out import PREDICTIONS, PROMPT_SETS, chat
 
 UNTRUNCATED_SAMPLING = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
-"""No server may put the model's recommended defaults in place of what is compared."""
+"""Explicit sampling parameters, so that no server applies the model's recommended defaults instead."""
 TARGET_ONLY: dict[str, object] = {"dspark_speculate": False}
 WARM_UP_TOKENS = 16
-"""Of a warm-up's prompt, and of its answer."""
+"""The length of a warm-up request's prompt, and of its answer."""
 MAX_STREAMS = 256
 MAX_TEMPERATURE = 2.0
 _ANSWERS = re.compile(rf"(?:({'|'.join(PROMPT_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?t([0-9](?:\.[0-9]+)?)")
 _PREFILL = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
 _HISTORY = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
 QUESTION_TOKENS = 128
-"""Room for a question behind a history."""
-_ABOUT = 12
-"""The places of a history that are asked about."""
+"""The context that is reserved for a question after a chat history."""
+_QUESTION_PLACES = 12
+"""The number of places in a chat history that questions ask about."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """Requests at once, and what they ask for.
+    """A workload of `streams` concurrent requests.
 
-    prefill: tokens of a prompt whose reading is what counts; 0 for answers. prompt_set: None is the run's own.
-    requests: of a turn, where each stream sends several. seeded: they have the number of their turn as a seed.
-    answered: such a prompt gets a whole answer, whose speed shows what a long context costs.
-    history: tokens of a chat that each prompt continues, and that servers keep cached. about: they ask about that.
+    A nonzero `prefill` measures the prefill of a prompt of that many tokens. With `answered`, that prompt also gets a
+    whole answer, whose speed shows what a long context costs. `alone` runs the target without drafts.
+
+    `prompt_set` overrides the run's prompts. `requests` is the number of requests per repetition, where each stream
+    sends several. With `seeded`, their seed is the number of the repetition.
+
+    `history` is the length in tokens of a chat that each prompt continues, and that servers keep in their prefix cache.
+    With `about`, the prompts ask about that chat.
     """
 
     name: str
@@ -51,7 +55,7 @@ class Case:
 
     @property
     def one_by_one(self) -> bool:
-        """A turn is one prompt of a set."""
+        """Whether each repetition sends a single prompt of a set."""
         return self.streams == 1 and not self.prefill
 
 
@@ -73,9 +77,10 @@ def named_case(name: str) -> Case:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """tokens: the prompt, which every server gets as it is. question: the text that they were made from.
+    """One request of a benchmark.
 
-    cached: it shares a prefix cache with the others that say so.
+    Every server gets the same prompt `tokens`, which were made from the text `question`. Requests with `cached` share a
+    prefix cache.
     """
 
     tokens: Sequence[int]
@@ -87,7 +92,7 @@ class Request:
     cached: bool = False
 
     def body(self, predicted: bool = False) -> dict[str, object]:
-        """A completion; with its prediction a chat, the route that has the field."""
+        """Return the body of a completion, or with `predicted` of a chat, since only chats take a prediction."""
         prompt: dict[str, object] = {"prompt": self.tokens}
         if predicted:
             prediction = {"type": "content", "content": PREDICTIONS[self.question]}
@@ -111,8 +116,10 @@ class Prompts:
         after_prefill: int = 1,
         tokenize_chat: Callable[[Messages], list[int]] | None = None,
     ) -> None:
-        """tokenize: makes a chat of a question. texts: for cases that name no set.
-        after_prefill: tokens that answer a prompt whose reading is measured. tokenize_chat: for cases with a history.
+        """Prepare requests from `texts`, which serve the cases that name no prompt set.
+
+        `tokenize` turns a question into the tokens of a chat, and `tokenize_chat` does so for cases with a history. A
+        prompt whose prefill is measured gets an answer of `after_prefill` tokens.
         """
         self._texts = texts
         self._max_tokens = max_tokens
@@ -123,7 +130,7 @@ class Prompts:
         self._histories: dict[int, Messages] = {}
 
     def tokenize_all(self, cases: Sequence[Case]) -> None:
-        """From then on, the requests of these cases need no server."""
+        """Tokenize all prompts now, so that the requests of `cases` can later be built without a running server."""
         for texts in (PROMPT_SETS["people"], *map(self.texts, cases)):
             for text in texts:
                 self._tokens(text)
@@ -135,11 +142,13 @@ class Prompts:
         return not case.prefill and case.history is None and all(text in PREDICTIONS for text in self.texts(case))
 
     def requests(self, case: Case, repetition: int) -> list[Request]:
-        """The requests of one turn; no two turns begin alike, as far as there are prompts."""
+        """Return the requests of one repetition. No two repetitions begin alike, as long as the prompts last."""
         texts = self.texts(case)
         if case.history is not None:
             earlier = self._history(case.history)
-            question = question_about(earlier, repetition, _ABOUT) if case.about else texts[repetition % len(texts)]
+            question = (
+                question_about(earlier, repetition, _QUESTION_PLACES) if case.about else texts[repetition % len(texts)]
+            )
             return [self._request_after_history(case.history, question, self._max_tokens)]
         if case.prefill:
             whole = [token for text in texts for token in self._tokens(text)]
@@ -152,7 +161,7 @@ class Prompts:
         return [Request(self._tokens(t), self._max_tokens, case.temperature, self._ignore_eos, t, seed) for t in chosen]
 
     def earlier_turn(self, case: Case) -> list[Request]:
-        """What lets a server and its drafter compute the history of a case."""
+        """Return the request that makes a server and its drafter prefill the case's chat history, if it has one."""
         return [self._request_after_history(case.history, "Count to ten.", WARM_UP_TOKENS)] if case.history else []
 
     def _request_after_history(self, length: int, question: str, max_tokens: int) -> Request:
@@ -168,7 +177,7 @@ class Prompts:
         return self._histories[length]
 
     def warm_up(self, case: Case) -> list[Request]:
-        """The ends of the chat prompts that are measured last: a large model takes long over whole ones."""
+        """Return warm-up requests from the tails of the last chat prompts. Whole ones take a large model too long."""
         texts = PROMPT_SETS["people"]
         tokens = min(WARM_UP_TOKENS, self._max_tokens)
         ends = [self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)]

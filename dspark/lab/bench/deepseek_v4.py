@@ -1,4 +1,4 @@
-"""`dspark bench deepseek-v4`: a worker's memory beside its files, and its round beside a reading of as many bytes.
+"""`dspark bench deepseek-v4`: compare a worker's memory with its files, and its round with reading as many bytes.
 
 The worker is a process of its own, and is asked through the drafting client as vLLM asks it. It does not say which
 experts a round chose, so this process computes the same blocks beforehand and counts them.
@@ -40,7 +40,7 @@ from dspark_spark.drafting.leases import DraftLease
 
 WARM_UP, COMMITTED = 2, 3
 """Rounds that do not count, and the positions that each round but the first adds to the context."""
-_PATIENCE_S = 900
+_TIMEOUT_S = 900
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Step:
     taps: np.ndarray
 
 
-class Touched:
+class WeightReadCounter:
     """The bytes of weights that the rounds of one request read."""
 
     def __init__(self, checkpoint: V4Checkpoint) -> None:
@@ -69,7 +69,7 @@ class Touched:
         )
 
     @torch.inference_mode()
-    def by(self, step: Step) -> tuple[int, int]:
+    def count_round(self, step: Step) -> tuple[int, int]:
         """The experts that the next round reads, and all of its bytes."""
         positions = torch.arange(self._end, self._end + len(step.taps))
         self._end += len(step.taps)
@@ -83,7 +83,7 @@ class Touched:
 
 
 def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) -> dict[str, Any]:
-    """Raises UserError where the worker does not start or does not answer."""
+    """Measure a worker on one rank and on two. Raises UserError if it does not start or does not answer."""
     if step_library.library() is None:
         raise UserError("this measures the compiled kernels: install with a C compiler, and without DSPARK_NATIVE=0")
     checkpoint = V4Checkpoint(ModelFiles(directory))
@@ -91,19 +91,19 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
     steps = _steps(checkpoint, WARM_UP + rounds)
     repetitions = []
     log("counting the experts of each round")
-    touched = list(map(Touched(checkpoint).by, steps))
-    gc.collect()  # that network has as much memory as the worker's, and mocks hold it in a circle
+    touched = list(map(WeightReadCounter(checkpoint).count_round, steps))
+    gc.collect()  # that network has as much memory as the worker's, and mocks hold it in a reference cycle
     log("one rank")
     began = time.perf_counter()
     with _worker(directory, ["--threads", str(threads)]) as (ask, memory):
         start_s = time.perf_counter() - began
-        _reading_ms(files[-1], len(files[-1]), threads)  # so that no turn waits for the disk
+        _reading_ms(files[-1], len(files[-1]), threads)  # so that no repetition waits for the disk
         for step, (experts, size) in zip(steps, touched, strict=True):
             reading = _reading_ms(files[-1], size, threads)
             repetitions.append({"experts": experts, "bytes": size, "reading": reading, **ask(step)})
         (alone,) = memory()
     log("two ranks")
-    group = ["--tp", "2", "--threads", str(max(1, threads // 2)), "--step-deadline-s", str(_PATIENCE_S)]
+    group = ["--tp", "2", "--threads", str(max(1, threads // 2)), "--step-deadline-s", str(_TIMEOUT_S)]
     with _worker(directory, group) as (ask, memory):
         shared = [ask(step) for step in steps][WARM_UP:]
         ranks = memory()
@@ -133,7 +133,7 @@ def run(directory: Path, rounds: int, threads: int, log: Callable[[str], None]) 
 
 
 def _steps(checkpoint: V4Checkpoint, count: int) -> list[Step]:
-    """The first fills the window."""
+    """Return random inputs for `count` rounds, the first of which fills the drafter's window."""
     c = checkpoint.config
     random = np.random.default_rng(0)
     return [
@@ -146,7 +146,7 @@ def _steps(checkpoint: V4Checkpoint, count: int) -> list[Step]:
 
 
 def _reading_ms(file: np.ndarray, size: int, threads: int) -> float:
-    """One stretch of a mapped shard, which is quicker than the round's scattered matrices would be."""
+    """Time a sequential read of `size` bytes of a mapped shard, which is faster than reading scattered matrices."""
     native = step_library.library()
     assert native is not None
     began = time.perf_counter()
@@ -166,7 +166,7 @@ def _worker(
     worker = LocalWorker([os.fspath(directory), *options], restart=False, log=lambda line: None)
     worker.start()
     try:
-        worker.wait_ready(_PATIENCE_S)
+        worker.wait_ready(_TIMEOUT_S)
         with connect(target, drafter, [worker.endpoint], deadline_ms=60_000, tap_memory_gib=0.5) as client:
             until = time.monotonic() + 60
             while not client.link.up:

@@ -1,4 +1,4 @@
-"""What a round asks of a GPU, counted on the stand-in for CUDA. The counts are exact, and none is a time."""
+"""`dspark bench device`: count a round's GPU operations on the CUDA mock. The counts are exact; nothing is timed."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ SIDES = ("device_worker", "device_deepseek", "device_verifier")
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """before: what the same counting gave for the release 4975fc1, or for DeepSeek-V4's drafter in 0.4.0.
+    """One count, with its baseline and its limit. Its fields are the keys of the JSON output.
 
-    most: the limit that a test holds it to.
+    `before` is the same count in the release 4975fc1, or in 0.4.0 for DeepSeek-V4's drafter. `most` is the maximum that
+    a test allows.
     """
 
     name: str
@@ -41,5 +42,5 @@ def as_table(figures: Sequence[Figure]) -> str:
         return "" if number is None else f"{number:,}" if isinstance(number, int) else f"{number:.2f}"
 
     rows = (f"| {f.name} | {shown(f.value)} | {shown(f.most)} |" for f in figures)
-    head = f"| counted on the stand-in, depth {DEPTH} | count | at most |"
+    head = f"| counted on the CUDA mock, depth {DEPTH} | count | at most |"
     return "\n".join([head, "|---|---|---|", *rows])

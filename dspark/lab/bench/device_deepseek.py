@@ -25,11 +25,14 @@ NARROW_V41 = random_v4.v41(
     **{"vocab_size": 64, "dspark_noise_token_id": 63, "head_dim": 32, "qk_rope_head_dim": 16},
     dspark_n_routed_experts=3,
 )
-"""Its stages, heads, groups and steps. With the kernels, no launch depends on a width or on the number of experts."""
+"""A narrow model with V4.1's stages, heads, groups and steps.
+
+With the Triton kernels, no launch depends on a width or on the number of experts.
+"""
 
 
 def figures(folder: Path) -> Iterator[Figure]:
-    """folder: room for a checkpoint. Without Triton there is no figure."""
+    """Yield the drafter's launch count, if Triton is installed. A checkpoint is written into `folder`."""
     if importlib.util.find_spec("triton"):
         random_v4.write(folder / "v41", NARROW_V41, lambda line: None)
         command = [sys.executable, "-P", "-m", __name__, str(folder / "v41")]
@@ -38,7 +41,7 @@ def figures(folder: Path) -> Iterator[Figure]:
 
 
 def _launches(checkpoint: str) -> int:
-    """Of a round that brings three context rows."""
+    """Count the kernel launches of a round that adds three tokens of context."""
     outline = open_outline(checkpoint)
     loading = Loading("cuda", "bf16", 1, 256)
     # No graphs: capturing and checking them would take the interpreter ten more rounds.

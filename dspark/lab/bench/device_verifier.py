@@ -1,4 +1,4 @@
-"""The verifier's rows of `dspark bench device`: what a turn asks of a GPU, and the peak of its memory at load."""
+"""The verifier's part of `dspark bench device`: the GPU operations of a step, and the peak VRAM while loading."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ QWEN3_8B_IN_SMALL = {
     "head_dim": 16,
     "vocab_size": 2374,
 }
-"""Its layers and its proportions, at a 64th of every width."""
+"""A model with the layers and proportions of Qwen3-8B, at a 64th of every width."""
 _LENGTH = 128
 
 
 def _pass(gpu: FakeCuda, model: Target, requests: int, depth: int) -> Counts:
-    """The second of two passes, so that buffers are there. Every request has another length."""
+    """Count the second of two passes, when all buffers exist. Every request has a different length."""
     cache = model.new_cache(requests, _LENGTH)
     segments = [Segment(slot, 40 + 5 * slot, [7] * (1 + depth)) for slot in range(requests)]
     for _ in range(2):
@@ -38,7 +38,7 @@ def _pass(gpu: FakeCuda, model: Target, requests: int, depth: int) -> Counts:
 
 
 def figures(folder: Path) -> Iterator[Figure]:
-    """folder: room for a model."""
+    """Yield the verifier's counts. A model is written into `folder`."""
     source = open_target(str(write_target(folder / "verifier", **QWEN3_8B_IN_SMALL)))  # type: ignore[arg-type]
     weights = sum(2 * tensor.numel() for _, tensor in read_weights(source))
     with FakeCuda() as gpu:

@@ -1,4 +1,4 @@
-"""The worker's rows of `dspark bench device`: what a sampled round of a DSpark drafter asks of a GPU."""
+"""The worker's part of `dspark bench device`: the GPU operations of a DSpark drafter's sampled round."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dspark_workers.device_chain import DeviceSampler
 
 
 def _round(gpu: FakeCuda, rounds: DraftedRounds, requests: int) -> Counts:
-    """Each request brings three context rows."""
+    """Count a round in which each request adds three tokens of context."""
     gpu.reset()
     for slot in range(requests):
         rounds.commit(slot, 3)
@@ -25,7 +25,7 @@ def _round(gpu: FakeCuda, rounds: DraftedRounds, requests: int) -> Counts:
 
 
 def figures(folder: Path) -> Iterator[Figure]:
-    """folder: room for a pair."""
+    """Yield the worker's counts. A target and a drafter are written into `folder`."""
     target = write_target(folder / "drafted for")
     drafter = write_drafter(folder / "drafter", target, layers=5, block_size=DEPTH)
     outline = open_outline(str(target))

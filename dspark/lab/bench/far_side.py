@@ -1,4 +1,7 @@
-"""A second machine on this one: an RPC server or a lender on half of the cores, behind a relay that counts."""
+"""Emulates layer offload to a second machine on this one.
+
+An RPC server or a lender runs on half of the cores. A relay in the link adds latency and counts round trips.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ from dspark.lab.relay import DelayedLink
 
 @dataclass(frozen=True, slots=True)
 class Spreading:
-    """program: llama.cpp's RPC server. layers: as `-ngl` counts them. link_ms: is added to each round trip."""
+    """The settings of a layer offload.
+
+    `program` is llama.cpp's RPC server, `layers` counts as `-ngl` does, and `link_ms` is added to each round trip.
+    """
 
     program: str
     layers: int
@@ -35,7 +41,7 @@ class Spreading:
 
     @staticmethod
     def of(name: str | None, layers: int, link_ms: float) -> Spreading | None:
-        """Raises UserError."""
+        """Return the settings for these options, or None if none is given. Raises UserError if some are missing."""
         if name is None and not (layers or link_ms):
             return None
         if not layers or (program := shutil.which(name or "")) is None:
@@ -44,7 +50,11 @@ class Spreading:
 
 
 class FarSide:
-    """Of one server, since an RPC server takes one client. is_lender: `dspark join --lend`, for a `dspark spark`."""
+    """The process that holds one server's offloaded layers.
+
+    Each server needs its own, since an RPC server takes one client. With `is_lender`, it is a `dspark join --lend` for
+    a `dspark spark`.
+    """
 
     def __init__(self, spreading: Spreading, *, is_lender: bool = False) -> None:
         self._spreading = spreading
@@ -53,14 +63,14 @@ class FarSide:
 
     @contextmanager
     def started(self, near: Child) -> Iterator[None]:
-        """The block starts the near side, which then has the options and the cores for this."""
-        own = self._spreading
+        """Start the remote process, and give `near` its options and cores. The caller starts `near` in the block."""
+        settings = self._spreading
         enter = self._stack.enter_context
         port = enter(closing(ReservedPort())).number
         self._link = enter(DelayedLink(f"tcp://127.0.0.1:{port}"))
-        self._link.delay(own.link_ms)
+        self._link.delay(settings.link_ms)
         delayed = self._link.endpoint.removeprefix("tcp://")
-        threads = ["--threads", str(len(own.cores.worker))]
+        threads = ["--threads", str(len(settings.cores.worker))]
         if self._is_lender:
             secret = ["--secret-file", str(Path(enter(tempfile.TemporaryDirectory()), "secret"))]
             with open(secret[1], "x", encoding="ascii", opener=system.open_private) as file:
@@ -69,16 +79,16 @@ class FarSide:
             self._child = dspark_child("the lender", words, NEVER)
             near.command += ["--lenders", "1", "--join-listen", f"127.0.0.1:{port}", *secret]
         else:
-            command = [own.program, "--host", "127.0.0.1", "--port", str(port), *threads]
+            command = [settings.program, "--host", "127.0.0.1", "--port", str(port), *threads]
             as_a_lender = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
             self._child = Child("the RPC server", command, NEVER, Path(os.devnull), environment=as_a_lender)
             near.command += ["--rpc", delayed]
-        near.command += ["-ngl", str(own.layers), "--threads", str(len(own.cores.target))]
+        near.command += ["-ngl", str(settings.layers), "--threads", str(len(settings.cores.target))]
         self._stack.callback(self._child.stop)
-        with bound_to(own.cores.worker):
+        with bound_to(settings.cores.worker):
             self._child.start()
         self._child.wait_until(lambda: self._is_lender or self._listens(port), START_TIMEOUT_S)
-        with bound_to(own.cores.target):
+        with bound_to(settings.cores.target):
             yield
 
     def _listens(self, port: int) -> bool:
@@ -86,7 +96,7 @@ class FarSide:
             return self._child.ended(0.05) is None and not probe.connect_ex(("127.0.0.1", port))
 
     def counters(self) -> dict[str, float]:
-        """A lender's link has heartbeats too, which a relay cannot tell from requests."""
+        """Return the count of round trips, except for a lender, whose heartbeats a relay cannot tell from requests."""
         return {} if self._is_lender else {ROUND_TRIPS: self._link.delay(self._spreading.link_ms)}
 
     def cpu_seconds(self) -> float:

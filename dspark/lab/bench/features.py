@@ -43,7 +43,10 @@ RATIOS = (*((name, "plain") for name in FEATURES if name != "plain"), *WITHOUT_D
 
 @dataclass(frozen=True, slots=True)
 class FeatureOptions:
-    """long_prompt: tokens of the prompt that is cached. abandoned: requests that leave behind their first token."""
+    """The workload of the benchmark.
+
+    `long_prompt` is the length of the cached prompt in tokens. `abandoned` requests disconnect after their first token.
+    """
 
     prompts: int
     max_tokens: int
@@ -83,7 +86,7 @@ def _medians(repetitions: Sequence[Repetition]) -> dict[str, float | None]:
 
 
 def _prefix_cache(server: DsparkServer, options: FeatureOptions) -> dict[str, Any]:
-    """Each long prompt is sent twice with one salt."""
+    """Measure a miss and a hit of the prefix cache, by sending each long prompt twice with the same salt."""
     background = list(islice(cycle(server.tokenize("\n".join(SELF_WRITTEN))), options.long_prompt))
     repetitions = []
     for text in PROMPTS[: min(3, options.prompts)]:
@@ -97,7 +100,7 @@ def _prefix_cache(server: DsparkServer, options: FeatureOptions) -> dict[str, An
 
 
 def _resident_mib(server: DsparkServer, options: FeatureOptions) -> list[float]:
-    """Of the verifier, behind each fifth of the abandoned requests."""
+    """Return the verifier's resident memory after each fifth of the abandoned requests."""
     requests = (Request([*range(100, 116), last], options.max_tokens, 0.0, ignore_eos=False) for last in range(200))
     bodies = cycle(request.body() | fields for request, fields in zip(requests, cycle(FEATURES.values())))
     resident = []
@@ -109,7 +112,7 @@ def _resident_mib(server: DsparkServer, options: FeatureOptions) -> list[float]:
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """The same figures for people."""
+    """Format the result as text."""
     cache = result["prefix_cache"]
     gone = result["abandoned"]
     arms = result["arms"] | {f"long prompt, {name}": cache[name] for name in ("fresh", "cached")}
@@ -117,5 +120,5 @@ def as_table(result: Mapping[str, Any]) -> str:
     quartiles = [[name, *(cuts or "---")] for name, cuts in result["ratio_quartiles"].items()]
     parts = [result["model"], tables.as_columns(medians)]
     parts.append(tables.as_columns([["tok_s, prompt by prompt", "1st quartile", "median", "3rd quartile"], *quartiles]))
-    parts.append(f"first token, cached / fresh: {cache['first_s_ratio']:.3f}")
+    parts.append(f"TTFT, cached / fresh: {cache['first_s_ratio']:.3f}")
     return "\n\n".join([*parts, f"resident MiB along {gone['requests']} abandoned requests: {gone['resident_mib']}"])

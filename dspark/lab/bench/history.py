@@ -1,4 +1,4 @@
-"""A long chat for benchmarks to ask behind. Its answers are Python's own help texts, which every installation has.
+"""A long chat history for benchmarks. Its answers are Python's own help texts, which every installation has.
 
 A longer history begins with a shorter one, so a server computes each part once.
 """
@@ -27,7 +27,7 @@ def _pages() -> dict[str, str]:
 
 
 def history(length: int, count: Callable[[Messages], int]) -> Messages:
-    """Turns of so many tokens, or a few more. count: the tokens of a chat. Raises UserError."""
+    """Return a chat of `length` tokens or a few more, as `count` counts them. Raises UserError."""
     messages: Messages = []
     for heading, page in _pages().items() if length else ():
         if count([*messages, *_turn(heading, page)]) >= length:
@@ -50,6 +50,6 @@ def _turn(heading: str, page: str) -> Messages:
 
 
 def question_about(messages: Messages, number: int, among: int) -> str:
-    """The questions from 0 to `among` - 1 are spread evenly over the turns."""
+    """Return question `number` of `among`, which are spread evenly over the chat's turns."""
     heading = messages[2 * (len(messages) // 2 * (2 * (number % among) + 1) // (2 * among))]["content"]
     return f"Summarize what you told me earlier about this: {heading}"

@@ -1,4 +1,4 @@
-"""The picture of `dspark bench spec`: tokens a step against the history that a question stands behind."""
+"""The plot of `dspark bench spec`: tokens per step against the length of the chat history before a question."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ _LINES = {SPECULATIVE: ("the drafter reads its window", plots.BLUE), WHOLE_TEXT:
 
 
 def figures_in(file: Path) -> dict[str, Any] | None:
-    """Of a saved result, or of what `draw` wrote; None for any other file. Raises UserError."""
+    """Read the curves from a saved result or from what `draw` wrote.
+
+    Return None for any other file. Raises UserError if it has nothing to draw.
+    """
     try:
         found = json.loads(file.read_bytes())
         if "peer_version" in found or not ("curves" in found or "speculative_config" in found):
@@ -46,19 +49,19 @@ def _figures_of(result: Mapping[str, Any]) -> dict[str, Any]:
         "model": Path(result["model"]).name,
         "method": f"dspark bench spec: {result['prompts']} questions of the set '{result['prompt_set']}' behind a chat "
         f"on another subject, greedy, with answers of up to {result['max_tokens']} tokens.",
-        "curves": {arm: [[n, own[arm]["tokens_per_step"]] for n, own in arms if arm in own] for arm in _LINES},
+        "curves": {arm: [[n, by_arm[arm]["tokens_per_step"]] for n, by_arm in arms if arm in by_arm] for arm in _LINES},
     }
 
 
 def draw(figures: Mapping[str, Any], file: Path, figures_file: Path | None) -> None:
-    """figures_file: gets all that the picture shows. Raises UserError."""
+    """Draw the curves into `file`, and save their data in `figures_file`. Raises UserError."""
     figure = plots.new_figure(7.5, 4.0)
     axes = figure.subplots()
     for arm, points in figures["curves"].items():
         label, colour = _LINES[arm]
-        is_own = arm == SPECULATIVE
-        axes.plot(*zip(*points, strict=True), "o-", color=colour, label=label, zorder=2 + is_own)
-        place = {"xytext": (0, 8 if is_own else -15), "textcoords": "offset points", "ha": "center"}
+        is_default = arm == SPECULATIVE
+        axes.plot(*zip(*points, strict=True), "o-", color=colour, label=label, zorder=3 if is_default else 2)
+        place = {"xytext": (0, 8 if is_default else -15), "textcoords": "offset points", "ha": "center"}
         for point in points:
             axes.annotate(f"{point[1]:.2f}", point, color=colour, **place)
     axes.set(xlabel="tokens of history before the question", ylabel="tokens a step (1 without drafts)")

@@ -1,8 +1,8 @@
-"""`dspark bench spec --joined`: `dspark serve` with a machine that has joined, over `dspark serve` alone.
+"""`dspark bench spec --joined`: compare `dspark serve` with and without a paired machine.
 
-Each server has the target's share of the cores, and chooses its drafter as it does for a user, so the turns include its
-trial. Each delay has a server of its own, since a choice outlasts a turn. Memory is that of a server's whole family of
-processes after its last turn, as the system tells it.
+Each server has the target's share of the cores, and chooses its drafter as it does for a user, so the repetitions
+include that trial. Each delay has a server of its own, since the choice outlasts a repetition. Memory is that of a
+server's whole process tree after its last repetition, as the system reports it.
 """
 
 from __future__ import annotations
@@ -74,13 +74,14 @@ class JoinedPair(ServerOnShare):
 
     def _is_up(self, min_round_trip_ms: float) -> bool:
         time.sleep(IDLE_WINDOW_S)
-        if error := (row := self.row())["last_error"]:
+        status = self.worker_status()
+        if error := status["last_error"]:
             raise UserError(f"{self.name}: the second machine cannot draft: {error}")
-        return row["state"] == "up" and (row["round_trip_ms"] or 0) >= min_round_trip_ms
+        return status["state"] == "up" and (status["round_trip_ms"] or 0) >= min_round_trip_ms
 
-    def row(self) -> dict[str, Any]:
+    def worker_status(self) -> dict[str, Any]:
         """What the server says of the second machine."""
-        return next(dict(row) for row in self.facts()["workers"] if row["address"] == GUEST)
+        return next(dict(worker) for worker in self.facts()["workers"] if worker["address"] == GUEST)
 
     def cpu_seconds(self) -> float:
         return super().cpu_seconds() + sum(map(cpu_seconds, family(self._guest.pid)))
@@ -113,7 +114,7 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
         for case in options.cases:
             count = options.prompts if case.one_by_one else options.repetitions
             runner.measure(case, [Arm(server.name, server) for server in servers], prompts, count)
-        machines = {pair.name: pair.row() for pair in pairs}
+        machines = {pair.name: pair.worker_status() for pair in pairs}
         for server in servers:
             runner.stop(server)
     memory = {name: round(sum(mib), 1) for name, mib in runner.record.memory.items()}
@@ -126,11 +127,11 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """The same figures for people."""
+    """Format the result as text."""
     lines = ["{model} ({dtype}), {speculative_config}, answers of up to {max_tokens} tokens".format(**result)]
     keys = "tok_s", "decode_tok_s", "tokens_per_step"
     for case, arms in result["cases"].items():
-        rows = [[f"{case}, over '{ALONE}'", "tokens/s", "whole request", "after the first", "tokens a step"]]
+        rows = [[f"{case}, over '{ALONE}'", "tokens/s", "whole request", "after the first", "tokens per step"]]
         for name, figures in arms.items():
             ratios = [f"{shown(figures[key]['ratio'], 3)} +- {shown(figures[key]['error'], 3)}" for key in keys]
             rows.append([f"  {name}", shown(figures["tok_s"][THIS]), *ratios])
@@ -138,6 +139,6 @@ def as_table(result: Mapping[str, Any]) -> str:
     memory = result["memory_mib"]
     rows = [[f"  {name}", shown(mib, 0), shown(mib / memory[TARGET], 3)] for name, mib in memory.items()]
     lines += ["", tables.as_columns([["memory", "MiB", "ratio"], *rows]), ""]
-    for name, row in result["machines"].items():
-        lines.append(f"{name}: {row['note'] or 'It drafts.'} The server measures a gain of {shown(row['gain'])}.")
+    for name, status in result["machines"].items():
+        lines.append(f"{name}: {status['note'] or 'It drafts.'} The server measures a gain of {shown(status['gain'])}.")
     return "\n".join([*lines, *remarks(result)])

@@ -20,19 +20,29 @@ from dspark.lab.chaos.processes import Child
 NEVER = "\0"
 """A ready line that no process prints."""
 _ENVIRONMENT = {"LLAMA_ARG_CACHE_RAM": "0"}
-"""Finished prompts would be copied into a store that no request here may use. Versions without it ignore this."""
-_ALONE = {"LLAMA_ARG_LOAD_MODE": "none", "LLAMA_ARG_NO_MMAP": "1", "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
-"""Where memory is short, llama.cpp's repacked weights would push its mapped ones out. So it reads all of them into its
-own memory, which old and new versions are told in different words, and that memory gets huge pages."""
+"""Turns off llama.cpp's RAM cache of finished prompts, which no request here may use. Old versions ignore this."""
+_LOW_MEMORY_ENVIRONMENT = {
+    "LLAMA_ARG_LOAD_MODE": "none",
+    "LLAMA_ARG_NO_MMAP": "1",
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
+"""The environment for a model that fits into memory only once.
+
+llama.cpp's repacked weights would evict its mapped ones. So it reads all of them into its own memory, for which old and
+new versions have different variables, and that memory gets huge pages.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """An engine. server: what results call its program. option, prefix: ours for the program, and for its settings.
+    """An inference engine to compare with.
 
-    settings: sets of its options, by name, of which none is the fastest for all models and loads: each gets a server.
-    usual_modes: its ways to speculate that are tried when it has a draft model, and none is named.
-    one_slot: it speculates only in a server with a single slot.
+    `server` is its program's name in results. `option` is our option that names the program, and `prefix` begins our
+    options for its settings.
+
+    `settings` holds named sets of its options. Each gets a server, since none is the fastest for all models and loads.
+    `usual_modes` are the speculation modes to try if it has a draft model and none is named. With `one_slot`, it
+    speculates only in a server with a single slot.
     """
 
     engine: str
@@ -48,8 +58,11 @@ LLAMA = Kind(
     "llama.cpp", "llama-server", "--llama-server", "--peer", {"": ()}, ("draft-simple", "ngram-simple", "ngram-mod")
 )
 _IK_OPTIONS = ("--log-disable", "--cache-ram", "0", "--ubatch-size", "2048")
-"""It would leave a llama.log in the working directory. Fused experts and reused graphs are its defaults. Experts gain
-from large batches, in which each gets more rows."""
+"""The options of every ik_llama.cpp server.
+
+Its log would leave a llama.log in the working directory. MoE models gain from large batches, in which each expert gets
+more tokens. Fused experts and reused graphs are already its defaults.
+"""
 IK = Kind(
     "ik_llama.cpp",
     "ik_llama.cpp",
@@ -63,7 +76,7 @@ IK = Kind(
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """An engine as the user has given it. arguments: come last and win. modes: options for each way to speculate."""
+    """An engine as the user gave it. `arguments` override ours, and `modes` holds each speculation mode's options."""
 
     kind: Kind
     program: str
@@ -72,7 +85,7 @@ class Peer:
 
     @staticmethod
     def of(kind: Kind, name: str | None, arguments: str, modes: Sequence[str], draft_model: Path | None) -> Peer | None:
-        """name: a path, or a name on the PATH; without one the engine takes no part. Raises UserError."""
+        """Find the program `name`, by its path or on the PATH. Return None without a name. Raises UserError."""
         if name is None:
             if arguments or modes:
                 raise UserError(f"{kind.prefix}-args and {kind.prefix}-spec are for {kind.engine}: give {kind.option}")
@@ -85,7 +98,7 @@ class Peer:
         return Peer(kind, program, _words(f"{kind.prefix}-args", arguments), peer_modes(kind, modes, draft_model))
 
     def servers(self, model: Path, threads: int, capacity: Capacity, *, alone: bool) -> list[LlamaServer]:
-        """One for each of its settings, without drafts and with each way to speculate. alone: memory is short."""
+        """Return a server for each setting, without drafts and in each mode. `alone` means that memory is short."""
         return [
             LlamaServer(self, model, threads, capacity, setting, mode, alone=alone)
             for mode in ("", *self.modes)
@@ -119,9 +132,10 @@ def _words(option: str, text: str) -> list[str]:
 
 
 class LlamaServer(ChildServer):
-    """A peer's server with one model file, one of its settings, and one of its ways to speculate or none.
+    """A peer's server with one model file, one of its settings, and at most one speculation mode.
 
-    tuning: its options beyond model, address, threads and room. version: its build, once it has run and if it names it.
+    `tuning` holds its options beyond model, address, threads and capacity. `version` is its build, once it has run and
+    if it reports one.
     """
 
     def __init__(
@@ -144,11 +158,11 @@ class LlamaServer(ChildServer):
         self._command = [peer.program, "--model", str(model), "--host", "127.0.0.1", "--threads", str(threads)]
         self._command += ["-np", str(slots), "-c", str(slots * capacity.context), *self.tuning]
         name = ", ".join(filter(None, (f"{peer.kind.server} with {model.name}", setting, mode)))
-        environment = _ENVIRONMENT | (_ALONE if alone else {})
+        environment = _ENVIRONMENT | (_LOW_MEMORY_ENVIRONMENT if alone else {})
         super().__init__(name, Child(name, self._command, NEVER, Path(os.devnull), environment=environment))
 
     def start(self) -> None:
-        """On a port that is free now: the last start may have been minutes ago."""
+        """Start on a port that is free now, since the last start may have been minutes ago."""
         port = free_port()
         self.url, self.child.command = f"http://127.0.0.1:{port}", [*self._command, "--port", str(port)]
         super().start()
@@ -167,6 +181,6 @@ class LlamaServer(ChildServer):
         return True
 
     def _adapted(self, body: Body) -> Body:
-        """The shortest chain of samplers that has the law asked for, and no prompt of before."""
+        """Add the shortest sampler chain that gives the requested distribution, and turn the prompt cache off."""
         chain = {"samplers": ["temperature"]} if body["temperature"] else {"samplers": ["top_k"], "top_k": 1}
         return {**body, **chain, "cache_prompt": False}

@@ -1,11 +1,11 @@
 """`dspark bench load`: latencies over HTTP at several numbers of streams, with speculation on and off.
 
-Two `dspark serve` take turns (see `runner`). Each stream sends its next request when the last has ended. A speculative
+Two `dspark serve` alternate (see `runner`). Each stream sends its next request when the last has ended. A speculative
 step sends several tokens at once, so there are two measures: the gaps between arrivals, and each request's mean time
 per token.
 
-A machine's speed drifts within seconds, so turns are short: with one stream, a turn is one request. The speedup is
-that of all turns together, since trials and lucky copies fall into few of them.
+A machine's speed drifts within seconds, so the servers alternate often: with one stream, after every request. The
+speedup is pooled over the whole run, since the planner's trials and lucky lookup drafts fall into few requests.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPTS
 
 MIN_REQUESTS = 8
-"""Of a repetition."""
-_LATENCIES = {"first_token_ms": "first token", "gap_ms": "between chunks", "per_token_ms": "per token"}
+"""The minimum number of requests for each of `--repetitions`."""
+_LATENCIES = {"first_token_ms": "TTFT", "gap_ms": "between chunks", "per_token_ms": "per token"}
 
 
 @dataclass(frozen=True, slots=True)
 class LoadOptions:
-    """arguments: further ones for both servers."""
+    """The workload of the benchmark. `arguments` go to both servers."""
 
     streams: Sequence[int]
     repetitions: int
@@ -61,7 +61,7 @@ def run(target: str, speculative: str, options: LoadOptions, log: Callable[[str]
 
 
 def rows_of(levels: Mapping[int, Mapping[str, Sequence[Repetition]]]) -> list[dict[str, Any]]:
-    """The rows with speculation also say how it compares with none, and which of them is the worst load."""
+    """Return the report's rows. Those with speculation also have the speedup, and mark the worst load."""
     rows = {(n, name): _row(n, name, repetitions) for n, arms in levels.items() for name, repetitions in arms.items()}
     ratios = {n: pooled_ratio(*([t.work for t in arms[name]] for name in ("on", "off"))) for n, arms in levels.items()}
     worst = min(ratios, key=lambda streams: ratios[streams][0] or 0.0)
@@ -91,7 +91,7 @@ def _percentiles(seconds: Sequence[float]) -> dict[str, float | None]:
 
 
 def as_table(rows: Sequence[Mapping[str, Any]]) -> str:
-    """The same figures for people."""
+    """Format the result as text."""
     cells = [["streams", "speculation", "requests", "tok/s", *_LATENCIES.values(), "speedup", "standard error", ""]]
     for row in rows:
         counts = row["streams"], row["speculation"], f"{row['answered']}/{row['requests']}", shown(row["tok_s"], 1)

@@ -1,6 +1,6 @@
-"""`dspark bench report`: one page on a machine that we have not run on. It runs on every system.
+"""`dspark bench report`: a one-page report on a machine's speed, for users to share. It runs on every system.
 
-Nothing of the user's gets onto it: no path, no name of a host or of a model, and the prompts are dspark's own.
+The report holds nothing private: no path, no name of a host or of a model, and only dspark's own prompts.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ Log = Callable[[str], None]
 
 
 def page(target: str | None, seconds: float, log: Log) -> str:
-    """Markdown. target: for the gain of drafts; None for the default pair. Raises UserError."""
+    """Return the report in Markdown.
+
+    The gain of drafts is measured with `target`, or with the default model if that is None. Raises UserError.
+    """
     usual, _ = default_pair.choose(ModelOptions(default_pair.TARGET), Http(), "{}", lambda name: False)
     engine = roles.open_engine(usual := roles.prepare(usual))
     served = engine if target is None else roles.describe(ModelOptions(target, dtype=usual.dtype)).engine
@@ -53,22 +56,25 @@ def page(target: str | None, seconds: float, log: Log) -> str:
 
 
 def _sizes(engine: ModelEngine) -> str:
-    own = engine.description
-    return f"{engine.weight_bytes() / 1e9:.2f} GB of weights in {own.layers} layers of width {own.hidden_size}"
+    model = engine.description
+    return f"{engine.weight_bytes() / 1e9:.2f} GB of weights in {model.layers} layers of width {model.hidden_size}"
 
 
 def _machine() -> Rows:
-    every = topology.cores()
+    all_cores = topology.cores()
     return [
         ["", "this machine"],
         ["system", f"{platform.system()} {platform.machine()}, Python {platform.python_version()}"],
         ["processor", cores.cpu_name()],
-        ["cores", f"{len(every)}, {len(topology.fastest(every))} of them fast, {len(system.allowed_cpus())} CPUs"],
+        [
+            "cores",
+            f"{len(all_cores)}, {len(topology.fastest(all_cores))} of them fast, {len(system.allowed_cpus())} CPUs",
+        ],
         ["quota of cores", topology.cpu_quota() or "none"],
         ["threads chosen", step_library.threads()],
         ["memory", f"{free_bytes(steady=True) / 2**30:.0f} GiB"],
         ["kernels, the last is chosen", ", ".join(step_library.usable_instructions())],
-        ["row kernels", "compiled" if native.choice().library else "numpy"],
+        ["sampling kernels", "compiled" if native.choice().library else "numpy"],
     ]
 
 
@@ -77,7 +83,7 @@ def thread_counts(chosen: int, physical: int, cpus: int) -> list[int]:
 
 
 def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
-    """The counts take turns, so that drift of the machine cancels."""
+    """Time prefill and decode for each thread count. The counts alternate, so that drift of the machine cancels."""
     text = engine.source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))[: PROMPT_TOKENS + 6]
     if not isinstance(model := engine.load(len(text)), PackedTarget):
         raise UserError("the compiled kernels are missing: `dspark doctor` says how to get them")
@@ -97,7 +103,7 @@ def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
             model.use_threads(threads)
             timed[threads].append([_seconds(case) for case in cases])
     rows: list[Sequence[object]] = [
-        ["threads", "prompt, tokens/s", "one row, tokens/s", "six rows over one", "GB/s read"]
+        ["threads", "prefill, tokens/s", "decode, tokens/s", "time of 6 tokens / 1", "GB/s read"]
     ]
     for threads, repetitions in timed.items():
         prompt, one, six, reading = map(median, zip(*repetitions, strict=True))
@@ -106,10 +112,10 @@ def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
 
 
 def _gains(url: str, seconds: float, log: Log) -> Rows:
-    """Each prompt is answered with and without drafts, in an order that alternates."""
+    """Measure the speedup by answering each prompt with and without drafts, in alternating order."""
     prompts = PROMPT_SETS["people"]
     rows: list[Sequence[object]] = [
-        ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens a step"]
+        ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens per step"]
     ]
     for temperature in (0, 1):
         log(f"answering with and without drafts at temperature {temperature}, for {0.3 * seconds:.0f} s")
@@ -159,7 +165,7 @@ def _served(target: str | None, log: Log) -> Iterator[str]:
 
 
 def _repeat_for(seconds: float) -> Iterator[int]:
-    """At least one."""
+    """Yield the numbers of repetitions until `seconds` have passed, and at least one."""
     end = time.monotonic() + seconds
     for repetition in count():
         yield repetition

@@ -1,8 +1,8 @@
-"""`dspark bench step --mtp`: a round with three drafts of the target's MTP head, beside a plain row, in turns.
+"""`dspark bench step --mtp`: compare a round of three MTP drafts with a plain decode step.
 
-A round is the worker's drafting, and the target's pass of four rows with their taps, which also takes back what the
-round before has rejected. Only the wire is left out. The rows are real text, and rounds accept none to all of their
-drafts in turn, whatever those are: so the times hold for random weights too.
+A round is the worker's drafting, and the target's pass over four tokens with their taps, which also rolls back what the
+previous round rejected. Only the wire is left out. The tokens are real text. Rounds cycle through accepting none to all
+of their drafts, whatever those are, so the times hold for random weights too.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CHUNK = 256
 
 
 def positions(context: int, repetitions: int) -> int:
-    """The most that a slot gets, with the turn that warms up."""
+    """Return the context length that a slot needs, including the warm-up repetition."""
     return context + (repetitions + 2) * (DEPTH + 1)
 
 
@@ -42,7 +42,7 @@ def run(
     repetitions: int,
     text: Sequence[int],
 ) -> dict[str, object]:
-    """Mean milliseconds, since a recurrent state catches up only in some passes. Raises UserError."""
+    """Return times in ms. They are means, since a recurrent state catches up only in some passes. Raises UserError."""
     if (max_positions := positions(context, repetitions)) > model.description.max_context:
         raise UserError(
             f"--context {context} and --turns {repetitions} take {max_positions} positions, which the target lacks"

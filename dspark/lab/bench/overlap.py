@@ -1,10 +1,10 @@
-"""`dspark bench overlap`: one group of requests against two, over links of different length.
+"""`dspark bench overlap`: compare one request group with two, over links of different latency.
 
-One engine, one worker process, and between them a relay process that adds a delay to every round trip
-(`dspark.lab.relay`). For each delay and each number of concurrent requests, one group, two groups and the engine's
-choice take turns at temperature 0 (see `runner`). Their texts must be the same, so that times alone differ.
+A relay process between the engine and one worker adds a delay to every round trip (`dspark.lab.relay`). For each delay
+and concurrency, three arms alternate at temperature 0 (see `runner`): one group, two groups, and the engine's own
+choice. Their texts must be the same, so that only the times differ.
 
-The engine runs in this process, since no route changes the arrangement of a server or says what it has settled on.
+The engine runs in this process, since no HTTP route sets the number of groups or reports the engine's choice.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ ARRANGEMENTS: dict[str, int | None] = {"1_group": 1, "2_groups": 2, "auto": None
 COLUMNS = ("added ms", "requests", "1 group", "2 groups", "auto", "2 : 1", "auto : 1", "chosen")
 ECHOES = 200
 WARM_UPS = 2
-"""Turns before the measured ones; the choice takes some twenty steps of each request to settle."""
+"""The number of unmeasured repetitions. The engine needs about twenty steps of each request to make its choice."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverlapOptions:
-    """delays_ms: added to a round trip. concurrency: requests at once. max_tokens: length of every answer."""
+    """The workload: each round-trip delay is measured at each concurrency, with answers of `max_tokens` tokens."""
 
     delays_ms: tuple[float, ...] = (0.0, 0.1, 1.0, 5.0, 20.0)
     concurrency: tuple[int, ...] = (4, 8)
@@ -51,7 +51,7 @@ class OverlapOptions:
 
 
 class _Engine(Server):
-    """Answers without HTTP."""
+    """A server that submits requests directly to an engine in this process."""
 
     def __init__(self, spark: Spark) -> None:
         super().__init__("the engine")
@@ -81,8 +81,8 @@ def run(
 ) -> dict[str, object]:
     """Measure; returns the result object (see docs/reference/benchmark-methods.md for the keys).
 
-    build: makes a Spark rank, not started, whose worker is at the address that it is given. worker: the tcp:// address
-    of one that is ready.
+    `build` takes a worker's address, and returns a Spark that has not started. `worker` is the tcp:// address of a
+    worker that is ready.
     """
     result: dict[str, object] = {}
     with BenchRunner(log) as runner:
@@ -114,17 +114,18 @@ def run(
 
 
 def figures(delay_ms: float, cells: Mapping[str, Mapping[str, Sequence[Repetition]]]) -> dict[str, object]:
-    """The keys of one delay, from the turns of each case and arrangement."""
+    """The keys of one delay, from the repetitions of each case and arrangement."""
     result: dict[str, object] = {}
     for name in ARRANGEMENTS:
-        everywhere = []
+        all_speedups = []
         for place, arms in cells.items():
             result[f"tok_s_{name}_{place}"] = median([repetition.rate for repetition in arms[name][WARM_UPS:]])
             if name != "1_group":
-                everywhere += (here := ratios(arms[name], arms["1_group"], "rate")[WARM_UPS:])
-                result[f"speedup_{name}_{place}"] = median(here)
-                result[f"speedup_range_{name}_{place}"] = [round(min(here), 3), round(max(here), 3)]
-                result[f"speedup_{name}_{delay_ms:g}ms"] = median(everywhere)
+                speedups = ratios(arms[name], arms["1_group"], "rate")[WARM_UPS:]
+                all_speedups += speedups
+                result[f"speedup_{name}_{place}"] = median(speedups)
+                result[f"speedup_range_{name}_{place}"] = [round(min(speedups), 3), round(max(speedups), 3)]
+                result[f"speedup_{name}_{delay_ms:g}ms"] = median(all_speedups)
     return result
 
 
@@ -164,7 +165,7 @@ def _echo_us(port: int) -> float:
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """The same figures for people."""
+    """Format the result as text."""
     keys = [*(f"tok_s_{name}" for name in ARRANGEMENTS), "speedup_2_groups", "speedup_auto", "groups_chosen"]
     places = [(f"{delay:g}", requests) for delay in result["delays_ms"] for requests in result["concurrency"]]
     rows = [[delay, n, *(result[f"{key}_{delay}ms_n{n}"] for key in keys)] for delay, n in places]

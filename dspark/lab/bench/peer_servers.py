@@ -1,4 +1,4 @@
-"""The servers that benchmarks compare, as their children: `dspark serve` here, and others' in `llama_servers`.
+"""The servers that benchmarks start as child processes. `dspark serve` is here, and others are in `llama_servers`.
 
 Each listens on a loopback port of its own, is waited for with a deadline, and is ended by its process id. What it
 printed last is in the error when it does not start, or ends while it answers.
@@ -24,20 +24,22 @@ from dspark.pairing.store import FOLDER as PAIRINGS
 from dspark.training.held_out import chat
 
 START_TIMEOUT_S = 900.0
-IDLE_WINDOW_S, IDLE_TIMEOUT_S, IDLE_CORES = 0.1, 60.0, 0.25
-"""A server has come to rest when it uses less than so many cores for such a moment."""
+IDLE_WINDOW_S = 0.1
+IDLE_TIMEOUT_S = 60.0
+IDLE_CORES = 0.25
+"""A server counts as idle once it uses fewer cores than this during `IDLE_WINDOW_S`."""
 NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
 
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """What both sides get alike: requests at once, and the context of each in tokens."""
+    """The size that all compared servers get: the concurrent requests, and the context of each in tokens."""
 
     slots: int
     context: int
 
     def arguments(self, target: str) -> list[str]:
-        """For any role of ours."""
+        """Return the options that give any dspark role this capacity and `target`."""
         return ["--target", target, "--slots", str(self.slots), "--max-context", str(self.context)]
 
 
@@ -59,14 +61,14 @@ class Server:
         return ask(self.url, body)
 
     def _adapted(self, body: Body) -> Body:
-        """With a salt of its own, a request gets nothing from an earlier one, in the drafter either."""
+        """Add a unique salt, so that neither target nor drafter reuses anything from an earlier request."""
         return {"cache_salt": uuid.uuid4().hex, **body}
 
     def failed(self, failure: str) -> UserError:
         return UserError(f"{self.name} failed: {failure}")
 
     def tokenize(self, question: str) -> list[int]:
-        """As a chat, with the model's template."""
+        """Tokenize `question` as a chat, with the model's template."""
         return list(call(self.url, "/tokenize", chat(question))["tokens"])
 
     def tokenize_chat(self, messages: Sequence[Mapping[str, str]]) -> list[int]:
@@ -107,7 +109,7 @@ class ChildServer(Server):
         self._wait()
 
     def _wait(self) -> None:
-        """Until the process has named its address."""
+        """Wait until the process has printed its address."""
         self.url = self.child.wait_ready(START_TIMEOUT_S).split()[0]
 
     def failed(self, failure: str) -> UserError:
@@ -120,7 +122,7 @@ class ChildServer(Server):
         return [round(rss_kib(pid) / 1024, 1) for pid in family(self.child.pid)]
 
     def peak_mib(self) -> float:
-        """The sum of the most memory that each of its processes has had resident."""
+        """Return the sum of its processes' peak resident memory."""
         return round(sum(map(peak_rss_kib, family(self.child.pid))) / 1024, 1)
 
     def cpu_seconds(self) -> float:
@@ -138,7 +140,7 @@ class ChildServer(Server):
 
 
 class DsparkServer(ChildServer):
-    """`dspark serve` with its defaults, but for the room, no prefix cache, and `arguments`, which come last and win."""
+    """`dspark serve` with the given capacity and without a prefix cache. `arguments` override those options."""
 
     ROLE = "serve"
 
@@ -151,14 +153,14 @@ class DsparkServer(ChildServer):
         arguments: Sequence[str] = (),
         program: Path | None = None,
     ) -> None:
-        """program: the executable of another build."""
+        """Prepare the command. `program` is the executable of another build, to run instead of this one."""
         words = [self.ROLE, "--port", "0", "--speculative-config", speculative, "--no-enable-prefix-caching"]
         super().__init__(
             name, dspark_child(name, [*words, *capacity.arguments(target), *arguments], "ready: ", program)
         )
 
     def wait_until_idle(self) -> None:
-        """Its planner completes its profile once it is idle, which would slow down whoever is measured first."""
+        """Wait until the planner has finished its idle-time profiling, which would slow down the first arm."""
         for _ in range(round(IDLE_TIMEOUT_S / IDLE_WINDOW_S)):
             before = self.cpu_seconds()
             time.sleep(IDLE_WINDOW_S)
@@ -188,7 +190,7 @@ def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Pa
 
 
 def counters_at(url: str) -> dict[str, float]:
-    """Raises RequestFailed."""
+    """Return the series of the server's `/metrics`. Raises RequestFailed."""
     try:
         return EndpointView(url).metrics().series
     except OSError as error:

@@ -1,7 +1,7 @@
 """`dspark bench peers`: `dspark serve` against llama.cpp and ik_llama.cpp, same model and prompts, through HTTP.
 
-The servers take turns (see `runner`). Where a peer has several model files, settings or ways to speculate, each is a
-server of its own, and each case is held against the one that is fastest in it.
+The servers alternate (see `runner`). Where a peer has several model files, settings or speculation modes, each is a
+server of its own, and each case is compared with the one that is fastest in it.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def peer_files(target: str, others: Sequence[Path]) -> list[Path]:
 class PeersOptions:
     """What is compared. `target` and `speculative` are those of `dspark serve`; `peer_models` are GGUF files.
 
-    starts: how often each server is started, one at a time; 0 where all run side by side.
+    With `starts`, the servers run one at a time, and each is started that often. With 0, all run side by side.
     """
 
     peers: Sequence[Peer]
@@ -102,7 +102,7 @@ class PeersOptions:
             raise UserError(f"--rpc-server is llama.cpp's, which {IK.engine} cannot use: leave out {IK.option}")
         if self.starts > self.repetitions:
             raise UserError(
-                f"--starts {self.starts}: each start needs a turn: give at most --turns, {self.repetitions}"
+                f"--starts {self.starts}: each start needs a repetition: give at most --turns, {self.repetitions}"
             )
 
 
@@ -120,7 +120,7 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
         for alone, name, speculative in ((False, OWN, options.speculative), (True, OWN_ALONE, NO_DRAFTS))
     }
     plan = {case: _arms(case, own[case.alone], peers) for case in sorted(options.cases, key=lambda case: case.alone)}
-    lent = _spread(options, [*own.values(), *peers], plan)
+    lent = _add_layer_offload(options, [*own.values(), *peers], plan)
     first = own[next(iter(plan)).alone]
     peers = [peer for peer in peers if _cases_of(peer, plan)]
     with BenchRunner(log) as runner:
@@ -150,15 +150,18 @@ class _Borrower(DsparkServer):
     ROLE = "spark"
 
 
-def _spread(options: PeersOptions, servers: Sequence[ChildServer], plan: Mapping[Case, list[Arm]]) -> list[ChildServer]:
-    """Gives each server a far side. Cases without drafts also get an arm with a lender, whose server is returned."""
+def _add_layer_offload(
+    options: PeersOptions, servers: Sequence[ChildServer], plan: Mapping[Case, list[Arm]]
+) -> list[ChildServer]:
+    """Give each server an RPC server. Add an arm with a lender to cases without drafts, and return its server."""
     if options.spreading is None:
         return []
     lent = _Borrower(OWN_LENT, options.target, NO_DRAFTS, options.capacity, options.serve_arguments)
     for server in (*servers, lent):
         server.far = FarSide(options.spreading, is_lender=server is lent)
     for case, arms in plan.items():
-        arms += [Arm(OWN_LENT, lent)] * case.alone
+        if case.alone:
+            arms.append(Arm(OWN_LENT, lent))
     return [lent] if _cases_of(lent, plan) else []
 
 

@@ -1,7 +1,6 @@
 """The picture of `dspark bench peers`: a panel for each result, and in it a pair of bars for each case.
 
-Prompts are read many times as fast as answers are written, so bars are scaled to the peer's and labelled with their
-rates.
+Prefill is many times as fast as decoding, so bars are scaled to the peer's and labelled with their rates.
 """
 
 from __future__ import annotations
@@ -22,17 +21,27 @@ from dspark.lab.bench.record import NOTABLE_CORES
 from dspark.lab.bench.report import three_quartiles
 from dspark.reports import plots
 
-_OURS, _THEIRS, _SLOWER, _INK, _FAINT = plots.BLUE, plots.GREY, "#d1d9e0", "#1f2328", "#59636e"
-_WIDTH, _LABELS, _ROW, _TITLE, _HEAD, _LINE = 9.0, 1.75, 0.52, 0.5, 0.5, 0.19
-"""Inches: of the picture, the cases' names, a case, a panel's title, the heading, and a line of the caption."""
+_OURS = plots.BLUE
+_THEIRS = plots.GREY
+_SLOWER = "#d1d9e0"
+_INK = "#1f2328"
+_FAINT = "#59636e"
+_WIDTH = 9.0
+_LABEL_WIDTH = 1.75
+_CASE_HEIGHT = 0.52
+_TITLE_HEIGHT = 0.5
+_HEADING_HEIGHT = 0.5
+_LINE_HEIGHT = 0.19
+"""The widths and heights above are in inches."""
 _STYLE: Any = {"font.size": 10, "text.color": _INK}
 
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """ours, theirs: quartiles of tokens a second. peer: how its fastest server differs from a plain one on our file.
+    """The bars of one case.
 
-    slower: the quartiles of the other engine's fastest server, by its name, where two took part.
+    `ours` and `theirs` are quartiles of tokens per second. `peer` says how the fastest peer differs from a plain server
+    on our file. If two engines took part, `slower` has the quartiles of the other one's fastest server, by its name.
     """
 
     ours: Sequence[float]
@@ -44,7 +53,7 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """One result. pairs: by the name of their case. method: machine, versions and settings."""
+    """One result, with its `pairs` by case name. `method` describes the machine, versions and settings."""
 
     model: str
     pairs: Mapping[str, Pair]
@@ -70,7 +79,7 @@ class Panel:
         return cls(model, pairs, _method(result))
 
     def __post_init__(self) -> None:
-        """What cannot be drawn raises here, where the file is known."""
+        """Reject figures that cannot be drawn now, while the error can still name their file."""
         chosen_cases(list(self.pairs))
         if not (isinstance(self.model, str) and isinstance(self.method, str) and self.pairs):
             raise ValueError("it has no model, method or cases")
@@ -86,7 +95,7 @@ def _rates_of(kind: Kind, arms: Mapping[str, Any]) -> list[Sequence[float]]:
 
 
 def read(file: Path) -> list[Panel]:
-    """Of a saved result, or of what `write_figures` wrote. Raises UserError."""
+    """Read the panels from a saved result, or from what `write_figures` wrote. Raises UserError."""
     try:
         found = json.loads(file.read_bytes())  # also in UTF-16, as PowerShell redirects it
         if "panels" not in found:
@@ -105,7 +114,7 @@ def read(file: Path) -> list[Panel]:
 
 
 def write_figures(panels: Sequence[Panel], file: Path) -> None:
-    """All that the picture shows, and no more: small enough to commit beside it. Raises UserError."""
+    """Save only the data that the plot shows, which is small enough to commit with it. Raises UserError."""
     try:
         file.write_text(json.dumps({"panels": [asdict(panel) for panel in panels]}, indent=1) + "\n", "utf-8")
     except OSError as error:
@@ -113,7 +122,7 @@ def write_figures(panels: Sequence[Panel], file: Path) -> None:
 
 
 def draw(panels: Sequence[Panel], file: Path) -> None:
-    """Two panels stand side by side. Raises UserError."""
+    """Draw the panels into `file`, two in each row. Raises UserError."""
     import matplotlib
     from matplotlib.patches import Patch
 
@@ -121,9 +130,12 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
     caption = _caption(panels)
     rows = [panels[first : first + columns] for first in range(0, len(panels), columns)]
     names = [list(dict.fromkeys(case for panel in row for case in panel.pairs)) for row in rows]
-    heights = [_ROW * len(cases) * (1 + 0.45 * _has_three_bars(row)) for row, cases in zip(rows, names, strict=True)]
-    width = (_WIDTH - _LABELS) / columns
-    total = _HEAD + len(rows) * _TITLE + sum(heights) + _LINE * (len(caption) + 1.5)
+    heights = [
+        _CASE_HEIGHT * len(cases) * (1.45 if _has_three_bars(row) else 1)
+        for row, cases in zip(rows, names, strict=True)
+    ]
+    width = (_WIDTH - _LABEL_WIDTH) / columns
+    total = _HEADING_HEIGHT + len(rows) * _TITLE_HEIGHT + sum(heights) + _LINE_HEIGHT * (len(caption) + 1.5)
     longest = max(max(pair.ours[2], pair.theirs[2]) / pair.theirs[1] for one in panels for pair in one.pairs.values())
     with matplotlib.rc_context(_STYLE):
         figure = plots.new_figure(_WIDTH, total, layout=None)
@@ -132,8 +144,8 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
             row, column = divmod(number, columns)
             cases = names[row]
             height = heights[row]
-            left = _LABELS + column * width
-            bottom = total - _HEAD - (row + 1) * _TITLE - sum(heights[: row + 1])
+            left = _LABEL_WIDTH + column * width
+            bottom = total - _HEADING_HEIGHT - (row + 1) * _TITLE_HEIGHT - sum(heights[: row + 1])
             axes = figure.add_axes((left / _WIDTH, bottom / total, (width - 0.25) / _WIDTH, height / total))
             _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
             axes.set_yticks(range(len(cases)), [""] * len(cases) if column else [*map(_label, cases)], color=_INK)
@@ -178,18 +190,18 @@ def _label(name: str) -> str:
     (case,) = chosen_cases([name])
     if case.prefill:
         return f"reading a prompt\nof {case.prefill:,} tokens"
-    requests = f"{case.streams} request{'s' * (case.streams > 1)}"
+    requests = f"{case.streams} requests" if case.streams > 1 else "1 request"
     how = f"temperature {case.temperature:g}" if case.temperature else "greedy"
     return f"{requests}{f' ({case.prompt_set})' if case.prompt_set else ''},\n{'no drafts' if case.alone else how}"
 
 
 def _without_common_start(peer: str, model: str) -> str:
-    """Of NAME-Q4_0.gguf beside NAME-Q8_0.gguf, Q4_0 says it all."""
+    """Shorten the peer's file name to what differs: NAME-Q4_0.gguf next to NAME-Q8_0.gguf becomes Q4_0."""
     return peer.removeprefix(model.rpartition("-")[0] + "-").replace(".gguf", "")
 
 
 def _method(result: Mapping[str, Any]) -> str:
-    """Results of earlier releases lack some keys."""
+    """Describe the machine, versions and settings for the caption. Results of earlier releases lack some keys."""
     machine = f"{result['cores']} cores of {result.get('processor') or 'one CPU'}"
     sets = " ".join(result["instruction_sets"]).upper() or "unknown instruction set"
     own = f"dspark {result.get('version', '')}".rstrip()
@@ -197,11 +209,10 @@ def _method(result: Mapping[str, Any]) -> str:
         own += f" in {result['dtype']}"
     prompts = f", prompts of the set '{result['prompt_set']}'" if result.get("prompt_set") else ""
     others: float = result["other_programs_cores"]
+    disturbance = f" Other programs used {others:.1f} cores meanwhile." if others > NOTABLE_CORES else ""
     return (
         f"{machine} ({sets}); {own}, {peer_builds(result)}; "
-        f"{result['turns']} turns, answers of {result['max_tokens']} tokens{prompts}."
-        + f" Other programs used {others:.1f} cores meanwhile."
-        * (others > NOTABLE_CORES)
+        f"{result['turns']} turns, answers of {result['max_tokens']} tokens{prompts}.{disturbance}"
     )
 
 

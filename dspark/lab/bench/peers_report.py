@@ -18,7 +18,10 @@ _LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
 
 def result_of(record: Record, file_mib: Mapping[str, float] | None = None) -> dict[str, object]:
-    """The measured part of the result object. Our server is the first of each case. file_mib: of servers' models."""
+    """Return the measured part of the result object.
+
+    Our server is the first of each case. `file_mib` has the size of each server's model file.
+    """
     result: dict[str, object] = {}
     quartiles: dict[str, list[float]] = {}
     for case, repetitions in record.repetitions.items():
@@ -48,7 +51,7 @@ def _add_case(
     case: str,
     repetitions: Mapping[str, Sequence[Repetition]],
 ) -> None:
-    """Our median and that of the fastest peer, and the median of the ratios inside the turns; the same of every arm."""
+    """Add each arm's medians, and the median of its per-repetition ratios to the fastest peer."""
     own, *peers = (name for name in repetitions if name not in (OWN_PREDICTED, OWN_LENT))
     best = max(peers, key=lambda name: _median(repetitions[name], "rate"))
     best_decoding = max(peers, key=lambda name: _median(repetitions[name], "decode_rate"))
@@ -74,7 +77,10 @@ def _add_case(
 
 
 def _round_trips(repetitions: Sequence[Repetition]) -> dict[str, float | None]:
-    """As the relay counted them. Only our answers tell their passes; without drafts there is one for each token."""
+    """Return the relay's count of round trips per token and per pass.
+
+    Only dspark's answers report their passes. Without drafts there is one pass for each token.
+    """
     if ROUND_TRIPS not in repetitions[0].counts:
         return {}
     found = {
@@ -94,29 +100,30 @@ def _median(repetitions: Sequence[Repetition], figure: str) -> float:
 
 
 def peer_builds(result: Mapping[str, Any]) -> str:
-    """Results of earlier releases know only llama.cpp."""
+    """Return the peers' names and versions. Results of earlier releases know only llama.cpp."""
     versions = result.get("peer_versions") or {"llama.cpp": result["peer_version"]}
     return ", ".join(f"{engine} {version.removesuffix('-unknown')}".rstrip() for engine, version in versions.items())
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """The same figures for people: every arm of every case, then memory, texts and what disturbed."""
+    """Format the result as text: every arm of every case, then memory, texts and what disturbed."""
     lines = [
         f"{result['target']} on {result['cores']} cores ({' '.join(result['instruction_sets'])}), "
-        f"{result['turns']} turns, answers of {result['max_tokens']} tokens; medians, ratios to the fastest peer",
+        f"{result['turns']} repetitions, answers of {result['max_tokens']} tokens; "
+        "medians, ratios to the fastest peer",
         f"{peer_builds(result)}, {result['peer_threads']} threads; models: {', '.join(result['peer_models'])}",
         "",
         f"{'from sending':>17}{'after the first':>18}",
-        _LINE("tok/s", "ratio", "tok/s", "ratio", "first token, ms", "").rstrip(),
+        _LINE("tok/s", "ratio", "tok/s", "ratio", "TTFT, ms", "").rstrip(),
     ]
     for case, arms in result["arms"].items():
         quartiles = " .. ".join(map(shown, result["quartiles"][f"ratio_{case}"]))
         lines.append(f"{case}: ratio {result[f'ratio_{case}']:.2f} ({quartiles}) to {result[f'peer_{case}']}")
         for name, arm in arms.items():
             whole = shown(arm["tok_s"], 1), shown(arm["ratio"])
-            behind = shown(arm["decode_tok_s"], 1), shown(arm["decode_ratio"])
+            decode = shown(arm["decode_tok_s"], 1), shown(arm["decode_ratio"])
             trips = [f"{shown(arm[key])} {key.replace('_', ' ')}" for key in arm if key.startswith(ROUND_TRIPS)]
-            lines.append(_LINE(*whole, *behind, shown(arm["ttft_ms"], 0), "; ".join([name, *trips])))
+            lines.append(_LINE(*whole, *decode, shown(arm["ttft_ms"], 0), "; ".join([name, *trips])))
     if "link_ms" in result:
         lines.append(f"{result['rpc_layers']} layers lay on half of the cores, {result['link_ms']:g} ms away")
     if "ratio_lender" in result:

@@ -1,7 +1,7 @@
-"""How well a target predicts a text, in the format in which it would serve: perplexity, the lower the better.
+"""`dspark bench perplexity`: how well a target predicts a text, in the format in which it would serve.
 
-The text goes through the cache as a long prompt does, some hundred tokens a pass, in windows that know nothing of each
-other. Every token but the first of a window is judged by the row before it.
+The text is prefilled in chunks, as a long prompt is, in windows that share no context. Every token but the first of a
+window is scored by the logits of the position before it.
 """
 
 from __future__ import annotations
@@ -39,9 +39,10 @@ Prediction = tuple[NDArray[np.float64], int]
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """tokens: those that were judged. dtype: what the target ran in. seconds: of the passes, without loading.
+    """The perplexity over `tokens` scored tokens.
 
-    divergence: the mean KL divergence of its distributions from a reference's, in nats.
+    `dtype` is what the target ran in, and `seconds` excludes loading. `divergence` is the mean KL divergence of its
+    distributions from a reference's, in nats.
     """
 
     target: str
@@ -84,14 +85,16 @@ def run(
         max_positions=window,
     )
     started = time.perf_counter()
-    judged = partial(second_halves if like_peer else predictions, ids=ids, window=window)
-    losses = [-float(log_p[token]) for log_p, token in judged(model)]
+    predict = partial(second_halves if like_peer else predictions, ids=ids, window=window)
+    losses = [-float(log_p[token]) for log_p, token in predict(model)]
     seconds = time.perf_counter() - started
     perplexity = math.exp(statistics.fmean(losses))
     divergence = None
-    if exact is not None:  # the passes run again, since a long text's rows would not fit into memory
-        pairs = zip(judged(exact), judged(model), strict=True)
-        divergence = statistics.fmean(float((np.exp(right) * (right - own)).sum()) for (right, _), (own, _) in pairs)
+    if exact is not None:  # the passes run again, since a long text's logits would not fit into memory
+        pairs = zip(predict(exact), predict(model), strict=True)
+        divergence = statistics.fmean(
+            float((np.exp(log_p) * (log_p - log_q)).sum()) for (log_p, _), (log_q, _) in pairs
+        )
     return Result(source.name, used, quantization, path.name, perplexity, len(losses), seconds, divergence)
 
 
@@ -113,7 +116,7 @@ def _read(path: Path) -> str:
 
 
 def predictions(model: Target, ids: Sequence[int], window: int = WINDOW, rows: int = PASS) -> Iterator[Prediction]:
-    """Of every token but the first of each window, given those before it in the window."""
+    """Yield the prediction of every token but the first of each window, given those before it in the window."""
     cache = model.new_cache(1, window)
     for first in range(0, len(ids), window):
         part = ids[first : first + window]
@@ -122,12 +125,12 @@ def predictions(model: Target, ids: Sequence[int], window: int = WINDOW, rows: i
             given = part[start : start + len(following)]
             logits = np.asarray(model.forward(cache, [Segment(0, start, given)]).logits)
             for row, token in zip(logits, following, strict=True):
-                below = row.astype(np.float64) - row.max()
-                yield below - math.log(np.exp(below).sum()), token
+                shifted = row.astype(np.float64) - row.max()
+                yield shifted - math.log(np.exp(shifted).sum()), token
 
 
 def second_halves(model: Target, ids: Sequence[int], window: int) -> Iterator[Prediction]:
-    """What llama.cpp's llama-perplexity judges: the second half of every whole window."""
+    """Yield the predictions that llama.cpp's llama-perplexity scores: the second half of every whole window."""
     for end in range(window, len(ids) + 1, window):
         yield from islice(predictions(model, ids[end - window : end], window), window // 2, None)
 

@@ -52,7 +52,10 @@ def simulated() -> dict[str, Any]:
 
 
 def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafter, repetitions: int) -> dict[str, Any]:
-    """build: makes a Spark rank, not started, whose worker is at the address that it is given."""
+    """Fit the capacity model to a real engine, and compare its predictions with further loads.
+
+    `build` takes a worker's address, and returns a Spark that has not started.
+    """
     depth = drafter.depth
     cases = [(1, 0.0, 0), (1, 0.0, depth), (SEVERAL, 0.0, depth), *((n, ms, depth) for n, ms in PREDICTED)]
     if depth > 1 and drafter.in_passes:

@@ -1,4 +1,4 @@
-"""`dspark bench vllm-memory`: the host memory that the plugin takes for DeepSeek-V4.1, on the stand-in for CUDA.
+"""`dspark bench vllm-memory`: the host memory that the plugin takes for DeepSeek-V4.1, on the CUDA mock.
 
 The figure is how far the private resident memory of this process grows, with a real link to a worker in another
 process. That worker's drafter has the taps and the window of V4.1's, and is small otherwise.
@@ -40,13 +40,16 @@ from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.proposer import Proposer
 from dspark_vllm.tap_plan import plan_taps
 
-SLOTS, CHUNK, ROUNDS, PATIENCE_S = 16, 8192, 8, 120
-"""vLLM's --max-num-seqs and --max-num-batched-tokens, and the rounds with drafts for all that end a run."""
+TIMEOUT_S = 120
+SLOTS = 16  # vLLM's --max-num-seqs
+CHUNK = 8192  # vLLM's --max-num-batched-tokens
+ROUNDS = 8
+"""A run ends after this many rounds in which every request got drafts."""
 WIDTH, WINDOW, VOCAB = (FLASH_V41["text_config"][name] for name in ("hidden_size", "sliding_window", "vocab_size"))
 
 
 def measure(requests: int, tokens: int) -> dict[str, float]:
-    """Raises UserError where the worker gives no drafts."""
+    """Measure the plugin's memory for `requests` prompts of `tokens` each. Raises UserError if no drafts arrive."""
     torch.set_num_threads(1)
     with ExitStack() as stack:
         name, checkpoint = _write_pair(Path(stack.enter_context(tempfile.TemporaryDirectory())))
@@ -59,7 +62,7 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
         row = torch.ones(1, WIDTH, dtype=torch.bfloat16, device="cuda")
         taps = [row.expand(CHUNK, -1)] * len(drafter.config.target_layer_ids)
         _trim()
-        before = most = _private_bytes()
+        before = peak_bytes = _private_bytes()
         plan = plan_taps(drafter.config, SLOTS, WINDOW, None)
         sizes = {"slots": SLOTS, "deadline_ms": 60_000, "tap_memory_gib": plan.gib, "cache_taps": plan.caches}
         client = stack.enter_context(connect(target, drafter, [address], **sizes))  # type: ignore[arg-type]
@@ -69,13 +72,13 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
         running = {str(slot): slot for slot in range(requests)}
         proposer.drafter = BatchDrafter(client, metrics, running, lambda *_: [], rows=False)
         stack.enter_context(proposer.drafter.heartbeats(lambda workers: None))
-        client.link.wait_up(PATIENCE_S)
+        client.link.wait_up(TIMEOUT_S)
         for _ in _steps(proposer, taps, requests, tokens):
-            most = max(most, _private_bytes())
+            peak_bytes = max(peak_bytes, _private_bytes())
         assert client.taps is not None
         held = client.taps.store.held_bytes
         downloaded = gpu.counts.bytes_down
-    parts = {"host": most - before, "pinned": sum(map(len, pinned)), "taps": held, "downloaded": downloaded}
+    parts = {"host": peak_bytes - before, "pinned": sum(map(len, pinned)), "taps": held, "downloaded": downloaded}
     return {"requests": requests, "tokens": tokens} | {f"{name}_mib": size / 2**20 for name, size in parts.items()}
 
 
@@ -88,7 +91,7 @@ def _steps(proposer: Proposer, taps: list[torch.Tensor], requests: int, tokens: 
     temperature = torch.zeros(SLOTS, device="cuda")
 
     def step(*chunk: tuple[int, int, list[int]]) -> None:
-        scheduled = [*((slot, ends[slot], [1, *own]) for slot, own in drafts.items()), *chunk]
+        scheduled = [*((slot, ends[slot], [1, *drafted]) for slot, drafted in drafts.items()), *chunk]
         ends.update({slot: first + len(ids) for slot, first, ids in scheduled})
         ended = [ends[slot] >= tokens for slot, _, _ in scheduled]
         sampled = torch.tensor(ended, dtype=torch.int32, device="cuda")
@@ -101,12 +104,12 @@ def _steps(proposer: Proposer, taps: list[torch.Tensor], requests: int, tokens: 
         prompt = random.integers(VOCAB, size=tokens, dtype=np.int32)
         prompt[-WINDOW:] %= 256
         proposer.add(slot, request_data(str(slot), prompt.tolist()))
-        size = CHUNK - sum(1 + len(own) for own in drafts.values())
+        size = CHUNK - sum(1 + len(drafted) for drafted in drafts.values())
         for first in range(0, tokens, size):
             step((slot, first, prompt[first : first + size].tolist()))
             yield
     rounds = 0
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
     while rounds < ROUNDS:
         step()
         yield
@@ -119,7 +122,7 @@ def _steps(proposer: Proposer, taps: list[torch.Tensor], requests: int, tokens: 
 
 
 def _write_pair(folder: Path) -> tuple[str, str]:
-    """The drafter is narrow, so that a worker answers its heartbeats on a busy machine too."""
+    """Write a target and a drafter. The drafter is narrow, so that its worker sends heartbeats on a busy machine."""
     target = tiny_pair.write_target(folder / "target", hidden_size=WIDTH, max_position_embeddings=2**21)
     sizes = {"hidden_size": 64, "target_hidden_size": WIDTH, "target_layer_ids": (0, 1, 2), "block_size": 5}
     config = tiny_pair.drafter_config(from_hf(tiny_pair.hf_config()), max_context=4096, **sizes)
@@ -136,7 +139,7 @@ def _worker(target: str, drafter: str) -> Iterator[str]:
     worker = LocalWorker([target, "--drafter", drafter, "--threads", "1"], restart=False, log=lambda line: None)
     worker.start()
     try:
-        worker.wait_ready(PATIENCE_S)
+        worker.wait_ready(TIMEOUT_S)
         yield worker.endpoint
     finally:
         worker.stop()
@@ -144,7 +147,7 @@ def _worker(target: str, drafter: str) -> Iterator[str]:
 
 @contextmanager
 def _resident_pins() -> Iterator[list[torch.Tensor]]:
-    """Like torch, it pins powers of two, all of their pages, and never gives them back."""
+    """Mock pinned memory as torch allocates it: in powers of two, fully resident, and never freed."""
     pinned: list[torch.Tensor] = []
 
     def pin(_: Staging, size: int) -> torch.Tensor:
@@ -156,14 +159,14 @@ def _resident_pins() -> Iterator[list[torch.Tensor]]:
 
 
 def _trim() -> None:
-    """Else the plugin would fill, uncounted, what the writing of the models has freed."""
+    """Return freed memory to the system, or the plugin would reuse it without being counted."""
     gc.collect()
     if sys.platform == "linux":
         system.trim_heap()
 
 
 def _private_bytes() -> int:
-    """Without the pages of files, which the code of libraries fills."""
+    """Return the resident memory without file-backed pages, which hold the code of libraries."""
     memory = psutil.Process().memory_info()
     return int(memory.rss - getattr(memory, "shared", 0))
 

@@ -42,7 +42,7 @@ KEYS = Keys(1, generation=0, round=1)
 
 
 class _InstantLink:
-    """As much of a `DraftSource` as a step calls. `spent_s`: its time for making up the last replies."""
+    """A mock of the part of `DraftSource` that a step calls. `spent_s` is the time that its last replies took."""
 
     def __init__(self) -> None:
         self.discards: Counter[str] = Counter()

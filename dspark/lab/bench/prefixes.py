@@ -1,4 +1,4 @@
-"""`dspark bench prefixes`: what a stored prompt gains after a restart, and what copies of it cost another stream."""
+"""`dspark bench prefixes`: what the disk tier gains after a restart, and what KV transfers cost another stream."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STARTS = ("computed", "from the page cache", "from the disk")
 def run(
     target: str, speculative: str, length: int, arguments: Sequence[str], log: Callable[[str], None]
 ) -> dict[str, Any]:
-    """Three servers, one after the other, get the same prompt of this length."""
+    """Send the same prompt of `length` tokens to three servers in sequence, and return the result object."""
     answers: dict[str, Answer] = {}
     stream_tokens = 64 + 4 * length // PIECE
     with tempfile.TemporaryDirectory() as folder:
@@ -39,7 +39,7 @@ def run(
                 runner.start(server)
                 prompt = list(islice(cycle(server.tokenize("\n".join(SELF_WRITTEN))), length))
                 if start == STARTS[-1]:
-                    _leave_page_cache(Path(folder))
+                    _evict_from_page_cache(Path(folder))
                 answers[start] = _ask(server, prompt, ANSWER_TOKENS)
                 if start == STARTS[-1]:
                     model = server.facts()["model"]
@@ -63,8 +63,8 @@ def _ask(server: DsparkServer, prompt: list[int], tokens: int, fields: Mapping[s
     return server.ask([body])[1][0]
 
 
-def _leave_page_cache(folder: Path) -> None:
-    """Only Linux can be asked for that."""
+def _evict_from_page_cache(folder: Path) -> None:
+    """Evict the folder's files from the page cache. Only Linux supports that."""
     for path in folder.iterdir() if hasattr(os, "posix_fadvise") else ():
         with path.open("rb") as file:
             os.fsync(file.fileno())
@@ -72,7 +72,7 @@ def _leave_page_cache(folder: Path) -> None:
 
 
 def _stream(server: DsparkServer, prompt: list[int], tokens: int) -> dict[str, float]:
-    """One slot streams without drafts. In the other the prompt is saved for a short request, and then restored."""
+    """Measure the stalls of a stream without drafts, while the other slot's prompt is offloaded and restored."""
     restored = "prefix_cache_restored_total"
     before = _total(server, restored)
     with ThreadPoolExecutor(1) as pool:
@@ -81,7 +81,8 @@ def _stream(server: DsparkServer, prompt: list[int], tokens: int) -> dict[str, f
             time.sleep(0.02)
         _ask(server, prompt[2:4], 1, TARGET_ONLY)
         _ask(server, prompt[: (len(prompt) - 1) // 16 * 16 + 1], 1, TARGET_ONLY)  # one token is left to compute
-        outlasts, gaps = not streaming.done(), streaming.result().gaps_s  # a tiny model's may not
+        outlasts = not streaming.done()  # a tiny model's stream may end before the transfers do
+        gaps = streaming.result().gaps_s
     step_s = statistics.median(gaps or [0.0])
     return {
         "outlasts_copies": outlasts,
@@ -101,10 +102,10 @@ def _rounded(figures: Mapping[str, Any]) -> list[Any]:
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """The same figures for people."""
+    """Format the result as text."""
     starts = result["starts"]
     stream = result["stream"]
     rows = [["prompt", *starts[STARTS[0]]], *([name, *_rounded(start)] for name, start in starts.items())]
-    beside = [["stream beside a save and a restore", *stream], ["", *_rounded(stream)]]
+    beside = [["stream during an offload and a restore", *stream], ["", *_rounded(stream)]]
     head = f"{result['model']}, {result['stored_mib']:.0f} MiB stored"
     return "\n\n".join([head, tables.as_columns(rows), tables.as_columns(beside)])

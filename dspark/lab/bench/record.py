@@ -1,4 +1,4 @@
-"""What the turns of a benchmark through HTTP measured, and the figures that every report makes of it."""
+"""The measurements of a serving benchmark, and the statistics that all its reports share."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from dspark.lab.bench.streamed_completions import Answer
 NOTABLE_CORES = 0.1
 """Cores that an idle server, or other programs, may take before the table says so."""
 Shares = Sequence[tuple[float, float]]
-"""What each turn adds to the numerator and to the denominator of a figure, such as tokens and seconds."""
+"""What each repetition adds to the numerator and to the denominator of a figure, such as tokens and seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Repetition:
-    """One arm's part of a turn.
+    """One arm's measurements in one repetition.
 
-    rate: tokens a second from sending to the end; in a prefill, tokens read until the first was written.
-    first_s: median seconds to the first token. decode_rate: tokens a second behind the first; 0 without any.
-    counts: by how much the series of the server's `/metrics` grew. failures: of requests without an answer.
+    `rate` is tokens per second from sending to the end; in a prefill case it is prompt tokens over TTFT. `first_s` is
+    the median TTFT. `decode_rate` is tokens per second after the first token, or 0 if there are none. `counts` says how
+    much each series of the server's `/metrics` grew. `failures` has the errors of unanswered requests.
     """
 
     rate: float
@@ -51,11 +51,11 @@ class Repetition:
 
     @property
     def work(self) -> tuple[float, float]:
-        """Its share of a pooled rate."""
+        """The tokens and seconds that it adds to a pooled rate."""
         return self.rate * self.seconds, self.seconds
 
     def speculation_total(self, key: str) -> int:
-        """What the answers of a dspark server say of their drafts, in sum."""
+        """Sum one counter of the `speculation` field over the answers of a dspark server."""
         return sum(answer.speculation[key] for answer in self.answers)
 
     @property
@@ -87,9 +87,11 @@ class Cores:
 
 @dataclass
 class Record:
-    """turns: by case and arm; idle: of servers while another one worked; others: of programs that are no part of
-    the benchmark; memory: MiB of each process of a server, the one that listens first; peaks: the most of all of
-    them; differences: greedy answers that are not those of their case's first arm.
+    """Everything that a benchmark has measured.
+
+    `repetitions` is keyed by case and arm. `idle` is the CPU use of each server while another one worked, and `others`
+    that of unrelated programs. `memory` has the MiB of each process of a server, the listening one first, and `peaks`
+    the sum of their peaks. `differences` lists the greedy answers that differ from their case's first arm.
     """
 
     repetitions: dict[str, dict[str, list[Repetition]]] = field(default_factory=dict)
@@ -101,7 +103,7 @@ class Record:
     differences: list[dict[str, object]] = field(default_factory=list)
 
     def compare_texts(self, case: str, repetition: int) -> None:
-        """Hold the answers of a case's turn, counted from 0, against those of its first arm, unless any has failed."""
+        """Compare each arm's answers in `repetition` (from 0) with the first arm's, unless a request has failed."""
         (first, expected), *others = self.repetitions[case].items()
         if any(repetitions[repetition].failures for repetitions in self.repetitions[case].values()):
             return
@@ -115,7 +117,7 @@ class Record:
                     self.differences.append({"case": case, "turn": repetition + 1, "arm": arm, "from": first, "at": at})
 
     def shared_keys(self) -> dict[str, object]:
-        """What every result has: texts, what disturbed, and every turn."""
+        """Return the keys that every result has: text differences, other CPU use, and the raw measurements."""
         return {
             "greedy_texts_compared": self.compared,
             "text_differences": self.differences,
@@ -137,34 +139,37 @@ def _raw(repetitions: Sequence[Repetition]) -> dict[str, list[float]]:
 
 
 def ratios(ours: Sequence[Repetition], theirs: Sequence[Repetition], figure: str) -> list[float]:
-    """Of a field of `Turn`, inside each turn in which both sides have one."""
+    """Return ours over theirs for the field `figure`, in each repetition in which both sides have a value."""
     pairs = ((getattr(a, figure), getattr(b, figure)) for a, b in zip(ours, theirs, strict=True))
     return [a / b for a, b in pairs if a and b]
 
 
 def pooled(shares: Shares) -> float | None:
-    """The figure of all turns together, rounded for a report; None without a denominator."""
-    above, below = map(sum, zip(*shares, strict=True))
-    return round(above / below, 3) if below else None
+    """The figure of all repetitions together, rounded for a report; None without a denominator."""
+    numerator, denominator = map(sum, zip(*shares, strict=True))
+    return round(numerator / denominator, 3) if denominator else None
 
 
 def pooled_ratio(ours: Shares, theirs: Shares) -> tuple[float | None, float | None]:
-    """One pooled figure over another of the same turns, and the standard error of that; None where there is none.
+    """Return the ratio of two pooled figures and its standard error, or None for what is undefined.
 
-    The error is the delta method's. What a turn does to both sides alike, by its prompt or the machine, cancels in it.
+    The error is the delta method's. Whatever affects both sides of a repetition alike, such as its prompt or the
+    machine's speed, cancels in it.
     """
     repetitions = [(*own, *other) for own, other in zip(ours, theirs, strict=True)]
     sums = [sum(column) for column in zip(*repetitions, strict=True)]
     if not all(sums):
         return None, None
     ratio = sums[0] / sums[1] / (sums[2] / sums[3])
-    pulls = [a / sums[0] - b / sums[1] - c / sums[2] + d / sums[3] for a, b, c, d in repetitions]
-    error = round(ratio * statistics.stdev(pulls) * math.sqrt(len(repetitions)), 3) if len(repetitions) > 1 else None
+    influences = [a / sums[0] - b / sums[1] - c / sums[2] + d / sums[3] for a, b, c, d in repetitions]
+    error = (
+        round(ratio * statistics.stdev(influences) * math.sqrt(len(repetitions)), 3) if len(repetitions) > 1 else None
+    )
     return round(ratio, 3), error
 
 
 def median(values: Sequence[float]) -> float | None:
-    """Rounded for a report; None of nothing."""
+    """Return the median, rounded for a report, or None if there are no values."""
     return round(statistics.median(values), 3) if values else None
 
 
@@ -177,7 +182,9 @@ def remarks(result: Mapping[str, Any]) -> list[str]:
     differences = result["text_differences"]
     others = result["other_programs_cores"]
     found = [f"greedy texts: {result['greedy_texts_compared']} compared, {len(differences)} differ"]
-    found += ["  {case}, turn {turn}: '{arm}' leaves '{from}' at character {at}".format(**one) for one in differences]
+    found += [
+        "  {case}, repetition {turn}: '{arm}' leaves '{from}' at character {at}".format(**one) for one in differences
+    ]
     found += [
         f"{name} used {cores:.2f} cores while it had nothing to do: the other side was slowed down"
         for name, cores in result["idle_cores"].items()

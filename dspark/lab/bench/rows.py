@@ -1,4 +1,4 @@
-"""`dspark bench rows`: what target rows, and making, writing, checking and drawing from proposal rows cost on one core.
+"""`dspark bench rows`: time the kernels for target and draft distributions (rows) on one core.
 
 Every kernel runs once a round, in turn with its yardsticks: numpy's own FP64 softmax of the same row (`softmax64` in
 the keys), and a plain copy that moves as many bytes as the kernel has to. Ratios are taken inside a round, so that
@@ -6,7 +6,7 @@ drift of the machine cancels; medians and quartiles are over rounds. The inputs 
 forward pass or the link has just written them, and leave the first one between two calls.
 
 Bytes moved: what has to be read and written once. A copy of B bytes in all reads B / 2 and writes B / 2. It loads no
-model, opens no connection and judges nothing.
+model, opens no connection and gives no verdict.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ SUPPORTS = (16, 32, 64, 256)
 MADE_ROWS = 5
 READ_ROWS = 20
 
-# Standard deviation of the synthetic logits: half the mass on some hundred tokens, a long tail behind them.
+# Standard deviation of the synthetic logits: half the mass on some hundred tokens, a long tail after them.
 _SPREAD = 2.5
 _WARM_UP_ROUNDS = 3
 
@@ -206,7 +206,7 @@ def _ratios(above: Sequence[float], below: Sequence[float]) -> list[float]:
 
 
 def as_table(result: dict[str, object]) -> str:
-    """The same figures for people: one line for each kernel."""
+    """Format the result as text: one line for each kernel."""
     quartiles = result["quartiles"]
     assert isinstance(quartiles, dict)
     lines = [

@@ -1,9 +1,8 @@
-"""How benchmarks of whole requests measure: the arms of a comparison get the same requests, in turns.
+"""Runs the serving benchmarks: every arm of a comparison gets the same requests, interleaved.
 
-In every turn each arm answers, one after the other, in an order that rotates from turn to turn: ratios are taken inside
-a turn, so that drift of the machine cancels. Arms may share a server, and then differ in their requests alone. A server
-that has nothing to do must not take processor time from the one that works; what it took is recorded, and so is what
-other programs took.
+In each repetition the arms answer one after the other, in an order that rotates. Ratios are taken within a repetition,
+so that drift of the machine cancels. Arms may share a server, and then differ only in their requests. An idle server
+must not take CPU time from the one that works, so its CPU use is recorded, and so is that of other programs.
 """
 
 from __future__ import annotations
@@ -28,8 +27,9 @@ from dspark.process.signals import left_on_signals
 class Arm:
     """One side of a comparison.
 
-    fields: added to its requests. predicts: it sends the prompts' predictions, and is left out where they have none.
-    prepare: called before each of its turns. versus: the arm that differs from it in one thing, if not the first.
+    `fields` are added to its requests. With `predicts`, it sends the prompts' predictions, and is left out where they
+    have none. `prepare` is called before each of its repetitions. `versus` names the arm that differs from it in one
+    thing, if that is not the first arm.
     """
 
     name: str
@@ -41,9 +41,10 @@ class Arm:
 
 
 class BenchRunner(ExitStack):
-    """Starts servers, which end with its `with` block whatever ends that, and measures their arms into `record`.
+    """Starts servers and measures their arms into `record`. Leaving its `with` block always stops the servers.
 
-    counts_failures: a request that fails is a result, as long as another of its turn is answered.
+    With `counts_failures`, a failed request is recorded instead of raised, as long as another request of its repetition
+    is answered.
     """
 
     def __init__(self, log: Callable[[str], None], *, counts_failures: bool = False) -> None:
@@ -59,7 +60,7 @@ class BenchRunner(ExitStack):
         return self
 
     def start(self, *servers: Server) -> None:
-        """Those that do not run yet. Raises UserError."""
+        """Start those of `servers` that are not running yet. Raises UserError."""
         for server in servers:
             if isinstance(server, ChildServer) and server not in self._servers:
                 self._log(f"starting {server.name}")
@@ -68,7 +69,7 @@ class BenchRunner(ExitStack):
                 self._servers.append(server)
 
     def stop(self, server: ChildServer) -> None:
-        """End a server, and note its memory: the most of all its starts."""
+        """Stop a server, and record its memory as the maximum over all its starts."""
         record = self.record
         name = server.name
         record.memory[name] = max(server.resident_mib(), record.memory.get(name, []), key=sum)
@@ -80,7 +81,7 @@ class BenchRunner(ExitStack):
     def measure(
         self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: int
     ) -> dict[str, list[Repetition]]:
-        """The turns of each arm. Raises UserError for a server that fails, and for answers that cannot be compared."""
+        """Return each arm's repetitions. Raises UserError if a server fails, or if answers cannot be compared."""
         found = self.record.repetitions[case.name] = {}
         self._measure_interleaved(case, arms, prompts, range(repetitions))
         self._compare(case, repetitions)
@@ -89,9 +90,10 @@ class BenchRunner(ExitStack):
     def measure_one_at_a_time(
         self, plan: Mapping[Case, Sequence[Arm]], prompts: Prompts, repetitions: int, starts: int
     ) -> None:
-        """As `measure` for each case, but a server runs only while it answers its part of them all.
+        """Measure every case of `plan` with only one server running at a time.
 
-        Each is started `starts` times, in an order that rotates, and takes an equal share of the turns each time.
+        Each server is started `starts` times, in an order that rotates, and does an equal share of the repetitions each
+        time.
         """
         for case, arms in plan.items():
             self.record.repetitions[case.name] = {arm.name: [] for arm in _taking_part(case, arms, prompts)}
@@ -103,8 +105,8 @@ class BenchRunner(ExitStack):
             for server in (*servers[first:], *servers[:first]):
                 self.start(server)
                 for case, arms in plan.items():
-                    if own := [arm for arm in arms if arm.server is server]:
-                        self._measure_interleaved(case, own, prompts, numbers)
+                    if server_arms := [arm for arm in arms if arm.server is server]:
+                        self._measure_interleaved(case, server_arms, prompts, numbers)
                 self.stop(server)
         for case in plan:
             self._compare(case, repetitions)
@@ -119,14 +121,14 @@ class BenchRunner(ExitStack):
             for arm in (*arms[first:], *arms[:first]):
                 found[arm.name].append(self._measure_once(case, arm, requests))
             rates = ", ".join(f"{name} {of_arm[-1].rate:.1f}" for name, of_arm in found.items())
-            self._log(f"{case.name}, turn {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
+            self._log(f"{case.name}, repetition {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
 
     def _compare(self, case: Case, repetitions: int) -> None:
         for repetition in range(0 if case.temperature else repetitions):
             self.record.compare_texts(case.name, repetition)
 
     def _warm_up(self, case: Case, arms: Sequence[Arm], prompts: Prompts) -> None:
-        """Each server answers once, with drafts, under every kind of load that its planner tells apart."""
+        """Let each server answer once, with drafts, under every kind of load that its planner tells apart."""
         for server in dict.fromkeys(arm.server for arm in arms):
             kind = (server, case.streams, bool(case.temperature))
             if kind not in self._warm:
@@ -148,7 +150,7 @@ class BenchRunner(ExitStack):
         bodies = [{**one.body(arm.predicts), **arm.fields} for one in requests]
         seconds, answers, failures = arm.server.ask(bodies, streams)
         if not failures:
-            _check(arm, requests, answers)
+            _check_comparable(arm, requests, answers)
         elif not self._counts_failures:
             raise arm.server.failed(failures[0])
         return seconds, answers, failures
@@ -173,8 +175,8 @@ def _taking_part(case: Case, arms: Sequence[Arm], prompts: Prompts) -> list[Arm]
     return [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
 
 
-def _check(arm: Arm, requests: Sequence[Request], answers: Sequence[Answer]) -> None:
-    """Raises UserError for answers that cannot be compared."""
+def _check_comparable(arm: Arm, requests: Sequence[Request], answers: Sequence[Answer]) -> None:
+    """Check that the answers have the requested lengths and no unwanted prefix cache hit. Raises UserError."""
     for request, answer in zip(requests, answers, strict=True):
         too_short = request.ignore_eos and answer.completion_tokens != request.max_tokens
         if too_short or answer.prompt_tokens != len(request.tokens):
@@ -193,5 +195,5 @@ def _machine_cpu_seconds() -> float:
     except OSError:
         return 0.0
     user, nice, system, _idle, _waiting, hard, soft = map(int, first.split()[1:8])
-    own = os.times()
-    return (user + nice + system + hard + soft) / os.sysconf("SC_CLK_TCK") - own.user - own.system
+    process = os.times()
+    return (user + nice + system + hard + soft) / os.sysconf("SC_CLK_TCK") - process.user - process.system

@@ -1,9 +1,9 @@
-"""`dspark bench spec`: what speculation gains, as it is served: through HTTP, one arm after the other (see `runner`).
+"""`dspark bench spec`: the speedup of speculative decoding through HTTP, with arms that alternate (see `runner`).
 
-The target alone is the same `dspark serve`, asked with `dspark_speculate: false`, so that one thing differs and one
-model is loaded. With delays of a link, remote drafters take turns too: `dspark spark` and `dspark worker` on cores of
-their own, once drafting in turn and once working ahead. The target then has fewer cores, and also runs on those
-alone, and with its own drafter.
+The baseline is the same `dspark serve`, asked with `dspark_speculate: false`, so that one thing differs and one model
+is loaded. Link delays add arms with remote drafters: `dspark spark` and `dspark worker` on separate cores, with and
+without work ahead. The target then has fewer cores, so it is also measured on those without drafts, and with a local
+drafter.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ CASES = (Case("t0", 1), Case("t1", 1, temperature=1.0))
 
 @dataclass(frozen=True, slots=True)
 class BenchOptions:
-    """`target` and `speculative` are those of `dspark serve`.
+    """The options of `dspark bench spec`. `target` and `speculative` are those of `dspark serve`.
 
-    prompts: turns of a case of one request; turns: of the others, which take much longer. arguments: further ones for
-    every verifier; local_arguments: for `dspark serve` alone. delays_ms: what links add to the round trips of remote
-    drafters, which get `worker_arguments`. whole_text: a further server's drafter has no reach.
+    A case with one request is measured `prompts` times. The others take much longer, and are measured `repetitions`
+    times. `arguments` go to every verifier, `local_arguments` only to `dspark serve`, and `worker_arguments` to remote
+    drafters, whose round trips take `delays_ms` longer. `whole_text` adds a server without a draft context window.
     """
 
     target: str
@@ -51,14 +51,16 @@ class BenchOptions:
 
     @property
     def capacity(self) -> Capacity:
-        behind = (case.history + QUESTION_TOKENS + self.max_tokens for case in self.cases if case.history)
-        context = max(self.max_context, *(case.prefill + WARM_UP_TOKENS for case in self.cases), *behind)
+        chat_lengths = (case.history + QUESTION_TOKENS + self.max_tokens for case in self.cases if case.history)
+        context = max(self.max_context, *(case.prefill + WARM_UP_TOKENS for case in self.cases), *chat_lengths)
         return Capacity(max(case.streams for case in self.cases), context)
 
     @property
     def verifier_arguments(self) -> list[str]:
-        """Their arguments. Requests without a history never share a prefix, also where the cache is on."""
-        return ["--enable-prefix-caching"] * any(case.history for case in self.cases) + [*self.arguments]
+        """The options of every verifier. Requests without a history share no prefix, even with the prefix cache on."""
+        if any(case.history for case in self.cases):
+            return ["--enable-prefix-caching", *self.arguments]
+        return list(self.arguments)
 
     @property
     def facts(self) -> dict[str, object]:
@@ -66,7 +68,7 @@ class BenchOptions:
         return {"speculative_config": self.speculative, **sizes}
 
     def prompts_for(self, server: DsparkServer) -> Prompts:
-        """A long prompt is answered: for a single token, no drafter would have to take it in."""
+        """Return the run's prompts. A prefill case gets several tokens, or no drafter would have to read its prompt."""
         texts = PROMPT_SETS[self.prompt_set]
         return Prompts(
             server.tokenize,
@@ -115,18 +117,18 @@ def _remote_arms(options: BenchOptions) -> list[Arm]:
             name, options.target, options.speculative, options.capacity, options.verifier_arguments, worker, cores
         )
 
-    in_turn = pair("off")
+    sequential = pair("off")
     ahead = pair("on")
     share = f"on {len(cores.target)} of {len(cores.target) + len(cores.worker)} cores"
     alone = f"alone {share}"
     local = f"local {share}"
     served = options.target, options.speculative, options.capacity, options.verifier_arguments
     arms = [
-        Arm(alone, in_turn, TARGET_ONLY),
+        Arm(alone, sequential, TARGET_ONLY),
         Arm(local, ServerOnShare(f"dspark serve {share}", *served, cores), versus=alone),
     ]
     for ms in options.delays_ms:
         name = f"remote, {ms:g} ms"
-        arms.append(Arm(name, in_turn, prepare=partial(in_turn.delay, ms), versus=local))
+        arms.append(Arm(name, sequential, prepare=partial(sequential.delay, ms), versus=local))
         arms.append(Arm(f"ahead, {ms:g} ms", ahead, prepare=partial(ahead.delay, ms), versus=name))
     return arms

@@ -23,7 +23,7 @@ _LINE = "{:24}{:>8}{:>9}{:>14}{:>10}{:>9}{:>17}{:>9}{:>7}  {}".format
 
 
 def result_of(record: Record, versus: Mapping[str, str]) -> dict[str, Any]:
-    """The measured part of the result object. versus: arms that are also held against another than `ALONE`."""
+    """Return the measured part of the result object. `versus` gives some arms a second baseline besides `ALONE`."""
     arms = {
         case: {name: _figures(name, of_case, versus.get(name)) for name in of_case}
         for case, of_case in record.repetitions.items()
@@ -76,45 +76,45 @@ def _pooled_rate(repetitions: Sequence[Repetition]) -> float:
 def _drafts(repetitions: Sequence[Repetition]) -> dict[str, Any]:
     """What the answers and the server's metrics say of speculation."""
     answers = [answer for repetition in repetitions for answer in repetition.answers]
-    said = {
+    totals = {
         key: sum(repetition.speculation_total(key) for repetition in repetitions) for key in (*DRAFT_COUNTS, "rounds")
     }
     counts: Counter[str] = Counter()
     for repetition in repetitions:
         counts.update(repetition.counts)
-    grown = Metrics(dict(counts))
+    increases = Metrics(dict(counts))
     accepted_at: list[float] = []
-    while count := grown.total("spec_decode_num_accepted_tokens_per_pos_total", position=str(len(accepted_at))):
-        accepted_at.append(round(count / max(1, said["rounds"]), 3))
-    hits = grown.total("worker_ahead_hits_total")
-    misses = grown.total("worker_ahead_misses_total")
+    while count := increases.total("spec_decode_num_accepted_tokens_per_pos_total", position=str(len(accepted_at))):
+        accepted_at.append(round(count / max(1, totals["rounds"]), 3))
+    hits = increases.total("worker_ahead_hits_total")
+    misses = increases.total("worker_ahead_misses_total")
     return {
-        **{key: said[key] for key in DRAFT_COUNTS},
+        **{key: totals[key] for key in DRAFT_COUNTS},
         "tokens_per_step": pooled([(repetition.decoded, repetition.steps) for repetition in repetitions]) or 0.0,
         "acceptance_per_position": accepted_at,
-        "sent_bytes": round(grown.total("wire_sent_bytes_total") / len(answers)),
+        "sent_bytes": round(increases.total("wire_sent_bytes_total") / len(answers)),
         "accepted_prediction_tokens": sum(answer.predicted_tokens for answer in answers),
         "ahead_hit_share": round(hits / (hits + misses), 3) if hits + misses else None,
-        "round_ms": _stages_ms(grown),
+        "round_ms": _stages_ms(increases),
     }
 
 
-def _stages_ms(grown: Metrics) -> dict[str, float]:
+def _stages_ms(increases: Metrics) -> dict[str, float]:
     """Mean milliseconds of each stage per pass of the target; `total` is their sum."""
-    passes = max(1, grown.total("round_stage_seconds_count", stage="verify"))
-    found = ((_STAGE.match(series), seconds) for series, seconds in grown.series.items())
+    passes = max(1, increases.total("round_stage_seconds_count", stage="verify"))
+    found = ((_STAGE.match(series), seconds) for series, seconds in increases.series.items())
     stages = {stage[1]: round(1000 * seconds / passes, 3) for stage, seconds in found if stage}
     return {**stages, "total": round(sum(stages.values()), 3)}
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """The same figures for people."""
+    """Format the result as text."""
     lines = [
         f"{result['model']} ({result['dtype']}, {result['device']}), {result['speculative_config']}, "
         f"depth {result['num_speculative_tokens']}, answers of up to {result['max_tokens']} tokens, through HTTP",
         f"cases that name no set of prompts take '{result['prompt_set']}'; ratios are over '{ALONE}'",
         "",
-        f"{'':24}{'from sending to the end':>31}{'after the first':>19}{'':17}{'first token':>16}",
+        f"{'':24}{'from sending to the end':>31}{'after the first':>19}{'':17}{'TTFT':>16}",
         _LINE("", "tok/s", "speedup", "quartiles", "tok/s", "speedup", "tokens per step", "ms", "ratio", ""),
     ]
     for case, arms in result["arms"].items():
@@ -135,8 +135,8 @@ def _row(name: str, figures: Mapping[str, Any]) -> str:
     notes = []
     if versus := figures.get("versus"):
         whole = shown(versus["speedup_median"])
-        behind = shown(versus["decode_speedup"])
-        notes.append(f"over '{versus['arm']}' {whole}, after the first {behind}")
+        decode = shown(versus["decode_speedup"])
+        notes.append(f"over '{versus['arm']}' {whole}, after the first {decode}")
         if drafter_ms := figures["round_ms"].get("drafter"):
             notes.append(f"drafter {drafter_ms:.1f} ms, pass {figures['round_ms']['verify']:.1f} ms")
     if figures["ahead_hit_share"] is not None:

@@ -1,6 +1,7 @@
-"""`dspark bench step`: passes of a packed target by their rows, beside the machine's two limits, in turns.
+"""`dspark bench step`: time a packed target's passes by batch size, against the memory and compute limits.
 
-Tokens choose their experts, so the rows are real text: each request has its own, and each turn another request.
+In an MoE model the tokens choose the experts, so the inputs are real text. Each request has its own text, and each
+repetition uses another request.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ MULTIPLYING = "multiplying 6 rows"
 
 
 def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[str, object]:
-    """Median milliseconds of each kind of pass behind `context` positions of `text`.
+    """Median milliseconds of each kind of pass after `context` positions of `text`.
 
     Raises UserError for a target on torch.
     """
@@ -44,8 +45,7 @@ def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[st
     for slot in range(STREAMS):
         forward([segment(slot, 0, context)], logit_rows=())
     timed = [
-        {name: _milliseconds(case) for name, case in cases(repetition % STREAMS).items()}
-        for repetition in range(turns)
+        {name: _milliseconds(case) for name, case in cases(repetition % STREAMS).items()} for repetition in range(turns)
     ]
     return {
         "instructions": best_instructions(),

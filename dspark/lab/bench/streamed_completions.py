@@ -30,10 +30,10 @@ class RequestFailed(UserError):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Seconds from the request to the first token and to the end; tokens as the server counts them.
+    """A timed answer, with its TTFT in `first_s` and its tokens as the server counts them.
 
-    gaps_s: between the arrivals of tokens. predicted_tokens: accepted from the request's `prediction`.
-    speculation: what a dspark server says of its drafts. token_ids: of a request with `dspark_token_origins`.
+    `gaps_s` are the times between the arrivals of tokens. `predicted_tokens` were accepted from the request's
+    `prediction`. `speculation` has a dspark server's draft counters. `token_ids` needs `dspark_token_origins`.
     """
 
     first_s: float
@@ -57,7 +57,7 @@ def call(url: str, path: str, body: Body | None = None, timeout_s: float = 10.0)
 def ask_together(
     ask_one: Callable[[Body], Answer], bodies: Sequence[Body], streams: int
 ) -> tuple[float, list[Answer], list[str]]:
-    """Each stream sends the next request when its last has ended. Seconds until all have, answers, and failures."""
+    """Send the requests over `streams` concurrent streams. Return the total seconds, the answers and the failures."""
     found: list[Answer | str] = ["a request ended without an answer"] * len(bodies)
     waiting = iter(range(len(bodies)))
 
@@ -90,7 +90,7 @@ def ask(url: str, body: Body) -> Answer:
 
 
 def abandon(url: str, body: Body) -> None:
-    """Hang up behind the first piece of the answer. Raises RequestFailed."""
+    """Disconnect after the first piece of the answer. Raises RequestFailed."""
     with _stream(url, body) as response:
         response.read1(65536)
 

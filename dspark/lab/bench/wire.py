@@ -1,14 +1,14 @@
 """`dspark bench wire`: what a round costs on the wire, on every transport, beside a plain socket.
 
 One round is a STEP with taps for every request and all their replies: encode, send, wait, validate into leased
-staging. The other end is a stub drafter in its own process, with rows that were prepared before. After every round, in
-turn, a plain blocking socket moves the same bytes up and down, to a third process: ratios are taken inside a turn, so
-that drift of the machine cancels. Medians and quartiles are over turns. The verifier has cores of its own, and the
-other ends share the rest, as they would on two machines.
+staging. The other end is a stub drafter in its own process, with rows that were prepared before. After every round, a
+plain blocking socket moves the same bytes up and down, to a third process. Ratios are taken within such a repetition,
+so that drift of the machine cancels. Medians and quartiles are over repetitions. The verifier has cores of its own,
+and the other ends share the rest, as they would on two machines.
 
 The wait holds the link and the stub's own work (receive, write the reply, send it), which is also given by itself, as
 the stub reports it: validation of the STEP and the sending of heads and bodies cannot be taken out of it. It loads no
-model and judges nothing.
+model and gives no verdict.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Round:
 
 @dataclass(slots=True)
 class Series:
-    """One transport's rounds in one case, and the plain rounds of the same turns, in seconds."""
+    """One transport's rounds in one case, and the plain rounds of the same repetitions, in seconds."""
 
     transport: str
     rounds: list[Round] = field(default_factory=list)
@@ -234,7 +234,7 @@ def run(
 ) -> dict[str, object]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys).
 
-    `turns` is for one-request cases; cases with more bytes take fewer, but at least eight. With `trace`, the memory
+    `repetitions` is for one-request cases; larger cases take fewer, but at least eight. With `trace`, the memory
     that the verifier's side of a round takes is measured too, in rounds of its own. Before each round and each plain
     exchange, `evict_mb` megabytes are read, as a target's pass on this processor would read its weights.
     """
@@ -343,7 +343,7 @@ def _held_bytes() -> int:
 
 
 def as_table(result: dict[str, object]) -> str:
-    """The same figures for people: one line for each case and transport."""
+    """Format the result as text: one line for each case and transport."""
     quartiles = result["quartiles"]
     assert isinstance(quartiles, dict)
     lines = [
@@ -368,4 +368,4 @@ def as_table(result: dict[str, object]) -> str:
                 f"{'':18} a round keeps {result[f'{layout}_kept_bytes_{case}']} bytes, and holds at most "
                 f"{result[f'{layout}_peak_bytes_{case}']} more than it began with"
             )
-    return "\n".join([*lines, "", "ratio: to a plain blocking socket that moves the same bytes in the same turn"])
+    return "\n".join([*lines, "", "ratio: to a plain blocking socket that moves the same bytes in the same repetition"])

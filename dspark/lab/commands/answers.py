@@ -25,12 +25,12 @@ def answers(
     prompts: Annotated[int, typer.Option(min=1, max=64, help="How many new prompts are measured.")] = 20,
     max_tokens: MaxTokens = 128,
     adaptive_depth: AdaptiveDepth = True,
-    stop_below: Annotated[float | None, typer.Option(min=0, max=1, help="That of `dspark serve`.")] = None,
+    stop_below: Annotated[float | None, typer.Option(min=0, max=1, help="Passed on to `dspark serve`.")] = None,
     timed: Annotated[
         bool, typer.Option("--timed", help="Ask the new prompts one by one, also without drafts, and compare times.")
     ] = False,
     plot: Annotated[
-        Path | None, typer.Option(help="Draw tokens a step against the answers seen into this .svg or .png file.")
+        Path | None, typer.Option(help="Draw tokens per step against the answers seen into this .svg or .png file.")
     ] = None,
     saved: Annotated[Path | None, typer.Option(help="Measure nothing, and show what --json printed before.")] = None,
     as_json: Json = False,

@@ -1,4 +1,4 @@
-"""`dspark bench`: what measures one machine: in this process, beside one worker, or with servers of its own."""
+"""The subcommands of `dspark bench` that measure one machine: in this process, with a worker, or with servers."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from typer.models import OptionInfo
 
 from dspark.app import console
 from dspark.app.options.common import (
@@ -63,7 +64,7 @@ Cases = Annotated[
     typer.Option(
         help="A case to measure; repeat it for more. Its name gives the set of prompts, the requests at once and "
         "the temperature, as in people_16_t0, code_t0.7 or t1, or a prompt's length, as in prefill_1000. In `spec`, "
-        "behind_7000 asks behind a chat of so many tokens, and about_7000 asks about that chat."
+        "behind_7000 asks after a chat of that many tokens, and about_7000 asks about that chat."
     ),
 ]
 Prompts = Annotated[
@@ -71,7 +72,7 @@ Prompts = Annotated[
     typer.Option(
         help="The prompts: 'self' are held out from the drafter's corpus, 'people' are chat questions, 'code' ask for "
         "new code, 'edit' ask to change a given text, 'foreign' are in Chinese and Hindi, and 'thoughts' let the model "
-        "think."
+        "reason."
     ),
 ]
 _LinkMs = Annotated[
@@ -92,6 +93,12 @@ _Against = Annotated[
     ),
 ]
 LONGEST_DELAY_MS = 500
+
+
+def repetitions_option(help_text: str, minimum: int = 1) -> OptionInfo:
+    """Return the option `--turns`, which also has the name `--repetitions` that the other benchmarks use."""
+    option: OptionInfo = typer.Option("--turns", "--repetitions", min=minimum, help=help_text)
+    return option
 
 
 def _delays_ms(text: str) -> list[float]:
@@ -127,8 +134,8 @@ def bench_spec(
     prompts: Annotated[int, typer.Option(min=1, help="How many of the held-out prompts to use.")] = 24,
     prompt_set: Prompts = PromptSet.SELF,
     case: Cases = None,
-    turns: Annotated[
-        int, typer.Option(min=1, help="How often to measure a case with several requests or a long prompt.")
+    repetitions: Annotated[
+        int, repetitions_option("How often to measure a case with several requests or a long prompt.")
     ] = 3,
     link_ms: _LinkMs = "",
     joined: _Joined = False,
@@ -161,7 +168,7 @@ def bench_spec(
         max_tokens,
         prompt_set.value,
         cases or speculation.CASES,
-        turns,
+        repetitions,
         max_context,
         arguments=[*every_role, "--quantization", quantization, depth, *shlex.split(serve_args)],
         local_arguments=["--threads", str(threads)] if threads else [],
@@ -188,7 +195,7 @@ def bench_report(
     ] = None,
     seconds: Annotated[float, typer.Option(min=1, max=3600, help="About how long to measure.")] = 300,
 ) -> None:
-    """Write one page on this machine's speed, to send to dspark's makers. It has no text or name of yours."""
+    """Write a report on this machine's speed, to attach to an issue. It holds none of your text, paths or names."""
     from dspark.lab.bench import machine_report
 
     if not output.parent.is_dir() or output.is_dir() or not os.access(output.parent, os.W_OK):
@@ -206,10 +213,10 @@ def bench_step(
     kv_cache_dtype: KvCacheDtype = "auto",
     threads: Threads = None,
     context: Annotated[int, typer.Option(min=1, help="How many tokens are in the KV cache before each pass.")] = 64,
-    turns: Annotated[int, typer.Option(min=1, help="How often to measure; the result is the median.")] = 40,
+    repetitions: Annotated[int, repetitions_option("How often to measure; the result is the median.")] = 40,
     mtp: Annotated[
         bool,
-        typer.Option("--mtp", help="Time a round with three drafts of the target's MTP head beside one row instead."),
+        typer.Option("--mtp", help="Instead, time a round of three drafts by the MTP head against a decode step."),
     ] = False,
     draft_shortlist: Annotated[
         int | None, typer.Option(min=0, help="With --mtp: as for `dspark worker`.", show_default=False)
@@ -229,7 +236,7 @@ def bench_step(
     from dspark.targets.source import open_target
 
     source = open_target(target)
-    max_positions = mtp_round.positions(context, turns) if mtp else context + max(step.ROWS)
+    max_positions = mtp_round.positions(context, repetitions) if mtp else context + max(step.ROWS)
     text = source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))
     model, _ = load_for_serving(
         source,
@@ -241,9 +248,11 @@ def bench_step(
     )
     if mtp:
         loading = Loading("cpu", machine.dtype, 1, max_positions, stop_below=0.0, shortlist=draft_shortlist)
-        result = mtp_round.run(model, target, SourceOutline(source, model.description), loading, context, turns, text)
+        result = mtp_round.run(
+            model, target, SourceOutline(source, model.description), loading, context, repetitions, text
+        )
     else:
-        result = (step.slowed if slowed else step.run)(model, context, turns, text)
+        result = (step.slowed if slowed else step.run)(model, context, repetitions, text)
     typer.echo(step.shown(result, as_json=as_json))
 
 
@@ -300,8 +309,8 @@ def bench_rows(
 
 
 def bench_wire(
-    turns: Annotated[
-        int, typer.Option(min=8, help="How often to measure; cases with more bytes are measured less often.")
+    repetitions: Annotated[
+        int, repetitions_option("How often to measure; cases with more bytes are measured less often.", minimum=8)
     ] = 400,
     transports: Annotated[
         str, typer.Option(help="The transports to measure, separated by commas: zmq, tcp, ucx, memory (no link).")
@@ -311,7 +320,7 @@ def bench_wire(
     ] = False,
     evict_mb: Annotated[
         int,
-        typer.Option(min=0, max=4000, help="Read so many MB before each round, to empty the caches as a pass does."),
+        typer.Option(min=0, max=4000, help="Read so many MB before each round, to evict CPU caches as a pass does."),
     ] = 0,
     as_json: Json = False,
 ) -> None:
@@ -321,7 +330,7 @@ def bench_wire(
     chosen = transports.split(",")
     if set(chosen) - set(wire_benchmark.SCHEMES):
         raise typer.BadParameter("use zmq, tcp, ucx, memory", param_hint="--transports")
-    result = wire_benchmark.run(turns, chosen, trace=trace_allocations, log=progress, evict_mb=evict_mb)
+    result = wire_benchmark.run(repetitions, chosen, trace=trace_allocations, log=progress, evict_mb=evict_mb)
     typer.echo(json.dumps(result, indent=1) if as_json else wire_benchmark.as_table(result))
 
 
@@ -333,7 +342,7 @@ def bench_overlap(
     max_tokens: Annotated[int, typer.Option(min=8, max=256, help="The tokens of each answer.")] = 64,
     as_json: Json = False,
 ) -> None:
-    """Compare one request group with two that take turns, over links with 0 to 20 ms added to a round trip."""
+    """Compare one request group with two that alternate, over links with 0 to 20 ms added to a round trip."""
     machine = roles.prepare_machine(target, "cpu", "fp32", threads, 8, 512)
     from dspark.lab.bench import overlap
 

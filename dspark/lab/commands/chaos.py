@@ -56,7 +56,7 @@ PairOption = Annotated[
 ]
 MethodOption = Annotated[
     Method,
-    typer.Option(help="Where drafts come from. 'draft_model' works ahead; 'suffix' copies, and has no workers."),
+    typer.Option(help="Where drafts come from. 'draft_model' works ahead; 'suffix' is prompt lookup, without workers."),
 ]
 ScenarioOption = Annotated[
     Scenario,
@@ -67,7 +67,8 @@ ScenarioOption = Annotated[
     ),
 ]
 JudgeOption = Annotated[
-    Path | None, typer.Option(help="Start nothing, and judge the --report of an endurance run, which may still go on.")
+    Path | None,
+    typer.Option(help="Start nothing, and evaluate the --report of an endurance run, which may still go on."),
 ]
 PlotOption = Annotated[Path | None, typer.Option(help="With --judge: draw the run into this .svg or .png file.")]
 
@@ -100,7 +101,7 @@ def chaos(
     The exit code is 0 if each fault took effect and no answer suffered.
     """
     if judge or plot:
-        _finish(_judged_again(judge, plot), as_json)
+        _finish(_evaluate_saved_report(judge, plot), as_json)
     from dspark.app.serving import cores
 
     cores.prepare(cores.choose(threads=1))
@@ -108,13 +109,13 @@ def chaos(
 
     if pair is PairName.TRANSLATED or (pair is PairName.LLAMA and method is Method.DSPARK):
         method = Method.DRAFT_MODEL
-    usual = 8 if scenario is Scenario.TAKEOVER else SOAK_CONCURRENCY
+    default_concurrency = 8 if scenario is Scenario.TAKEOVER else SOAK_CONCURRENCY
     if method is Method.DRAFT_MODEL and not soak:
-        usual = 2 * workers  # a worker that holds more requests does not work ahead
+        default_concurrency = 2 * workers  # a worker that holds more requests does not work ahead
     options = runs.Options(
         seconds=60 * (SOAK_MINUTES if soak else minutes),
         seed=seed,
-        concurrency=concurrency or usual,
+        concurrency=concurrency or default_concurrency,
         fault_every_s=SOAK_FAULT_EVERY_S if soak else fault_every,
         pair=pair.value,
         workers=workers,
@@ -129,7 +130,7 @@ def chaos(
     _finish(values, as_json)
 
 
-def _judged_again(report: Path | None, plot: Path | None) -> dict[str, Any]:
+def _evaluate_saved_report(report: Path | None, plot: Path | None) -> dict[str, Any]:
     from dspark.lab.chaos import folder
     from dspark.reports import plots
 

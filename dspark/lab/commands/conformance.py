@@ -1,4 +1,4 @@
-"""`dspark conformance`: hold a drafter, a verifier or a codec to the wire standard."""
+"""`dspark conformance`: test a drafter, a verifier or a codec against the wire standard."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def conformance_facts(
         str,
         typer.Option(
             help="The target's layers that it taps, such as 2,14,26, or none; by default the middle one. "
-            "65535 is the tap behind the final norm."
+            "65535 is the tap after the final norm."
         ),
     ] = "",
     drafter: Annotated[

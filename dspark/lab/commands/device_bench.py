@@ -11,7 +11,7 @@ from dspark.app.options.common import Json
 
 
 def device(as_json: Json = False) -> None:
-    """Count a round's launches, blocking copies and memory on a stand-in for CUDA; needs no GPU."""
+    """Count a round's launches, blocking copies and memory on a mock of CUDA; needs no GPU."""
     from dspark.lab.bench import device as counting
 
     figures = counting.run()

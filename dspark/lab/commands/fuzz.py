@@ -1,8 +1,8 @@
-"""`dspark fuzz`: how many bent frames the wire protocol's connections stand, and what got through.
+"""`dspark fuzz`: send damaged frames to the protocol's connections, and report those that got through.
 
-Runs campaigns of `dspark_proto.fuzzing` in this process, or in `--jobs` processes that take turns at the batches; sums
-up, saves what escaped, and runs a saved finding again. Any batch depends on the seed and its number alone. An interrupt
-ends the run after the batch, with its summary.
+It runs a campaign of `dspark_proto.fuzzing` in this process, or divides its batches among `--jobs` processes. It sums
+up the results, saves each finding, and can replay a saved one. A batch depends only on the seed and its number. An
+interrupt ends the run after the current batch, with a summary.
 """
 
 from __future__ import annotations
@@ -144,7 +144,9 @@ def run_jobs(share: Share, jobs: int, stop: Stop, show: Show | None = None) -> d
 
 
 def _start_job(share: Share, number: int, jobs: int) -> subprocess.Popen[str]:
-    frames = share.frames // jobs + (number < share.frames % jobs)
+    frames, remainder = divmod(share.frames, jobs)
+    if number < remainder:
+        frames += 1
     command = [sys.executable, "-P", "-m", "dspark.lab.commands.fuzz"]
     command += ["--frames", str(frames), "--seed", str(share.seed)]
     command += ["--first-batch", str(share.first + number * share.stride), "--stride", str(share.stride * jobs)]
@@ -219,7 +221,7 @@ def _report(result: dict[str, Any], directory: Path, as_json: bool) -> None:
 
 
 def fuzz(
-    frames: Annotated[int, typer.Option(min=1, help="The least number of frames to deliver.")] = 100_000,
+    frames: Annotated[int, typer.Option(min=1, help="The minimum number of frames to deliver.")] = 100_000,
     seed: Annotated[int, typer.Option(min=0, help="The same seed damages the same frames.")] = 1,
     minutes: Annotated[float | None, typer.Option(min=0, help="Stop after so many minutes.")] = None,
     jobs: Annotated[int, typer.Option(min=1, max=64, help="How many processes to use.")] = 1,
@@ -268,7 +270,7 @@ def _job(
 
 
 def _stop_at_end_of_input(stop: Stop) -> None:
-    """The parent has closed its end, or is gone."""
+    """Request a stop once the parent has closed this job's stdin, or has died."""
     while os.read(sys.stdin.fileno(), 64):
         pass
     stop.ask()

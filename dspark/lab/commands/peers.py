@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative
-from dspark.lab.commands.bench import Cases, Prompts, PromptSet
+from dspark.lab.commands.bench import Cases, Prompts, PromptSet, repetitions_option
 from dspark.lab.commands.serving_bench import progress
 from dspark.reports import plots
 
@@ -41,7 +41,7 @@ _Starts = Annotated[
     ),
 ]
 _Context = Annotated[
-    int, typer.Option(min=16, help="The most tokens of a prompt and its answer together, on both sides.")
+    int, typer.Option(min=16, help="The maximum tokens of a prompt and its answer together, on both sides.")
 ]
 _RpcServer = Annotated[
     str | None,
@@ -60,7 +60,7 @@ def peers(
     peer_spec: _PeerSpec = None,
     ik_spec: _IkSpec = None,
     speculative: Speculative = DEFAULT_SPECULATIVE,
-    turns: Annotated[int, typer.Option(min=1, help="How often each case is measured; the result is the median.")] = 8,
+    repetitions: Annotated[int, repetitions_option("How often to measure each case; the result is the median.")] = 8,
     starts: _Starts = 0,
     max_tokens: Annotated[int, typer.Option(min=2, help="The tokens of each answer.")] = 128,
     slots: Annotated[int, typer.Option(min=1, max=256, help="How many requests decode at once, on both sides.")] = 16,
@@ -98,7 +98,7 @@ def peers(
         speculative,
         PROMPT_SETS[prompt_set.value],
         peer_threads or usual_threads(),
-        repetitions=turns,
+        repetitions=repetitions,
         max_tokens=max_tokens,
         capacity=Capacity(slots, max_context),
         cases=peers_benchmark.chosen_cases(case or ()),
@@ -124,7 +124,7 @@ def plot(
 ) -> None:
     """Draw saved results of `dspark bench peers` into one picture, with a panel for each.
 
-    One result of `dspark bench spec` becomes a plot of tokens a step against its cases behind_TOKENS.
+    One result of `dspark bench spec` becomes a plot of tokens per step against its cases behind_TOKENS.
     """
     from dspark.lab.bench import history_plot, peers_plot
 

@@ -23,7 +23,7 @@ def perplexity(
         Path | None, typer.Option(help="A UTF-8 text to predict; by default one that ships with dspark.")
     ] = None,
     like_peer: Annotated[
-        bool, typer.Option("--like-peer", help="Judge the tokens that llama.cpp's llama-perplexity judges.")
+        bool, typer.Option("--like-peer", help="Score the same tokens as llama.cpp's llama-perplexity.")
     ] = False,
     reference: Annotated[
         str | None, typer.Option(help="The same model unquantised; adds the KL divergence from its distributions.")

@@ -1,4 +1,4 @@
-"""Where each command of the laboratory is. None of them imports its work before it runs."""
+"""Registers the commands that test and measure dspark. Each imports its implementation only when it runs."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ AdaptiveDepth = Annotated[
     bool,
     typer.Option(
         "--adaptive-depth/--fixed-depth",
-        help="Choose the number of drafts as `dspark serve` does, or always draft the most.",
+        help="Choose the number of drafts as `dspark serve` does, or always draft the maximum.",
     ),
 ]
 
@@ -62,7 +62,7 @@ def bench_prefixes(
     prompt_tokens: Annotated[int, typer.Option(min=256, help="The tokens of the prompt that is stored.")] = 4000,
     as_json: Json = False,
 ) -> None:
-    """Measure a stored prompt's first token after a restart, and how long its copies hold up another stream."""
+    """Measure TTFT from the prefix cache's disk tier after a restart, and how long KV transfers stall a stream."""
     from dspark.lab.bench import prefixes
 
     result = prefixes.run(target, speculative, prompt_tokens, _arguments(quantization, threads), progress)
@@ -82,7 +82,7 @@ def bench_load(
     temperature: Annotated[float, typer.Option(min=0, max=2, help="The temperature of every request.")] = 0.0,
     as_json: Json = False,
 ) -> None:
-    """Measure the time to the first token and between tokens under load, with and without drafts."""
+    """Measure TTFT and inter-token latency under load, with and without drafts."""
     counts = [int(word) if word.strip().isdecimal() else 0 for word in streams.split(",")]
     if not all(1 <= count <= 256 for count in counts):
         raise typer.BadParameter("give numbers from 1 to 256, such as 1,4,16", param_hint="--streams")

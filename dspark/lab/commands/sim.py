@@ -1,8 +1,8 @@
-"""`dspark sim`: how many rounds the production protocol stands in worlds full of faults, and what it got wrong.
+"""`dspark sim`: run the production code in simulated worlds full of faults, and report violated invariants.
 
-Runs a campaign, or one world of it, and prints what must be zero, what was injected and how fast it healed. A world
-that fails is shrunk to the faults that matter, with the command that shows it again. An interrupt ends the run after
-the world under way, with its summary.
+It runs a campaign, or one world of it, and prints the violations, the injected faults and the times to recover. A world
+that fails is shrunk to the faults that matter, and printed with the command that reproduces it. An interrupt ends the
+run after the current world, with a summary.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from dspark.lab.sim.campaign import Tally
 
 _PROGRESS_SECONDS, _LOG_SECONDS = 5.0, 60.0
-"""Between two lines of progress: for somebody who looks at a terminal, and for a log file."""
-_SHRUNK = 3
+"""The interval between progress lines on a terminal, and in a log file."""
+_MAX_FAILURES_TO_SHRINK = 3
 _SEED_BITS = 32
 
 
@@ -95,7 +95,7 @@ def _explain(result: dict[str, Any], plant: str | None, kinds: tuple[str, ...]) 
         typer.echo(f"{failure['kind']} in {where}: {failure['detail']}", err=True)
     if result["failures"]:
         typer.echo("looking for the faults that matter; an interrupt ends the search", err=True)
-    for failure in result["failures"][:_SHRUNK]:
+    for failure in result["failures"][:_MAX_FAILURES_TO_SHRINK]:
         found = shrink(result["seed"], failure["world"], failure["rounds"], failure["kind"], plant, kinds)
         typer.echo(f"world {failure['world']}: {found.violation}", err=True)
         for fault in found.faults:
@@ -104,7 +104,7 @@ def _explain(result: dict[str, Any], plant: str | None, kinds: tuple[str, ...]) 
 
 
 def sim(
-    rounds: Annotated[int, typer.Option(min=1, help="The least number of rounds to complete.")] = 100_000,
+    rounds: Annotated[int, typer.Option(min=1, help="The minimum number of rounds to complete.")] = 100_000,
     seed: Annotated[
         int | None, typer.Option(min=0, help="The same seed makes the same worlds; without one, a new one is drawn.")
     ] = None,
@@ -127,8 +127,8 @@ def sim(
         raise typer.Exit(0)
     if plant is not None and plant not in (*plants.PLANTS, *plants.RENAMED):
         raise typer.BadParameter(f"no bug is called {plant!r}; `--plant list` names all", param_hint="--plant")
-    kept = _indexes(faults)
-    chosen = _known(kinds)
+    kept = _parse_fault_numbers(faults)
+    chosen = _parse_kinds(kinds)
     if seed is None:
         seed = secrets.randbits(_SEED_BITS)
         typer.echo(f"seed {seed}", err=True)  # now, and not only with the result: a run that is killed has none
@@ -153,7 +153,7 @@ def sim(
 
 @contextmanager
 def _without_memory_warnings() -> Iterator[None]:
-    """They would be about a simulated host."""
+    """Silence the warnings about low memory, which would be about a simulated host."""
     logger = logging.getLogger("dspark.process.device_health")
     logger.disabled = True
     try:
@@ -162,7 +162,7 @@ def _without_memory_warnings() -> Iterator[None]:
         logger.disabled = False
 
 
-def _indexes(faults: str | None) -> list[int] | None:
+def _parse_fault_numbers(faults: str | None) -> list[int] | None:
     if faults is None:
         return None
     try:
@@ -171,7 +171,7 @@ def _indexes(faults: str | None) -> list[int] | None:
         raise typer.BadParameter("name faults by their numbers: 3,17,42", param_hint="--faults") from error
 
 
-def _known(kinds: str | None) -> tuple[str, ...]:
+def _parse_kinds(kinds: str | None) -> tuple[str, ...]:
     from dspark.lab.sim.faults import KINDS
 
     chosen = tuple(kinds.split(",")) if kinds else ()

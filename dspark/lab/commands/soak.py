@@ -19,14 +19,14 @@ def soak(
     url: Annotated[str, typer.Option(help="The base URL of a running server.")] = "http://127.0.0.1:8000",
     worker_url: Annotated[
         list[str] | None,
-        typer.Option(help="The URL of a worker's --http-port, to judge its memory too; repeat it for more."),
+        typer.Option(help="The URL of a worker's --http-port, to check its memory too; repeat it for more."),
     ] = None,
     hours: Annotated[
         float,
         typer.Option(min=0.0001, max=10_000, help="How many hours to run. Ctrl-C ends the run early, with a verdict."),
     ] = 24.0,
     concurrency: Annotated[int, typer.Option(min=1, max=256, help="How many requests run at once.")] = 2,
-    max_tokens: Annotated[int, typer.Option(min=2, help="The most tokens of an answer.")] = 128,
+    max_tokens: Annotated[int, typer.Option(min=2, help="The maximum tokens of an answer.")] = 128,
     api_key_file: Annotated[Path | None, typer.Option(help="A file with the API key to send, not its hash.")] = None,
     report: Annotated[Path | None, typer.Option(help="A directory for the samples and the result.")] = None,
     as_json: common.Json = False,

@@ -1,4 +1,4 @@
-"""Commands around the wire: explain a frame or a capture, replay a capture, stand in the middle, test a codec.
+"""The wire tools of `dspark conformance`: explain frames, record and replay a capture, and test a codec.
 
 ``register`` adds them to the group that the command line mounts (`dspark conformance`). Nothing heavy is imported
 before a command runs. Exit codes: 0 as expected, 1 a requirement is broken, 4 the other side cannot be reached, 5
@@ -118,7 +118,7 @@ def capture(
         _stop(f"--output {error}", USAGE)
     middle = Middle(server, lambda: _connect(to), rules, seed, writer, _kind(listen), _log_fault)
     try:
-        _turn_until_told(middle.turn, seconds, f"middle ready {middle.endpoint}")
+        _run_until_signal(middle.turn, seconds, f"middle ready {middle.endpoint}")
     finally:
         middle.close()
         if writer:
@@ -139,7 +139,7 @@ def codec(
     verbose: Annotated[bool, typer.Option("--verbose", help="Show the cases that passed, too.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Hold a codec in any language to the golden vectors, over its stdin and stdout."""
+    """Test a codec in any language against the golden vectors, over its stdin and stdout."""
     from dspark_proto.codec_pipe import run_vectors, vectors_directory
 
     if not command.strip():
@@ -226,16 +226,16 @@ def _replay(entries: list[Entry], to: str, timeout_ms: int, same_rows: bool) -> 
         client.close()
 
 
-def _turn_until_told(turn: Callable[[], None], seconds: float, ready: str) -> None:
+def _run_until_signal(step: Callable[[], None], seconds: float, ready: str) -> None:
     import time
 
-    told: list[int] = []
+    signals: list[int] = []
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda received, _frame: told.append(received))
+        signal.signal(number, lambda received, _frame: signals.append(received))
     typer.echo(ready)  # only now, since whoever reads it may stop us at once
     until = time.monotonic() + seconds if seconds else float("inf")
-    while not told and time.monotonic() < until:
-        turn()
+    while not signals and time.monotonic() < until:
+        step()
 
 
 def _log_fault(fault: Fault) -> None:
@@ -281,7 +281,7 @@ def _codec_json(judgements: list[Judgement]) -> str:
 
 
 def _codec_exit(judgements: list[Judgement]) -> int:
-    """127 when nothing was supported, so that a run over many testees can tell it from a failure."""
+    """Return the exit code. It is 127 if nothing was supported, so that scripts can tell that from a failure."""
     from dspark_proto.codec_pipe import Verdict
     from dspark_proto.codec_pipe.process import UNSUPPORTED_EXIT
 

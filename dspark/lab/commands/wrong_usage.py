@@ -1,4 +1,4 @@
-"""Wrong usage of the conformance commands exits with 5, for 2 already says that a SHOULD is broken.
+"""Makes usage errors of the conformance commands exit with 5, because 2 there means that a SHOULD is broken.
 
 Only the exit code is changed: the message is the parser's own, or one line for a `UserError`.
 """

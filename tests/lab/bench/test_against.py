@@ -42,7 +42,7 @@ def test_the_other_arm_is_the_other_program_and_imports_nothing_of_ours(packed_p
     greedy = result["cases"]["t0"]["tokens_per_step"]
     assert greedy["ratio"] == greedy["this"] > greedy["other"] == 1
     assert sampled["tok_s"]["ratio"] == pytest.approx(sampled["tok_s"]["this"] / sampled["tok_s"]["other"], abs=0.002)
-    assert "people_t0.7, 2 turns" in against.as_table(result)
+    assert "people_t0.7, 2 repetitions" in against.as_table(result)
 
 
 def test_an_executable_an_environment_and_a_checkout_name_the_same_build(tmp_path):

@@ -53,7 +53,7 @@ def test_two_prompts(packed_pair: TinyPair) -> None:
     assert [arms["alone"]["drafted"] for arms in result["arms"].values()] == [0] * 4
     assert result["drafted_prefill_300"] > 0, "the drafter has to take the long prompt in"
     assert (result["greedy_texts_compared"], result["text_differences"]) == (2 + 3 + 1, [])
-    assert [line.partition(", tokens/s")[0] for line in log[1:3]] == ["t0, turn 1/2", "t0, turn 2/2"]
+    assert [line.partition(", tokens/s")[0] for line in log[1:3]] == ["t0, repetition 1/2", "t0, repetition 2/2"]
     assert f"drafted {drafted}, verified {verified}, accepted {accepted}" in speculation_report.as_table(result)
 
 

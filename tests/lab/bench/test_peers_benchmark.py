@@ -1,4 +1,4 @@
-"""`dspark bench peers`: a stand-in for llama-server against `dspark serve` with the tiny pair, and the arithmetic."""
+"""`dspark bench peers`: a mock of llama-server against `dspark serve` with the tiny pair, and the arithmetic."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CAPACITY = Capacity(2, 128)
 
 @pytest.fixture(scope="session")
 def gguf(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the stand-in takes for a model."""
+    """What the mock takes for a model."""
     path = tmp_path_factory.mktemp("models") / "tiny.gguf"
     path.write_bytes(b"GGUF")
     return path
@@ -85,7 +85,7 @@ def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, ggu
     assert result["ratio_prefill"] == result["ratio_prefill_330"]
     assert (len(memory["dspark"]), len(memory["dspark, target alone"]), len(memory[peers[0]])) == (2, 1, 1)
     assert idle.keys() == memory.keys()
-    assert {one["arm"] for one in result["text_differences"]} >= set(peers), "the stand-in writes nothing but x"
+    assert {one["arm"] for one in result["text_differences"]} >= set(peers), "the mock writes nothing but x"
     assert result["peer_version"] == "b1-straw"
     table = peers_report.as_table(result).splitlines()
     for case in raw:
@@ -278,7 +278,7 @@ def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, packed_pair
         Peer.of(IK, None, "-muge", (), None)
     with pytest.raises(UserError, match="give --llama-server, --ik-server or both"):
         PeersOptions([], "embedded", [gguf], "", ())
-    with pytest.raises(UserError, match="--starts 9: each start needs a turn"):
+    with pytest.raises(UserError, match="--starts 9: each start needs a repetition"):
         PeersOptions([Peer(IK, "ik")], "embedded", [gguf], "", (), starts=9)
     broken = tmp_path / "broken"
     broken.write_bytes(b"\x7fELF?")
