@@ -1,7 +1,10 @@
-"""The capacity model of `dspark plan`: steady decoding of groups that share a pool of workers.
+"""The queueing model of `dspark plan`: the decode throughput of verifiers that share a pool of workers.
 
-A group asks all workers that hold its requests, waits for the slowest, and verifies. A worker drafts everything that
-has arrived as one batch; what arrives meanwhile waits for the next. Prefill and overlap are left out.
+A group is one verifier with all its ranks, and a session is a request that is decoding. In each round, a group asks
+every worker that holds one of its sessions, waits for the slowest, and verifies the drafts. A worker drafts everything
+that has arrived as one batch. What arrives meanwhile waits for the next batch.
+
+The model describes the steady state. It leaves out prefill, and any overlap of drafting with verification.
 """
 
 from __future__ import annotations
@@ -9,20 +12,26 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-VERIFIER_SLOTS, WORKER_SLOTS = 8, 16
-"""Requests of a verifier and of a worker without `--slots`."""
-ENOUGH = 0.95
-"""Workers suffice when they give this share of what one worker for each session would."""
-MOST_WORKERS_OF_A_GROUP = 64
+VERIFIER_SLOTS = 8
+"""The default of a verifier's `--slots`."""
+WORKER_SLOTS = 16
+"""The default of a worker's `--slots`."""
+SUFFICIENT_THROUGHPUT_SHARE = 0.95
+"""A pool is large enough once it gives this share of the throughput that one worker per session would."""
+MAX_WORKERS_PER_GROUP = 64
 TOKEN_BYTES = 4
-"""What a drafter without taps gets of a position."""
-FRAMING_UP, FRAMING_DOWN = 200, 300
-"""Bytes around the taps and the rows of one request's round, roughly."""
+"""The size of a token id, which is all that a drafter without taps receives for a position."""
+DISTRIBUTION_ENTRY_BYTES = 8
+"""The size of one entry of a draft distribution: a token id and its probability."""
+REQUEST_FRAMING_BYTES = 200
+"""The approximate protocol overhead of one session's round, from verifier to worker."""
+REPLY_FRAMING_BYTES = 300
+"""The same overhead from worker to verifier."""
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The options of `dspark plan`, which describes them."""
+    """The model's inputs. Each field is the option of that name in `dspark plan`, whose help explains it."""
 
     step_ms: float
     row_ms: float
@@ -41,41 +50,50 @@ class Setup:
     draft_depth_ms: float = 0.0
 
     @property
-    def drafted(self) -> int:
-        """Sessions that find a worker's slot; the others get one token a step."""
+    def drafted_sessions(self) -> int:
+        """The number of sessions that have a slot on a worker. The others get one token per step."""
         return min(self.sessions, self.reachable_workers * self.worker_slots)
 
     @property
     def reachable_workers(self) -> int:
-        return min(self.workers, self.groups * MOST_WORKERS_OF_A_GROUP)
+        """The number of workers that the groups can connect to."""
+        return min(self.workers, self.groups * MAX_WORKERS_PER_GROUP)
 
     @property
-    def tokens(self) -> float:
-        """Of all sessions in one round."""
-        return self.sessions + self.drafted * (tokens_per_step(self.acceptance, self.depth) - 1)
+    def tokens_per_round(self) -> float:
+        """The expected number of tokens that all sessions together commit in one round."""
+        return self.sessions + self.drafted_sessions * (acceptance_length(self.acceptance, self.depth) - 1)
 
     @property
-    def round_bytes(self) -> tuple[float, float]:
-        """Of one request, to the worker and back: each committed token or its taps; an id and a q for each entry."""
-        up = tokens_per_step(self.acceptance, self.depth) * (self.tap_bytes or TOKEN_BYTES)
-        return FRAMING_UP + up, FRAMING_DOWN + 8 * self.support * self.depth
+    def request_bytes(self) -> float:
+        """The bytes that a session sends to its worker in a round: the id or the taps of each committed token."""
+        bytes_per_token = self.tap_bytes or TOKEN_BYTES
+        return REQUEST_FRAMING_BYTES + acceptance_length(self.acceptance, self.depth) * bytes_per_token
+
+    @property
+    def reply_bytes(self) -> float:
+        """The bytes that a session gets back in a round: one distribution for each draft token."""
+        return REPLY_FRAMING_BYTES + DISTRIBUTION_ENTRY_BYTES * self.support * self.depth
 
     @property
     def draft_times(self) -> tuple[float, float]:
-        """Milliseconds of a worker's round at this depth: for one request, and for each further one.
+        """The milliseconds of a worker's round at this depth: for its first request, and for each further one.
 
-        A draft model takes a pass for each draft, and every pass has a row for each request: so both grow alike.
+        A draft model runs one forward pass per draft token, and every pass covers the whole batch. So both times grow
+        with the depth by the same factor.
         """
         growth = 1 + self.draft_depth_ms * (self.depth - 1) / self.draft_ms
         return growth * self.draft_ms, growth * self.draft_request_ms
 
     def pass_ms(self, depth: int) -> float:
-        return self.step_ms + self.row_ms * ((self.sessions + depth * self.drafted) / self.groups - 1)
+        """Return the time of one group's forward pass that verifies `depth` draft tokens per drafted session."""
+        batch_tokens = (self.sessions + depth * self.drafted_sessions) / self.groups
+        return self.step_ms + self.row_ms * (batch_tokens - 1)
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Milliseconds of one group's round, and the share of its time that a worker drafts."""
+    """The parts of one group's round. `worker_load` is the share of its time that a worker spends drafting."""
 
     verify_ms: float
     link_ms: float
@@ -84,86 +102,141 @@ class Round:
     worker_load: float
 
     @property
-    def ms(self) -> float:
+    def total_ms(self) -> float:
         return self.verify_ms + self.link_ms + self.queue_ms + self.draft_ms
 
 
-def tokens_per_step(acceptance: float, depth: int) -> float:
+def acceptance_length(acceptance: float, depth: int) -> float:
+    """Return the expected tokens of a round, if each draft token is accepted with probability `acceptance`."""
     return sum(acceptance**position for position in range(depth + 1))
 
 
 def acceptance_for(tokens: float, depth: int) -> float:
-    return _boundary(lambda acceptance: tokens_per_step(acceptance, depth) < tokens, 0, 1)
+    """Return the acceptance probability that gives an acceptance length of `tokens`."""
+    return _bisect(lambda acceptance: acceptance_length(acceptance, depth) < tokens, 0, 1)
 
 
 def steady_round(setup: Setup) -> Round:
-    """The round whose length is the period at which it loads the workers."""
-    return _round_at(setup, _boundary(lambda period: _round_at(setup, period).ms > period, 0, _round_at(setup, 0).ms))
+    """Return the round of the steady state.
+
+    More frequent rounds load the workers more, which makes each round longer. The steady state is the fixed point, at
+    which a round lasts exactly as long as the period between two rounds.
+    """
+    longest_ms = _round_at(setup, 0).total_ms
+    period_ms = _bisect(lambda period: _round_at(setup, period).total_ms > period, 0, longest_ms)
+    return _round_at(setup, period_ms)
 
 
 def _round_at(setup: Setup, period_ms: float) -> Round:
-    workers = min(setup.reachable_workers, setup.drafted)
-    of_group = setup.drafted / setup.groups
-    asked = min(workers, max(1.0, of_group), MOST_WORKERS_OF_A_GROUP)
-    own = max(1.0, of_group / asked)
-    others = max(0.0, setup.drafted / workers - own)
-    first_ms, request_ms = setup.draft_times
-    alone_ms = first_ms + request_ms * (own - 1)
+    """Return the round that one group sees if every group starts a round every `period_ms`."""
     period_ms = max(period_ms, 1e-9)
-    busy = min(1.0, others / own * alone_ms / period_ms)
-    # A worker that cannot serve the groups one by one keeps up through larger batches, which share the fixed cost.
-    spare_ms = period_ms - (own + others) * request_ms
-    batch = (own + others) * (first_ms - request_ms) / spare_ms if spare_ms > 0 else own + others
-    beside = min(others, max(0.0, batch - own))
-    batch_ms = alone_ms + request_ms * beside
-    # The longest rest of a running batch among the workers asked, each uniform if that worker is busy.
-    rest = 1 - (1 - (1 - busy) ** (asked + 1)) / ((asked + 1) * busy) if busy > 1e-6 else 0.0
-    link_ms = setup.rtt_ms + 8e-6 * max(of_group, own + beside) * sum(setup.round_bytes) / setup.gbit_s
-    load = min(1.0, busy + alone_ms / period_ms)
-    return Round(setup.pass_ms(setup.depth), link_ms, rest * batch_ms, batch_ms, load)
+
+    # 1. Count the requests on one worker: those of this group, and those of the other groups.
+    active_workers = min(setup.reachable_workers, setup.drafted_sessions)
+    sessions_per_group = setup.drafted_sessions / setup.groups
+    asked_workers = min(active_workers, max(1.0, sessions_per_group), MAX_WORKERS_PER_GROUP)
+    group_requests = max(1.0, sessions_per_group / asked_workers)
+    other_requests = max(0.0, setup.drafted_sessions / active_workers - group_requests)
+    all_requests = group_requests + other_requests
+
+    # 2. Find how much of its time the worker spends on the other groups, if it serves the groups one by one.
+    first_request_ms, further_request_ms = setup.draft_times
+    group_batch_ms = first_request_ms + further_request_ms * (group_requests - 1)
+    busy_probability = min(1.0, other_requests / group_requests * group_batch_ms / period_ms)
+
+    # 3. A worker that cannot keep up in that way runs larger batches, which share the fixed cost of a batch.
+    fixed_cost_ms = first_request_ms - further_request_ms
+    spare_ms = period_ms - all_requests * further_request_ms
+    batch_size = all_requests * fixed_cost_ms / spare_ms if spare_ms > 0 else all_requests
+    other_requests_in_batch = min(other_requests, max(0.0, batch_size - group_requests))
+    batch_ms = group_batch_ms + further_request_ms * other_requests_in_batch
+
+    # 4. The busier of the two hosts limits the transfer. A byte takes 8e-6 ms at 1 Gbit/s.
+    requests_on_link = max(sessions_per_group, group_requests + other_requests_in_batch)
+    transfer_ms = 8e-6 * requests_on_link * (setup.request_bytes + setup.reply_bytes) / setup.gbit_s
+
+    return Round(
+        verify_ms=setup.pass_ms(setup.depth),
+        link_ms=setup.rtt_ms + transfer_ms,
+        queue_ms=_longest_wait_in_batches(asked_workers, busy_probability) * batch_ms,
+        draft_ms=batch_ms,
+        worker_load=min(1.0, busy_probability + group_batch_ms / period_ms),
+    )
+
+
+def _longest_wait_in_batches(workers: float, busy_probability: float) -> float:
+    """Return the expected time until all `workers` have finished their running batch, as a share of a batch's time.
+
+    An idle worker causes no wait, and a busy worker's remaining time is uniformly distributed.
+    """
+    if busy_probability <= 1e-6:
+        return 0.0
+    return 1 - (1 - (1 - busy_probability) ** (workers + 1)) / ((workers + 1) * busy_probability)
 
 
 def tok_s(setup: Setup) -> float:
-    return 1000 * setup.tokens / steady_round(setup).ms
+    """Return the tokens per second of all sessions together."""
+    return 1000 * setup.tokens_per_round / steady_round(setup).total_ms
 
 
 def plan(setup: Setup) -> dict[str, float | None]:
-    """What to expect, and the limits beyond which the target alone is faster (None: it is at any value)."""
-    round_ = steady_round(setup)
-    rate = tok_s(setup)
-    alone = 1000 * setup.sessions / setup.pass_ms(0)
-    up, down = (1000 * size * setup.drafted / round_.ms for size in setup.round_bytes)
-    wanted = ENOUGH * tok_s(replace(setup, workers=setup.sessions))
-    needed = next(n for n in range(1, setup.sessions + 1) if tok_s(replace(setup, workers=n)) >= wanted)
-    by_depth = {0: alone} | {depth: tok_s(replace(setup, depth=depth)) for depth in range(1, setup.depth + 1)}
-    rtt = _boundary(lambda ms: tok_s(replace(setup, rtt_ms=ms)) > alone, 0, 1000 * setup.tokens / alone)
-    acceptance = _boundary(lambda share: tok_s(replace(setup, acceptance=share)) < alone, 0, 1)
+    """Return the estimates that `dspark plan --json` prints."""
+    steady = steady_round(setup)
+    speculative_tok_s = tok_s(setup)
+    target_only_tok_s = 1000 * setup.sessions / setup.pass_ms(0)
+    tok_s_by_depth = {0: target_only_tok_s}
+    for depth in range(1, setup.depth + 1):
+        tok_s_by_depth[depth] = tok_s(replace(setup, depth=depth))
+    best_depth = max(tok_s_by_depth, key=lambda depth: tok_s_by_depth[depth])
     return {
-        "tok_s": rate,
-        "session_tok_s": rate / setup.sessions,
-        "target_only_tok_s": alone,
-        "speedup": rate / alone,
-        "tokens_per_step": setup.tokens / setup.sessions,
-        "round_ms": round_.ms,
-        "verify_ms": round_.verify_ms,
-        "link_ms": round_.link_ms,
-        "queue_ms": round_.queue_ms,
-        "draft_ms": round_.draft_ms,
-        "bytes_s_up": up,
-        "bytes_s_down": down,
-        "worker_load": round_.worker_load,
-        "sessions_without_slot": setup.sessions - setup.drafted,
-        "workers_needed": needed,
-        "best_depth": max(by_depth, key=by_depth.__getitem__),
-        "best_tok_s": max(by_depth.values()),
-        "break_even_rtt_ms": rtt if rtt > 1e-6 else None,
-        "break_even_acceptance": acceptance if acceptance < 1 else None,
+        "tok_s": speculative_tok_s,
+        "session_tok_s": speculative_tok_s / setup.sessions,
+        "target_only_tok_s": target_only_tok_s,
+        "speedup": speculative_tok_s / target_only_tok_s,
+        "tokens_per_step": setup.tokens_per_round / setup.sessions,
+        "round_ms": steady.total_ms,
+        "verify_ms": steady.verify_ms,
+        "link_ms": steady.link_ms,
+        "queue_ms": steady.queue_ms,
+        "draft_ms": steady.draft_ms,
+        "bytes_s_up": 1000 * setup.request_bytes * setup.drafted_sessions / steady.total_ms,
+        "bytes_s_down": 1000 * setup.reply_bytes * setup.drafted_sessions / steady.total_ms,
+        "worker_load": steady.worker_load,
+        "sessions_without_slot": setup.sessions - setup.drafted_sessions,
+        "workers_needed": _workers_needed(setup),
+        "best_depth": best_depth,
+        "best_tok_s": tok_s_by_depth[best_depth],
+        "break_even_rtt_ms": _break_even_rtt_ms(setup, target_only_tok_s),
+        "break_even_acceptance": _break_even_acceptance(setup, target_only_tok_s),
     }
 
 
-def _boundary(holds: Callable[[float], bool], low: float, high: float) -> float:
-    """Up to where a condition holds."""
+def _workers_needed(setup: Setup) -> int:
+    """Return the size of the smallest pool that is nearly as fast as one worker per session."""
+    sufficient_tok_s = SUFFICIENT_THROUGHPUT_SHARE * tok_s(replace(setup, workers=setup.sessions))
+    pool_sizes = range(1, setup.sessions + 1)
+    return next(size for size in pool_sizes if tok_s(replace(setup, workers=size)) >= sufficient_tok_s)
+
+
+def _break_even_rtt_ms(setup: Setup, target_only_tok_s: float) -> float | None:
+    """Return the round trip above which the target alone is faster, or None if it is faster on any link."""
+    upper_bound_ms = 1000 * setup.tokens_per_round / target_only_tok_s
+    rtt_ms = _bisect(lambda ms: tok_s(replace(setup, rtt_ms=ms)) > target_only_tok_s, 0, upper_bound_ms)
+    return rtt_ms if rtt_ms > 1e-6 else None
+
+
+def _break_even_acceptance(setup: Setup, target_only_tok_s: float) -> float | None:
+    """Return the acceptance below which the target alone is faster, or None if it is faster at any acceptance."""
+    acceptance = _bisect(lambda share: tok_s(replace(setup, acceptance=share)) < target_only_tok_s, 0, 1)
+    return acceptance if acceptance < 1 else None
+
+
+def _bisect(holds: Callable[[float], bool], low: float, high: float) -> float:
+    """Return the value between `low` and `high` at which a condition stops holding, or `high` if it never does."""
     for _ in range(48):
         middle = (low + high) / 2
-        low, high = (middle, high) if holds(middle) else (low, middle)
+        if holds(middle):
+            low = middle
+        else:
+            high = middle
     return high

@@ -1,13 +1,23 @@
-"""What drafts for a target when nobody says: the DSpark drafter that it brings or that ships for it, else its MTP head,
-else what only llama.cpp runs beside it, else a small sibling, else a small model with other tokens, else copies
-from the text.
+"""Chooses the drafter for a target when the user names none.
 
-`serve`, `spark`, `worker` and the vLLM plugin all ask here, so that they agree.
+The first of these that is available is used:
+
+1. a DSpark drafter inside the target's checkpoint;
+2. the DSpark drafter that ships with dspark for this target;
+3. the target's MTP head;
+4. a drafter that comes with the target and that only llama.cpp can run;
+5. a small draft model: a sibling from the target's family, or else the universal one (see `siblings`);
+6. prompt lookup, which needs no model.
+
+Invariant: a verifier and a worker that are started separately choose the same drafter, or their handshake would fail.
+So `serve`, `spark`, `worker` and the vLLM plugin all ask this module. `chosen_separately` marks that case below. The
+choice then ignores what only one side knows: its engine, whether it has llama.cpp, and earlier refusals of the hub.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.drafters import draft_model
@@ -24,157 +34,32 @@ from dspark.models.description import Description
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.startup.siblings import Sibling, sibling_of, small_models
-from dspark.startup.speculative import SHIPPED, SUFFIX, TRAINING, NoDrafterError, SpeculativeConfig, model_mark
+from dspark.startup.speculative import SHIPPED, SUFFIX, TRAINING_HINT, NoDrafterError, SpeculativeConfig, model_mark
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline, open_outline
 
-_OTHERWISE = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
-_TOO_SMALL = "a draft model would not pay (targets gain from about 1.7B weights on, or with a far smaller sibling)"
+_DRAFTER_OPTION = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
+_TARGET_TOO_SMALL = "it is too small to gain from a draft model (that takes about 1.7B parameters)"
+_DRAFTS_COME_FROM = "speculative decoding: drafts come from"
 
 
-class NoSiblingError(NoDrafterError):
-    """The small models for a target cannot be downloaded, or do not fit it."""
+class DraftModelUnavailableError(NoDrafterError):
+    """A small draft model cannot be downloaded, or is incompatible with the target."""
 
 
-def usual_drafter(
-    target_name: str,
-    option: str,
-    say: Callable[[str], None] = lambda line: None,
-    revision: str | None = None,
-    outline: TargetOutline | None = None,
-) -> str:
-    """The drafter for a worker. Raises NoDrafterError.
+@dataclass(frozen=True, slots=True)
+class _Reporter:
+    """Prints the start-up lines of a choice. `option` is how the user of the calling command names another drafter."""
 
-    option: how to name another. outline: the target's, where the caller has opened it.
-    """
-    return _usual(target_name, option, say, revision, outline, is_needed=True)[0]
+    say: Callable[[str], None]
+    option: str
+
+    def announce(self, drafter: str) -> None:
+        self.say(f"{_DRAFTS_COME_FROM} {drafter}; choose another drafter with {self.option}")
 
 
-def _usual(
-    target_name: str,
-    option: str,
-    say: Callable[[str], None],
-    revision: str | None,
-    outline: TargetOutline | None,
-    *,
-    is_needed: bool,
-    only_sibling: bool = False,
-    beside: ModelEngine | None = None,
-) -> tuple[str, DrafterSpec | None]:
-    """Its name, and its spec where the choice had to read it. is_needed: the hub is asked though it has refused."""
-    if (own := deepseek_v4.inside(target_name, revision, outline)) is not None:
-        say(f"drafts come from the DSpark drafter in the target's checkpoint; choose otherwise with {option}")
-        return own, None
-    target = outline or open_outline(target_name)
-    if (shipped := SHIPPED.get(model_mark(target))) is not None:
-        say(f"drafts come from the DSpark drafter that ships for this target; choose otherwise with {option}")
-        return str(shipped), None
-    if (head := _own_head(target_name, target, say, revision, is_needed=is_needed)) is not None:
-        say(f"drafts come from the MTP head in the target's {head.place}; choose otherwise with {option}")
-        return str(head.location), head
-    # Two ends that choose apart must agree, although one may be of an earlier release, or lack llama.cpp.
-    if (
-        not (only_sibling or is_needed)
-        and (graph := _own_graph(target_name, target, say, revision, beside)) is not None
-    ):
-        say(f"drafts come from the {graph.words}; choose otherwise with {option}")
-        return str(graph.location), graph
-    models = [model for model in small_models(target) if model == sibling_of(target) or not only_sibling]
-    if not models:
-        reason = "a draft model needs a --worker" if small_models(target) else _TOO_SMALL
-        raise NoDrafterError(f"no drafter ships for this target, and {reason}: name one with {option}; {TRAINING}")
-    for model in models[:-1]:
-        try:
-            return _small_model(model, target, option, say, is_needed)
-        except NoSiblingError as error:
-            say(f"warning: another draft model is tried, because {error}")
-    return _small_model(models[-1], target, option, say, is_needed)
-
-
-def _own_head(
-    target_name: str, target: TargetOutline, say: Callable[[str], None], revision: str | None, *, is_needed: bool
-) -> mtp.MtpSpec | None:
-    """is_needed: workers choose too, and know nothing of the verifier's engine."""
-    try:
-        head = mtp.inside(target_name, target, revision)
-    except NoHeadError:
-        return None
-    except ModelConfigError as error:
-        say(f"warning: the target's MTP head is not used, because {error}")
-        return None
-    if not is_needed and isinstance(target.config, Description) and FINAL_NORM not in target.config.tap_layers:
-        say("the target's MTP head is not used, because its engine does not give the hidden state that the head reads")
-        return None
-    return head
-
-
-def _own_graph(
-    target_name: str,
-    target: TargetOutline,
-    say: Callable[[str], None],
-    revision: str | None,
-    beside: ModelEngine | None,
-) -> GraphSpec | None:
-    """What the target brings for llama.cpp. Outside its process, only a head is taken."""
-    for method in finding.METHODS if beside else finding.METHODS[:1]:
-        try:
-            if finding.may_bring(method, target, apart=beside is None):
-                spec = on_llama_cpp.inside(method, target_name, target, revision)
-                return spec.put_beside(beside) if beside else spec
-        except NoHeadError:
-            continue
-        except ModelConfigError as error:
-            say(f"warning: the target's own {method} drafter is not used, because {error}")
-    return None
-
-
-def _small_model(
-    model: Sibling, target: TargetOutline, option: str, say: Callable[[str], None], is_needed: bool
-) -> tuple[str, DrafterSpec]:
-    """Raises NoSiblingError."""
-    what = "the target's small sibling" if model == sibling_of(target) else "the small model"
-    cached = cached_name(model)
-    name = cached or _on_offer(model, what, is_needed)
-    cost = "in the cache" if cached else f"a download of {model.megabytes:,} MB"
-    say(f"drafts come from {what} {name} ({cost}); choose otherwise with {option}")
-    try:
-        spec = draft_model.read(name, target.config)
-        spec.has_tokens_of(target, tokenizer_hash(target.tokenizer()))
-    except ModelConfigError as error:
-        raise NoSiblingError(str(error)) from None
-    return name, spec
-
-
-def cached_name(sibling: Sibling) -> str | None:
-    return next(filter(hub.is_cached, sibling.names), None)
-
-
-def _on_offer(sibling: Sibling, what: str, ask_again: bool) -> str:
-    """The first of its names that the hub gives to this user. Raises NoSiblingError."""
-    reasons = []
-    for name in sibling.names:
-        if Path(name).exists() or not hub.NAME.fullmatch(name):
-            return name
-        if (failure := hub.obstacle(name, ask_again=ask_again)) is None:
-            return name
-        reasons.append(f"{name} cannot be downloaded ({failure})")
-        if failure.cause in ("silence", "limit"):  # the same would hold for the next
-            break
-    raise NoSiblingError(f"{what} {', and '.join(reasons)}: once it can, run `hf download {name}`")
-
-
-def needs_worker(wanted: SpeculativeConfig, target_name: str, target: TargetOutline) -> bool:
-    """Whether the choice would be a drafter in a worker, even where there is none."""
-    if wanted.method or wanted.model or not wanted.enabled:
-        return wanted.enabled and not wanted.copies_only
-    if deepseek_v4.inside(target_name, None, target):
-        return True
-    return sibling_of(target) is not None or model_mark(target) in SHIPPED or brings_head(target_name, target)
-
-
-def brings_head(target_name: str, target: TargetOutline) -> bool:
-    """Whether the target has an MTP head that can be used."""
-    return _own_head(target_name, target, lambda line: None, None, is_needed=True) is not None
+def _say_nothing(line: str) -> None:
+    pass
 
 
 def choose(
@@ -186,32 +71,223 @@ def choose(
     outline: TargetOutline | None = None,
     beside: ModelEngine | None = None,
 ) -> tuple[SpeculativeConfig, DrafterSpec | None]:
-    """The config with a model or a method filled in, and the model's spec where the choice had to read it.
+    """Choose a verifier's drafter, and tell the user through `say`.
 
-    A config that names either, or is off, stays as it is.
+    Args:
+        wanted: the user's config. It is returned as it is if it names a model or a method, or turns speculation off.
+        has_workers: True if the user has started workers, False if there will be none, and None if the caller starts
+            the workers that it needs.
+        outline: the target, if the caller has already opened it.
+        beside: the target's llama.cpp engine, if the drafter may run in the target's process.
 
-    has_workers: the user has started a drafter somewhere, so not knowing which is an error: NoDrafterError. None: the
-    caller starts the workers that it needs. beside: the target on llama.cpp, if the drafter may run in its process.
+    Returns:
+        The config with a model or a method filled in, and the drafter's spec if the choice had to read it.
+
+    Raises:
+        NoDrafterError: the user has started workers, but the target has no default drafter that they could be running.
     """
     if wanted.method == mtp.METHOD and wanted.enabled and not wanted.model:
-        target = outline or open_outline(target_name)
-        if finding.may_bring(mtp.METHOD, target):
-            graph = on_llama_cpp.inside(mtp.METHOD, target_name, target)
-            say(f"drafts come from the {graph.words}")
-            return wanted, graph
-        head = mtp.inside(target_name, target)
-        say(f"drafts come from the MTP head in the target's {head.place}")
-        return wanted, head
+        return wanted, _read_requested_mtp_head(target_name, outline or open_outline(target_name), say)
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted, None
     try:
-        how = {"is_needed": bool(has_workers), "only_sibling": has_workers is False}
-        model, spec = _usual(target_name, _OTHERWISE, say, None, outline, beside=beside, **how)
+        model, spec = _usual(
+            target_name,
+            _Reporter(say, _DRAFTER_OPTION),
+            outline,
+            chosen_separately=bool(has_workers),
+            without_workers=has_workers is False,
+            target_engine=beside,
+        )
         return wanted.model_copy(update={"model": model}), spec
-    except NoSiblingError as error:
-        say(f"warning: drafts are copied from each request's own text instead, because {error}")
+    except DraftModelUnavailableError as error:
+        say(f"warning: drafts come from prompt lookup instead, because {error}")
     except NoDrafterError as error:
         if has_workers:
             raise
-        say(f"drafts are copied from each request's own text, because {error}")
+        say(f"{_DRAFTS_COME_FROM} prompt lookup, because {error}")
     return wanted.model_copy(update={"method": SUFFIX}), None
+
+
+def usual_drafter(
+    target_name: str,
+    option: str,
+    say: Callable[[str], None] = _say_nothing,
+    revision: str | None = None,
+    outline: TargetOutline | None = None,
+) -> str:
+    """Return the name of the drafter that a worker loads by default, or raise NoDrafterError.
+
+    Messages quote `option` as the way to name another drafter. `outline` is the target, if it is already open.
+    """
+    name, _ = _usual(target_name, _Reporter(say, option), outline, revision=revision, chosen_separately=True)
+    return name
+
+
+def needs_worker(wanted: SpeculativeConfig, target_name: str, target: TargetOutline) -> bool:
+    """Return whether `choose` would pick a drafter that runs in a worker, even for a verifier without workers."""
+    if wanted.method or wanted.model or not wanted.enabled:
+        return wanted.enabled and not wanted.copies_only
+    if deepseek_v4.inside(target_name, None, target):
+        return True
+    return sibling_of(target) is not None or model_mark(target) in SHIPPED or has_mtp_head(target_name, target)
+
+
+def has_mtp_head(target_name: str, target: TargetOutline) -> bool:
+    """Return whether the target has an MTP head that a worker can run."""
+    return _find_mtp_head(target_name, target, _say_nothing, revision=None, chosen_separately=True) is not None
+
+
+def cached_name(model: Sibling) -> str | None:
+    """Return the name under which a draft model is already downloaded, or None."""
+    return next(filter(hub.is_cached, model.names), None)
+
+
+def _usual(
+    target_name: str,
+    reporter: _Reporter,
+    outline: TargetOutline | None,
+    *,
+    chosen_separately: bool,
+    revision: str | None = None,
+    without_workers: bool = False,
+    target_engine: ModelEngine | None = None,
+) -> tuple[str, DrafterSpec | None]:
+    """Return the name of the default drafter, and its spec if that had to be read. Raise NoDrafterError for none."""
+    # 1. A DSpark drafter inside the checkpoint.
+    built_in = deepseek_v4.inside(target_name, revision, outline)
+    if built_in is not None:
+        reporter.announce("the DSpark drafter in the target's checkpoint")
+        return built_in, None
+
+    # 2. A DSpark drafter that ships with dspark.
+    target = outline or open_outline(target_name)
+    shipped = SHIPPED.get(model_mark(target))
+    if shipped is not None:
+        reporter.announce("the bundled DSpark drafter for this model")
+        return str(shipped), None
+
+    # 3. The MTP head.
+    head = _find_mtp_head(target_name, target, reporter.say, revision, chosen_separately=chosen_separately)
+    if head is not None:
+        reporter.announce(f"the MTP head in the target's {head.place}")
+        return str(head.location), head
+
+    # 4. A drafter on llama.cpp. A separately started peer may be of an earlier release, or lack llama.cpp.
+    if not without_workers and not chosen_separately:
+        graph = _find_llama_cpp_drafter(target_name, target, reporter.say, revision, target_engine)
+        if graph is not None:
+            reporter.announce(f"the {graph.words}")
+            return str(graph.location), graph
+
+    # 5. A small draft model.
+    *preferred, last_resort = _list_draft_models(target, reporter.option, only_sibling=without_workers)
+    for model in preferred:
+        try:
+            return _small_model(model, target, reporter, chosen_separately)
+        except DraftModelUnavailableError as error:
+            reporter.say(f"warning: trying another draft model, because {error}")
+    return _small_model(last_resort, target, reporter, chosen_separately)
+
+
+def _read_requested_mtp_head(target_name: str, target: TargetOutline, say: Callable[[str], None]) -> DrafterSpec:
+    """Read the MTP head that the user has asked for. A missing or unusable head is an error here."""
+    if finding.may_bring(mtp.METHOD, target):
+        graph = on_llama_cpp.inside(mtp.METHOD, target_name, target)
+        say(f"{_DRAFTS_COME_FROM} the {graph.words}")
+        return graph
+    head = mtp.inside(target_name, target)
+    say(f"{_DRAFTS_COME_FROM} the MTP head in the target's {head.place}")
+    return head
+
+
+def _find_mtp_head(
+    target_name: str,
+    target: TargetOutline,
+    say: Callable[[str], None],
+    revision: str | None,
+    *,
+    chosen_separately: bool,
+) -> mtp.MtpSpec | None:
+    """Return the target's MTP head, or None if it has no usable one."""
+    try:
+        head = mtp.inside(target_name, target, revision)
+    except NoHeadError:
+        return None
+    except ModelConfigError as error:
+        say(f"warning: the target's MTP head is not used, because {error}")
+        return None
+    if chosen_separately:  # a worker knows nothing of the verifier's engine
+        return head
+    if isinstance(target.config, Description) and FINAL_NORM not in target.config.tap_layers:
+        say("the target's MTP head is not used, because its engine does not give the hidden state that the head reads")
+        return None
+    return head
+
+
+def _find_llama_cpp_drafter(
+    target_name: str,
+    target: TargetOutline,
+    say: Callable[[str], None],
+    revision: str | None,
+    target_engine: ModelEngine | None,
+) -> GraphSpec | None:
+    """Return a drafter that comes with the target and that only llama.cpp can run, or None.
+
+    Without `target_engine` the drafter runs outside the target's process, where only an MTP head is considered.
+    """
+    methods = finding.METHODS if target_engine else (mtp.METHOD,)
+    for method in methods:
+        try:
+            if finding.may_bring(method, target, apart=target_engine is None):
+                spec = on_llama_cpp.inside(method, target_name, target, revision)
+                return spec.put_beside(target_engine) if target_engine else spec
+        except NoHeadError:
+            continue
+        except ModelConfigError as error:
+            say(f"warning: the target's own {method} drafter is not used, because {error}")
+    return None
+
+
+def _list_draft_models(target: TargetOutline, option: str, *, only_sibling: bool) -> list[Sibling]:
+    """Return the draft models to try, the best first. Raise NoDrafterError if there is none."""
+    worthwhile = small_models(target)
+    candidates = [model for model in worthwhile if not only_sibling or model == sibling_of(target)]
+    if not candidates:
+        reason = "a draft model needs a --worker" if worthwhile else _TARGET_TOO_SMALL
+        raise NoDrafterError(f"no drafter ships for this target, and {reason}: name one with {option}; {TRAINING_HINT}")
+    return candidates
+
+
+def _small_model(
+    model: Sibling, target: TargetOutline, reporter: _Reporter, retry_hub: bool
+) -> tuple[str, DrafterSpec]:
+    """Read a draft model and check its tokenizer. Return its name and spec, or raise DraftModelUnavailableError."""
+    cached = cached_name(model)
+    name = cached or _find_downloadable_name(model, retry_hub)
+    download = "already downloaded" if cached else f"a download of {model.download_mb:,} MB"
+    reporter.announce(f"the draft model {name} ({download})")
+    try:
+        spec = draft_model.read(name, target.config)
+        spec.has_tokens_of(target, tokenizer_hash(target.tokenizer()))
+    except ModelConfigError as error:
+        raise DraftModelUnavailableError(str(error)) from None
+    return name, spec
+
+
+def _find_downloadable_name(model: Sibling, retry_hub: bool) -> str:
+    """Return the first of a model's names that this user can download, or raise DraftModelUnavailableError.
+
+    With `retry_hub`, the hub is asked even if it has recently refused.
+    """
+    reasons = []
+    for name in model.names:
+        if Path(name).exists() or not hub.NAME.fullmatch(name):
+            return name
+        failure = hub.obstacle(name, ask_again=retry_hub)
+        if failure is None:
+            return name
+        reasons.append(f"{name} cannot be downloaded ({failure})")
+        if failure.cause in ("silence", "limit"):  # a timeout or a rate limit would hit the mirror too
+            break
+    raise DraftModelUnavailableError(f"the draft model {', and '.join(reasons)}: once it can, run `hf download {name}`")

@@ -1,7 +1,10 @@
-"""Which small model drafts for a target when nobody names one: one of its own family, else one that drafts for any.
+"""The small models that draft for a target when the user names no drafter.
 
-A target is known by its sizes and its architecture, not by its name: so a hub name, a directory, a GGUF and a fine-tune
-are all found.
+A sibling is a small model of the target's family, and shares its tokenizer. The universal draft model is the fallback
+for any target that is large enough, whatever its tokenizer.
+
+A target is recognised by its shape and architecture, never by its name. So a hub name, a directory, a GGUF and a
+fine-tune of one model all get the same draft model.
 """
 
 from __future__ import annotations
@@ -11,86 +14,140 @@ from typing import NamedTuple
 from dspark.targets.outline import TargetOutline, architecture_of
 
 
-class Sibling(NamedTuple):
-    """name: on the hub. megabytes: of its weights. targets: (vocabulary, hidden size, layers) of those it pays for.
+class Shape(NamedTuple):
+    """The sizes by which a target is recognised."""
 
-    mirror: of a gated one, a copy that needs no account, as most GGUFs of its targets need none. family: how the
-    architecture of its targets begins. Gemma 4 12B has the sizes of Gemma 3 12B.
-    """
+    vocab_size: int
+    hidden_size: int
+    layers: int
+
+
+class Sibling(NamedTuple):
+    """A draft model on the Hugging Face hub, and the targets that it speeds up."""
 
     name: str
-    megabytes: int
-    targets: tuple[tuple[int, int, int], ...]
+    download_mb: int
+    targets: tuple[Shape, ...]
     mirror: str | None = None
-    family: str = ""
+    """An ungated copy of a gated model. Most GGUFs of its targets need no account, so the user may have none."""
+    architecture_prefix: str = ""
+    """The start of its targets' architecture name. A shape is not enough: Gemma 4 12B has that of Gemma 3 12B."""
 
     @property
     def names(self) -> tuple[str, ...]:
+        """The repositories to try, in order."""
         return (self.name, self.mirror) if self.mirror else (self.name,)
 
 
 SIBLINGS = (
-    # 1.7B
-    Sibling("HuggingFaceTB/SmolLM2-135M-Instruct", 269, ((49152, 2048, 24),), family="llama"),
-    # 3B, 7B, 14B, 32B, 72B
+    Sibling(
+        "HuggingFaceTB/SmolLM2-135M-Instruct",
+        download_mb=269,
+        architecture_prefix="llama",
+        targets=(Shape(49152, 2048, 24),),  # 1.7B
+    ),
     Sibling(
         "Qwen/Qwen2.5-0.5B-Instruct",
-        988,
-        ((151936, 2048, 36), (152064, 3584, 28), (152064, 5120, 48), (152064, 5120, 64), (152064, 8192, 80)),
-        family="qwen2",
+        download_mb=988,
+        architecture_prefix="qwen2",
+        targets=(
+            Shape(151936, 2048, 36),  # 3B
+            Shape(152064, 3584, 28),  # 7B
+            Shape(152064, 5120, 48),  # 14B
+            Shape(152064, 5120, 64),  # 32B
+            Shape(152064, 8192, 80),  # 72B
+        ),
     ),
-    # 4B, 8B, 14B, 32B, 235B-A22B
     Sibling(
         "Qwen/Qwen3-0.6B",
-        1503,
-        ((151936, 2560, 36), (151936, 4096, 36), (151936, 5120, 40), (151936, 5120, 64), (151936, 4096, 94)),
-        family="qwen3",
+        download_mb=1503,
+        architecture_prefix="qwen3",
+        targets=(
+            Shape(151936, 2560, 36),  # 4B
+            Shape(151936, 4096, 36),  # 8B
+            Shape(151936, 5120, 40),  # 14B
+            Shape(151936, 5120, 64),  # 32B
+            Shape(151936, 4096, 94),  # 235B-A22B
+        ),
     ),
-    # 9B, 27B, 122B-A10B, 397B-A17B, and their successors of these sizes
     Sibling(
         "Qwen/Qwen3.5-0.8B",
-        1747,
-        ((248320, 4096, 32), (248320, 5120, 64), (248320, 3072, 48), (248320, 4096, 60)),
-        family="qwen35",
+        download_mb=1747,
+        architecture_prefix="qwen35",  # also matches Qwen3.5's successors of these shapes
+        targets=(
+            Shape(248320, 4096, 32),  # 9B
+            Shape(248320, 5120, 64),  # 27B
+            Shape(248320, 3072, 48),  # 122B-A10B
+            Shape(248320, 4096, 60),  # 397B-A17B
+        ),
     ),
-    # 4.1 3B
-    Sibling("ibm-granite/granite-4.0-350m", 705, ((100352, 2560, 40),), family="granite"),
-    # 8B, 70B, 405B
+    Sibling(
+        "ibm-granite/granite-4.0-350m",
+        download_mb=705,
+        architecture_prefix="granite",
+        targets=(Shape(100352, 2560, 40),),  # Granite 4.1 3B
+    ),
     Sibling(
         "meta-llama/Llama-3.2-1B-Instruct",
-        2472,
-        ((128256, 4096, 32), (128256, 8192, 80), (128256, 16384, 126)),
-        "unsloth/Llama-3.2-1B-Instruct",
-        "llama",
+        mirror="unsloth/Llama-3.2-1B-Instruct",
+        download_mb=2472,
+        architecture_prefix="llama",
+        targets=(
+            Shape(128256, 4096, 32),  # 8B
+            Shape(128256, 8192, 80),  # 70B
+            Shape(128256, 16384, 126),  # 405B
+        ),
     ),
-    # 4B; a GGUF leaves out the ids that pad the vocabulary
     Sibling(
-        "google/gemma-3-270m-it", 536, ((262208, 2560, 34), (262144, 2560, 34)), "unsloth/gemma-3-270m-it", "gemma3"
+        "google/gemma-3-270m-it",
+        mirror="unsloth/gemma-3-270m-it",
+        download_mb=536,
+        architecture_prefix="gemma3",
+        targets=(
+            Shape(262208, 2560, 34),  # 4B
+            Shape(262144, 2560, 34),  # 4B as a GGUF, which leaves out the ids that pad the vocabulary
+        ),
     ),
-    # 12B, 27B
     Sibling(
         "google/gemma-3-1b-it",
-        2000,
-        ((262208, 3840, 48), (262144, 3840, 48), (262208, 5376, 62), (262144, 5376, 62)),
-        "unsloth/gemma-3-1b-it",
-        "gemma3",
+        mirror="unsloth/gemma-3-1b-it",
+        download_mb=2000,
+        architecture_prefix="gemma3",
+        targets=(
+            Shape(262208, 3840, 48),  # 12B
+            Shape(262144, 3840, 48),  # 12B as a GGUF
+            Shape(262208, 5376, 62),  # 27B
+            Shape(262144, 5376, 62),  # 27B as a GGUF
+        ),
     ),
 )
-"""Each has at most a sixth of its targets' active weights: at a third, 135M for 360M, chat gains nothing."""
-STRANGER = SIBLINGS[0]
-"""For targets of any tokenizer. Larger ones are right more often, but not by as much as they cost."""
-LEAST_WEIGHTS = 1.2e9
-"""In the layers of a target for which the stranger pays, taken as 12 x hidden size^2 x layers: about 1.7B in all."""
+"""The known siblings. Each has at most a sixth of its targets' active parameters.
+
+At a third, as with SmolLM2-135M for SmolLM2-360M, chat gets no faster.
+"""
+
+UNIVERSAL_DRAFT_MODEL = SIBLINGS[0]
+"""The draft model for targets with any tokenizer. Larger ones are accepted more often, but cost more than they gain."""
+
+MIN_LAYER_PARAMETERS = 1.2e9
+"""The parameters that a target's layers need for the universal draft model to speed it up: a model of about 1.7B."""
 
 
 def small_models(target: TargetOutline) -> list[Sibling]:
-    """Those that pay for a target, the best first."""
+    """Return the draft models that would speed up a target, the best first."""
     sibling = sibling_of(target)
-    pays = 12 * target.config.hidden_size**2 * target.config.layers >= LEAST_WEIGHTS
-    return [model for model in dict.fromkeys((sibling, STRANGER if pays else None)) if model]
+    models = [] if sibling is None else [sibling]
+    # The usual estimate for a transformer layer: 4 d^2 parameters in attention and 8 d^2 in the MLP.
+    layer_parameters = 12 * target.config.hidden_size**2 * target.config.layers
+    if layer_parameters >= MIN_LAYER_PARAMETERS and UNIVERSAL_DRAFT_MODEL not in models:
+        models.append(UNIVERSAL_DRAFT_MODEL)
+    return models
 
 
 def sibling_of(target: TargetOutline) -> Sibling | None:
-    sizes = target.config.vocab_size, target.config.hidden_size, target.config.layers
-    alike = (sibling for sibling in SIBLINGS if sizes in sibling.targets)
-    return next((sibling for sibling in alike if architecture_of(target).startswith(sibling.family)), None)
+    """Return the draft model of the target's family, or None if none is known."""
+    shape = Shape(target.config.vocab_size, target.config.hidden_size, target.config.layers)
+    for sibling in SIBLINGS:
+        if shape in sibling.targets and architecture_of(target).startswith(sibling.architecture_prefix):
+            return sibling
+    return None

@@ -1,19 +1,22 @@
-"""`--speculative-config`: what to draft with and how deep, in the form that vLLM users write.
+"""Parses `--speculative-config`, and resolves it to a drafter and to the settings of prompt lookup.
+
+The option takes the JSON that vLLM takes, and docs/guides/drafters.md describes every field:
 
     {"method": "draft_model", "model": "ORG/NAME", "num_speculative_tokens": 5}
 
-docs/guides/drafters.md describes every field. A method is a kind of drafter that runs in a worker, or one of the two
-spellings of copies, which the verifier makes itself. With `num_speculative_tokens` 0 the target runs alone, and nothing
-of a drafter is read, loaded or validated.
+`SpeculativeConfig` is what the user asked for. Its method is either a kind of drafter that runs in a worker, or prompt
+lookup (`ngram` or `suffix`), which the verifier does itself. `ResolvedDrafter` and `CopySettings` are what the engine
+gets.
+
+Invariant: with `num_speculative_tokens` 0 the target runs alone, and no drafter is read, loaded or validated.
 """
 
 from __future__ import annotations
 
 import hashlib
-import math
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
@@ -35,31 +38,41 @@ SHIPPED = {
     "3b87f8e27335e67fc08f159cabfd2d18f205d6c5b225a6f978153552bf01d559": EMBEDDED_DRAFTER,
     "63e40617963ad8b07a0bf9125bb2e52a362cfea38a508106af0371e21ec836fd": DEFAULT_DRAFTER,
 }
-"""The drafters that ship, by the `model_mark` of their target."""
+"""The drafters that ship with dspark, keyed by the `model_mark` of their target."""
 
-# Acceptance per width is measured by `dspark bench acceptance`: at low temperatures 32 entries hold nearly all of it.
 USUAL_SUPPORT = 32
+"""The default support of a draft distribution, which is the number of its entries that a worker sends.
+
+At low temperatures, 32 entries give nearly the acceptance of the whole vocabulary (`dspark bench acceptance`).
+"""
 WIDE_SUPPORT = 256
+"""The default support at `WIDE_TEMPERATURE` and above, where distributions are flatter."""
 WIDE_TEMPERATURE = 0.85
 DENSE = int(SupportPolicy.DENSE)
+"""The support that stands for the whole vocabulary. Its value is 0."""
 
-NGRAM, SUFFIX = COPY_METHODS = ("ngram", "suffix")
-_WITHOUT_MODEL = (*COPY_METHODS, mtp.METHOD)
-_FIELDS_OF = {"prompt_lookup_": NGRAM, "suffix_decoding_": SUFFIX}
+NGRAM = "ngram"
+SUFFIX = "suffix"
+COPY_METHODS = (NGRAM, SUFFIX)
+"""The methods of vLLM that dspark serves by prompt lookup."""
+_ALL_METHODS = (*METHODS, *COPY_METHODS)
+_METHODS_WITHOUT_MODEL = (*COPY_METHODS, mtp.METHOD)
+_METHOD_BY_FIELD_PREFIX = {"prompt_lookup_": NGRAM, "suffix_decoding_": SUFFIX}
+
+TRAINING_HINT = "`dspark train --help` says how to make one"
 
 RejectionMethod = Literal["standard", "block"]
 
 
-def _instead_of(method: str | None) -> str:
-    use = f"use {', '.join((*METHODS, *COPY_METHODS))}"
-    if "mtp" in (method or "").lower():
+def _suggest_method(unknown_method: str) -> str:
+    """Return the remedy for a method that dspark does not have."""
+    name = unknown_method.lower()
+    remedy = f"use {', '.join(_ALL_METHODS)}"
+    if "mtp" in name:
         return mtp.OTHER_LAYOUT
-    if any(name in (method or "").lower() for name in ("eagle", "medusa", "mlp_speculator")):
-        return f"dspark runs no such heads but EAGLE-3's GGUFs; `dspark train` makes a DSpark drafter: {use}"
-    return use
-
-
-TRAINING = "`dspark train --help` says how to make one"
+    if any(head in name for head in ("eagle", "medusa", "mlp_speculator")):
+        return f"dspark runs no such heads but EAGLE-3's GGUFs; `dspark train` makes a DSpark drafter: {remedy}"
+    return remedy
 
 
 class NoDrafterError(ModelConfigError):
@@ -67,7 +80,7 @@ class NoDrafterError(ModelConfigError):
 
 
 class SpeculativeConfig(BaseModel):
-    """The parsed flag. Unknown fields are refused: a typo must not silently turn speculation off."""
+    """The parsed option. Unknown fields are refused, so that a typo cannot silently turn speculation off."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -87,53 +100,55 @@ class SpeculativeConfig(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _method_as_model(cls, raw: object) -> object:
-        """vLLM also takes {"model": "ngram"}, and has further names for `mtp`."""
+    def _accept_vllm_spellings(cls, raw: object) -> object:
+        """Accept vLLM's other spellings: a method given as the model, as in {"model": "ngram"}, and aliases of
+        `mtp`.
+        """
         if isinstance(raw, dict) and raw.get("method") in mtp.SPELLINGS:
             raw = {**raw, "method": mtp.METHOD}
         match raw:
-            case {"model": name, **others} if name in _WITHOUT_MODEL and others.get("method") in (None, name):
+            case {"model": name, **others} if name in _METHODS_WITHOUT_MODEL and others.get("method") in (None, name):
                 return {**others, "method": name}
         return raw
 
     @model_validator(mode="after")
-    def _fits_together(self) -> Self:
-        if self.method not in (None, *METHODS, *COPY_METHODS):
-            raise ValueError(f"method: {self.method!r} is unknown: {_instead_of(self.method)}")
-        for name, method in _FIELDS_OF.items():
-            given = [field for field, value in self if field.startswith(name) and value is not None]
+    def _check_consistency(self) -> Self:
+        if self.method is not None and self.method not in _ALL_METHODS:
+            raise ValueError(f"method: {self.method!r} is unknown: {_suggest_method(self.method)}")
+        for prefix, method in _METHOD_BY_FIELD_PREFIX.items():
+            given = [field for field, value in self if field.startswith(prefix) and value is not None]
             if given and self.method != method:
                 raise ValueError(f'{given[0]}: it belongs to "method": "{method}"')
         for name in ("model", "draft_temperature", "draft_support", "draft_reach"):
             if self.copies_only and getattr(self, name) is not None:
-                raise ValueError(f"{name}: the method {self.method} copies from the text and has none: leave it out")
-        if 0 < (self.draft_reach or 0) < LEAST_REACH:
+                raise ValueError(f"{name}: the method {self.method} is prompt lookup, which has none: leave it out")
+        if self.draft_reach and self.draft_reach < LEAST_REACH:
             raise ValueError(f"draft_reach: give at least {LEAST_REACH}, or 0 for the whole text")
-        if (self.prompt_lookup_min or 1) > (self.prompt_lookup_max or math.inf):
+        if self.prompt_lookup_min and self.prompt_lookup_max and self.prompt_lookup_min > self.prompt_lookup_max:
             raise ValueError("prompt_lookup_min: it is larger than prompt_lookup_max")
         return self
 
     @property
     def copies_only(self) -> bool:
-        """Whether the method needs no worker."""
+        """Whether the method is prompt lookup, which needs no worker."""
         return self.method in COPY_METHODS
 
     @property
     def enabled(self) -> bool:
+        """Whether speculation is on."""
         return self.num_speculative_tokens != 0
 
 
 @dataclass(frozen=True, slots=True)
 class ResolvedDrafter:
-    """A drafter that fits the target: what the verifier knows of it, and the depth to draft to.
-
-    draft_support: entries of a sampled row, 0 (`DENSE`) for rows over the whole vocabulary, None as it needs.
-    """
+    """A drafter that has been checked against the target, with the settings that the verifier uses it with."""
 
     config: DrafterSpec
     depth: int
+    """The maximum number of draft tokens in a round."""
     draft_temperature: float | None
     draft_support: int | None
+    """The entries of a sampled draft distribution: a count, `DENSE`, or None to choose by the temperature."""
     rejection_sample_method: RejectionMethod = "block"
 
     @property
@@ -142,21 +157,24 @@ class ResolvedDrafter:
 
     @property
     def in_passes(self) -> bool:
-        """See `drafts_in_passes`."""
+        """Whether each draft token takes its own forward pass, as with a draft model.
+
+        Otherwise a pass gives a block.
+        """
         return drafts_in_passes(self.config)
 
     @property
     def max_support(self) -> int:
-        """Entries of the widest sparse row that a request may ask for."""
+        """The number of entries of the widest sparse draft distribution that a request may ask for."""
         return self.draft_support or WIDE_SUPPORT
 
     @property
     def dense(self) -> bool:
-        """Whether sampled rows are dense, for which both sides need memory."""
+        """Whether sampled draft distributions cover the whole vocabulary, for which both sides need memory."""
         return self.draft_support == DENSE
 
     def support(self, temperature: float) -> int:
-        """Entries per row at a draft temperature: one for greedy drafting, else as configured or as it needs."""
+        """Return the number of entries that a draft distribution has at a draft temperature."""
         if temperature == 0:
             return 1
         if self.draft_support is not None:
@@ -166,59 +184,72 @@ class ResolvedDrafter:
 
 @dataclass(frozen=True, slots=True)
 class CopySettings:
-    """How the verifier copies drafts. A request's `prediction` is always followed; its own text only with `own_text`.
-
-    shortest: tokens of a match that is used. longest: a match counts as no better than one of this length.
-    drafts_per_token: of the match, at most. least_survival: at a fixed depth a copy ends where its chance is below it.
-    """
+    """The settings of prompt lookup, which drafts what followed an earlier match of the latest tokens."""
 
     depth: int = DEPTH_MAX
+    """The maximum number of draft tokens in a round."""
     own_text: bool = True
+    """Whether the request's prompt and output are searched. Its `prediction` is always followed."""
     shortest: int = 2
+    """The minimum length of a match, in tokens."""
     longest: int = DEPTH_MAX
+    """The length beyond which a match counts as no better."""
     drafts_per_token: float | None = None
+    """The maximum number of draft tokens for each token of the match, or None for no limit."""
     least_survival: float = 0.1
+    """The probability of acceptance below which a draft ends, if the depth is fixed."""
 
 
 def copy_settings(speculative: SpeculativeConfig, beside_drafter: bool) -> CopySettings | None:
-    """None when speculation is off. beside_drafter: whether the own text may take rounds from a drafter in a worker."""
+    """Return the settings of prompt lookup for a config, or None if speculation is off.
+
+    `beside_drafter` says whether prompt lookup may take over rounds from a drafter in a worker.
+    """
     if not speculative.enabled:
         return None
-    usual = CopySettings()
+    defaults = CopySettings()
     tree_depth = speculative.suffix_decoding_max_tree_depth
-    longest = speculative.prompt_lookup_max or tree_depth or usual.longest
-    least = speculative.suffix_decoding_min_token_prob
+    max_match_tokens = speculative.prompt_lookup_max or tree_depth or defaults.longest
+    min_probability = speculative.suffix_decoding_min_token_prob
     return CopySettings(
-        depth=min(speculative.num_speculative_tokens or usual.depth, tree_depth or usual.depth),
+        depth=min(speculative.num_speculative_tokens or defaults.depth, tree_depth or defaults.depth),
         own_text=speculative.copies_only or beside_drafter,
-        shortest=speculative.prompt_lookup_min or min(usual.shortest, longest),
-        longest=longest,
+        shortest=speculative.prompt_lookup_min or min(defaults.shortest, max_match_tokens),
+        longest=max_match_tokens,
         drafts_per_token=speculative.suffix_decoding_max_spec_factor,
-        least_survival=usual.least_survival if least is None else least,
+        least_survival=defaults.least_survival if min_probability is None else min_probability,
     )
 
 
 def parse(text: str) -> SpeculativeConfig:
-    """Parse the JSON text of the flag. Raises ModelConfigError that names the field."""
+    """Parse the option's JSON text. Raise a ModelConfigError that names the wrong field."""
     try:
         return SpeculativeConfig.model_validate_json(text)
     except ValidationError as error:
-        first = error.errors()[0]
-        if first["type"] == "value_error":  # of the whole config: the text names the field
-            raise ModelConfigError(f"--speculative-config: {first['ctx']['error']}") from None
-        field = ".".join(str(part) for part in first["loc"]) or "the JSON"
-        too_deep = field == "num_speculative_tokens" and first["type"] == "less_than_equal"
-        reason = "no drafter is that deep: leave it out to get the drafter's own depth" if too_deep else first["msg"]
-        if first["type"] == "json_invalid":
-            reason += ": give a JSON object, or the path of a file with one"
-        if first["type"] == "extra_forbidden":
-            reason = f"there is no such field: use {', '.join(SpeculativeConfig.model_fields)}"
-        raise ModelConfigError(f"--speculative-config: {field}: {reason}") from None
+        raise ModelConfigError(f"--speculative-config: {_explain_first_problem(error)}") from None
+
+
+def _explain_first_problem(error: ValidationError) -> str:
+    problem = error.errors()[0]
+    field = ".".join(str(part) for part in problem["loc"]) or "the JSON"
+    match problem["type"]:
+        case "value_error":  # from `_check_consistency`, whose message already names the field
+            return str(problem["ctx"]["error"])
+        case "less_than_equal" if field == "num_speculative_tokens":
+            return f"{field}: no drafter is that deep: leave it out to get the drafter's own depth"
+        case "json_invalid":
+            return f"{field}: {problem['msg']}: give a JSON object, or the path of a file with one"
+        case "extra_forbidden":
+            return f"{field}: there is no such field: use {', '.join(SpeculativeConfig.model_fields)}"
+        case _:
+            return f"{field}: {problem['msg']}"
 
 
 def model_mark(target: TargetOutline | str) -> str:
-    """SHA-256 of the weights of a target's last norm in fp32. Training changes them; converters and quantisers keep
-    them, so a directory and every GGUF made from it have one mark, whatever they are called.
+    """Return a fingerprint of a trained model: the SHA-256 of its final norm's weights in fp32.
+
+    Training changes these weights, while converters and quantisers keep them. So a directory and every GGUF made from
+    it have the same fingerprint, whatever they are called.
     """
     outline = open_outline(target) if isinstance(target, str) else target
     norms = outline.stored(frozenset({"model.norm.weight"}))
@@ -226,18 +257,24 @@ def model_mark(target: TargetOutline | str) -> str:
 
 
 def shipped_drafter(target_name: str, option: str, outline: TargetOutline | None = None) -> Path:
-    """The drafter that ships for a target. Raises NoDrafterError, whose remedy ends with `option`."""
+    """Return the directory of the drafter that ships for a target, or raise a NoDrafterError that suggests `option`."""
     directory = SHIPPED.get(model_mark(outline or target_name))
     if directory is None:
-        raise NoDrafterError(f"no drafter ships for this target: name one with {option}; {TRAINING}")
+        raise NoDrafterError(f"no drafter ships for this target: name one with {option}; {TRAINING_HINT}")
     return directory
 
 
 def resolve(
-    speculative: SpeculativeConfig, target_name: str, target: DecoderConfig | TargetSizes, **known: Any
+    speculative: SpeculativeConfig,
+    target_name: str,
+    target: DecoderConfig | TargetSizes,
+    *,
+    outline: TargetOutline | None = None,
+    spec: DrafterSpec | None = None,
+    revision: str | None = None,
 ) -> ResolvedDrafter | None:
-    """`read_drafter` and its download in one call, for a verifier that plans no memory."""
-    drafter = read_drafter(speculative, target_name, target, **known)
+    """Call `read_drafter` and download the drafter's weights, for a verifier that plans no memory in between."""
+    drafter = read_drafter(speculative, target_name, target, outline=outline, spec=spec, revision=revision)
     if drafter:
         drafter.config.download()
     return drafter
@@ -252,22 +289,19 @@ def read_drafter(
     spec: DrafterSpec | None = None,
     revision: str | None = None,
 ) -> ResolvedDrafter | None:
-    """Find the drafter and check it against the target; None where no worker is needed (nothing is read then).
+    """Find the drafter and check it against the target. If no worker is needed, read nothing and return None.
 
-    Without a `model` it is the DSpark drafter that the target brings, or that ships, or with the method `mtp` its own
-    head; `drafter_choice` looks further.
-    outline, spec: of the target and of the `model`, where the caller has read them. revision: of the target.
+    Args:
+        outline: the target, if the caller has already opened it.
+        spec: the drafter, if the caller has already read it.
+        revision: the target's revision on the hub.
     """
     if not speculative.enabled or speculative.copies_only:
         return None
-    if speculative.model is None and speculative.method == mtp.METHOD:
-        speculative = speculative.model_copy(update={"model": mtp.name_of(target_name, revision)})
-    if speculative.model is None and speculative.method not in (None, dspark_checkpoint.METHOD):
-        raise ModelConfigError(f'--speculative-config: the method {speculative.method} needs a "model": "ORG/NAME"')
-    option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
-    where = speculative.model or deepseek_v4.inside(target_name, None, outline)
-    where = where or str(shipped_drafter(target_name, option, outline))
-    spec = with_reach(spec or kind_of(where, speculative.method).read(where, target), speculative.draft_reach)
+    location = speculative.model or _implied_drafter(speculative.method, target_name, outline, revision)
+    if spec is None:
+        spec = kind_of(location, speculative.method).read(location, target)
+    spec = with_reach(spec, speculative.draft_reach)
     depth = speculative.num_speculative_tokens or spec.usual_depth
     if depth > spec.max_depth:
         raise ModelConfigError(
@@ -276,3 +310,17 @@ def read_drafter(
         )
     support = DENSE if speculative.draft_support == "dense" else speculative.draft_support or spec.usual_support
     return ResolvedDrafter(spec, depth, speculative.draft_temperature, support, speculative.rejection_sample_method)
+
+
+def _implied_drafter(method: str | None, target_name: str, outline: TargetOutline | None, revision: str | None) -> str:
+    """Return the location of the drafter that a config without a `model` means.
+
+    With the method `mtp`, that is the target's MTP head. Otherwise it is the DSpark drafter inside the target's
+    checkpoint, or the one that ships for it. Only `drafter_choice` looks further.
+    """
+    if method == mtp.METHOD:
+        return mtp.name_of(target_name, revision)
+    if method not in (None, dspark_checkpoint.METHOD):
+        raise ModelConfigError(f'--speculative-config: the method {method} needs a "model": "ORG/NAME"')
+    option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
+    return deepseek_v4.inside(target_name, None, outline) or str(shipped_drafter(target_name, option, outline))

@@ -43,7 +43,7 @@ def test_a_model_without_a_method_is_recognised(tiny_pair):
         ({"method": "draft_model", "model": "nowhere"}, "^the draft model 'nowhere': neither"),
         ({"method": "draft_model", "model": str(EMBEDDED_DRAFTER)}, "^the draft model .*Qwen3DSparkModel"),
         ({"model": "embedded", "num_speculative_tokens": 17}, "use 16 or less"),
-        ({"method": "ngram", "model": "org/name"}, "model: the method ngram copies"),
+        ({"method": "ngram", "model": "org/name"}, "model: the method ngram is prompt lookup"),
         ({"method": "suffix", "prompt_lookup_max": 4}, 'prompt_lookup_max: it belongs to "method": "ngram"'),
         ({"method": "ngram", "prompt_lookup_min": 5, "prompt_lookup_max": 4}, "prompt_lookup_min: it is larger"),
         ({"method": "ngram", "suffix_decoding_max_cached_requests": 10}, 'it belongs to "method": "suffix"'),
@@ -54,7 +54,7 @@ def test_what_does_not_fit_is_refused_by_name(tiny_pair, config, message):
         resolve(parse(json.dumps(config)), str(tiny_pair.target), open_target(str(tiny_pair.target)).config)
 
 
-def test_vllms_fields_become_the_settings_of_copies():
+def test_vllms_fields_become_the_settings_of_prompt_lookup():
     def settings(beside=False, **config):
         return copy_settings(parse(json.dumps(config)), beside)
 
@@ -123,35 +123,35 @@ def test_a_sibling_comes_next_and_one_line_says_so(tiny_pair, tmp_path, monkeypa
 
 
 @pytest.fixture
-def stranger(stranger_pair, monkeypatch):
+def universal_model(stranger_pair, monkeypatch):
     """The tiny target counts as large."""
-    monkeypatch.setattr(siblings, "LEAST_WEIGHTS", 1000)
-    monkeypatch.setattr(siblings, "STRANGER", siblings.Sibling(str(stranger_pair.drafter), 7, ()))
+    monkeypatch.setattr(siblings, "MIN_LAYER_PARAMETERS", 1000)
+    monkeypatch.setattr(siblings, "UNIVERSAL_DRAFT_MODEL", siblings.Sibling(str(stranger_pair.drafter), 7, ()))
     return str(stranger_pair.drafter)
 
 
 @pytest.mark.parametrize("sibling", [None, "missing"])
-def test_without_a_sibling_a_model_with_other_tokens_drafts(tiny_pair, stranger, monkeypatch, sibling):
+def test_without_a_sibling_a_model_with_other_tokens_drafts(tiny_pair, universal_model, monkeypatch, sibling):
     if sibling:
         with_sibling(monkeypatch, sibling)
     config, said = chosen(tiny_pair.target)
-    assert config.model == stranger == drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter")
-    assert f"the small model {stranger} (a download of 7 MB)" in said[-1]
+    assert config.model == universal_model == drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter")
+    assert f"the draft model {universal_model} (a download of 7 MB)" in said[-1]
     assert any(line.startswith("warning") for line in said) == bool(sibling)
 
 
-def test_a_verifier_without_workers_goes_on_copying_for_such_a_target(tiny_pair, stranger):
+def test_a_verifier_without_workers_keeps_prompt_lookup_for_such_a_target(tiny_pair, universal_model):
     said = []
     config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), said.append, has_workers=False)
     assert (config.copies_only, "needs a --worker" in said[0]) == (True, True)
     assert not drafter_choice.needs_worker(parse("{}"), str(tiny_pair.target), open_outline(str(tiny_pair.target)))
 
 
-def test_a_sibling_that_cannot_be_had_is_a_warning_and_copies_take_over(tiny_pair, monkeypatch):
+def test_a_sibling_that_cannot_be_had_is_a_warning_and_prompt_lookup_takes_over(tiny_pair, monkeypatch):
     with_sibling(monkeypatch, "missing")
     config, said = chosen(tiny_pair.target)
     assert (config.method, config.model) == ("suffix", None)
-    assert said[-1].startswith("warning: drafts are copied")
+    assert said[-1].startswith("warning: drafts come from prompt lookup")
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ def test_a_gated_sibling_gives_way_to_its_mirror(tiny_pair, gated):
     open_target("open/Small")
     gated.asked.clear()
     config, (line,) = chosen(tiny_pair.target)
-    assert (config.model, "open/Small (in the cache)" in line, gated.asked) == ("open/Small", True, [])
+    assert (config.model, "open/Small (already downloaded)" in line, gated.asked) == ("open/Small", True, [])
 
 
 @pytest.mark.parametrize("change", ["a login", "a day", "a worker"])
@@ -206,7 +206,7 @@ def connected(server):
     return client
 
 
-def test_without_a_sibling_copies_draft(tiny_pair):
+def test_without_a_sibling_prompt_lookup_drafts(tiny_pair):
     config, (line,) = chosen(tiny_pair.target)
     assert config.copies_only
     assert "dspark train" in line

@@ -164,7 +164,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
 
     Nothing is downloaded. Raises UserError.
     """
-    from dspark.startup.drafter_choice import brings_head, cached_name, usual_drafter
+    from dspark.startup.drafter_choice import cached_name, has_mtp_head, usual_drafter
     from dspark.startup.siblings import small_models
     from dspark.startup.speculative import SHIPPED, model_mark
     from dspark.targets.outline import open_outline
@@ -180,7 +180,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     names = cluster.drafters(service)
     if cluster.chooses_drafter(service):
         outline = open_outline(target)
-        is_at_hand = model_mark(outline) in SHIPPED or brings_head(target, outline)
+        is_at_hand = model_mark(outline) in SHIPPED or has_mtp_head(target, outline)
         models = [] if is_at_hand else small_models(outline)
         if not models:
             demands.check_drafters(target, [usual_drafter(target, "a pool's `drafter`")])

@@ -1,8 +1,14 @@
-"""Run a drafter worker as a child process on this machine, and bring it back when it dies.
+"""Runs a drafter worker as a child process on this machine, and restarts it when it dies.
 
-The child prints one line, `worker ready <endpoint>`, when it listens. Its address is chosen here, before it starts,
-so that the verifier can load at the same time, and restarts reuse it, so that the verifier's link finds the new process
-by itself.
+One thread relays the child's output to the log, and watches for its line `worker ready <endpoint>`. Another thread
+waits for the child to exit, and restarts it with exponential backoff.
+
+Invariants:
+
+- The worker's address is chosen before it starts, so the verifier can load its model at the same time.
+- A restart reuses the address, so the verifier's link finds the new process by itself.
+- A worker that has never been ready is not restarted, because the next one would fail in the same way.
+- Once a stop has been requested, no child is spawned until the next `start`.
 """
 
 from __future__ import annotations
@@ -27,17 +33,24 @@ START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
 RESTART_FIRST_S = 0.5
 RESTART_MAX_S = 10.0
+STABLE_AFTER_S = 30.0
+"""The uptime after which the restart backoff begins again at `RESTART_FIRST_S`."""
+ERROR_OUTPUT_LINES = 20
+"""The number of the child's last lines that a WorkerStartError quotes."""
 QUICKEST_SCHEME = "plain+ipc" if system.IS_LINUX else "plain+tcp"
-"""ZeroMQ's own threads would have to be woken four times a round, on cores that are busy. And after a pass the kernel's
-code has left the caches too, of which a Unix socket needs less than TCP."""
+"""The transport with the lowest latency between two processes of this machine.
+
+ZeroMQ's I/O threads would have to be woken four times a round, on cores that are busy. A forward pass also evicts the
+kernel's code from the CPU caches, and a Unix socket runs less of that code than TCP does.
+"""
 
 
 class WorkerStartError(UserError):
-    """The worker ended, or said nothing, before it was ready; the text holds its last output."""
+    """The worker exited or timed out before it was ready. The message quotes its last output."""
 
 
 def free_port() -> int:
-    """A loopback port that was free a moment ago."""
+    """Return a loopback port that was free a moment ago."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
@@ -60,7 +73,7 @@ class ReservedPort:
 
 
 def stop_all(workers: Sequence[LocalWorker]) -> None:
-    """Ask all to end, then wait for each: they drain at the same time."""
+    """Stop several workers. All are signalled before any is awaited, so that they drain at the same time."""
     for worker in workers:
         worker.ask_to_stop()
     for worker in workers:
@@ -68,33 +81,46 @@ def stop_all(workers: Sequence[LocalWorker]) -> None:
 
 
 class OwnWorkers:
-    """Workers that have been started, as the verifier's `OwnDrafter`."""
+    """The server's local workers, as the `OwnDrafter` that the verifier stops while another machine drafts.
+
+    The workers must already have been started.
+    """
 
     def __init__(self, workers: Sequence[LocalWorker]) -> None:
         self._workers = workers
-        self._ended: list[LocalWorker] = []
+        self._stopped: list[LocalWorker] = []
         self.endpoints = [worker.endpoint for worker in workers]
 
     @property
     def is_ready(self) -> bool:
-        return not self._ended and any(worker.has_listened for worker in self._workers)
+        """Whether all workers have been started, and at least one has become ready since."""
+        return not self._stopped and any(worker.was_ready_since_start for worker in self._workers)
 
     def start(self) -> None:
-        while self._ended:  # if one fails, the next call goes on with that one
-            self._ended[0].start()
-            del self._ended[0]
+        """Start the stopped workers again. If one fails to spawn, the next call continues with that one."""
+        while self._stopped:
+            self._stopped[0].start()
+            del self._stopped[0]
 
     def stop(self) -> int | None:
-        freed = sum(worker.private_bytes() for worker in self._workers)
-        self._ended = list(self._workers)
+        """Stop all workers. Return the bytes of memory that this frees, or None if that is unknown."""
+        freed_bytes = sum(worker.private_bytes() for worker in self._workers)
+        self._stopped = list(self._workers)
         stop_all(self._workers)
-        return freed or None
+        return freed_bytes or None
 
 
 class LocalWorker:
-    """A supervised `dspark worker`. `arguments` are its command-line options without `--listen`; `name` begins the
-    lines that it logs. `activity` is what it did in the last second, if its `environment` has TO_PARENT.
-    gives_way: it runs mostly while this process waits.
+    """A supervised `dspark worker` process.
+
+    Args:
+        arguments: its command-line options, without `--listen`.
+        restart: whether to restart it when it dies.
+        log: receives each line of its output.
+        name: the prefix of those lines.
+        scheme: the transport that it listens on.
+        environment: variables that it gets in addition to those of this process.
+        gives_way: whether to lower its priority, so that it runs mostly while this process waits.
     """
 
     def __init__(
@@ -109,23 +135,25 @@ class LocalWorker:
         gives_way: bool = False,
     ) -> None:
         self._arguments = list(arguments)
-        self._gives_way = gives_way
-        self._environment = {"env": {**os.environ, **environment}} if environment else {}
+        self._low_priority = gives_way
+        self._popen_options = {"env": {**os.environ, **environment}} if environment else {}
         self._restart = restart
         self._say = log
         self._name = name
         self._process: subprocess.Popen[str] | None = None
         self._reader: threading.Thread | None = None
-        self._spawning = threading.Lock()
+        self._spawn_lock = threading.Lock()
         self._stopping = threading.Event()
         self._ready = threading.Event()
-        self._was_ready = self.has_listened = False
-        self._tail: list[str] = []
+        self._was_ever_ready = False
+        self.was_ready_since_start = False
+        self._last_lines: list[str] = []
         self._port = None if scheme == "plain+ipc" else ReservedPort()
-        place = f"127.0.0.1:{self._port.number}" if self._port else f"@dspark-{secrets.token_hex(6)}"
-        self.endpoint = f"{scheme}://{place}"
+        address = f"127.0.0.1:{self._port.number}" if self._port else f"@dspark-{secrets.token_hex(6)}"
+        self.endpoint = f"{scheme}://{address}"
         self.restarts = 0
         self.activity: Activity | None = None
+        """The worker's report on its last second. It sends one only if `environment` sets `TO_PARENT`."""
 
     @property
     def pid(self) -> int:
@@ -133,7 +161,7 @@ class LocalWorker:
         return self._process.pid
 
     def private_bytes(self) -> int:
-        """The memory that the child shares with no other process; 0 where the system does not tell."""
+        """Return the memory that the child shares with no other process, or 0 if the system does not tell."""
         import psutil
 
         with suppress(psutil.Error):
@@ -144,41 +172,46 @@ class LocalWorker:
         return 0
 
     def start(self) -> None:
-        """Spawn the child, also after `stop`; returns at once (see `wait_ready`)."""
-        self._stopping = threading.Event()
-        self.has_listened = False
+        """Spawn the child without waiting for it to be ready. A stopped worker may be started again."""
+        self._stopping = threading.Event()  # a new event, so that an earlier supervisor thread stays stopped
+        self.was_ready_since_start = False
         self._spawn()
-        threading.Thread(target=self._watch, args=(self._stopping,), name="worker-supervisor", daemon=True).start()
+        threading.Thread(target=self._supervise, args=(self._stopping,), name="worker-supervisor", daemon=True).start()
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Block until the child (the restarted one, after a death) listens. Raises WorkerStartError."""
-        until = time.monotonic() + timeout_s
+        """Block until the child listens, or its replacement if it has died. Raise WorkerStartError if none does."""
+        deadline = time.monotonic() + timeout_s
         while not self._ready.wait(0.1):
-            process = self._process
-            if process is not None and process.poll() is not None and not self._restarts():
+            if self._final_exit_code() is not None:
                 raise self._start_error("ended at start")
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise self._start_error(f"was not ready after {timeout_s:.0f} s")
 
     def is_ready(self) -> bool:
-        """Without waiting. Raises WorkerStartError once the child has ended for good."""
-        if self._process is not None and (code := self._process.poll()) is not None and not self._restarts():
-            if self._was_ready or code < 0:  # then its last line is no reason
-                raise WorkerStartError(f"the drafter worker has ended with code {code}")
-            raise self._start_error("ended at start")
-        return self._ready.is_set()
+        """Return whether the child listens, without waiting. Raise WorkerStartError once it has exited for good."""
+        exit_code = self._final_exit_code()
+        if exit_code is None:
+            return self._ready.is_set()
+        killed_by_signal = exit_code < 0
+        if self._was_ever_ready or killed_by_signal:  # its last output would not explain the exit
+            raise WorkerStartError(f"the drafter worker has ended with code {exit_code}")
+        raise self._start_error("ended at start")
 
-    def _restarts(self) -> bool:
-        """A child that has never been ready is not started again: what ended it would end the next one too."""
-        return self._restart and self._was_ready
+    def _final_exit_code(self) -> int | None:
+        """Return the child's exit code if it has exited and will not be restarted, and otherwise None."""
+        exit_code = None if self._process is None else self._process.poll()
+        return None if self._should_restart() else exit_code
 
-    def _start_error(self, what: str) -> WorkerStartError:
+    def _should_restart(self) -> bool:
+        return self._restart and self._was_ever_ready
+
+    def _start_error(self, problem: str) -> WorkerStartError:
         if self._reader is not None:
             self._reader.join(0.5)  # the last lines say why
-        return WorkerStartError(f"the drafter worker {what}:\n" + "\n".join(self._tail[-20:]))
+        return WorkerStartError(f"the drafter worker {problem}:\n" + "\n".join(self._last_lines))
 
     def stop(self) -> None:
-        """Ask the child to end, by its own process id; kill it when it does not."""
+        """Terminate the child and wait for it. Kill it if it has not exited after `STOP_TIMEOUT_S`."""
         self.ask_to_stop()
         process = self._process
         if process is None or process.poll() is not None:
@@ -190,13 +223,13 @@ class LocalWorker:
             process.wait()
 
     def ask_to_stop(self) -> None:
-        """Tell the child to end, once, and start it no more; returns at once."""
-        with self._spawning:
-            asked = self._stopping.is_set()
+        """Signal the child to exit and stop restarting it, without waiting. A second call sends no second signal."""
+        with self._spawn_lock:
+            already_asked = self._stopping.is_set()
             self._stopping.set()
         if self._port is not None:
             self._port.close()
-        if not asked and self._process is not None and self._process.poll() is None:
+        if not already_asked and self._process is not None and self._process.poll() is None:
             self._process.terminate()
 
     def _spawn(self) -> None:
@@ -204,47 +237,58 @@ class LocalWorker:
         command = [sys.executable, "-P", "-m", "dspark.cli", "worker", "--listen", self.endpoint]
         command += ["--parent-pid", str(os.getpid()), *self._arguments]
         self._process = system.Child(
-            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **self._environment
+            command,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+            **self._popen_options,
         )
-        if self._gives_way:
+        if self._low_priority:
             system.lower_priority(self._process.pid)
-        self._reader = threading.Thread(target=self._read, args=(self._process,), name="worker-output", daemon=True)
+        self._reader = threading.Thread(
+            target=self._relay_output, args=(self._process,), name="worker-output", daemon=True
+        )
         self._reader.start()
 
-    def _read(self, process: subprocess.Popen[str]) -> None:
+    def _relay_output(self, process: subprocess.Popen[str]) -> None:
+        """Log the child's output until it ends, and pick out its ready line and its activity reports."""
         assert process.stdout is not None
         for raw in process.stdout:
             line = raw.rstrip()
             if activity := Activity.read(line):
                 self.activity = activity
                 continue
-            if logs.message_of(line).startswith(READY_PREFIX):
-                self._was_ready = self.has_listened = True
+            message = logs.message_of(line)
+            if message.startswith(READY_PREFIX):
+                self._was_ever_ready = True
+                self.was_ready_since_start = True
                 self._ready.set()
-            self._tail = [*self._tail[-40:], logs.message_of(line)]
+            self._last_lines = [*self._last_lines, message][-ERROR_OUTPUT_LINES:]
             self._log(logs.relayed(self._name, line))
         self.activity = None
 
     def _log(self, line: str) -> None:
-        """A log that nobody reads any more must not end its thread: the child would block on its full pipe."""
+        """Log a line, and ignore a closed log: if the relaying thread died, the child would block on its full pipe."""
         with suppress(OSError):
             self._say(line)
 
-    def _watch(self, stopping: threading.Event) -> None:
-        """Restart the child with a growing pause while it keeps dying."""
-        pause = RESTART_FIRST_S
+    def _supervise(self, stopping: threading.Event) -> None:
+        """Restart the child whenever it exits, with exponential backoff, until `stopping` is set."""
+        backoff_s = RESTART_FIRST_S
         while not stopping.is_set():
             process = self._process
             assert process is not None
             started = time.monotonic()
-            code = process.wait()
-            if stopping.is_set() or not self._restarts():
+            exit_code = process.wait()
+            if stopping.is_set() or not self._should_restart():
                 return
-            pause = RESTART_FIRST_S if time.monotonic() - started > 30 else min(RESTART_MAX_S, pause * 2)
-            self._log(f"[{self._name}] ended with code {code}; starting it again in {pause:.1f} s")
-            if stopping.wait(pause):
+            was_stable = time.monotonic() - started > STABLE_AFTER_S
+            backoff_s = RESTART_FIRST_S if was_stable else min(RESTART_MAX_S, backoff_s * 2)
+            self._log(f"[{self._name}] ended with code {exit_code}; starting it again in {backoff_s:.1f} s")
+            if stopping.wait(backoff_s):
                 return
-            with self._spawning:
+            with self._spawn_lock:
                 if stopping.is_set():
                     return
                 self._spawn()
