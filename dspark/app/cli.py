@@ -29,7 +29,7 @@ TORCH_SETUP = "DSPARK_ADDS_TORCH_TO"
 
 
 class Root(help_pages.Group):
-    """The laboratory's commands join when one is asked for, or all are listed. So a server never imports them."""
+    """The `dspark` group. It loads the commands of `dspark.lab` on demand, so that a server never imports them."""
 
     _has_laboratory = False
 
@@ -41,8 +41,8 @@ class Root(help_pages.Group):
         return self._commands
 
     @commands.setter
-    def commands(self, own: Any) -> None:
-        self._commands = dict(own)
+    def commands(self, commands: Any) -> None:
+        self._commands = dict(commands)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name in ("top", "ps", "watch"):
@@ -55,9 +55,11 @@ app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
     add_completion=False,
-    context_settings={"help_option_names": ["--help", "-h"]},
+    context_settings={"help_option_names": help_pages.HELP_FLAGS},
     pretty_exceptions_enable=False,
-    help="Speculative decoding with the drafter on another machine, and the output distribution kept exact.",
+    help="An LLM server with lossless speculative decoding, on one machine or several.\n\n"
+    "Start with `dspark serve`, then run `dspark chat` in another terminal. `dspark COMMAND --help` explains each "
+    "command.",
 )
 
 
@@ -92,7 +94,7 @@ def chat(
         typer.Option(min=0.0, max=2.0, help="The sampling temperature; 0 is greedy. By default the server chooses."),
     ] = None,
     max_tokens: Annotated[
-        int | None, typer.Option(min=1, help="The most tokens of an answer. By default the server chooses.")
+        int | None, typer.Option(min=1, help="The maximum tokens of an answer. By default the server chooses.")
     ] = None,
     system: Annotated[str | None, typer.Option(help="The system prompt.")] = None,
     prompt: Annotated[str | None, typer.Option(help="Ask this one question and exit.")] = None,
@@ -152,7 +154,7 @@ def doctor(
     ] = None,
     gpu_memory: Annotated[
         str | None,
-        typer.Option(metavar="SIZE", help="The same with a GPU of this size; 'shared' for a Mac or a DGX Spark."),
+        typer.Option(metavar="SIZE", help="The same with this much VRAM; 'shared' for a Mac or a DGX Spark."),
     ] = None,
     as_json: Json = False,
 ) -> None:
@@ -182,25 +184,29 @@ def doctor(
 help_pages.use_for_commands(app)
 
 
-def _again_with_torch(venv: str, variables: dict[str, str]) -> None:
-    """For `make serve`. Only start-up knows whether the target, its drafter and the options need torch."""
+def _restart_with_torch(venv: str, variables: dict[str, str]) -> None:
+    """Install torch and run this command again.
+
+    `make serve` relies on this, because only start-up knows whether the target, its drafter and the options need torch.
+    """
     print("setup: this needs torch, so it is installed now, and then dspark starts again", flush=True)
     if not subprocess.run([Path(__file__).parents[2] / "deploy" / "setup.sh", venv, "torch"]).returncode:
         os.execve(sys.executable, [sys.executable, "-P", "-m", "dspark.cli", *sys.argv[1:]], variables)
 
 
 def main() -> None:
-    """Entry point: configuration errors are one clear line, not a traceback."""
+    """Run the command line. A configuration error is printed as one line, without a traceback."""
     from dspark.process.device_health import memory_explained
 
-    venv, variables = os.environ.pop(TORCH_SETUP, None), dict(os.environ)  # no child may install too
+    venv = os.environ.pop(TORCH_SETUP, None)  # removed, so that no child process installs torch too
+    variables = dict(os.environ)
     system.prepare_process()
     try:
         with garbage.whole_process(), memory_explained(), packages.torch_explained("this command, as it is given,"):
             app()
     except (UserError, GroupBrokenError) as error:
         if venv and packages.NEEDS_TORCH in str(error):  # by its text, which may be a worker's
-            _again_with_torch(venv, variables)
+            _restart_with_torch(venv, variables)
         print(logs.printable(f"dspark: {error}", logging.ERROR), file=sys.stderr)
         raise SystemExit(2 if isinstance(error, UserError) else error.EXIT_STATUS) from None
     except DeviceFailedError as error:  # freeing what lies on the device could abort the process, or hang

@@ -20,7 +20,7 @@ from dspark.app.options import aliases, command_line, help_pages
 _HEAD = """\
 # Commands and options
 
-This page lists every command of `dspark` with its options. `dspark COMMAND --help` prints the same text.
+This page lists every command of `dspark` with its options. `dspark COMMAND --help-all` prints the same text.
 `make reference` writes the page from the declarations in `dspark/app/`, so make changes there.
 
 An option that several commands take is explained once, under [shared options](#shared-options). Each command lists
@@ -66,14 +66,17 @@ class Entry:
 
 
 def page(root: Any) -> str:
-    """root: the command line, as typer has built it."""
+    """Return the page's Markdown. `root` is the `dspark` command as typer has built it."""
     topics = {
         topic: {path: command for name in names for path, command in _leaves(root.commands[name], f"dspark {name}")}
         for topic, names in help_pages.TOPICS.items()
     }
     entries = {path: list(_entries(command)) for commands in topics.values() for path, command in commands.items()}
     shared = _shared(entries.values())
-    index = [(topic, ", ".join(_link(path[7:], path) for path in commands)) for topic, commands in topics.items()]
+    index = [
+        (topic, ", ".join(_link(path.removeprefix("dspark "), path) for path in commands))
+        for topic, commands in topics.items()
+    ]
     parts = [_HEAD, _table(("topic", "commands"), index)]
     for topic, commands in topics.items():
         parts.append(f"## {topic}")
@@ -100,11 +103,11 @@ def _entries(command: Any) -> Iterator[Entry]:
         if one.hidden:
             continue
         if one.param_type_name == "argument":
-            yield Entry(one.name.upper(), f"`{one.name.upper()}`", _marked(one.help), _default(one), "")
+            yield Entry(one.name.upper(), f"`{one.name.upper()}`", _as_markdown(one.help), _default(one), "")
             continue
         flag, *own_names = one.opts
         kind, option = get_args(declared[one.name].annotation)
-        meaning = _marked(one.help) + _bounds(option.min, option.max)
+        meaning = _as_markdown(one.help) + _bounds(option.min, option.max)
         if others := [*own_names, *aliases.other_names(flag, offered)]:
             meaning += f" Also {', '.join(f'`{other}`' for other in others)}."
         if one.envvar:
@@ -123,7 +126,7 @@ def _value(kind: Any) -> str:
 
 
 def _bounds(low: float | None, high: float | None) -> str:
-    """Only where there is an upper one: the lower ones alone say little more than that a count is positive."""
+    """Describe an option's range if it has an upper bound. A lower bound alone mostly says that a count is positive."""
     if high is None:
         return ""
     return f" It is at most {high:,g}." if low is None else f" The range is {low:,g} to {high:,g}."
@@ -133,7 +136,7 @@ def _default(one: Any) -> str:
     if one.required:
         return "required"
     if isinstance(one.show_default, str):
-        return _marked(one.show_default)
+        return _as_markdown(one.show_default)
     if isinstance(one.default, bool):
         return f"`{(one.opts if one.default else one.secondary_opts)[0]}`" if one.secondary_opts else ""
     return "" if one.default in (None, "") else f"`{_plain(one.default)}`"
@@ -143,13 +146,16 @@ def _plain(value: object) -> str:
     return str(value.value if isinstance(value, Enum) else value).removesuffix(".0")
 
 
-def _marked(text: str) -> str:
-    """A help text with its flags and quoted values as code."""
+def _as_markdown(text: str) -> str:
+    """Return a help text with its flags and quoted values formatted as code."""
     return _CODE.sub(lambda found: f"`{found[1] or found[2]}`" if found[1] or found[2] else found[0], text)
 
 
 def _shared(commands: Iterable[Sequence[Entry]]) -> dict[Entry, Entry]:
-    """Options of several commands, each with its most usual default. Of one flag, only the most usual meaning."""
+    """Return the options that several commands take, each with its most common default.
+
+    If a flag has several meanings, only the most common one counts as shared.
+    """
     uses: dict[Entry, list[Entry]] = defaultdict(list)
     for entries in commands:
         for entry in entries:
@@ -173,11 +179,13 @@ def _by_heading(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
 def _section(path: str, command: Any, entries: Sequence[Entry], shared: Mapping[Entry, Entry]) -> list[str]:
     arguments = [one for one in entries if not one.flag.startswith("-")]
     usage = [path, *(one.flag if one.default == "required" else f"[{one.flag}]" for one in arguments)]
-    parts = [f"### {path}", _marked(inspect.cleandoc(command.help))]
+    parts = [f"### {path}", _as_markdown(inspect.cleandoc(command.help))]
     if arguments:
-        parts.append(f"Usage: `{' '.join(usage)}{' [OPTIONS]' * (len(entries) > len(arguments))}`")
-    if own := [*arguments, *(one for one in entries if one not in shared and one not in arguments)]:
-        parts.append(_options(own))
+        if len(entries) > len(arguments):
+            usage.append("[OPTIONS]")
+        parts.append(f"Usage: `{' '.join(usage)}`")
+    if unshared := [*arguments, *(one for one in entries if one not in shared and one not in arguments)]:
+        parts.append(_options(unshared))
     defaults = {one: one.default for one in entries}
     lines = []
     for heading, members in _by_heading(shared[one] for one in entries if one in shared).items():
@@ -192,8 +200,13 @@ def _other_default(here: str, usual: str) -> str:
     return " (required)" if here == "required" else f" (default {here or 'none'})"
 
 
+def github_anchor(heading: str) -> str:
+    """Return the anchor that GitHub gives a heading: lower case, without punctuation, and with hyphens for spaces."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
 def _link(text: str, heading: str) -> str:
-    return f"[{text}](#{heading.lower().replace(' ', '-')})"
+    return f"[{text}](#{github_anchor(heading)})"
 
 
 def _options(entries: Iterable[Entry]) -> str:

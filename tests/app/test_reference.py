@@ -44,3 +44,11 @@ def test_every_variable_of_ours_is_listed():
     sources = [file for folder in ("dspark", "proto", "spark", "workers") for file in (ROOT / folder).rglob("*.py")]
     read = {name for file in sources for name in re.findall(r'"(DSPARK_[A-Z_]+)"', file.read_text("utf-8"))}
     assert read - between_our_processes == {name for name in reference.VARIABLES if name.startswith("DSPARK_")}
+
+
+def test_links_use_the_anchors_that_github_makes():
+    assert reference.github_anchor("The engine llama.cpp") == "the-engine-llamacpp"
+    assert reference.github_anchor("A worker's `--draft_x`, too") == "a-workers---draft_x-too"
+    anchors = [reference.github_anchor(heading) for heading in re.findall(r"^#+ (.*)", PAGE, re.M)]
+    for link in re.findall(r"\]\(#(.*?)\)", PAGE):
+        assert anchors.count(link) == 1, link

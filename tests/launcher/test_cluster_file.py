@@ -88,7 +88,7 @@ def parsed(command):
         (ONE + "model: other", "line 3: model: line 1 has it too"),
         (ONE + "api_key: hush", "line 3: api_key: .*api_key_file"),
         ("groups: {g: {api-key: hush}}", "groups.g.api-key: .*api_key_file"),
-        (ONE + "gpu_memory_utilization: 0.9", "line 3: gpu_memory_utilization: .*--slots times --max-context"),
+        (ONE + "gpu_memory_utilization: 0.9", "line 3: gpu_memory_utilization: .*--kv-cache-tokens sizes"),
         ("groups: {g: {ot: exps=CPU}}", "--n-cpu-moe"),
         ("groups: {g: {engine: vllm, enforce_eager: true}}", "go into `args`"),
         (ONE + "zzz: 1", "use version, .* target, .* max_context, .* drafter"),

@@ -1,6 +1,7 @@
-"""The options that people know from vLLM, SGLang and llama.cpp, for the command line and for files alike.
+"""The options that people know from vLLM, SGLang and llama.cpp, on the command line and in files.
 
-A word with our meaning is another name of our option. For one without, a sentence says what dspark has instead.
+An option that means the same as one of dspark's is an alias of it. Any other is refused with a hint that says what
+dspark has instead.
 """
 
 from __future__ import annotations
@@ -36,19 +37,19 @@ OTHER_NAMES = {
     "--temperature": ("--temp",),
     "--url": ("--base-url",),
 }
-"""They hold in every command that has the option, unless it has one of that name itself."""
+"""The aliases of each option. They work in every command that has the option, unless it uses the name itself."""
 
 _INSTEAD = {
     "--gpu-memory-utilization --mem-fraction-static --kv-cache-memory-bytes --num-gpu-blocks-override": (
-        "dspark takes no share of the memory: --slots times --max-context sizes the cache, and by default the context "
-        "is as long as memory allows"
+        "dspark reserves no fixed share of the memory: --kv-cache-tokens sizes the KV cache that all requests share, "
+        "and by default it is as large as memory allows"
     ),
     "--cpu-offload-gb --swap-space -ot --override-tensor": (
         "--n-gpu-layers and --n-cpu-moe keep parts of a GGUF in the host's memory"
     ),
     "-mg --main-gpu": "--device cuda:1 chooses a GPU, and so does --tensor-split 0,1 for llama.cpp",
     "-pp --pipeline-parallel-size -sm --split-mode -ep --enable-expert-parallel": (
-        "--tensor-parallel-size splits every layer, across machines with --nnodes; --tensor-split deals out whole "
+        "--tensor-parallel-size splits every layer, across machines with --nnodes; --tensor-split distributes whole "
         "layers of a GGUF"
     ),
     "-dp --data-parallel-size --dp-size": "start several servers, or give a group `replicas` in a cluster file",
@@ -68,9 +69,9 @@ _INSTEAD = {
     "--hf-token -hft": "run `hf auth login`, or set the variable HF_TOKEN",
     "-hff --hf-file": "name a repository's GGUF by its tag or its name, as in --target ORG/NAME:Q8_0",
     "--max-num-batched-tokens --enable-chunked-prefill --chunked-prefill-size -b --batch-size -ub --ubatch-size "
-    "-cb --cont-batching": "requests are always batched and prompts computed in chunks; --slots bounds the batch",
-    "--block-size": "the cache has a slot for each request and no blocks; --kv-cache-tokens bounds all slots together",
-    "-cram --cache-ram --kv-offloading-size": "--prefix-cache-gib sets the memory for prefixes beyond the slots",
+    "-cb --cont-batching": "continuous batching and chunked prefill are always on; --slots limits the batch size",
+    "--block-size": "the KV cache has no block size to set; --kv-cache-tokens limits its total size",
+    "-cram --cache-ram --kv-offloading-size": "--prefix-cache-gib sets the RAM of the prefix cache",
     "--mlock --no-mmap": "dspark chooses itself how weights are read: leave it out",
     "--seed -s": "a seed belongs to a request: send it as the field `seed`",
     "--temp --temperature --top-p --top-k --min-p -n --n-predict": (
@@ -91,21 +92,21 @@ _INSTEAD = {
     "--uvicorn-log-level --disable-log-requests --enable-log-requests --disable-log-stats -v --verbose": (
         "--log-level says how much is logged, and --access-log adds a line for every request"
     ),
-    "-rea --reasoning": "--reasoning-budget 0 turns thinking off, and --default-chat-template-kwargs can turn it on",
+    "-rea --reasoning": "--reasoning-budget 0 turns reasoning off, and --default-chat-template-kwargs can turn it on",
     "--no-webui": "--no-ui turns the page off",
 }
 INSTEAD = {flag: sentence for flags, sentence in _INSTEAD.items() for flag in flags.split()}
-"""For the commands that serve."""
+"""The hint for each option that dspark lacks. Only `serve`, `spark` and `worker` give these hints."""
 
-_OWN_NAME = {other: own for own, others in OTHER_NAMES.items() for other in others}
-_SIMILAR = 0.75
-"""difflib's own 0.6 takes --nnodes for --model."""
+_CANONICAL_NAME = {alias: flag for flag, aliases in OTHER_NAMES.items() for alias in aliases}
+_MIN_SIMILARITY = 0.75
+"""The similarity that a suggestion needs. With difflib's default of 0.6, --nnodes would pass for --model."""
 
 
 def own_name(flag: str, offered: Collection[str]) -> str | None:
-    """Which of the offered flags is meant; as in vLLM, `_` may stand for `-`."""
+    """Return the offered flag that `flag` is or stands for, or None. As in vLLM, `_` may replace `-`."""
     flag = flag if flag in offered else flag.replace("_", "-")
-    return next((name for name in (flag, _OWN_NAME.get(flag)) if name in offered), None)
+    return next((name for name in (flag, _CANONICAL_NAME.get(flag)) if name in offered), None)
 
 
 def other_names(flag: str, offered: Collection[str]) -> list[str]:
@@ -113,9 +114,9 @@ def other_names(flag: str, offered: Collection[str]) -> list[str]:
 
 
 def as_flag(key: str) -> str:
-    """Of a file's key. vLLM's files have `tp` and llama.cpp's presets `ngl`, which are written with one dash."""
+    """Return the flag for a key in a file. Keys such as vLLM's `tp` and llama.cpp's `ngl` get a single dash."""
     name = key.lstrip("-").replace("_", "-")
-    return f"-{name}" if f"-{name}" in _OWN_NAME or f"-{name}" in INSTEAD else f"--{name}"
+    return f"-{name}" if f"-{name}" in _CANONICAL_NAME or f"-{name}" in INSTEAD else f"--{name}"
 
 
 def as_key(flag: str) -> str:
@@ -123,23 +124,28 @@ def as_key(flag: str) -> str:
 
 
 def own_key(key: str) -> str:
-    """Our name for a file's key, with `_` for `-`."""
+    """Return dspark's name for a key in a file, with `_` for `-`."""
     flag = as_flag(key)
-    return as_key(_OWN_NAME.get(flag, flag))
+    return as_key(_CANONICAL_NAME.get(flag, flag))
 
 
 def instead(flag: str) -> str | None:
-    """What a server of ours has in place of another engine's option."""
+    """Return a hint on what dspark has in place of another server's option, or None."""
     name, dot, field = flag.partition(".")
     name = name.replace("_", "-")
-    if dot and _OWN_NAME.get(name, name) == "--speculative-config":
+    if dot and _CANONICAL_NAME.get(name, name) == "--speculative-config":
         return f"""give all fields in one JSON object: --speculative-config '{{"{field}": ...}}'"""
     return INSTEAD.get(name) or INSTEAD.get(name.replace("--no-", "--"))
 
 
 def similar(flag: str, offered: Collection[str]) -> str | None:
-    """The offered flag that a slip of the pen, or the beginning of a name, stands for."""
-    names = {as_key(name): own for own in offered for name in (own, *OTHER_NAMES.get(own, ())) if name[:2] == "--"}
-    begun = [name for name in names if name.startswith(f"{as_key(flag)}_")]
-    found = begun if len(begun) == 1 else difflib.get_close_matches(as_key(flag), names, 1, _SIMILAR)
+    """Return the offered flag of which `flag` is a typo or the beginning, or None."""
+    names = {
+        as_key(name): option
+        for option in offered
+        for name in (option, *OTHER_NAMES.get(option, ()))
+        if name[:2] == "--"
+    }
+    completions = [name for name in names if name.startswith(f"{as_key(flag)}_")]
+    found = completions if len(completions) == 1 else difflib.get_close_matches(as_key(flag), names, 1, _MIN_SIMILARITY)
     return names[found[0]] if found else None

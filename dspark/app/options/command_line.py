@@ -1,8 +1,12 @@
-"""Looks at a command's words before its parser does, which would read `-ngl` as `-n -g -l` and know no other names."""
+"""Resolves the aliases on a command line before the parser sees it, and explains unknown options.
+
+The parser knows no aliases, and would read llama.cpp's `-ngl` as `-n -g -l`.
+"""
 
 from __future__ import annotations
 
 import re
+from itertools import islice
 from typing import Any
 
 from dspark.app.options import aliases
@@ -12,20 +16,25 @@ _FLAG = re.compile(r"--?[A-Za-z]")
 
 
 def options_of(command: Any) -> dict[str, Any]:
-    """By each of their flags."""
+    """Return a command's options, keyed by each of their flags."""
     options = [one for one in command.params if one.param_type_name == "option"]
     return {flag: option for option in options for flag in (*option.opts, *option.secondary_opts)}
 
 
-def in_own_words(context: Any, words: list[str]) -> list[str]:
-    """The words with our name for every option. An unknown option is wrong usage, and gets a hint."""
+def is_top_level(context: Any) -> bool:
+    """Return whether the command directly follows `dspark`, as `serve` does and `bench spec` does not."""
+    return context.parent is not None and context.parent.parent is None
+
+
+def resolve_aliases(context: Any, words: list[str]) -> list[str]:
+    """Return `words` with dspark's name for every option. An unknown option is a usage error with a hint."""
     options = options_of(context.command)
-    rest = iter(words)
+    remaining = iter(words)
     offered = [*options, *context.help_option_names]
     result: list[str] = []
-    for word in rest:
+    for word in remaining:
         if word == "--":
-            return [*result, word, *rest]
+            return [*result, word, *remaining]
         if not _FLAG.match(word):
             result.append(word)
             continue
@@ -34,29 +43,30 @@ def in_own_words(context: Any, words: list[str]) -> list[str]:
             flag = glued[1]
             equals = "="
             value = glued[2]
-        own = aliases.own_name(flag, offered)
-        if own is None and flag[:2] not in options:  # else short options of our own are written together
-            context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help'}")
-        if own is None or own == flag:
+        canonical = aliases.own_name(flag, offered)
+        if canonical is None and flag[:2] not in options:  # else it combines short options, as in -fn5
+            context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help-all'}")
+        if canonical is None or canonical == flag:
             result.append(word)
         else:
-            result.append(own + equals + value)
-        if own in options and not equals and not options[own].is_flag:
-            result += [value for _, value in zip(range(options[own].nargs), rest, strict=False)]
+            result.append(canonical + equals + value)
+        if canonical in options and not equals and not options[canonical].is_flag:
+            result += islice(remaining, options[canonical].nargs)  # a value may look like a flag
     return result
 
 
 def hint(context: Any, flag: str) -> str | None:
-    """For a flag that the command lacks: what it has instead, which role has it, or what may have been meant."""
-    if context.command.name in ROLES and context.parent is not None and context.parent.parent is None:
+    """Explain a flag that the command lacks: what replaces it, which role takes it, or what may have been meant."""
+    if context.command.name in ROLES and is_top_level(context):
         if sentence := aliases.instead(flag):
             return sentence
         roles = {name: options_of(context.parent.command.get_command(context, name)) for name in ROLES}
-        if having := [f"`dspark {name}`" for name in roles if aliases.own_name(flag, roles[name])]:
-            own = "; a worker's address is --listen" * (
-                context.command.name == "worker" and flag[2:] in ("host", "port")
-            )
-            return f"it belongs to {' and '.join(having)}{own}"
+        roles_with_flag = [f"`dspark {name}`" for name in roles if aliases.own_name(flag, roles[name])]
+        if roles_with_flag:
+            sentence = f"it belongs to {' and '.join(roles_with_flag)}"
+            if context.command.name == "worker" and flag[2:] in ("host", "port"):
+                sentence += "; a worker's address is --listen"
+            return sentence
     shown = [name for name, option in options_of(context.command).items() if not option.hidden]
-    found = aliases.similar(flag, shown)
-    return found and f"did you mean {found}?"
+    similar = aliases.similar(flag, shown)
+    return f"did you mean {similar}?" if similar else None

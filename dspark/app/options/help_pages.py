@@ -1,9 +1,16 @@
-"""`--help` as plain text under headings. typer's tables cut long option names short and give every flag a value."""
+"""The pages of `--help` and `--help-all`.
+
+`--help-all` lists every option of a command. `--help` does the same, unless the command has so many options that
+`SHORT_PAGES` selects the everyday ones. Both take their texts from the options' declarations.
+
+The pages are plain text under headings, because typer's tables truncate long option names and give every flag a value.
+"""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import typer
@@ -12,56 +19,146 @@ from typer.core import TyperCommand, TyperGroup
 from dspark.app import systems
 from dspark.app.options import aliases, command_line
 
+HELP_ALL = "--help-all"
+HELP_FLAGS = ["--help", "-h", HELP_ALL]
+"""The names of the parser's help option. `Command.parse_args` notes which page was asked for."""
+
 TOPICS = {
-    "Serve": ("serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor"),
-    "Several machines": ("join", "pairings", "launch", "status", "logs", "stop", "restart", "plan"),
-    "Train": ("train", "export"),
-    "Measure": ("bench", "prove", "soak"),
-    "Develop": ("conformance", "fuzz", "sim", "chaos"),
+    "Everyday commands": ("serve", "chat", "doctor", "status", "join", "pairings"),
+    "Remote workers": ("worker", "spark", "check", "keys", "outline", "plan"),
+    "Clusters": ("launch", "logs", "restart", "stop"),
+    "Training a drafter": ("train", "export"),
+    "Tools that measure and test dspark": ("bench", "prove", "soak", "conformance", "fuzz", "sim", "chaos"),
 }
 """The headings of `dspark --help`, and their commands."""
 
-_NAME_COLUMN = 24
+
+@dataclass(frozen=True, slots=True)
+class ShortPage:
+    """What `--help` shows of a command with many options. `examples` maps a purpose to its command line."""
+
+    examples: Mapping[str, str]
+    everyday_options: tuple[str, ...]
+
+
+SHORT_PAGES = {
+    "serve": ShortPage(
+        examples={
+            "Try dspark with a small default model": "dspark serve",
+            "Serve a GGUF from the Hugging Face hub": "dspark serve Qwen/Qwen3-4B-GGUF:Q4_K_M --max-context 16K",
+            "Choose the draft model yourself": "dspark serve Qwen/Qwen3-8B --drafter Qwen/Qwen3-0.6B",
+            "Serve a local file to your network": "dspark serve model.gguf --host 0.0.0.0 --api-key-file keys.txt",
+            "Let a second machine run the drafter": "dspark serve Qwen/Qwen3-8B --invite",
+        },
+        everyday_options=(
+            "--target",
+            "--max-context",
+            "--slots",
+            "--device",
+            "--n-gpu-layers",
+            "--quantization",
+            "--drafter",
+            "--num-speculative-tokens",
+            "--host",
+            "--port",
+            "--api-key-file",
+            "--invite",
+            "--config",
+        ),
+    ),
+}
+"""The short pages, by the name of their top-level command."""
+
+_NAME_COLUMN_WIDTH = 24
+
+_Entry = tuple[str, str]
+"""The name of an option or a command, and its explanation."""
+_Sections = dict[str, list[_Entry]]
 
 
 class Command(TyperCommand):
+    """A command that accepts the aliases of its options, and has plain help pages."""
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if not set(args) & set(ctx.help_option_names):
             systems.check_command(ctx)
-        return super().parse_args(ctx, command_line.in_own_words(ctx, args))
+        args = command_line.resolve_aliases(ctx, args)
+        ctx.meta[HELP_ALL] = HELP_ALL in args
+        return super().parse_args(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        _write_page(self, ctx, formatter, {})
+        self.format_usage(ctx, formatter)
+        self.format_help_text(ctx, formatter)
+        short_page = SHORT_PAGES.get(ctx.command.name) if command_line.is_top_level(ctx) else None
+        if short_page is None:
+            _write_sections(formatter, _list_all_options(ctx))
+            return
+        _write_examples(formatter, short_page.examples)
+        if ctx.meta.get(HELP_ALL):
+            _write_sections(formatter, _list_all_options(ctx))
+        else:
+            _write_sections(formatter, _list_everyday_options(ctx, short_page))
 
 
 class Group(TyperGroup):
+    """A group of commands with a plain help page. The root lists its commands by topic."""
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
+        self.format_usage(ctx, formatter)
+        self.format_help_text(ctx, formatter)
         topics = TOPICS if ctx.parent is None else {"Commands": tuple(self.commands)}
-        listed = {topic: [(name, self._summary(name)) for name in names] for topic, names in topics.items()}
-        _write_page(self, ctx, formatter, listed)
+        commands = {topic: [(name, self._summary(name)) for name in names] for topic, names in topics.items()}
+        _write_sections(formatter, commands | _list_all_options(ctx))
 
     def _summary(self, name: str) -> str:
         return inspect.cleandoc(self.commands[name].help or "").partition("\n\n")[0]
 
 
 def use_for_commands(*apps: typer.Typer) -> None:
-    """Call it after every command is registered."""
+    """Make every command of `apps` a `Command`. Call this after all of them are registered."""
     for app in apps:
         for command in app.registered_commands:
             command.cls = Command
 
 
-def _write_page(command: Any, context: Any, formatter: Any, commands: Mapping[str, list[tuple[str, str]]]) -> None:
-    command.format_usage(context, formatter)
-    command.format_help_text(context, formatter)
-    sections = dict(commands)
-    for parameter in command.get_params(context):
-        record = parameter.get_help_record(context)
-        if record is not None:
-            if others := aliases.other_names(parameter.opts[0], command_line.options_of(command)):
-                record = record[0], f"{record[1]}  [also: {', '.join(others)}]"
-            heading = getattr(parameter, "rich_help_panel", None) or f"{parameter.param_type_name.title()}s"
-            sections.setdefault(heading, []).append(record)
-    for heading, records in sections.items():
+def _list_all_options(context: Any) -> _Sections:
+    sections: _Sections = {}
+    for parameter in context.command.params:
+        if not parameter.hidden:
+            heading = parameter.rich_help_panel or f"{parameter.param_type_name.title()}s"
+            sections.setdefault(heading, []).append(_describe(context, parameter))
+    options = sections.setdefault("Options", [])
+    options.append(("-h, --help", "Show help and exit."))
+    options.append((HELP_ALL, "Show help with every option and exit."))
+    return sections
+
+
+def _list_everyday_options(context: Any, page: ShortPage) -> _Sections:
+    arguments = [parameter for parameter in context.command.params if parameter.param_type_name == "argument"]
+    options = command_line.options_of(context.command)
+    return {
+        "Arguments": [_describe(context, argument) for argument in arguments],
+        "Everyday options": [_describe(context, options[flag]) for flag in page.everyday_options],
+        "More options": [(HELP_ALL, "Show every option of this command.")],
+    }
+
+
+def _describe(context: Any, parameter: Any) -> _Entry:
+    name, explanation = parameter.get_help_record(context)
+    other_names = aliases.other_names(parameter.opts[0], command_line.options_of(context.command))
+    if other_names:
+        explanation += f"  [also: {', '.join(other_names)}]"
+    return name, explanation
+
+
+def _write_examples(formatter: Any, examples: Mapping[str, str]) -> None:
+    with formatter.section("Examples"):
+        for purpose, command in examples.items():
+            formatter.write_text(f"{purpose}:")
+            formatter.write(f"    {command}\n")  # never wrapped, so that it can be pasted
+
+
+def _write_sections(formatter: Any, sections: _Sections) -> None:
+    for heading, entries in sections.items():
         with formatter.section(heading):
-            formatter.write_dl(records, col_max=_NAME_COLUMN)
+            formatter.write_dl(entries, col_max=_NAME_COLUMN_WIDTH)

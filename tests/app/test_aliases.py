@@ -68,17 +68,17 @@ def test_the_words_for_the_models_own_context(word):
         ("serve -ot exps=CPU", "-ot: .*--n-cpu-moe"),
         ("serve -mg 1", "-mg: --device cuda:1"),
         ("spark -ngld 9", "belongs to `dspark serve` and `dspark worker`"),
-        ("spark --gpu_memory_utilization=0.9", "--slots times --max-context"),
-        ("serve --no-enable-chunked-prefill", "always batched"),
+        ("spark --gpu_memory_utilization=0.9", "--kv-cache-tokens sizes"),
+        ("serve --no-enable-chunked-prefill", "chunked prefill are always on"),
         ("serve --hf-token=hush", "HF_TOKEN"),
         ("serve --speculative-config.method ngram", "one JSON object"),
         ("serve --dtype half", "use 'bf16'"),
         ("serve -c 1.5", "8192 or 8K"),
-        ("serve --workers-file a", "belongs to `dspark spark`"),
+        ("serve --listen a", "belongs to `dspark worker`"),
         ("worker --port 1", "--listen"),
         ("serve --max-modle-len 1", "did you mean --max-context"),
         ("serve --mode x", "did you mean --target"),
-        ("serve --nonsense", "--nonsense: see --help"),
+        ("serve --nonsense", "--nonsense: see --help-all"),
         ("doctor --jsn", "did you mean --json"),
     ],
 )
@@ -107,7 +107,7 @@ def test_h_is_help(path):
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        ("gpu-memory-utilization: 0.9", "line 1: .*--slots times"),
+        ("gpu-memory-utilization: 0.9", "line 1: .*--kv-cache-tokens sizes"),
         ("zzz: 1", "use .*target, .*max-context, .*access-log"),
     ],
 )
