@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 from huggingface_hub import constants
 
-from dspark.app.joining import duty, fetching, task_cache
+from dspark.app.joining import fetching, task_cache, task_runner
 from dspark.app.joining.task_cache import GIB, TaskCache
 from dspark.app.options.settings import ModelOptions
 from dspark.pairing.guest import Linked
@@ -24,8 +24,8 @@ INDEX = "model.safetensors.index.json"
 @pytest.fixture(autouse=True)
 def own_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(constants, "HF_ASSETS_CACHE", str(tmp_path))
-    monkeypatch.setattr(fetching, "WAIT_S", 0.001)
-    monkeypatch.setattr(duty, "LocalWorker", lambda *_, **__: pytest.fail("a worker was started"))
+    monkeypatch.setattr(fetching, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(task_runner, "LocalWorker", lambda *_, **__: pytest.fail("a worker was started"))
 
 
 def failure(task, content=CONTENT, gib=1):
@@ -39,7 +39,7 @@ def failure(task, content=CONTENT, gib=1):
             far.sendall(content)
         return own
 
-    with closing(duty.Duty(task, ModelOptions(), TaskCache(gib), open_stream, HOST).steps()) as steps:
+    with closing(task_runner.DraftTaskRunner(task, ModelOptions(), TaskCache(gib), open_stream, HOST).run()) as steps:
         return next(status.reason for status in steps if status.phase == "failed"), len(asked)
 
 
@@ -59,28 +59,28 @@ def test_what_the_cache_or_the_disk_cannot_hold_is_not_fetched(monkeypatch):
     large = heard(file(size=1 << 40, pieces=[piece(n << 24, 1 << 24) for n in range(65)]))
     assert failure(large) == ("its files take 1.02 GiB: give `dspark join` more than --cache-gib 1", 0)
     assert "this release lacks" in failure(heard(file(), form="later"))[0]
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: namedtuple("Usage", "free")(task_cache.FREE_BYTES))
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: namedtuple("Usage", "free")(task_cache.MIN_FREE_BYTES))
     reason, asked = failure(heard(file()))
     assert ("MB are free" in reason, asked) == (True, 0)
-    monkeypatch.setattr(task_cache, "_has_holes", lambda folder: False)
-    assert "cannot have holes" in failure(heard(file(size=1 << 40)))[0]
+    monkeypatch.setattr(task_cache, "_supports_sparse_files", lambda folder: False)
+    assert "does not support sparse files" in failure(heard(file(size=1 << 40)))[0]
 
 
 @pytest.mark.parametrize("bound", ["bytes", "count"])
 def test_the_longest_unused_models_make_room_but_none_in_use(bound, monkeypatch):
-    monkeypatch.setattr(task_cache, "FOLDERS_MAX", 3 if bound == "count" else 16)
+    monkeypatch.setattr(task_cache, "MAX_FOLDERS", 3 if bound == "count" else 16)
     cache, folders = TaskCache(3 * 4096 / GIB if bound == "bytes" else 1), {}
-    with cache.folder_for(heard(file("used.gguf"))) as used, cache.folder_for(heard(file("used.gguf"))) as twin:
+    with cache.lock_folder(heard(file("used.gguf"))) as used, cache.lock_folder(heard(file("used.gguf"))) as twin:
         assert used != twin
-    with cache.folder_for(heard(file("used.gguf"))) as used:
+    with cache.lock_folder(heard(file("used.gguf"))) as used:
         for second, name in enumerate("abac"):
-            with cache.folder_for(heard(file(f"{name}.gguf"))) as folders[name]:
+            with cache.lock_folder(heard(file(f"{name}.gguf"))) as folders[name]:
                 os.utime(folders[name] / "lock", (0, 2**31 + second))
         assert set(cache.root.iterdir()) == {used, folders["a"], folders["c"]}
 
 
 def test_what_a_worker_quotes_of_the_hosts_files_steers_no_terminal(capsys):
-    duty.Duty(heard(file()), ModelOptions(), TaskCache(1), None, HOST)._relay(
+    task_runner.DraftTaskRunner(heard(file()), ModelOptions(), TaskCache(1), None, HOST)._print_worker_line(
         "[worker] the tensor \x1b]0;a\x07 is empty"
     )
     assert capsys.readouterr().out == "[worker] the tensor  ]0;a  is empty\n"

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dspark.app.joining import duty, fetching, task_files
-from dspark.app.joining.joined import Joined
+from dspark.app.joining import fetching, task_files, task_runner
+from dspark.app.joining.joined import JoinClient
 from dspark.app.joining.offering import Offer
 from dspark.app.joining.task_cache import TaskCache
 from dspark.app.options.settings import Drafting, ModelOptions, Remembering
@@ -34,13 +34,13 @@ from tests.pairing.conftest import until
 
 pytestmark = pytest.mark.system
 
-MACHINE = ModelOptions(dtype="packed", threads=1, slots=2, max_context=256)
+OPTIONS = ModelOptions(dtype="packed", threads=1, slots=2, max_context=256)
 
 
 class Two:
-    """sent: the bytes of each stream of pieces, counted between the host's service and the link.
+    """A host and a guest.
 
-    cut_after: so many more bytes pass, and then none.
+    `sent` lists the size of each chunk that the host has served. If `cut_after` is set, only that many more bytes pass.
     """
 
     def __init__(self, machines, stack):
@@ -48,25 +48,25 @@ class Two:
         self._machines, self._serving = machines, stack.enter_context(ExitStack())
         self._joining = stack.enter_context(ExitStack())
 
-    def serve(self, target, speculative, machine=MACHINE, **drafting):
+    def serve(self, target, speculative, options=OPTIONS, **drafting):
         self._serving.close()
-        machine, self.offer = replace(machine, target=str(target)), Offer()
-        self.pair = roles.open_pair(machine, json.dumps(speculative), lambda line: None)
+        options, self.offer = replace(options, target=str(target)), Offer()
+        self.pair = roles.open_pair(options, json.dumps(speculative), lambda line: None)
         is_new = not self._machines.first.pairings()
         self.host = self._serving.enter_context(closing(self._machines.host({PIECE: self._counted}, invite=is_new)))
-        offered = self.offer.made_to(self.host, self.pair, machine, Drafting(**drafting), Remembering())
+        offered = self.offer.made_to(self.host, self.pair, options, Drafting(**drafting), Remembering())
         self._serving.enter_context(offered)
 
     def join(self):
         self._joining.close()
         store = self._machines.second
-        self.guest = self._joining.enter_context(closing(Joined(store, ModelOptions(threads=1), TaskCache(1))))
+        self.guest = self._joining.enter_context(closing(JoinClient(store, ModelOptions(threads=1), TaskCache(1))))
         self.guest.guest.start(self.host.code or store.pairings()[0], self._machines.place)
 
     def until(self, condition):
         def turned():
             for _ in range(50):
-                self.guest.turn()
+                self.guest.step()
                 if condition():
                     return True
                 if self.guest.status.phase != "fetching":
@@ -75,8 +75,8 @@ class Two:
 
         until(turned)
 
-    def reach(self, phase):
-        """As the host sees it."""
+    def wait_for_phase(self, phase):
+        """Run the guest until the host sees it in this phase."""
 
         def is_there():
             seen = [(guest.status.task, guest.status.phase) for guest in self.host.guests]
@@ -105,15 +105,15 @@ def two(machines, tmp_path, monkeypatch):
     monkeypatch.setattr(constants, "HF_ASSETS_CACHE", str(tmp_path / "assets"))
     monkeypatch.setattr(task_files, "END_BYTES", 4096)
     monkeypatch.setattr("dspark.models.files.weight_digests.END_BYTES", 4096)
-    monkeypatch.setattr(fetching, "WAIT_S", 0.01)
-    monkeypatch.setattr(duty, "WAIT_S", 0.01)
+    monkeypatch.setattr(fetching, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(task_runner, "POLL_INTERVAL_S", 0.01)
     with ExitStack() as stack:
         yield Two(machines, stack)
 
 
 @pytest.fixture
 def workers(monkeypatch):
-    """Stand-ins for the processes. Each has its options by their names."""
+    """Mocks of the processes. Each has its options by their names."""
 
     class Worker(dict):
         def __init__(self, arguments, environment, **_):
@@ -133,7 +133,7 @@ def workers(monkeypatch):
             self.is_stopped = True
 
     started = []
-    monkeypatch.setattr(duty, "LocalWorker", Worker)
+    monkeypatch.setattr(task_runner, "LocalWorker", Worker)
     return started
 
 
@@ -185,16 +185,16 @@ def test_a_guest_gets_what_its_worker_reads_and_little_else(
     }[kind]()
     two.serve(target, speculative)
     two.join()
-    two.reach("ready")
+    two.wait_for_phase("ready")
     tensors = assert_matches(two, workers[0])
     assert 0.9 * tensors < sum(two.sent) < tensors + 100_000
     assert workers[0]["HF_HUB_OFFLINE"] == "1"
 
 
 def test_identities_of_whole_files_match_too(two, workers, packed_pair):
-    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)}, replace(MACHINE, digest_whole_files=True))
+    two.serve(packed_pair.target, {"model": str(packed_pair.drafter)}, replace(OPTIONS, digest_whole_files=True))
     two.join()
-    two.reach("ready")
+    two.wait_for_phase("ready")
     assert_matches(two, workers[0])
 
 
@@ -207,33 +207,33 @@ def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(
         two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
         if two.guest is None:
             two.join()
-        two.reach("ready")
+        two.wait_for_phase("ready")
         address = two.host.endpoint_for(two.host.guests[0].key, DRAFTS)
         speculative = json.dumps({"model": str(packed_pair.drafter)})
-        engine = roles.build_spark(replace(MACHINE, target=str(packed_pair.target)), speculative, address, 2000).engine
+        engine = roles.build_spark(replace(OPTIONS, target=str(packed_pair.target)), speculative, address, 2000).engine
         engine.start()
         try:
             assert engine.link.wait_up(60)
-            two.until(lambda: two.guest.line() == f"drafting for {machines.second.pairings()[0].name}: idle")
+            two.until(lambda: two.guest.format_activity() == f"drafting for {machines.second.pairings()[0].name}: idle")
         finally:
             engine.stop()
     assert capsys.readouterr().out.count("loading the drafter") == 1
 
 
 def test_nothing_is_digested_before_a_guest_is_there_nor_again_after_a_restart(two, workers, packed_pair, monkeypatch):
-    digested, digest_of = [], task_files.digest_of
-    monkeypatch.setattr(task_files, "digest_of", lambda *piece: digested.append(piece) or digest_of(*piece))
-    monkeypatch.setattr("dspark.app.joining.offering.LOOK_S", 0.001)
+    digested, hash_range = [], task_files.hash_range
+    monkeypatch.setattr(task_files, "hash_range", lambda *piece: digested.append(piece) or hash_range(*piece))
+    monkeypatch.setattr("dspark.app.joining.offering.POLL_INTERVAL_S", 0.001)
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
     looks, guests = [], type(two.host).guests
     monkeypatch.setattr(type(two.host), "guests", property(lambda host: looks.append(1) or guests.fget(host)))
     until(lambda: len(looks) > 3)
     assert (digested, two.offer.task) == ([], None)
     two.join()
-    two.reach("ready")
+    two.wait_for_phase("ready")
     first, count = two.offer.task, len(digested)
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
-    two.reach("ready")
+    two.wait_for_phase("ready")
     assert (two.offer.task, len(digested), len(workers)) == (first, count, 1)
     assert count > 0
 
@@ -241,20 +241,20 @@ def test_nothing_is_digested_before_a_guest_is_there_nor_again_after_a_restart(t
 def test_a_guest_follows_the_host_and_fetches_nothing_twice(two, workers, packed_pair, sibling_pair):
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
     two.join()
-    two.reach("ready")
+    two.wait_for_phase("ready")
     two.serve(packed_pair.target, {"method": "suffix"})
-    two.reach("idle")
+    two.wait_for_phase("idle")
     assert "without a drafter" in two.offer.task.reason
     assert workers[0].is_stopped
     two.serve(packed_pair.target, {"model": str(sibling_pair.drafter), "draft_reach": 128}, copy=False, stop_below=0.5)
-    two.reach("ready")
+    two.wait_for_phase("ready")
     assert_matches(two, workers[1])
     wanted = {"--draft-reach": "128", "--stop-below": "0.5", "--slots": "2", "--max-context": "256", "--threads": "1"}
     assert workers[1].items() >= wanted.items()
     assert "--no-copy" in workers[1]
     two.sent.clear()
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
-    two.reach("ready")
+    two.wait_for_phase("ready")
     assert (two.sent, workers[2]) == ([], workers[0])
 
 
@@ -270,7 +270,7 @@ def test_a_fetch_goes_on_at_the_byte_where_it_was_cut(restarted, two, workers, s
     else:
         two.serve(sibling_pair.target, speculative)
     two.cut_after = None
-    two.reach("ready")
+    two.wait_for_phase("ready")
     assert_matches(two, workers[0])
     assert sum(two.sent) == distinct(two.offer.task)
 
@@ -287,7 +287,7 @@ def written(root, two):
         piece.digest: piece.size
         for model, file in two.offer.task.files()
         for piece in file.pieces
-        if fetching._holds(folder / model / file.name, piece)
+        if fetching._contains_piece(folder / model / file.name, piece)
     }
     return sum(whole.values()) + sum(file.stat().st_size for file in folder.iterdir() if file.is_file())
 
@@ -304,7 +304,7 @@ def test_the_hub_comes_first_and_sees_no_token(trouble, two, workers, packed_pai
     hub.status = (403, "") if trouble == "refusal" else hub.status
     hub.files["model.safetensors"] = hub.files["model.safetensors"][:: -1 if trouble == "other bytes" else 1]
     two.join()
-    two.reach("ready")
+    two.wait_for_phase("ready")
     assert_matches(two, workers[0])
     elsewhere = sum(piece.size for _, file in two.offer.task.files() if not file.origin for piece in file.pieces)
     assert 0 < elsewhere < two.offer.task.size - 50_000
@@ -317,11 +317,11 @@ def test_the_hub_comes_first_and_sees_no_token(trouble, two, workers, packed_pai
 
 
 def test_a_worker_that_has_ended_is_reported_and_started_again(two, workers, packed_pair, monkeypatch):
-    monkeypatch.setattr(duty, "PAUSE_FIRST_S", 0.01)
+    monkeypatch.setattr(task_runner, "MIN_BACKOFF_S", 0.01)
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
     two.join()
-    two.reach("ready")
-    workers[0].failure = duty.WorkerStartError("the drafter worker ended at start:\nno memory")
+    two.wait_for_phase("ready")
+    workers[0].failure = task_runner.WorkerStartError("the drafter worker ended at start:\nno memory")
     two.until(lambda: two.guest.status.phase == "failed")
     assert two.guest.status.reason == "no memory"
     two.until(lambda: two.guest.status.phase == "ready")
@@ -343,7 +343,7 @@ def test_a_file_that_the_host_has_lost_is_reported(change, two, workers, packed_
         return open_stream(service, digest, offset)
 
     monkeypatch.setattr(two.guest.guest, "open", counted)
-    two.reach("failed")
+    two.wait_for_phase("failed")
     assert "if it has changed there, serve again" in two.guest.status.reason
 
 
@@ -355,7 +355,7 @@ def test_a_guest_compiles_no_template_of_the_host(two, workers, pair, request, t
     (drafter / "chat_template.jinja").write_text(template)
     two.serve(pair.target, {"model": str(drafter)})
     two.join()
-    two.reach("ready")
+    two.wait_for_phase("ready")
     monkeypatch.setattr("dspark.models.text.chat_template._environment", lambda uncover: pytest.fail("compiled"))
     assert "9 ** 9" in Path(workers[0]["--drafter"], "tokenizer_config.json").read_text()
     assert json.loads(workers[0]["--draft-turns"]) == [str(9**9)] * 3 + [""]
@@ -365,7 +365,7 @@ def test_a_guest_compiles_no_template_of_the_host(two, workers, pair, request, t
 def test_the_host_gives_no_byte_beyond_its_pieces(two, workers, packed_pair):
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
     two.join()
-    two.reach("ready")
+    two.wait_for_phase("ready")
     piece = next(file for file in two.offer.task.target_files if len(file.pieces) > 1).pieces[0]
 
     def given(digest, offset):

@@ -1,4 +1,4 @@
-"""`dspark join` and `dspark pairings`: the second machine's command, and the list of paired machines."""
+"""`dspark join` and `dspark pairings`: work for a server on another machine, and manage the pairings."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ if TYPE_CHECKING:
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    of_host = ["target", "slots", "digest_whole_files", *ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY]
-    app.command()(binding.command(join, without=["access_log", *of_host]))
+    # The host's task decides these options, or they do not apply to a worker.
+    host_options = ["target", "slots", "digest_whole_files", *ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY]
+    app.command()(binding.command(join, without=["access_log", *host_options]))
     app.command()(pairings)
 
 
 def join(
     context: typer.Context,
-    machine: ModelOptions,
+    options: ModelOptions,
     lend: Lend,
     logs: Logs,
     words: Annotated[
@@ -36,13 +37,13 @@ def join(
         typer.Argument(
             metavar="[HOST] [CODE]",
             help="The code that `dspark serve --invite` has printed; it is needed once. HOST is that machine's "
-            "address, where the network hides announcements, or the name of one of several paired machines.",
+            "address, if the network blocks mDNS, or the name of one of several paired machines.",
             show_default=False,
         ),
     ] = None,
     cache_gib: Annotated[
         float,
-        typer.Option(min=0, help="The most that the files of all models take here, in GiB. The oldest make room."),
+        typer.Option(min=0, help="The disk space for downloaded models, in GiB. The least recently used are evicted."),
     ] = 20.0,
 ) -> None:
     """Draft on this machine for a `dspark serve` on another.
@@ -53,32 +54,44 @@ def join(
     from dspark.pairing.store import Store
 
     logs.start("join")
-    device = context.get_parameter_source("device")
-    machine = llama_options.of_server(machine, device is not None and device.name != "DEFAULT", is_worker=True)
-    with lending.services(lend, machine) as services:
-        store = lending.secret_store(lend, words or []) or Store()
-        joined.run(store, *_host(store, " ".join(words or ())), machine, cache_gib, services)
+    device_source = context.get_parameter_source("device")
+    is_device_given = device_source is not None and device_source.name != "DEFAULT"
+    options = llama_options.of_server(options, is_device_given, is_worker=True)
+    arguments = words or []
+    with lending.services(lend, options) as lending_services:
+        store = lending.secret_store(lend, arguments) or Store()
+        host, address = _choose_host(store, " ".join(arguments))
+        joined.run(store, host, address, options, cache_gib, lending_services)
 
 
-def _host(store: Store, typed: str) -> tuple[Pairing | Code, Place | None]:
-    """Whom to join, and the address if one is given. Raises UserError."""
+def _choose_host(store: Store, arguments: str) -> tuple[Pairing | Code, Place | None]:
+    """Return the code or the stored pairing that `[HOST] [CODE]` selects, and the host's address if it is given.
+
+    Raises UserError if the arguments are malformed, or do not select exactly one host.
+    """
     from dspark.pairing import codes
     from dspark.pairing.places import read_place
 
-    name, code = codes.read(typed)
+    name_or_address, code = codes.read(arguments)
     if code is not None:
-        place = read_place(name) if name else None
-        say(f"pairing with {place.host if place else 'the machine that has this code'}")
-        return code, place
+        address = read_place(name_or_address) if name_or_address else None
+        say(f"pairing with {address.host if address else 'the machine that has this code'}")
+        return code, address
+
     hosts = store.pairings("host")
-    if named := [host for host in hosts if host.name == name]:
-        return named[0], None
-    place = read_place(name) if name else None
+    for host in hosts:
+        if host.name == name_or_address:
+            return host, None
+
+    address = read_place(name_or_address) if name_or_address else None
     if not hosts:
         raise UserError("this machine is not paired: run `dspark serve --invite` on the other one, and give its code")
-    if len(hosts := [host for host in hosts if place and str(place) in (host.typed, host.reached)] or hosts) > 1:
-        raise UserError(f"this machine is paired with {' and '.join(one.name for one in hosts)}: name the one to join")
-    return hosts[0], place
+    hosts_at_address = [host for host in hosts if address and str(address) in (host.typed, host.reached)]
+    candidates = hosts_at_address or hosts  # a host may have moved to a new address
+    if len(candidates) > 1:
+        names = " and ".join(host.name for host in candidates)
+        raise UserError(f"this machine is paired with {names}: name the one to join")
+    return candidates[0], address
 
 
 def pairings(
@@ -93,15 +106,11 @@ def pairings(
 
     store = Store()
     if revoke is not None:
-        if not (named := [one for one in store.pairings() if one.name == revoke]):
-            known = ", ".join(one.name for one in store.pairings()) or "none"
-            raise UserError(f"--revoke {revoke}: no paired machine has this name (paired: {known})")
-        for pairing in named:
-            store.revoke(pairing)
+        _revoke_by_name(store, revoke)
         typer.echo(f"the pairing with {revoke} is revoked", err=as_json)
     rows = [
-        {"name": one.name, "role": one.role, "since": str(one.since), "key": fingerprint(one.public_key)}
-        for one in store.pairings()
+        {"name": peer.name, "role": peer.role, "since": str(peer.since), "key": fingerprint(peer.public_key)}
+        for peer in store.pairings()
     ]
     if as_json:
         typer.echo(json.dumps(rows, indent=2))
@@ -112,3 +121,14 @@ def pairings(
             typer.echo(f"{row['name']:<{width}}  {role}, since {row['since']} (key {row['key']})")
     else:
         typer.echo("no machine is paired: `dspark serve --invite` invites one")
+
+
+def _revoke_by_name(store: Store, name: str) -> None:
+    """Revoke every pairing with the machine `name`, which may be both a host and a guest of this one."""
+    stored = store.pairings()
+    matches = [pairing for pairing in stored if pairing.name == name]
+    if not matches:
+        known_names = ", ".join(pairing.name for pairing in stored) or "none"
+        raise UserError(f"--revoke {name}: no paired machine has this name (paired: {known_names})")
+    for pairing in matches:
+        store.revoke(pairing)

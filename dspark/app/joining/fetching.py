@@ -1,6 +1,12 @@
-"""The second machine fills a task's folder: from its own disk, else from the hub, else over the link.
+"""Downloads the pieces of a task into its folder on a guest.
 
-A piece grows in a file of its own, whose length says where to go on, and enters its place only with the right digest.
+Each piece comes from the first source that has it: another file on this disk, the Hugging Face hub, or the host.
+
+Invariants:
+
+- A piece is written into its model file only after its digest has been checked.
+- Until then it grows in a partial file, whose length tells where to resume after a lost link or a restart.
+- No more than a piece's declared size is written, whatever a source sends.
 """
 
 from __future__ import annotations
@@ -14,7 +20,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from dspark.app.joining.task_cache import RefusedTaskError, TaskCache
-from dspark.app.joining.task_files import CHUNK_BYTES, chunks, digest_of
+from dspark.app.joining.task_files import CHUNK_BYTES, hash_range, read_chunks
 from dspark.errors import UserError
 from dspark.hub import hub_api
 from dspark.models.files.gguf_source import embedded_gguf
@@ -25,122 +31,160 @@ from dspark_proto.join.task import WEIGHTS, File, Origin, Piece, Task
 
 logger = logging.getLogger(__name__)
 
-WAIT_S = 0.2
-HUB = "from the hub"
-LINK = "over the link"
+POLL_INTERVAL_S = 0.2
+"""The longest time for which `dspark join` waits before it returns to its main loop."""
+FROM_HUB = "from the hub"
+FROM_HOST = "over the link"
 
-Opener = Callable[[str, bytes, int], socket.socket]
-"""`Guest.open`."""
+OpenStream = Callable[[str, bytes, int], socket.socket]
+"""A function like `Guest.open`, which opens a stream to the host given a service, a piece's digest and an offset."""
 
 
-class Fetch:
-    """came: bytes, by their source."""
+class TaskDownload:
+    """One attempt to fill `folder` with all pieces of a task."""
 
-    def __init__(self, task: Task, cache: TaskCache, folder: Path, open_stream: Opener) -> None:
-        self.came: Counter[str] = Counter()
+    def __init__(self, task: Task, cache: TaskCache, folder: Path, open_stream: OpenStream) -> None:
+        self.bytes_by_source: Counter[str] = Counter()
+        """The number of bytes downloaded so far, under the keys `FROM_HUB` and `FROM_HOST`."""
         self._task = task
         self._cache = cache
         self._folder = folder
-        self._open = open_stream
-        self._failed: set[str] = set()
-        """Repositories for which the hub is not asked again."""
+        self._open_stream = open_stream
+        self._failed_repositories: set[str] = set()
+        """The repositories for which the hub is not asked again."""
 
-    def steps(self) -> Generator[int]:
-        """Yields the bytes that are here, often, also while the link is away. Raises UserError, OSError."""
-        done = 0
+    def run(self) -> Generator[int]:
+        """Download the missing pieces, and yield the number of the task's bytes that are on disk.
+
+        It yields often, even while the link is down. Raises UserError or OSError if the download fails.
+        """
+        done_bytes = 0
         missing = []
         for model, file in self._task.files():
             path = self._folder / model / file.name
             for piece in file.pieces:
-                if _holds(path, piece):
-                    done += piece.size
+                if _contains_piece(path, piece):
+                    done_bytes += piece.size
                 else:
                     missing.append((file, path, piece))
-                yield done
-        self._cache.make_room(self._folder, self._task.size - done)
+                yield done_bytes
+
+        self._cache.ensure_disk_space(self._folder, self._task.size - done_bytes)
         for file, path, piece in missing:
-            part = self._folder / piece.digest.hex()
-            if near := next((one for one in self._alike(file) if one != path and _holds(one, piece)), None):
-                _put(chunks(near, piece.offset, piece.size), path, piece)
+            partial_path = self._folder / piece.digest.hex()
+            local_copy = self._find_local_copy(file, piece, destination=path)
+            if local_copy is not None:
+                _write_piece(read_chunks(local_copy, piece.offset, piece.size), path, piece)
             else:
-                for have in self._bring(file, piece, part):
-                    yield done + have
-                _put(chunks(part, 0, piece.size), path, piece)
-            part.unlink(missing_ok=True)
-            yield (done := done + piece.size)
+                for partial_bytes in self._download_piece(file, piece, partial_path):
+                    yield done_bytes + partial_bytes
+                _write_piece(read_chunks(partial_path, 0, piece.size), path, piece)
+            partial_path.unlink(missing_ok=True)
+            done_bytes += piece.size
+            yield done_bytes
+
+        self._check_shard_names()
+
+    def _check_shard_names(self) -> None:
+        """Refuse a safetensors index that would make the worker read a file outside the task's folder."""
         for index in self._folder.glob(f"*/{INDEX}"):
-            if not all(map(WEIGHTS.fullmatch, shards(index.parent))):
+            if not all(WEIGHTS.fullmatch(name) for name in shards(index.parent)):
                 raise RefusedTaskError(f"its {INDEX} names a file that is not beside it")
 
-    def _alike(self, file: File) -> Iterator[Path]:
-        """Files of this size that dspark ships, in the hub's cache, and of this task or earlier ones."""
-        paths = [*(folder / file.name for folder in SHIPPED.values()), *self._cache.root.glob(f"*/*/{file.name}")]
+    def _find_local_copy(self, file: File, piece: Piece, destination: Path) -> Path | None:
+        """Look for `piece` in the models that dspark ships, in the folders of all tasks, and in the hub's cache."""
+        candidates = [folder / file.name for folder in SHIPPED.values()]
+        candidates += self._cache.root.glob(f"*/*/{file.name}")
         with suppress(UserError):
-            paths.append(embedded_gguf())
+            candidates.append(embedded_gguf())
         if file.origin:
-            paths += hub_api.folder_of(file.origin.repository).glob(f"snapshots/*/{file.origin.name}")
-        for path in paths:
+            candidates += hub_api.folder_of(file.origin.repository).glob(f"snapshots/*/{file.origin.name}")
+        for path in candidates:
             with suppress(OSError):
-                if path.stat().st_size == file.size:
-                    yield path
+                if path != destination and path.stat().st_size == file.size and _contains_piece(path, piece):
+                    return path
+        return None
 
-    def _bring(self, file: File, piece: Piece, part: Path) -> Iterator[int]:
-        """Yields the length of `part`, until that is the piece."""
-        wrong = 0
+    def _download_piece(self, file: File, piece: Piece, partial_path: Path) -> Iterator[int]:
+        """Download until `partial_path` holds `piece` with the right digest, and yield its length meanwhile."""
+        host_mismatches = 0
         while True:
-            origin = file.origin if file.origin and file.origin.repository not in self._failed else None
-            with part.open("ab", buffering=0) as out:
-                if (have := out.tell()) < piece.size:
-                    source = self._of_hub(origin, piece, have) if origin else self._of_link(piece, have)
-                    with closing(source):
-                        for chunk in source:
-                            have += (count := out.write(chunk[: piece.size - have]))
-                            self.came[HUB if origin else LINK] += count
-                            yield have
-                            if have == piece.size or count < len(chunk):
-                                break
-            if have >= piece.size:
-                if digest_of(part, 0, piece.size) == piece.digest:
-                    return
-                part.unlink()
-                if origin:
-                    self._give_up_on(origin, "its file is another one")
-                elif (wrong := wrong + 1) > 1:  # the first may have begun with bytes of the hub, or of a crash
-                    raise UserError(f"{file.name} arrives with a wrong digest: if it has changed there, serve again")
+            origin = file.origin
+            if origin and origin.repository in self._failed_repositories:
+                origin = None
+            partial_bytes = yield from self._resume_piece(origin, piece, partial_path)
+            if partial_bytes < piece.size:
+                continue
+            if hash_range(partial_path, 0, piece.size) == piece.digest:
+                return
 
-    def _of_hub(self, origin: Origin, piece: Piece, have: int) -> Generator[bytes]:
+            partial_path.unlink()
+            if origin:
+                self._stop_using_hub(origin, "its file is different")
+                continue
+            host_mismatches += 1
+            # The first mismatch may be due to bytes that the hub or a crash had left in the partial file.
+            if host_mismatches > 1:
+                raise UserError(f"{file.name} arrives with a wrong digest: if it has changed there, serve again")
+
+    def _resume_piece(self, origin: Origin | None, piece: Piece, partial_path: Path) -> Generator[int, None, int]:
+        """Append the response to one request to the partial file. Yield its growing length, and return the final one.
+
+        The request goes to the hub if there is an `origin`, and otherwise to the host.
+        """
+        with partial_path.open("ab", buffering=0) as partial_file:
+            length = partial_file.tell()
+            if length >= piece.size:
+                return length
+            chunks = self._read_from_hub(origin, piece, length) if origin else self._read_from_host(piece, length)
+            with closing(chunks):
+                for chunk in chunks:
+                    written = partial_file.write(chunk[: piece.size - length])
+                    length += written
+                    self.bytes_by_source[FROM_HUB if origin else FROM_HOST] += written
+                    yield length
+                    # After a short write, the next chunk would leave a gap.
+                    if length == piece.size or written < len(chunk):
+                        break
+        return length
+
+    def _read_from_hub(self, origin: Origin, piece: Piece, start: int) -> Generator[bytes]:
+        """Yield the piece from its byte `start` on. After any error, leave this repository's files to the host."""
         try:
-            where = origin.repository, origin.commit, origin.name
-            yield from hub_api.public_part(*where, piece.offset + have, piece.size - have)
-        except Exception as error:  # as in `hub.explained`
-            self._give_up_on(origin, str(hub_api.diagnosis(error)))
+            yield from hub_api.public_part(
+                origin.repository, origin.commit, origin.name, piece.offset + start, piece.size - start
+            )
+        except Exception as error:  # the errors of the hub's client have no common base class
+            self._stop_using_hub(origin, str(hub_api.diagnosis(error)))
 
-    def _give_up_on(self, origin: Origin, reason: str) -> None:
-        self._failed.add(origin.repository)
-        logger.debug("%s comes over the link, since the hub does not give it: %s", origin.repository, reason)
+    def _stop_using_hub(self, origin: Origin, reason: str) -> None:
+        self._failed_repositories.add(origin.repository)
+        logger.debug("fetching %s from the paired machine, because the hub failed: %s", origin.repository, reason)
 
-    def _of_link(self, piece: Piece, have: int) -> Generator[bytes]:
-        """Empty ones stand for waiting."""
-        with self._open(PIECE, piece.digest, have) as stream, suppress(ConnectionError):
-            stream.settimeout(WAIT_S)
+    def _read_from_host(self, piece: Piece, start: int) -> Generator[bytes]:
+        """Yield the piece from its byte `start` on, and an empty chunk whenever nothing has arrived for a while."""
+        with self._open_stream(PIECE, piece.digest, start) as stream, suppress(ConnectionError):
+            stream.settimeout(POLL_INTERVAL_S)
             while True:
                 try:
-                    if not (chunk := stream.recv(CHUNK_BYTES)):
+                    chunk = stream.recv(CHUNK_BYTES)
+                    if not chunk:
                         break
                 except TimeoutError:
                     chunk = b""
                 yield chunk
-        time.sleep(WAIT_S)  # the link is away, or the host has restarted and has no task yet
+        # The stream ended early: the link is down, or the host has restarted and has no task yet.
+        time.sleep(POLL_INTERVAL_S)
         yield b""
 
 
-def _holds(path: Path, piece: Piece) -> bool:
+def _contains_piece(path: Path, piece: Piece) -> bool:
     with suppress(OSError):
-        return digest_of(path, piece.offset, piece.size) == piece.digest
+        return hash_range(path, piece.offset, piece.size) == piece.digest
     return False
 
 
-def _put(content: Iterator[bytes], path: Path, piece: Piece) -> None:
-    with path.open("r+b") as out:
-        out.seek(piece.offset)
-        out.writelines(content)
+def _write_piece(chunks: Iterator[bytes], path: Path, piece: Piece) -> None:
+    with path.open("r+b") as file:
+        file.seek(piece.offset)
+        file.writelines(chunks)

@@ -1,17 +1,22 @@
-"""The second machine's side: `dspark join` stays with its host, and does what that asks."""
+"""The main loop of `dspark join`, which stays connected to the host and runs the task that the host sends.
+
+The link runs in its own thread and passes events to the main thread through a queue. The main thread alternates between
+handling those events and advancing the task. Only a different task replaces the running one, so the worker stays loaded
+while the link is down or the host restarts.
+"""
 
 from __future__ import annotations
 
 import queue
 import socket
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Generator, Mapping
+from contextlib import closing, suppress
 
 from dspark.app.console import say
-from dspark.app.joining.duty import Duty
-from dspark.app.joining.fetching import WAIT_S
+from dspark.app.joining.fetching import POLL_INTERVAL_S
 from dspark.app.joining.task_cache import TaskCache
+from dspark.app.joining.task_runner import DraftTaskRunner
 from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
 from dspark.pairing.guest import Away, Event, Guest, Linked
@@ -24,72 +29,113 @@ from dspark_proto.join.messages import DRAFTS, Open, Status
 from dspark_proto.join.pairing import Code
 from dspark_proto.join.task import Task
 
-PROGRESS_S = 0.5
-Services = Mapping[str, Service]
+PROGRESS_INTERVAL_S = 0.5
+"""The minimum time between two reports of a download's progress to the host."""
 
 
 def run(
-    store: Store, host: Pairing | Code, typed: Place | None, machine: ModelOptions, cache_gib: float, more: Services
+    store: Store,
+    host: Pairing | Code,
+    address: Place | None,
+    options: ModelOptions,
+    cache_gib: float,
+    extra_services: Mapping[str, Service],
 ) -> None:
-    """Until a signal. more: beside drafts. Raises UserError if the pairing fails or ends."""
-    with left_on_signals(), closing(Joined(store, machine, TaskCache(cache_gib), more)) as joined:
-        joined.guest.start(host, typed)
-        with live_line.shown(joined.line):
+    """Join `host` and work for it until a signal arrives.
+
+    `address` is the host's address if the user gave one. `extra_services` are offered in addition to drafting.
+    Raises UserError if the pairing fails or is revoked.
+    """
+    with left_on_signals(), closing(JoinClient(store, options, TaskCache(cache_gib), extra_services)) as client:
+        client.guest.start(host, address)
+        with live_line.shown(client.format_activity):
             while True:
-                joined.turn()
+                client.step()
 
 
-class Joined:
-    """A duty outlasts links, and ends only for another task. status: what the host was told last."""
+class JoinClient:
+    """The state of `dspark join`: its link to the host, and the runner of the current task."""
 
-    def __init__(self, store: Store, machine: ModelOptions, cache: TaskCache, more: Services | None = None) -> None:
+    def __init__(
+        self, store: Store, options: ModelOptions, cache: TaskCache, extra_services: Mapping[str, Service] | None = None
+    ) -> None:
         self.status = Status()
-        self._told_s = 0.0
-        self._machine = machine
+        """The status that was last reported to the host."""
+        self._reported_at_s = 0.0
+        self._options = options
         self._cache = cache
         self._host: Linked | None = None
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
-        self._duty: Duty | None = None
-        self._steps: Iterator[Status] | None = None
-        self._stack = ExitStack()
-        self.guest = Guest(store, {DRAFTS: self._drafts, **(more or {})}, self._events.put)
+        self._runner: DraftTaskRunner | None = None
+        self._runner_steps: Generator[Status] | None = None
+        services = {DRAFTS: self._connect_to_worker, **(extra_services or {})}
+        self.guest = Guest(store, services, self._events.put)
 
-    def turn(self) -> None:
-        """It waits only briefly, because on Windows no signal ends a wait. Raises UserError."""
+    def step(self) -> None:
+        """Handle the link's events, then advance the task. Raises UserError if the link has failed permanently.
+
+        Every wait is short, because on Windows a signal does not interrupt a wait.
+        """
         with suppress(queue.Empty):
             while True:
-                self._hear(self._events.get(block=self._steps is None, timeout=WAIT_S))
-        if self._steps is not None and (status := next(self._steps)) != self.status:
-            is_progress = (status.task, status.phase, "fetching") == (self.status.task, self.status.phase, status.phase)
-            if not is_progress or time.monotonic() - self._told_s > PROGRESS_S:
-                self.status, self._told_s = status, time.monotonic()
-                self.guest.tell(status)
+                is_idle = self._runner_steps is None
+                self._handle_event(self._events.get(block=is_idle, timeout=POLL_INTERVAL_S))
+        if self._runner_steps is not None:
+            self._report_status(next(self._runner_steps))
 
-    def line(self) -> str:
-        """The terminal's live line; from any thread. Empty while no worker runs, so that a download has the screen."""
-        activity = duty.activity if (duty := self._duty) else None
+    def format_activity(self) -> str:
+        """Return the terminal's status line. Any thread may call this.
+
+        The line is empty while no worker runs, which leaves the screen to the download's progress bar.
+        """
+        runner = self._runner
+        activity = runner.activity if runner else None
         return activity.line(self._host.name) if activity and self._host else ""
 
     def close(self) -> None:
-        """The worker ends first, so that it can still tell its verifier."""
+        """Stop the worker before closing the link, so that the worker can still notify its verifier."""
         with closing(self.guest):
-            self._stack.close()
+            self._stop_task()
 
-    def _drafts(self, request: Open) -> socket.socket:
-        if (duty := self._duty) is None:
+    def _connect_to_worker(self, request: Open) -> socket.socket:
+        """Serve the host's request for a stream of drafts. This runs in the link's thread."""
+        runner = self._runner
+        if runner is None:
             raise OSError("there is no task")
-        return duty.connect()
+        return runner.connect_to_worker()
 
-    def _hear(self, event: Event) -> None:
-        if isinstance(event, UserError):
-            raise event
-        if isinstance(event, Linked):
-            self._host = event
-            say(*[f"paired with {event.name}: from now on, `dspark join` needs no code"] * event.is_new)
-            say(f"joined {event.name} at {event.place.host}")
-        elif isinstance(event, Away):
-            say(f"waiting for {event.name}: {event.reason}")
-        elif isinstance(event, Task) and self._host and (self._duty is None or self._duty.task != event):
-            self._stack.close()
-            self._duty = Duty(event, self._machine, self._cache, self.guest.open, self._host)
-            self._steps = self._stack.enter_context(closing(self._duty.steps()))
+    def _report_status(self, status: Status) -> None:
+        if status == self.status:
+            return
+        is_download_progress = status.task == self.status.task and status.phase == self.status.phase == "fetching"
+        if is_download_progress and time.monotonic() - self._reported_at_s <= PROGRESS_INTERVAL_S:
+            return
+        self.status = status
+        self._reported_at_s = time.monotonic()
+        self.guest.tell(status)
+
+    def _handle_event(self, event: Event) -> None:
+        match event:
+            case UserError():
+                raise event
+            case Linked():
+                self._host = event
+                if event.is_new:
+                    say(f"paired with {event.name}: from now on, `dspark join` needs no code")
+                say(f"joined {event.name} at {event.place.host}")
+            case Away():
+                say(f"waiting for {event.name}: {event.reason}")
+            case Task():
+                self._switch_task(event)
+
+    def _switch_task(self, task: Task) -> None:
+        is_running = self._runner is not None and self._runner.task == task
+        if self._host is None or is_running:
+            return
+        self._stop_task()
+        self._runner = DraftTaskRunner(task, self._options, self._cache, self.guest.open, self._host)
+        self._runner_steps = self._runner.run()
+
+    def _stop_task(self) -> None:
+        if self._runner_steps is not None:
+            self._runner_steps.close()

@@ -1,4 +1,4 @@
-"""The second machine's side of lending: the service that `dspark join --lend` adds."""
+"""The guest's side of layer offload: `dspark join --lend` runs llama.cpp's RPC server for the host."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from dspark.pairing.link import Service
 from dspark.pairing.shared_secret import VERIFIER, SecretStore, lender_name
 from dspark_proto.join.messages import MEMORY
 
-TRUST = (
+TRUST_WARNING = (
     "lending: the other machine can run any code here as you, since llama.cpp's RPC server trusts its client; "
     "and this machine can read and change the texts that it computes"
 )
 
 
 @contextmanager
-def services(lend: Lend, machine: ModelOptions) -> Iterator[dict[str, Service]]:
-    """None without --lend. Raises UserError."""
+def services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Service]]:
+    """Yield the services that --lend adds to a guest, or none without that option.
+
+    Raises UserError if llama.cpp's RPC server is not available.
+    """
     if not lend.lend:
         yield {}
         return
@@ -31,18 +34,22 @@ def services(lend: Lend, machine: ModelOptions) -> Iterator[dict[str, Service]]:
 
     if reason := llama_install.rpc_obstacle():
         raise UserError(f"--lend: {reason}")
-    threads = cores.choose(machine.threads).threads
-    device = "cpu" if machine.n_gpu_layers == 0 else "auto"
-    most_bytes = int(min(lend.lend_cache_gib, 2**30) * 2**30)
-    say(TRUST)
-    with closing(Lender(Lending(threads, shelf.usual_folder(), most_bytes, device))) as lender:
+    threads = cores.choose(options.threads).threads
+    device = "cpu" if options.n_gpu_layers == 0 else "auto"
+    cache_gib = min(lend.lend_cache_gib, 2**30)  # the option may be infinite
+    cache_bytes = int(cache_gib * 2**30)
+    say(TRUST_WARNING)
+    with closing(Lender(Lending(threads, shelf.usual_folder(), cache_bytes, device))) as lender:
         yield {MEMORY: lambda request: lender.connect()}
 
 
-def secret_store(lend: Lend, words: list[str]) -> SecretStore | None:
-    """None without --secret-file. Raises UserError."""
+def secret_store(lend: Lend, arguments: list[str]) -> SecretStore | None:
+    """Return the pairings that are derived from --secret-file, or None without that option.
+
+    `arguments` are the positional arguments of `dspark join`. Raises UserError if the options do not fit together.
+    """
     if lend.secret_file is None:
         return None
-    if not lend.lend or len(words) != 1:
+    if not lend.lend or len(arguments) != 1:
         raise UserError("--secret-file is for `dspark join HOST --lend`: to draft with a secret, run `dspark worker`")
     return SecretStore(lend.secret_file, lender_name(lend.lender_number), "host", [VERIFIER])

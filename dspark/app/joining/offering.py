@@ -1,4 +1,11 @@
-"""The first machine tells its guests what to draft for, and gives them the pieces of that task and no other bytes."""
+"""Publishes the host's task to its guests, and serves the pieces of that task.
+
+Invariants:
+
+- A guest asks for a piece by its digest, and can read no bytes other than the pieces of the task.
+- No file is hashed before a guest has connected.
+- Files are hashed and read in background threads, never in the link's thread, which also carries the drafts.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +15,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from dspark import system
 from dspark.app.options.settings import Drafting, ModelOptions, Remembering
@@ -18,6 +24,7 @@ from dspark.errors import UserError
 from dspark_proto.join.fields import PIECE, shown
 
 if TYPE_CHECKING:
+    from dspark.app.joining.task_files import Source
     from dspark.pairing.host import Host
     from dspark.pairing.link import Service
     from dspark.startup.pair import Pair
@@ -26,57 +33,80 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 0.1
-AGAIN_S = 60.0
+POLL_INTERVAL_S = 0.1
+RETRY_INTERVAL_S = 60.0
+
+
+class _PieceLocation(NamedTuple):
+    source: Source
+    offset: int
+    size: int
+
+
+class _NothingToDraftError(UserError):
+    """The server has no drafter that a guest could run. That cannot change while it runs, so there is no retry."""
 
 
 class Offer:
-    """task: None until a guest has come, and the files are digested."""
+    """The publisher of a host's task. Create the `Host` with its `services`, through which guests download pieces."""
 
     def __init__(self) -> None:
         self.task: Task | None = None
-        self._pieces: dict[bytes | None, tuple[Path | bytes, int, int]] = {}
-        self.services: dict[str, Service] = {PIECE: self._give}
+        """The published task, or None until a guest has connected and the files have been hashed."""
+        self.services: dict[str, Service] = {PIECE: self._serve_piece}
+        self._pieces_by_digest: dict[bytes | None, _PieceLocation] = {}
 
     @contextmanager
     def made_to(
-        self, host: Host | None, pair: Pair, machine: ModelOptions, drafting: Drafting, remembering: Remembering
+        self, host: Host | None, pair: Pair, options: ModelOptions, drafting: Drafting, remembering: Remembering
     ) -> Iterator[None]:
-        """For the block's duration. The arguments are those of `roles.local_workers`."""
+        """Publish the task of drafting for `pair` in the background, as soon as a guest connects during the block.
+
+        The settings are those that a local worker would get. Without a `host`, nothing happens.
+        """
         stop = threading.Event()
         if host is not None:
-            options = partial(_options, pair, machine, drafting, remembering)
-            threading.Thread(target=self._make, args=(host, pair, options, stop), name="task", daemon=True).start()
+            # The thread builds the options, so that a value beyond the protocol's limits cannot stop the server.
+            build_options = partial(_build_task_options, pair, options, drafting, remembering)
+            arguments = (host, pair, build_options, stop)
+            threading.Thread(target=self._publish_when_needed, args=arguments, name="task", daemon=True).start()
         try:
             yield
         finally:
             stop.set()
 
-    def _make(self, host: Host, pair: Pair, options: Callable[[], Options], stop: threading.Event) -> None:
+    def _publish_when_needed(
+        self, host: Host, pair: Pair, build_options: Callable[[], Options], stop: threading.Event
+    ) -> None:
+        """Wait for a guest and publish the task. If it cannot be built, publish the reason and retry later."""
         from dspark_proto.join.task import Task
 
-        while not stop.wait(LOOK_S):
+        while not stop.wait(POLL_INTERVAL_S):
             if not any(guest.address for guest in host.guests):
                 continue
-            task = Task(number=0, target=shown(pair.outline.name))
-            may_pass = False
+            should_retry = False
             try:
-                task = self._filled(task, pair, options())
-            except Exception as error:  # its guests would otherwise wait for ever, without a word
-                task = task.model_copy(update={"reason": shown(" ".join(str(error).split()) or repr(error))})
-                may_pass = not isinstance(error, _NothingToDraftError)
-            system.trim_heap()  # of headers and a tokenizer, which no other thread's arena could use again
+                task = self._build_task(pair, build_options())
+            except Exception as error:  # the guests would otherwise wait forever, without an explanation
+                reason = " ".join(str(error).split()) or repr(error)
+                task = Task(number=0, target=shown(pair.outline.name), reason=shown(reason))
+                should_retry = not isinstance(error, _NothingToDraftError)
+            # The headers and the tokenizer were freed into this thread's malloc arena, which no other thread reuses.
+            system.trim_heap()
             if stop.is_set():
                 return
-            if (task := task.numbered()) != self.task:
+
+            task = task.numbered()
+            if task != self.task:
                 if task.reason:
                     logger.warning("joined machines cannot draft: %s", task.reason)
                 self.task = task
                 host.set_task(task)
-            if not may_pass or stop.wait(AGAIN_S):
+            if not should_retry or stop.wait(RETRY_INTERVAL_S):
                 return
 
-    def _filled(self, task: Task, pair: Pair, options: Options) -> Task:
+    def _build_task(self, pair: Pair, task_options: Options) -> Task:
+        """Return the task, still without its number, and record where each of its pieces can be read."""
         from dspark.app.joining import task_files
         from dspark.drafters.kind import Portable
         from dspark.targets.outline import open_outline
@@ -86,58 +116,71 @@ class Offer:
             if not pair.speculative.enabled:
                 raise _NothingToDraftError("speculation is off: serve without --num-speculative-tokens 0")
             raise _NothingToDraftError("this target is served without a drafter: name one with --drafter")
-        if not isinstance(spec := pair.drafter.config, Portable):
+        spec = pair.drafter.config
+        if not isinstance(spec, Portable):
             raise _NothingToDraftError(f"{spec.location} runs on no other machine: name another with --drafter")
-        # As a worker opens it, and for this while only: the verifier has let go of a GGUF's header.
-        path = pair.outline.path
-        whole = options.digest_whole_files
-        needs = spec.needs(open_outline(str(path), whole))
-        target, drafter = task_files.of_pair(path, needs, whole)
-        files = {"target_files": tuple(target), "drafter_files": tuple(drafter)}
-        turns = {"turns": tuple(text[-TURN_CHARACTERS:] for text in needs.turns) or None}
+
+        # Open the target again for a moment, as a worker would, because the verifier has released a GGUF's header.
+        target_path = pair.outline.path
+        needs = spec.needs(open_outline(str(target_path), task_options.digest_whole_files))
+        target_files, drafter_files = task_files.of_pair(target_path, needs, task_options.digest_whole_files)
         task = Task.model_validate(
-            dict(task) | files | turns | {"form": AS_HEAD if needs.is_head else AS_GIVEN, "options": options}
+            {
+                "number": 0,
+                "target": shown(pair.outline.name),
+                "target_files": tuple(target_files),
+                "drafter_files": tuple(drafter_files),
+                "form": AS_HEAD if needs.is_head else AS_GIVEN,
+                "options": task_options,
+                "turns": tuple(text[-TURN_CHARACTERS:] for text in needs.turns) or None,
+            }
         )
-        self._pieces = {
-            piece.digest: (source, piece.offset, piece.size)
-            for file, source in (target | drafter).items()
+        self._pieces_by_digest = {
+            piece.digest: _PieceLocation(source, piece.offset, piece.size)
+            for file, source in (target_files | drafter_files).items()
             for piece in file.pieces
         }
         return task
 
-    def _give(self, request: Open) -> socket.socket:
-        path, start, size = self._pieces.get(request.digest, (None, 0, 0))
-        if path is None or request.offset >= size:
+    def _serve_piece(self, request: Open) -> socket.socket:
+        """Return a socket from which the link reads the requested piece, or raise OSError to refuse the request."""
+        piece = self._pieces_by_digest.get(request.digest)
+        if piece is None or request.offset >= piece.size:
             raise OSError("no piece of the task")
-        own, far = socket.socketpair()
-        # The links' thread carries rounds, and must not wait for a disk.
-        rest = own, path, start + request.offset, size - request.offset
-        threading.Thread(target=_send, args=rest, name="piece", daemon=True).start()
-        return far
+        sender_end, link_end = socket.socketpair()
+        arguments = (sender_end, piece.source, piece.offset + request.offset, piece.size - request.offset)
+        threading.Thread(target=_send_range, args=arguments, name="piece", daemon=True).start()
+        return link_end
 
 
-class _NothingToDraftError(UserError):
-    """That stays so while this server runs."""
+def _send_range(connection: socket.socket, source: Source, offset: int, size: int) -> None:
+    """Send exactly `size` bytes of `source`, and close the connection."""
+    from dspark.app.joining.task_files import read_chunks
 
-
-def _send(own: socket.socket, path: Path | bytes, offset: int, size: int) -> None:
-    from dspark.app.joining.task_files import chunks
-
-    with own, suppress(OSError):
+    remaining_bytes = size
+    with connection, suppress(OSError):
         with suppress(OSError):
-            for chunk in chunks(path, offset, size):
-                own.sendall(chunk)
-                size -= len(chunk)
-        # For a file that has shrunk or gone. The guest reports a wrong digest, but takes an early end for a lost link.
-        own.sendall(bytes(size))
+            for chunk in read_chunks(source, offset, size):
+                connection.sendall(chunk)
+                remaining_bytes -= len(chunk)
+        # If the file has shrunk or is gone, pad with zeros so that the guest reports a wrong digest. It would take an
+        # early end for a lost link, and retry forever.
+        connection.sendall(bytes(remaining_bytes))
 
 
-def _options(pair: Pair, machine: ModelOptions, drafting: Drafting, remembering: Remembering) -> Options:
+def _build_task_options(pair: Pair, options: ModelOptions, drafting: Drafting, remembering: Remembering) -> Options:
+    """Return the options that a guest's worker must share with the host."""
     from dspark_proto.join.task import Options
 
     drafting = roles.drafting_for(pair, drafting)
-    given = {
-        name: getattr(one, name) for one in (machine, drafting) for name in Options.model_fields if hasattr(one, name)
-    }
-    remembers = remembering.remember_answers or remembering.answers_folder is not None
-    return Options(**given, no_copy=not drafting.copy, remember_answers=remembers)
+    return Options(
+        slots=options.slots,
+        max_context=options.max_context,
+        digest_whole_files=options.digest_whole_files,
+        remember_answers=remembering.remember_answers or remembering.answers_folder is not None,
+        no_copy=not drafting.copy,
+        stop_below=drafting.stop_below,
+        draft_block_size=drafting.draft_block_size,
+        draft_shortlist=drafting.draft_shortlist,
+        draft_reach=drafting.draft_reach,
+    )

@@ -1,6 +1,10 @@
-"""The second machine's folders: one for the files of each task, within a bound for all of them.
+"""A guest's disk cache of model files, with one folder for each task and LRU eviction.
 
-A file has its true size and holes where the worker reads nothing, so every reader takes it as it is.
+The files are sparse. Each has the size of the host's file, with holes where the worker reads nothing, so the usual
+model loaders open it unchanged.
+
+Several processes may share the cache. A process holds a lock on the folder that it uses, and a locked folder is neither
+shared nor evicted. The modification time of the lock file records the last use.
 """
 
 from __future__ import annotations
@@ -15,103 +19,129 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dspark import system
-from dspark.app.joining.task_files import own_folder
+from dspark.app.joining.task_files import assets_folder
 from dspark.errors import UserError
 from dspark_proto.join.task import PIECE_BYTES_MAX, Task
 
 GIB = 1 << 30
-FREE_BYTES = GIB // 2
-"""Of the disk, so much is left to others."""
-FOLDERS_MAX = 16
-_NAME = re.compile(r"[0-9a-f]{32}-(\d{1,19})-\d+")
-"""The files' digest, their bytes, and a count for processes that have the same task."""
-_LOCK = "lock"
+MIN_FREE_BYTES = GIB // 2
+"""The disk space that a download leaves to other programs."""
+MAX_FOLDERS = 16
+_FOLDER_NAME = re.compile(r"[0-9a-f]{32}-(\d{1,19})-\d+")
+"""A folder's name: the digest of its files, their size in bytes, and a number that separates concurrent processes."""
+_LOCK_FILE = "lock"
 
 
 class RefusedTaskError(UserError):
-    """Trying again would not help."""
+    """This machine cannot run the task, and a retry would not help."""
 
 
 class TaskCache:
-    def __init__(self, gib: float) -> None:
-        self.root = own_folder("joined")
-        self._gib = gib
+    """The folders of all tasks, limited to `capacity_gib` in total and to `MAX_FOLDERS`."""
+
+    def __init__(self, capacity_gib: float) -> None:
+        self.root = assets_folder("joined")
+        self._capacity_gib = capacity_gib
 
     @contextmanager
-    def folder_for(self, task: Task) -> Iterator[Path]:
-        """With `target/` and `drafter/`. No other process changes it meanwhile. Raises UserError, OSError."""
-        self.root.mkdir(parents=True, exist_ok=True)
-        has_holes = _has_holes(self.root)
-        size = task.size if has_holes else sum(file.size for _, file in task.files())
-        if size > self._gib * GIB:
-            why = "" if has_holes else f", since the files in {self.root} cannot have holes"
-            raise RefusedTaskError(
-                f"its files take {size / GIB:.2f} GiB{why}: give `dspark join` more than --cache-gib {self._gib:g}"
-            )
-        content = [(model, file.name, file.size, file.model_dump()["pieces"]) for model, file in task.files()]
-        digest = hashlib.sha256(repr(content).encode()).hexdigest()[:32]
-        for count in itertools.count():
-            (folder := self.root / f"{digest}-{size}-{count}").mkdir(exist_ok=True)
-            with (folder / _LOCK).open("ab") as lock:
-                if system.try_lock(lock.fileno()):
-                    (folder / _LOCK).touch()
-                    self._keep_bound(folder)
-                    if not has_holes and not (folder / "target").exists():
-                        self.make_room(folder, size)
-                    _lay_out(folder, task)
-                    yield folder
-                    return
+    def lock_folder(self, task: Task) -> Iterator[Path]:
+        """Find or create the task's folder, and lock it for the duration of the block.
 
-    def make_room(self, own: Path, size: int) -> None:
-        """On the disk, for so many further bytes. Raises UserError."""
-        others = self._others(own)
-        while size and (free := shutil.disk_usage(own).free) < size + PIECE_BYTES_MAX + FREE_BYTES:
+        All files then exist under `target/` and `drafter/`, but their pieces may still be missing.
+        Raises UserError if the task does not fit, and OSError if the disk fails.
+        """
+        self.root.mkdir(parents=True, exist_ok=True)
+        is_sparse = _supports_sparse_files(self.root)
+        disk_bytes = task.size if is_sparse else sum(file.size for _, file in task.files())
+        if disk_bytes > self._capacity_gib * GIB:
+            because = "" if is_sparse else f", since {self.root} does not support sparse files"
+            raise RefusedTaskError(
+                f"its files take {disk_bytes / GIB:.2f} GiB{because}: "
+                f"give `dspark join` more than --cache-gib {self._capacity_gib:g}"
+            )
+
+        digest = _hash_file_list(task)
+        for number in itertools.count():
+            folder = self.root / f"{digest}-{disk_bytes}-{number}"
+            folder.mkdir(exist_ok=True)
+            with (folder / _LOCK_FILE).open("ab") as lock:
+                if not system.try_lock(lock.fileno()):
+                    continue  # another process runs the same task
+                (folder / _LOCK_FILE).touch()
+                self._evict_over_capacity(folder)
+                if not is_sparse and not (folder / "target").exists():
+                    self.ensure_disk_space(folder, disk_bytes)
+                _create_files(folder, task)
+                yield folder
+                return
+
+    def ensure_disk_space(self, folder: Path, extra_bytes: int) -> None:
+        """Evict other folders until `folder` can grow by `extra_bytes`. Raises UserError if that is not enough."""
+        if not extra_bytes:
+            return
+        # One piece at a time is on disk twice: in its partial file, and in its model file.
+        needed_bytes = extra_bytes + PIECE_BYTES_MAX + MIN_FREE_BYTES
+        others = self._list_other_folders(folder)
+        while (free_bytes := shutil.disk_usage(folder).free) < needed_bytes:
             if not others:
                 raise UserError(
-                    f"{(size + PIECE_BYTES_MAX + FREE_BYTES) / 1e6:,.0f} MB are needed in {self.root}, and "
-                    f"{free / 1e6:,.0f} MB are free: make room, or set HF_ASSETS_CACHE"
+                    f"{needed_bytes / 1e6:,.0f} MB are needed in {self.root}, and "
+                    f"{free_bytes / 1e6:,.0f} MB are free: free some disk space, or set HF_ASSETS_CACHE"
                 )
-            _delete(others.pop())
+            _try_evict(others.pop())
 
-    def _keep_bound(self, own: Path) -> None:
-        kept = [own, *self._others(own)]
-        for folder in kept[:0:-1]:
-            if (len(kept) > FOLDERS_MAX or sum(map(_bytes_of, kept)) > self._gib * GIB) and _delete(folder):
+    def _evict_over_capacity(self, current: Path) -> None:
+        others = self._list_other_folders(current)
+        kept = [current, *others]
+        for folder in reversed(others):
+            kept_bytes = sum(map(_folder_bytes, kept))
+            if len(kept) <= MAX_FOLDERS and kept_bytes <= self._capacity_gib * GIB:
+                return
+            if _try_evict(folder):
                 kept.remove(folder)
 
-    def _others(self, own: Path) -> list[Path]:
-        """The last used comes first."""
-        return sorted((one for one in self.root.iterdir() if one != own and _NAME.fullmatch(one.name)), key=_age)
+    def _list_other_folders(self, current: Path) -> list[Path]:
+        """Return the folders of all other tasks, the most recently used first."""
+        folders = [path for path in self.root.iterdir() if path != current and _FOLDER_NAME.fullmatch(path.name)]
+        return sorted(folders, key=_last_used_s, reverse=True)
 
 
-def _lay_out(folder: Path, task: Task) -> None:
+def _hash_file_list(task: Task) -> str:
+    """Return a digest of the task's files alone, so that a change of options reuses the folder."""
+    files = [(model, file.name, file.size, file.model_dump()["pieces"]) for model, file in task.files()]
+    return hashlib.sha256(repr(files).encode()).hexdigest()[:32]
+
+
+def _create_files(folder: Path, task: Task) -> None:
+    """Give each file of the task its full size, and keep what an earlier download has written."""
     for model, file in task.files():
         (folder / model).mkdir(exist_ok=True)
-        (path := folder / model / file.name).touch()
+        path = folder / model / file.name
+        path.touch()
         if path.stat().st_size != file.size:
             with path.open("r+b") as opened:
                 system.extend_sparse_file(opened.fileno(), file.size)
 
 
-def _has_holes(folder: Path) -> bool:
-    """Elsewhere, as on exFAT, a file would take its whole size at once."""
+def _supports_sparse_files(folder: Path) -> bool:
+    """Return whether files in `folder` can have holes. On exFAT, for example, a file takes its full size at once."""
     with tempfile.TemporaryFile(dir=folder) as file:
         return system.supports_sparse_files(file.fileno())
 
 
-def _bytes_of(folder: Path) -> int:
+def _folder_bytes(folder: Path) -> int:
     return int(folder.name.split("-")[1])
 
 
-def _age(folder: Path) -> float:
+def _last_used_s(folder: Path) -> float:
     with suppress(OSError):
-        return -(folder / _LOCK).stat().st_mtime
+        return (folder / _LOCK_FILE).stat().st_mtime
     return 0
 
 
-def _delete(folder: Path) -> bool:
-    """Unless a process uses it."""
-    with suppress(FileNotFoundError), (folder / _LOCK).open("ab") as lock:
+def _try_evict(folder: Path) -> bool:
+    """Delete `folder` and return True, unless a process is using it."""
+    with suppress(FileNotFoundError), (folder / _LOCK_FILE).open("ab") as lock:
         if not system.try_lock(lock.fileno()):
             return False
     shutil.rmtree(folder, ignore_errors=True)

@@ -1,4 +1,9 @@
-"""The first machine's files as a task describes them: the pieces that a worker reads, with their digests."""
+"""Lists the files of a task on the host: the byte ranges that a worker reads, split into pieces and hashed.
+
+A worker reads only a small part of the target, such as its embedding. So a task covers configuration and tokenizer
+files in full, but of a weight file only the header, the tensors that the drafter needs, and the bytes from which the
+worker computes the model's identity for its handshake.
+"""
 
 from __future__ import annotations
 
@@ -24,21 +29,25 @@ from dspark_proto.join.task import BLOCK_BYTES, DESCRIPTIONS, PIECE_BYTES_MAX, F
 
 CHUNK_BYTES = 1 << 17
 
-Wanted = Callable[[str], bool]
+ByteRange = tuple[int, int]
+"""An offset and a size."""
+TensorFilter = Callable[[str], bool]
+"""A function that says whether the worker reads the tensor of a given name."""
 Source = Path | bytes
-"""A file on this disk, or the content of one that is made for the task."""
+"""A file on this disk, or the content of a file that was generated for the task."""
 Sources = dict[File, Source]
+"""The files of one model as the task lists them, each with the source from which the host reads it."""
 
 
-def own_folder(name: str) -> Path:
-    """Beside the hub's cache."""
+def assets_folder(name: str) -> Path:
+    """Return the path of one of dspark's folders in Hugging Face's assets cache, which lies next to the hub's cache."""
     from huggingface_hub import constants
 
     return Path(constants.HF_ASSETS_CACHE, "dspark", name)
 
 
-def chunks(source: Source, offset: int, size: int) -> Iterator[bytes]:
-    """They end early if the file does. Raises OSError."""
+def read_chunks(source: Source, offset: int, size: int) -> Iterator[bytes]:
+    """Yield `size` bytes from `offset` on, or fewer if the file ends first. Raises OSError."""
     with io.BytesIO(source) if isinstance(source, bytes) else source.open("rb", buffering=0) as file:
         file.seek(offset)
         while chunk := file.read(min(size, CHUNK_BYTES)):
@@ -46,102 +55,148 @@ def chunks(source: Source, offset: int, size: int) -> Iterator[bytes]:
             yield chunk
 
 
-def digest_of(path: Path, offset: int, size: int) -> bytes:
+def hash_range(path: Path, offset: int, size: int) -> bytes:
+    """Return the SHA-256 digest of a byte range of a file."""
     digest = hashlib.sha256()
-    for chunk in chunks(path, offset, size):
+    for chunk in read_chunks(path, offset, size):
         digest.update(chunk)
     return digest.digest()
 
 
-def of_pair(target: Path, needs: Needs, whole: bool) -> tuple[Sources, Sources]:
-    """The target's and the drafter's. whole: for identities of whole files. Raises UserError, OSError, ValueError."""
-    if needs.own.resolve() != target.resolve():
-        return _of_model(target, needs.of_target, whole, True), _of_model(needs.own, needs.of_own, whole, needs.is_head)
-    return _of_model(target, lambda name: needs.of_target(name) or needs.of_own(name), whole, needs.is_head), {}
+def of_pair(target: Path, needs: Needs, digest_whole_files: bool) -> tuple[Sources, Sources]:
+    """Return the target's files and the drafter's. The latter are empty if the target's files contain the drafter.
+
+    With `digest_whole_files`, a model's identity covers all bytes of its weight files and not only their two ends.
+    Raises UserError, OSError or ValueError if a file cannot be read, or exceeds the limits of a task.
+    """
+    if needs.own.resolve() == target.resolve():
+
+        def is_needed(tensor: str) -> bool:
+            return needs.of_target(tensor) or needs.of_own(tensor)
+
+        return _describe_model(target, is_needed, digest_whole_files, is_outline=needs.is_head), {}
+
+    target_files = _describe_model(target, needs.of_target, digest_whole_files, is_outline=True)
+    drafter_files = _describe_model(needs.own, needs.of_own, digest_whole_files, is_outline=needs.is_head)
+    return target_files, drafter_files
 
 
-def _of_model(path: Path, wanted: Wanted, whole: bool, is_outline: bool) -> Sources:
-    """is_outline: a worker opens it as one, and so takes a folder's identity from a record, and not from its bytes."""
-    described: dict[str, Source] = {}
-    if is_gguf(path):  # its own name may be anything
-        count = len(parts := gguf_paths(path))
-        weights = {f"model-{n:05}-of-{count:05}.gguf" if count > 1 else "model.gguf": p for n, p in enumerate(parts, 1)}
+def _describe_model(path: Path, is_needed: TensorFilter, digest_whole_files: bool, *, is_outline: bool) -> Sources:
+    """Return the files of the GGUF or the model folder at `path`.
+
+    `is_outline` says that the worker opens the model as an outline (a model stub). It then reads a folder's identity
+    from a record, and does not hash the weights.
+    """
+    metadata: dict[str, Source] = {}
+    if is_gguf(path):
+        weights = _name_gguf_shards(path)
     else:
         files = ModelFiles(path, hub_cache.repository_of(path))
-        listed = files.weights()
-        spare = "tekken.json" if (path / "tokenizer.json").is_file() else None
-        weights = {name: path / name for name in listed if (path / name).is_file()}
-        described = {name: path / name for name in DESCRIPTIONS if (path / name).is_file() and name != spare}
-        if is_outline or len(weights) < len(listed):
-            record = identity_record(files, whole, has_drafter=bool(files.drafter_weights()))
-            described[IDENTITY] = record
-    by_record = is_outline and IDENTITY in described
-    found = {_file(name, file, None): file for name, file in described.items()}
-    for name, file in weights.items():
-        ends = 0 if by_record else file.stat().st_size if whole else END_BYTES
-        found[_file(name, file, _read_by_worker(file, wanted, ends))] = file
-    return found
+        weight_names = files.weights()
+        weights = {name: path / name for name in weight_names if (path / name).is_file()}
+        metadata = {name: path / name for name in DESCRIPTIONS if (path / name).is_file()}
+        if "tokenizer.json" in metadata:
+            metadata.pop("tekken.json", None)  # one tokenizer is enough
+        if is_outline or len(weights) < len(weight_names):
+            metadata[IDENTITY] = identity_record(files, digest_whole_files, has_drafter=bool(files.drafter_weights()))
 
-
-def _file(name: str, path: Source, read: list[tuple[int, int]] | None) -> File:
-    """read: None for all its bytes."""
-    if isinstance(path, bytes):
-        return File(
-            name=name, size=len(path), pieces=(Piece(offset=0, size=len(path), digest=hashlib.sha256(path).digest()),)
-        )
-    size = path.stat().st_size
-    spans = list(_cut(read or [(0, size)], size))
-    pieces = (
-        Piece(offset=offset, size=count, digest=bytes.fromhex(digest))
-        for (offset, count), digest in zip(spans, _digests(path, spans), strict=True)
-    )
-    return File(name=name, size=size, pieces=tuple(pieces), origin=_origin(path))
-
-
-def _read_by_worker(path: Path, wanted: Wanted, ends: int) -> list[tuple[int, int]]:
-    """Offset and length of the header, of the ends that make the file's identity, and of tensors."""
-    places = places_in(path)
-    size = path.stat().st_size
-    header = min((offset for offset, _ in places.values()), default=size)
-    tensors = [place for name, place in places.items() if wanted(name) or name in ROPE_TENSORS]
-    return [(0, max(header, ends)), *([(max(0, size - ends), ends)] if ends else []), *tensors]
-
-
-def _cut(spans: list[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
-    """Pieces that cover the spans."""
-    merged: list[list[int]] = []
-    for offset, count in sorted(spans):
-        first = offset - offset % BLOCK_BYTES
-        end = min(size, offset + count + -(offset + count) % BLOCK_BYTES)
-        if merged and first <= merged[-1][1]:
-            merged[-1][1] = max(merged[-1][1], end)
+    sources = {_describe_file(name, source): source for name, source in metadata.items()}
+    for name, weight_path in weights.items():
+        if is_outline and IDENTITY in metadata:
+            identity_bytes = 0
+        elif digest_whole_files:
+            identity_bytes = weight_path.stat().st_size
         else:
-            merged.append([first, end])
-    for first, end in merged:
-        yield from ((offset, min(PIECE_BYTES_MAX, end - offset)) for offset in range(first, end, PIECE_BYTES_MAX))
+            identity_bytes = END_BYTES
+        ranges = _find_needed_ranges(weight_path, is_needed, identity_bytes)
+        sources[_describe_file(name, weight_path, ranges)] = weight_path
+    return sources
 
 
-def _digests(path: Path, spans: list[tuple[int, int]]) -> list[str]:
-    """They are noted, so that a restart reads no gigabytes before its guests may draft again."""
-    facts = path.stat()
-    state = [facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns, [list(span) for span in spans]]
-    note = own_folder("pieces") / f"{hashlib.sha256(bytes(path.resolve())).hexdigest()}.json"
+def _name_gguf_shards(path: Path) -> dict[str, Path]:
+    """Return a GGUF's shards under standard names, because a task may not allow the names that they have here."""
+    shards = gguf_paths(path)
+    if len(shards) == 1:
+        return {"model.gguf": shards[0]}
+    return {f"model-{number:05}-of-{len(shards):05}.gguf": shard for number, shard in enumerate(shards, 1)}
+
+
+def _describe_file(name: str, source: Source, ranges: list[ByteRange] | None = None) -> File:
+    """Return a task's entry for one file, with pieces that cover `ranges`, or by default the whole file."""
+    if isinstance(source, bytes):
+        piece = Piece(offset=0, size=len(source), digest=hashlib.sha256(source).digest())
+        return File(name=name, size=len(source), pieces=(piece,))
+
+    file_size = source.stat().st_size
+    piece_ranges = list(_split_into_pieces(ranges or [(0, file_size)], file_size))
+    digests = _hash_pieces(source, piece_ranges)
+    pieces = tuple(
+        Piece(offset=offset, size=size, digest=bytes.fromhex(digest))
+        for (offset, size), digest in zip(piece_ranges, digests, strict=True)
+    )
+    return File(name=name, size=file_size, pieces=pieces, origin=_find_hub_origin(source))
+
+
+def _find_needed_ranges(path: Path, is_needed: TensorFilter, identity_bytes: int) -> list[ByteRange]:
+    """Return what a worker reads of a weight file: the header, `identity_bytes` at each end, and the needed tensors."""
+    tensor_ranges = places_in(path)
+    file_size = path.stat().st_size
+    header_bytes = min((offset for offset, _ in tensor_ranges.values()), default=file_size)
+    ranges = [(0, max(header_bytes, identity_bytes))]
+    if identity_bytes:
+        ranges.append((max(0, file_size - identity_bytes), identity_bytes))
+    for name, tensor_range in tensor_ranges.items():
+        if is_needed(name) or name in ROPE_TENSORS:
+            ranges.append(tensor_range)
+    return ranges
+
+
+def _split_into_pieces(ranges: list[ByteRange], file_size: int) -> Iterator[ByteRange]:
+    """Align `ranges` to whole blocks, merge those that touch, and split the results at the maximum size of a piece."""
+    merged: list[range] = []
+    for offset, size in sorted(ranges):
+        start = offset // BLOCK_BYTES * BLOCK_BYTES
+        aligned_stop = (offset + size + BLOCK_BYTES - 1) // BLOCK_BYTES * BLOCK_BYTES
+        stop = min(aligned_stop, file_size)
+        if merged and start <= merged[-1].stop:
+            previous = merged.pop()
+            start = previous.start
+            stop = max(previous.stop, stop)
+        merged.append(range(start, stop))
+    for span in merged:
+        for offset in range(span.start, span.stop, PIECE_BYTES_MAX):
+            yield offset, min(PIECE_BYTES_MAX, span.stop - offset)
+
+
+def _hash_pieces(path: Path, ranges: list[ByteRange]) -> list[str]:
+    """Return the hex digest of each range.
+
+    The digests are cached on disk, so that a restarted host need not read gigabytes before its guests can draft again.
+    """
+    stat = path.stat()
+    cache_key = [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, [[offset, size] for offset, size in ranges]]
+    cache_file = assets_folder("pieces") / f"{hashlib.sha256(bytes(path.resolve())).hexdigest()}.json"
     with suppress(OSError, ValueError):
-        match json.loads(note.read_bytes()):
-            case [noted, list(digests)] if noted == state:
+        match json.loads(cache_file.read_bytes()):
+            case [stored_key, list(digests)] if stored_key == cache_key:
                 return digests
-    digests = [digest_of(path, *span).hex() for span in spans]
-    with suppress(OSError):  # a cache may be read-only
-        shared_files.put_bytes(note, json.dumps([state, digests]).encode())
+    digests = [hash_range(path, offset, size).hex() for offset, size in ranges]
+    with suppress(OSError):  # the cache may be read-only
+        shared_files.put_bytes(cache_file, json.dumps([cache_key, digests]).encode())
     return digests
 
 
-def _origin(path: Path) -> Origin | None:
-    """Of a file in the hub's cache, or in a `PartialModel`."""
-    folder = next((part for part in path.parts if part.startswith("models--")), None)
-    if folder is not None and "snapshots" in path.parts[:-2]:
-        commit, *names = path.parts[path.parts.index("snapshots") + 1 :]
-        repository = folder.removeprefix("models--").replace("--", "/", 1)
-        with suppress(ValidationError):
-            return Origin(repository=repository, commit=commit, name="/".join(names))
-    return None
+def _find_hub_origin(path: Path) -> Origin | None:
+    """Return where the hub has this file, if its path ends in `models--OWNER--NAME/snapshots/COMMIT/FILE`.
+
+    Both the hub's cache and a `PartialModel` have that layout.
+    """
+    repository_folder = next((part for part in path.parts if part.startswith("models--")), None)
+    if repository_folder is None or "snapshots" not in path.parts[:-2]:
+        return None
+    commit, *name_parts = path.parts[path.parts.index("snapshots") + 1 :]
+    repository = repository_folder.removeprefix("models--").replace("--", "/", 1)
+    try:
+        return Origin(repository=repository, commit=commit, name="/".join(name_parts))
+    except ValidationError:
+        return None
