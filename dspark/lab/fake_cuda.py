@@ -1,4 +1,4 @@
-"""A stand-in for `cuda` on a machine without one: tensors hold CPU data and claim a GPU.
+"""A mock of CUDA for machines without a GPU: tensors hold CPU data and claim a GPU.
 
     python -m dspark.lab.fake_cuda serve --device cuda ...   # any dspark command, with its child processes
     with FakeCuda() as gpu: ...; print(gpu.counts, gpu.peak)  # this thread, and those that start meanwhile
@@ -49,7 +49,9 @@ _OF_LAYOUT = {"device", "is_cuda", "is_cpu", "get_device", "is_pinned"}
 
 @dataclass(slots=True)
 class Counts:
-    """blocking: how often the host waited for the device. That is every copy except a non-blocking one from or to
+    """The operations that the mock has seen.
+
+    `blocking` counts how often the host waited for the device. That is every copy except a non-blocking one from or to
     pinned memory, every `synchronize`, and every result whose size depends on data.
     """
 
@@ -86,7 +88,7 @@ def tensors_in(value: object) -> list[Tensor]:
     return []
 
 
-def _place(tensor: Tensor) -> torch.device:
+def _device_of(tensor: Tensor) -> torch.device:
     return getattr(tensor.untyped_storage(), "fake_device", tensor.device)  # views share it
 
 
@@ -100,9 +102,9 @@ def _fresh(result: object, given: Sequence[Tensor]) -> list[Tensor]:
 
 
 class FakeCuda:
-    """A machine with `devices` cards, which share `capacity` bytes, while the context lasts.
+    """A context in which the machine has `devices` GPUs, which share `capacity` bytes of VRAM.
 
-    counts, and memory and peak in bytes, are those of all threads. hooks are called with each `Call` after it ran.
+    `counts`, and `memory` and `peak` in bytes, cover all threads. `hooks` are called with each `Call` after it ran.
     """
 
     def __init__(self, devices: int = 1, capacity: int = 80 << 30) -> None:
@@ -113,7 +115,7 @@ class FakeCuda:
         self.peak = 0
         self.hooks: list[Callable[[Call], None]] = []
         self.waits = 0
-        """Like `counts.blocking`, but never reset: what was queued before it last rose is done."""
+        """The number of waits, which unlike `counts.blocking` is never reset. Work queued before the last is done."""
         self._lock = threading.RLock()
         self._thread = threading.local()
         self._downloads: list[tuple[Tensor, Tensor]] = []
@@ -147,12 +149,14 @@ class FakeCuda:
     def reset(self) -> Counts:
         """Gives the counts so far, and starts them and the peak anew."""
         with self._lock:
-            counts, self.counts, self.peak = self.counts, Counts(), self.memory
+            counts = self.counts
+            self.counts = Counts()
+            self.peak = self.memory
         return counts
 
     @contextmanager
     def unseen(self) -> Iterator[None]:
-        """Within, this thread's calls are plain ones on the CPU's data: nothing is refused, placed or counted."""
+        """Bypass the mock in this thread: calls run on the CPU's data, and nothing is refused, placed or counted."""
         before = getattr(self._thread, "unseen", False)
         self._thread.unseen = True
         try:
@@ -188,7 +192,7 @@ class FakeCuda:
         self._thread.device = self.resolve(device).index
 
     def allocate(self, tensors: Sequence[Tensor], device: torch.device) -> None:
-        """From now on the storages of these tensors are memory of `device`."""
+        """Account the storages of these tensors as memory of `device`, until they are freed."""
         for storage in (t.untyped_storage() for t in tensors):
             if hasattr(storage, "fake_device"):
                 continue
@@ -213,9 +217,14 @@ class FakeCuda:
         if getattr(self._thread, "unseen", False) or function is torch.device or name in ("_parse_to", "__set__"):
             return function(*args, **kwargs)
         if name in _OF_LAYOUT:
-            own = _place(args[0])
-            facts = {"device": own, "is_cuda": own.type == "cuda", "is_cpu": own == CPU, "is_pinned": _pinned(args[0])}
-            return facts.get(name, -1 if own.index is None else own.index)
+            input_device = _device_of(args[0])
+            facts = {
+                "device": input_device,
+                "is_cuda": input_device.type == "cuda",
+                "is_cpu": input_device == CPU,
+                "is_pinned": _pinned(args[0]),
+            }
+            return facts.get(name, -1 if input_device.index is None else input_device.index)
         if name == "pin_memory" or kwargs.get("pin_memory"):
             pinned = args[0].clone() if name == "pin_memory" else function(*args, **{**kwargs, "pin_memory": False})
             pinned.untyped_storage().fake_pinned = True
@@ -236,9 +245,12 @@ class FakeCuda:
 
     def _count(self, call: Call) -> None:
         with self._lock:
-            self.counts.launches += call.effect == "launch"
-            self.counts.uploads += call.effect == "upload"
-            self.counts.downloads += call.effect == "download"
+            if call.effect == "launch":
+                self.counts.launches += 1
+            elif call.effect == "upload":
+                self.counts.uploads += 1
+            elif call.effect == "download":
+                self.counts.downloads += 1
         if call.blocking:
             self.wait()
         for hook in self.hooks:
@@ -247,11 +259,13 @@ class FakeCuda:
     def _move(self, call: Call) -> bool:
         source = call.args[0]
         others = [*call.args[1:], *call.kwargs.values()]
-        own = _place(source)
-        places = [_place(x) if isinstance(x, Tensor) else x for x in others]
-        named = next((x for x in places if isinstance(x, str | torch.device)), own if call.name == "to" else call.name)
+        input_device = _device_of(source)
+        places = [_device_of(x) if isinstance(x, Tensor) else x for x in others]
+        named = next(
+            (x for x in places if isinstance(x, str | torch.device)), input_device if call.name == "to" else call.name
+        )
         wanted = self.resolve(named)
-        if "cuda" not in (own.type, wanted.type) or wanted.type == "meta":
+        if "cuda" not in (input_device.type, wanted.type) or wanted.type == "meta":
             call.result = call.function(*call.args, **call.kwargs)
             return False
         kinds = [x.dtype if isinstance(x, Tensor) else x for x in others]
@@ -259,7 +273,7 @@ class FakeCuda:
         non_blocking = bool(call.kwargs.get("non_blocking"))
         call.function = Tensor.to
         call.args = (source, dtype)
-        call.kwargs = {"copy": wanted != own or bool(call.kwargs.get("copy"))}
+        call.kwargs = {"copy": wanted != input_device or bool(call.kwargs.get("copy"))}
         call.result = source.to(dtype, **call.kwargs)
         if call.result is not source:
             if wanted != CPU:
@@ -268,15 +282,15 @@ class FakeCuda:
         return True
 
     def _copy(self, call: Call, destination: Tensor, source: Tensor) -> bool:
-        own = _place(source)
-        wanted = _place(destination)
+        input_device = _device_of(source)
+        wanted = _device_of(destination)
         non_blocking = bool(call.kwargs.get("non_blocking")) or call.args[-1] is True
-        late = non_blocking and own.type == "cuda" and _pinned(destination)
+        late = non_blocking and input_device.type == "cuda" and _pinned(destination)
         if late:
             with self._lock:
                 self._downloads.append((destination, source.clone()))
         call.result = destination if late else call.function(*call.args, **call.kwargs)
-        if "cuda" not in (own.type, wanted.type):
+        if "cuda" not in (input_device.type, wanted.type):
             return False
         self._transfer(call, destination, source, non_blocking)
         return True
@@ -284,13 +298,15 @@ class FakeCuda:
     def _transfer(self, call: Call, destination: Tensor, source: Tensor, non_blocking: bool) -> None:
         size = source.numel() * destination.element_size()
         with self._lock:
-            if _place(source) == CPU:
-                call.effect, call.blocking = "upload", not (non_blocking and _pinned(source))
+            if _device_of(source) == CPU:
+                call.effect = "upload"
+                call.blocking = not (non_blocking and _pinned(source))
                 self.counts.bytes_up += size
                 if not call.blocking:
                     self._uploads.append((source, _bytes(source).clone()))
-            elif _place(destination) == CPU:
-                call.effect, call.blocking = "download", not (non_blocking and _pinned(destination))
+            elif _device_of(destination) == CPU:
+                call.effect = "download"
+                call.blocking = not (non_blocking and _pinned(destination))
                 self.counts.bytes_down += size
             else:
                 call.effect = "launch"
@@ -298,12 +314,12 @@ class FakeCuda:
     def _compute(self, call: Call) -> bool:
         name = call.name
         given = tensors_in((call.args, call.kwargs))
-        own = next((place for place in map(_place, given) if place.type == "cuda"), CPU)
-        wanted = own if call.kwargs.get("device") is None else self.resolve(call.kwargs["device"])
-        if "cuda" not in (own.type, wanted.type):
+        input_device = next((place for place in map(_device_of, given) if place.type == "cuda"), CPU)
+        wanted = input_device if call.kwargs.get("device") is None else self.resolve(call.kwargs["device"])
+        if "cuda" not in (input_device.type, wanted.type):
             call.result = call.function(*call.args, **call.kwargs)
             return False
-        _refuse_what_cuda_refuses(call, given, own)
+        _refuse_what_cuda_refuses(call, given, input_device)
         if wanted.type == "cuda" and "device" in call.kwargs:
             call.kwargs = {**call.kwargs, "device": CPU}
         learns = name == "backward" or (torch.is_grad_enabled() and any(t.requires_grad for t in given))
@@ -319,14 +335,15 @@ class FakeCuda:
             call.effect = "download"
             call.blocking = True
             self.counts.bytes_down += given[0].nbytes if name == "tolist" else given[0].element_size()
-        elif name in _FROM_HOST and new and wanted.type == "cuda" and (own == CPU or name == "new_tensor"):
+        elif name in _FROM_HOST and new and wanted.type == "cuda" and (input_device == CPU or name == "new_tensor"):
             call.effect = "upload"
             call.blocking = True
             self.counts.bytes_up += new[0].nbytes
         elif "empty" in name:
             call.effect = "allocation"
         elif new or (writes and name != "requires_grad_"):
-            call.effect, call.blocking = "launch", _waits_for_data(call)
+            call.effect = "launch"
+            call.blocking = _waits_for_data(call)
         return True
 
 
@@ -334,10 +351,10 @@ def _bytes(tensor: Tensor) -> Tensor:
     return tensor.reshape(-1).view(torch.uint8)
 
 
-def _refuse_what_cuda_refuses(call: Call, given: Sequence[Tensor], own: torch.device) -> None:
+def _refuse_what_cuda_refuses(call: Call, given: Sequence[Tensor], input_device: torch.device) -> None:
     name = call.name
     if name in ("numpy", "__array__", "data_ptr"):
-        raise TypeError(f"{name} of a tensor on {own}: use Tensor.cpu() first")
+        raise TypeError(f"{name} of a tensor on {input_device}: use Tensor.cpu() first")
     if call.kwargs.get("generator") is not None:
         raise RuntimeError(f"{name}: expected a 'cuda' device type for generator but found 'cpu'")
     if name in _PRODUCTS and not given[0].is_floating_point():
@@ -345,15 +362,17 @@ def _refuse_what_cuda_refuses(call: Call, given: Sequence[Tensor], own: torch.de
     operands = given
     if name in ("__getitem__", "__setitem__"):  # indices may be on the host
         operands = tensors_in((call.args[0], call.args[2:]))
-    if name != "_has_compatible_shallow_copy_type" and (strays := {_place(t) for t in operands if t.ndim} - {own}):
-        raise RuntimeError(f"{name}: expected all tensors on one device, found {own} and {strays.pop()}")
+    if name != "_has_compatible_shallow_copy_type" and (
+        strays := {_device_of(t) for t in operands if t.ndim} - {input_device}
+    ):
+        raise RuntimeError(f"{name}: expected all tensors on one device, found {input_device} and {strays.pop()}")
 
 
 def _waits_for_data(call: Call) -> bool:
     """Whether the host must see data to know the size of the result, or must send indices first."""
     if call.name in ("__getitem__", "__setitem__"):
         index = call.args[1] if isinstance(call.args[1], tuple) else (call.args[1],)
-        odd = (t.dtype == torch.bool or t.ndim == 0 or _place(t) == CPU for t in tensors_in(index))
+        odd = (t.dtype == torch.bool or t.ndim == 0 or _device_of(t) == CPU for t in tensors_in(index))
         return any(odd) or any(hasattr(part, "__len__") and not isinstance(part, Tensor) for part in index)
     if call.name == "repeat_interleave":
         return isinstance(call.args[-1], Tensor) and "output_size" not in call.kwargs

@@ -1,4 +1,4 @@
-"""CUDA graphs for the stand-in device: a capture records calls, and a replay makes them again as one launch.
+"""CUDA graphs for the CUDA mock: a capture records calls, and a replay makes them again as one launch.
 
 As on a card, a capture fails at a call that makes the host wait, and a replay uses the very tensors and Python values
 that were captured. Unlike there, a capture also computes, and what it makes is not renewed by a replay.
@@ -38,7 +38,7 @@ def _results(result: object) -> list[Tensor]:
 
 class FakeGraph:
     def __init__(self, gpu: Any) -> None:
-        """gpu: the `FakeCuda`."""
+        """Create an empty graph on `gpu`, which is a `FakeCuda`."""
         self._gpu = gpu
         self._made = 0
         self._thread = threading.get_ident()

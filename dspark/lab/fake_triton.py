@@ -1,4 +1,4 @@
-"""Our Triton kernels on the stand-in for CUDA. Triton reads `ENVIRONMENT` at its import, so they need a process."""
+"""Runs our Triton kernels on the CUDA mock. Triton reads `ENVIRONMENT` on import, so they need a new process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ ENVIRONMENT = {"TRITON_INTERPRET": "1"}
 
 
 def teach_bf16() -> None:
-    """The interpreter's `dot` takes the bits of bf16 for integers."""
+    """Patch the interpreter's `dot`, which would treat the bits of bf16 values as integers."""
     import triton.language as tl
     from triton.runtime.interpreter import InterpreterBuilder
 

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 PADDING = 3
-"""Rows behind the last request, as under CUDA graphs."""
+"""The number of padding tokens after the last request, as under CUDA graphs."""
 
 
 def request_data(
@@ -32,7 +32,7 @@ def request_data(
 def input_batch(
     scheduled: Sequence[tuple[int, int, Sequence[int]]], device: str = "cpu", prompts: Sequence[int] | None = None
 ) -> SimpleNamespace:
-    """An `InputBatch`, from each request's slot, first position and input tokens. prompts: their lengths."""
+    """Return an `InputBatch` of each request's slot, first position and tokens. `prompts` has the prompt lengths."""
     lengths = np.array(prompts or [0] * len(scheduled), np.int32)
     computed = np.minimum(lengths, [first for _, first, _ in scheduled])
     slots = np.array([slot for slot, _, _ in scheduled], np.int32)

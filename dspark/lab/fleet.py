@@ -39,9 +39,9 @@ class BatchingWorker(ToyWorker):
             slot.context = crc32(item.taps, slot.context)
         self._waiting.append((group, connection, [(item, self.slots[group, item.slot].context) for item in items]))
         if not self._busy:
-            self._turn([])
+            self._run_next_batch([])
 
-    def _turn(self, done: list[_Job]) -> None:
+    def _run_next_batch(self, done: list[_Job]) -> None:
         for job in done:
             self._answer(*job)
         batch = self._waiting.copy()
@@ -50,7 +50,7 @@ class BatchingWorker(ToyWorker):
         if batch:
             first_ms, request_ms = self.setup.draft_times
             ms = first_ms + request_ms * (sum(len(job[2]) for job in batch) - 1)
-            self.after(int(ms * MS), lambda: self._turn(batch))
+            self.after(int(ms * MS), lambda: self._run_next_batch(batch))
 
 
 class Fleet(World):

@@ -1,4 +1,4 @@
-"""The same semantics in fractions and Python integers: the judge of the sampler.
+"""A reference implementation of the sampler, in fractions and Python integers.
 
 Purpose: say what a row, a draw, an acceptance, a residual and a whole decoding run mean, in code that is slow
 and obvious and shares nothing with ``dyadic``, ``tickets``, ``verify`` or ``processors``. Tests hold those to
@@ -146,11 +146,11 @@ def verify_block(
         weights.append(block_weight(weights[-1], p[index][token], q[index][token], total))
     depth = len(tokens)
     for kept in range(depth, 0, -1):
-        chance = weights[kept]
+        keep_probability = weights[kept]
         if kept < depth:
             left = sum(block_masses(weights[kept], p[kept], q[kept], total))
-            chance = left / (left + 1 - weights[kept]) if left else Fraction(0)
-        if Fraction(uniform("acceptance", kept - 1), coin) < chance:
+            keep_probability = left / (left + 1 - weights[kept]) if left else Fraction(0)
+        if Fraction(uniform("acceptance", kept - 1), coin) < keep_probability:
             break
     else:
         kept = 0
@@ -310,11 +310,11 @@ def match(target: Sequence[Sequence[int]], tokens: Sequence[int], uniform: Calla
 
     The target's own tokens come first, drafts are compared afterwards: this says that they change no token.
     """
-    own = [pick(row, uniform(index), coin) for index, row in enumerate(target)]
+    sampled = [pick(row, uniform(index), coin) for index, row in enumerate(target)]
     agreed = 0
-    while agreed < len(tokens) and own[agreed] == tokens[agreed]:
+    while agreed < len(tokens) and sampled[agreed] == tokens[agreed]:
         agreed += 1
-    return agreed, own[agreed], "bonus" if agreed == len(tokens) else "correction"
+    return agreed, sampled[agreed], "bonus" if agreed == len(tokens) else "correction"
 
 
 def match_round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> SequenceLaw:
@@ -326,17 +326,17 @@ def match_round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> 
     if depth == 0:
         return {(token,): share for token, share in enumerate(p) if share}
     law: SequenceLaw = {}
-    for drafted, chance in enumerate(draft(prefix)):
-        if chance == 0:
+    for drafted, q_drafted in enumerate(draft(prefix)):
+        if q_drafted == 0:
             continue
         if p[drafted]:
             for rest, share in match_round_law(target, draft, (*prefix, drafted), depth - 1).items():
-                _add(law, (drafted, *rest), chance * p[drafted] * share)
+                _add(law, (drafted, *rest), q_drafted * p[drafted] * share)
         if p[drafted] < 1:
             others = normalised([Fraction(0) if token == drafted else share for token, share in enumerate(p)])
             for token, share in enumerate(others):
                 if share:
-                    _add(law, (token,), chance * (1 - p[drafted]) * share)
+                    _add(law, (token,), q_drafted * (1 - p[drafted]) * share)
     return law
 
 

@@ -113,7 +113,8 @@ class Relay:
         lane.open = bool(data)
         if data:
             is_near = self._lanes.index(lane) % 2 == 0
-            self.round_trips = self.round_trips + (self._is_asked and not is_near)
+            if self._is_asked and not is_near:
+                self.round_trips += 1
             self._is_asked = is_near
         after = lane.chunks[-1][0] if lane.chunks else 0.0
         lane.chunks.append((max(after, time.perf_counter() + self.delay_ms / 2000), data))
@@ -189,7 +190,7 @@ class DelayedLink:
     """A relay in a process of its own. `endpoint` is where to connect to; use it as a context manager."""
 
     def __init__(self, endpoint: str) -> None:
-        """`endpoint`: tcp://host:port of the far end."""
+        """Start a relay to `endpoint`, which is tcp://host:port."""
         scheme, _, address = endpoint.rpartition("://")
         command = [sys.executable, "-P", "-m", "dspark.lab.relay", address]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)

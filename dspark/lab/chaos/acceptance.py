@@ -1,4 +1,4 @@
-"""Whether acceptance fades: the share of proposals whose first draft is taken, in a run's first third and in its last.
+"""Detects falling acceptance, by comparing the acceptance rate of first drafts in a run's first and last thirds.
 
 Later drafts are left out because their number follows the depth, and so the machine's load.
 """
@@ -11,12 +11,14 @@ from typing import NamedTuple
 
 from dspark.lab.chaos.endpoint_view import Metrics
 
-FADE_SHARE, SIGMAS, PROPOSALS_MIN = 0.05, 4.0, 100
-"""Acceptance has faded when the last third is below the first by this share, and by more than chance."""
+PROPOSALS_MIN = 100
+SIGMAS = 4.0
+FADE_SHARE = 0.05
+"""Acceptance has fallen if the last third is below the first by this share, and by `SIGMAS` standard errors."""
 
 
 class Drafts(NamedTuple):
-    """Totals at one time. accepted: proposals whose first draft was taken."""
+    """The total of proposals at one time, and of those whose first draft was accepted."""
 
     proposals: float
     accepted: float
@@ -30,7 +32,7 @@ class Drafts(NamedTuple):
 
 
 def acceptance(start: Drafts, end: Drafts) -> float | None:
-    """None without a proposal in between."""
+    """Return the acceptance rate of first drafts between two readings, or None if there was no proposal."""
     proposals = end.proposals - start.proposals
     return (end.accepted - start.accepted) / proposals if proposals > 0 else None
 
@@ -42,7 +44,7 @@ def thirds(totals: Sequence[Drafts]) -> tuple[tuple[Drafts, Drafts], tuple[Draft
 
 
 def fading(totals: Sequence[Drafts], remedy: str) -> list[str]:
-    """The problem in words, if there is one. remedy: for a run with too few proposals."""
+    """Return a problem if acceptance has fallen. `remedy` is the advice for a run with too few proposals."""
     spans = thirds(totals)
     counts = [end.proposals - start.proposals for start, end in spans]
     first, last = (acceptance(*span) for span in spans)

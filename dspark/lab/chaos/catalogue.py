@@ -1,10 +1,10 @@
-"""What is asked: cases whose answer is one text, and cases whose answer has a law.
+"""The requests of a chaos run: those with one correct text, and those that are checked by their distribution.
 
-A greedy request, and one of the match lane with a fixed seed, have one right text whatever happens to the workers. A
-ratio request depends on the rounds in which it was drafted, so its first tokens are judged by their law instead: four
-tokens behind `LAW_PROMPT` at temperature 1, of which the first three are counted.
+A greedy request, and a seeded one in the match mode, have one correct text whatever happens to the workers. The text of
+a ratio request depends on the rounds in which it was drafted, so the distribution of its first tokens is tested
+instead. It samples four tokens after `LAW_PROMPT` at temperature 1, of which the first three are counted.
 
-Draws nothing.
+This module draws no random numbers.
 """
 
 from __future__ import annotations
@@ -44,10 +44,11 @@ class Lane(StrEnum):
 
 @dataclass(frozen=True)
 class Case:
-    """One request. chat: the prompt is a user's message; else it is completed as it stands.
+    """One request.
 
-    cache_salt: only requests of one salt share cached prefixes. letters: the answer has three different tokens at
-    most, so it repeats itself and is valid text with any weights. prediction: what a chat expects.
+    With `chat`, the prompt is a user's message, and `prediction` is its predicted output. Only requests with the same
+    `cache_salt` share cached prefixes. With `letters`, the answer has at most three different tokens, so it repeats
+    itself and is valid text with any weights.
     """
 
     key: str
@@ -101,5 +102,5 @@ def predicting(case: Case, text: str) -> Case:
 
 
 def law_case(number: int) -> Case:
-    """The `number`-th request that is judged by law; every one has a seed of its own."""
+    """Return request `number` of the distribution test. Each has a seed of its own."""
     return Case("law", Lane.LAW, LAW_PROMPT, LAW_TOKENS + 1, seed=LAW_SEED + number)

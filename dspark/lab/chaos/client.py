@@ -17,9 +17,10 @@ from dspark.lab.chaos.catalogue import Case
 
 @dataclass(eq=False)
 class Answer:
-    """What one request brought. Times are monotonic seconds.
+    """The outcome of one request. Times are monotonic seconds.
 
-    arrivals: time, tokens and drafted tokens of each chunk of a stream. usage: prompt and completion tokens.
+    `arrivals` has the time, the tokens and the drafted tokens of each chunk of a stream. `usage` has the prompt,
+    completion and total tokens.
     """
 
     case: Case
@@ -55,7 +56,7 @@ class Client:
     """The official client at `url`. Raises UserError when it is not installed."""
 
     def __init__(self, url: str, model: str, deadline_s: float) -> None:
-        """`deadline_s`: longest silence of a connection before the request counts as failed."""
+        """Create the client. A request fails if its connection is silent for `deadline_s`."""
         try:
             from openai import OpenAI
         except ImportError:

@@ -32,7 +32,7 @@ UP_S = 90.0
 
 @dataclass(eq=False)
 class Link:
-    """One worker and the proxy in front of it. `version`: which of the pair's drafters it serves. `view`: metrics."""
+    """One worker and its proxy. `version` indexes the pair's drafters, and `view` reads the worker's metrics."""
 
     number: int
     worker: Child
@@ -74,17 +74,18 @@ class Cluster:
         self.list_workers(self.listed | {number} if present else self.listed - {number})
 
     def use_version(self, link: Link, version: int) -> None:
-        """What the link's worker will serve when it is started next, and what the workers file says of it."""
+        """Choose the drafter that the link's worker serves from its next start, and that the workers file names."""
         link.version = version
         command = link.worker.command
         command[command.index("--drafter") + 1] = str(self.pair.drafters[version])
 
     def wait_up(self, timeout_s: float = UP_S) -> None:
-        """Until every listed worker serves the endpoint. Raises UserError."""
+        """Wait until every listed worker serves the endpoint. Raises UserError."""
         until = time.monotonic() + timeout_s
-        while (states := [self.view.state(self.links[number].address) for number in self.listed]) != ["up"] * len(
-            self.listed
-        ):
+        while True:
+            states = [self.view.state(self.links[number].address) for number in self.listed]
+            if all(state == "up" for state in states):
+                return
             if time.monotonic() > until:
                 raise UserError(f"the workers are {states} after {timeout_s:.0f} s, not all up: {self.view.workers()}")
             time.sleep(0.1)
@@ -101,7 +102,7 @@ def _write_workers(path: Path, pair: Pair, links: list[Link]) -> None:
 def running(
     pair: Pair, workers: int, slots: int, seed: int, report: Path, say: Callable[[str], None]
 ) -> Iterator[Cluster]:
-    """All processes up, for the block's duration. `report`: directory for their logs. Raises UserError."""
+    """Run all processes for the duration of the block, with their logs in `report`. Raises UserError."""
     with ExitStack() as stack:
         links = []
         for number in range(workers):
@@ -149,16 +150,16 @@ def _worker_command(pair: Pair, address: str, http_port: int, slots: int) -> lis
 def start_endpoint(
     role: str,
     pair: Pair,
-    others: Mapping[str, object],
+    link_options: Mapping[str, object],
     slots: int,
     report: Path,
     stack: ExitStack,
     environment: Mapping[str, str] | None = None,
 ) -> Child:
-    """others: the options that say where other machines are."""
+    """Start the server in `role`. `link_options` say where the other machines are."""
     model = {"model": str(pair.drafters[0])} if pair.drafters else {}
     options: dict[str, object] = {
-        **others,
+        **link_options,
         "--target": pair.target,
         "--port": 0,
         "--slots": slots,
@@ -175,7 +176,11 @@ def start_endpoint(
 
 
 def common_options(pair: Pair) -> dict[str, object]:
-    """One thread each: there are more processes than cores. The law of the tokens is computed in this dtype."""
+    """Return the options of every process.
+
+    Each gets one thread, since there are more processes than cores. The dtype is the one in which the expected
+    distribution is computed.
+    """
     return {"--dtype": checked_dtype(), "--threads": 1, "--max-context": pair.context}
 
 

@@ -8,11 +8,14 @@ from dspark.lab.steady_depth import steady_depth
 from dspark_spark.drafting.choice import drafter_choice, rules
 
 WAITS_S = {"AWAY_S": 1.0, "STAY_S": 1.0, "LONGEST_STAY_S": 1.0, "RETRY_S": 3.0, "LONGEST_RETRY_S": 3.0}
-"""As served, these would allow a few changes of drafter in an hour."""
+"""Shortened waits between changes of drafter. The production values would allow only a few changes in an hour."""
 
 
 class SteadyRules(rules.Rules):
-    """Only lost rounds make a drafter slow. Beside a tiny target every link would, and no machine would be tried."""
+    """Rules under which only lost rounds make a drafter count as slow.
+
+    Next to a tiny target every link would count as slow, and no paired machine would be tried.
+    """
 
     def timed(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
         super().timed(drafters, 0.0, 1.0, depth, is_lost=is_lost)

@@ -25,13 +25,13 @@ TROUBLE = (
 
 @dataclass(frozen=True)
 class Metrics:
-    """One reading. `series`: full series name without prefix -> value."""
+    """One reading of `/metrics`. `series` maps each full series name, without dspark's prefix, to its value."""
 
     series: dict[str, float]
 
     @staticmethod
     def parse(page: str) -> Metrics:
-        """Raises ValueError for a text that is no page of metrics."""
+        """Parse Prometheus' text format. Raises ValueError for any other text."""
         lines = (line.rpartition(" ") for line in page.splitlines() if not line.startswith("#"))
         return Metrics({name.removeprefix(_PREFIX): float(value) for name, _, value in lines if name})
 
@@ -61,7 +61,7 @@ class EndpointView:
         self._address = url.removeprefix("http://")
 
     def metrics(self) -> Metrics:
-        """Raises OSError when the endpoint does not answer."""
+        """Read `/metrics`. Raises OSError if the endpoint does not answer."""
         return Metrics.parse(self._get("/metrics"))
 
     def model(self) -> str:

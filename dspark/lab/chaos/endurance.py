@@ -18,14 +18,14 @@ WARM_UP_S = 20 * 60.0
 BOUND_MIB = 8.0
 BOUND_SHARE = 0.02
 PARTS = 6
-"""Workers must have drafts accepted in each of so many parts: copies alone would keep acceptance high."""
+"""Workers must have drafts accepted in each of this many parts: prompt lookup alone would keep acceptance high."""
 CALM_MIN = 30
 ENDPOINT = "endpoint"
 LONGER = "run longer, or with a shorter --pause"
 
 
 def warm_up_s(timeline: Timeline) -> float:
-    """A short run gives it a third of its time."""
+    """Return the length of the warm-up, which is at most a third of the run."""
     return min(WARM_UP_S, timeline.seconds / 3)
 
 
@@ -38,7 +38,7 @@ def judge_endurance(timeline: Timeline) -> dict[str, Any]:
     if len(calm) < CALM_MIN:
         problem = "too few samples between faults after the warm-up: run longer, or raise --fault-every"
         return {**span, "processes": {}, "acceptance": [], "problems": [problem]}
-    lasting = [name for name in warm[0].processes if _lasts(name, warm)]
+    lasting = [name for name in warm[0].processes if _is_alive_throughout(name, warm)]
     processes = {name: _figures(name, calm, timeline.concurrency) for name in lasting}
     totals = [moment.drafts for moment in warm]
     return {
@@ -49,7 +49,7 @@ def judge_endurance(timeline: Timeline) -> dict[str, Any]:
     }
 
 
-def _lasts(name: str, moments: Sequence[Moment]) -> bool:
+def _is_alive_throughout(name: str, moments: Sequence[Moment]) -> bool:
     return all(name in m.processes and m.processes[name].pid == moments[0].processes[name].pid for m in moments)
 
 
@@ -60,9 +60,9 @@ def usual_files(counts: Sequence[int]) -> int:
 
 def _figures(name: str, calm: Sequence[Moment], concurrency: int) -> dict[str, float]:
     times = [moment.at_s for moment in calm]
-    held = [moment.processes[name] for moment in calm]
-    sizes = [one.mib for one in held]
-    files = [one.open_files for one in held]
+    usages = [moment.processes[name] for moment in calm]
+    sizes = [one.mib for one in usages]
+    files = [one.open_files for one in usages]
     third = len(calm) // 3
     mib = statistics.fmean(sizes)
     first = usual_files(files[:third])

@@ -28,11 +28,11 @@ def draw(timeline: Timeline) -> Any:
         style = {"color": _COLOURS.get(name, plots.GREY), "zorder": 3 if name in _COLOURS else 2, "label": name}
         memory.plot(minutes, mib, **style)
         files.plot(minutes, counts, **style)
-    marks = [part[0] for part in _parts(timeline.moments, timeline.seconds / ACCEPTANCE_POINTS)]
-    if marks and timeline.moments[-1].at_s - marks[-1].at_s > timeline.seconds / ACCEPTANCE_POINTS / 2:
-        marks.append(timeline.moments[-1])
-    shares = [acceptance(start.drafts, end.drafts) for start, end in pairwise(marks)]
-    middles = [(start.at_s + end.at_s) / 120 for start, end in pairwise(marks)]
+    boundaries = [part[0] for part in _parts(timeline.moments, timeline.seconds / ACCEPTANCE_POINTS)]
+    if boundaries and timeline.moments[-1].at_s - boundaries[-1].at_s > timeline.seconds / ACCEPTANCE_POINTS / 2:
+        boundaries.append(timeline.moments[-1])
+    shares = [acceptance(start.drafts, end.drafts) for start, end in pairwise(boundaries)]
+    middles = [(start.at_s + end.at_s) / 120 for start, end in pairwise(boundaries)]
     accepted.plot(middles, [math.nan if one is None else 100 * one for one in shares], ".-", color=plots.BLUE)
     faults = [at_s / 60 for at_s in timeline.faults_s]
     ticks = accepted.vlines(faults, 0, 0.08, "black", lw=0.6, transform=accepted.get_xaxis_transform(), label="fault")
@@ -54,10 +54,10 @@ def _lines(name: str, moments: Sequence[Moment], length_s: float) -> list[tuple[
     points: list[tuple[float, float, float]] = []
     for _, life in groupby((m for m in moments if name in m.processes), lambda moment: moment.processes[name].pid):
         for part in _parts(list(life), length_s):
-            held = [moment.processes[name] for moment in part]
+            usages = [moment.processes[name] for moment in part]
             middle = (part[0].at_s + part[-1].at_s) / 120
-            mib = statistics.median(one.mib for one in held)
-            files = usual_files([one.open_files for one in held])
+            mib = statistics.median(one.mib for one in usages)
+            files = usual_files([one.open_files for one in usages])
             points.append((middle, mib, files))
         points.append((math.nan, math.nan, math.nan))
     return list(zip(*points, strict=True))

@@ -31,7 +31,7 @@ START_S = 120.0
 FRAMES_HOLD_S = (1.0, 4.0)
 STOPPED_HOLD_S = (0.0, 2.0)
 PAUSE_S = 0.1
-FEWEST_FRAMES = 3
+MIN_FRAMES = 3
 Evidence = dict[str, Any]
 
 
@@ -72,7 +72,7 @@ class Fault(ABC):
 
     @property
     def links(self) -> list[Link]:
-        """In the order of their numbers, so that two faults never wait for each other."""
+        """The links that the fault touches, in the order of their numbers, so that two faults never deadlock."""
         return [self.link]
 
     @property
@@ -86,7 +86,7 @@ class Fault(ABC):
 
     @abstractmethod
     def inject(self) -> Evidence:
-        """Do it."""
+        """Inject the fault."""
 
     @abstractmethod
     def verify(self) -> Evidence:
@@ -107,7 +107,10 @@ class Fault(ABC):
         return {"state": "up"}
 
     def noticed(self, name: str, label: str, values: Sequence[str]) -> Evidence:
-        """By how much the endpoint's counters have grown since `prepare`, once one has. Raises Unverified."""
+        """Wait until one of the endpoint's counters has grown since `prepare`, and return the increases.
+
+        Raises Unverified if none grows.
+        """
         before = self._before
         assert before is not None
 
@@ -122,7 +125,7 @@ class Fault(ABC):
         return found
 
 
-def _leaves_up(cluster: Cluster, link: Link) -> str:
+def _wait_until_not_up(cluster: Cluster, link: Link) -> str:
     """The worker's state at the endpoint once it is not up any more. Raises Unverified."""
 
     def state() -> str:
@@ -146,7 +149,7 @@ def _was_killed(child: Child) -> Evidence:
 
 
 def start_again(child: Child) -> None:
-    """A successor on the same port, when the process has ended."""
+    """Restart the process on the same port, if it has ended."""
     if child.ended(0) is not None:
         child.start()
     child.wait_ready(START_S)
@@ -161,14 +164,14 @@ class KillWorker(Fault):
         return _kill(self.link.worker)
 
     def verify(self) -> Evidence:
-        return {**_was_killed(self.link.worker), "state": _leaves_up(self.cluster, self.link)}
+        return {**_was_killed(self.link.worker), "state": _wait_until_not_up(self.cluster, self.link)}
 
     def heal(self) -> None:
         start_again(self.link.worker)
 
 
 class Takeover(KillWorker):
-    """SIGKILL to a worker that drafts for somebody, while all others are up and nothing else goes wrong."""
+    """A failover: SIGKILL to a worker that holds leases, while all others are up and nothing else goes wrong."""
 
     kind = "takeover"
 
@@ -228,7 +231,7 @@ class Stopped(Fault):
     def verify(self) -> Evidence:
         pid = self.child().pid
         wait_for(f"{self.child().name} in state T", lambda: process_state(pid) == "T", EXIT_S)
-        return {"process": "T", "state": _leaves_up(self.cluster, self.link)}
+        return {"process": "T", "state": _wait_until_not_up(self.cluster, self.link)}
 
     def hold_s(self) -> float:
         return self.random.uniform(*STOPPED_HOLD_S)
@@ -261,7 +264,7 @@ class StopProxy(Stopped):
 
 
 class Frames(Fault):
-    """A rule of the proxy, until enough frames are hurt; `must_notice`: causes of drops that must grow."""
+    """A proxy rule that runs until it has hit enough frames. One cause of drops in `must_notice` must grow."""
 
     action: ClassVar[str]
     probability: ClassVar[float]
@@ -279,7 +282,7 @@ class Frames(Fault):
         return {"action": self.action, "p": self.probability, **fields}
 
     def verify(self) -> Evidence:
-        wait_for(f"frames to {self.action}", lambda: self._new() >= FEWEST_FRAMES, EFFECT_S)
+        wait_for(f"frames to {self.action}", lambda: self._new() >= MIN_FRAMES, EFFECT_S)
         seen = self.noticed("wire_drops_total", "cause", self.must_notice) if self.must_notice else {}
         return {"frames": self._new(), **seen}
 
@@ -338,7 +341,7 @@ class Partition(Frames):
         return {} if way is None else {"dir": way}
 
     def verify(self) -> Evidence:
-        return {**super().verify(), "state": _leaves_up(self.cluster, self.link)}
+        return {**super().verify(), "state": _wait_until_not_up(self.cluster, self.link)}
 
 
 class Duplicate(Frames):
@@ -405,7 +408,8 @@ class Cut(Fault):
 
     def inject(self) -> Evidence:
         before = self.link.proxy.counts()
-        self._cut, self._accepted = before["cut"][self.how], before["accepted"]
+        self._cut = before["cut"][self.how]
+        self._accepted = before["accepted"]
         self.link.proxy.cut(self.how)
         return {}
 
@@ -447,7 +451,7 @@ class Drain(Fault):
         status = self.link.worker.ended(EXIT_S)
         if status != 0:
             raise Unverified(f"{self.link.worker.name} ended with {status} after SIGTERM, not with 0")
-        return {"status": status, "state": _leaves_up(self.cluster, self.link)}
+        return {"status": status, "state": _wait_until_not_up(self.cluster, self.link)}
 
     def heal(self) -> None:
         start_again(self.link.worker)

@@ -16,14 +16,14 @@ from dspark.reports import plots
 HISTORY = "history.ndjson"
 RESULT = "result.json"
 PLOT = "endurance.svg"
-_MARK = "endurance: "
+_PROBLEM_PREFIX = "endurance: "
 
 
 def with_endurance(values: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """A result with the verdict on the folder's samples, in place of an earlier one. Raises UserError."""
     found = judge_endurance(read_timeline(folder / HISTORY))
-    problems = [problem for problem in values["problems"] if not problem.startswith(_MARK)]
-    problems += [_MARK + problem for problem in found.pop("problems")]
+    problems = [problem for problem in values["problems"] if not problem.startswith(_PROBLEM_PREFIX)]
+    problems += [_PROBLEM_PREFIX + problem for problem in found.pop("problems")]
     return {**values, "endurance": found, "ok": not problems, "problems": problems}
 
 
@@ -39,5 +39,5 @@ def judge_again(folder: Path) -> dict[str, Any]:
 
 
 def plot(folder: Path, file: Path) -> None:
-    """Needs matplotlib. Raises UserError."""
+    """Plot the folder's samples into `file`, which needs matplotlib. Raises UserError."""
     plots.save(draw(read_timeline(folder / HISTORY)), file)

@@ -1,6 +1,6 @@
 """The processes of `--scenario joined`, and who of them drafts, as seen from outside.
 
-    client --> endpoint (dspark serve) --> its own drafter
+    client --> endpoint (dspark serve) --> its local drafter
                         <-- relay <-- the second machine (dspark join) --> its worker
 
 Invariants: the two are paired in a temporary folder, so the user's pairings are neither read nor changed; all addresses
@@ -32,9 +32,10 @@ JOINED = "joined"
 
 @dataclass(eq=False, kw_only=True)
 class JoinedCluster(Cluster):
-    """It has no `links`, since no proxy can read a paired one.
+    """A server and a paired machine. It has no `links`, since no proxy can read their encrypted link.
 
-    closed_port: ours, and nobody listens there. changes: how often faults have seen OWN and JOINED take over.
+    `closed_port` is a reserved port on which nobody listens. `changes` counts the failovers to OWN and to JOINED that
+    faults have observed.
     """
 
     second: Child
@@ -51,7 +52,10 @@ class JoinedCluster(Cluster):
         return next((row for row in self.view.workers().values() if (row["place"] == OWN) == (who == OWN)), {})
 
     def exercised(self, accepted: int) -> dict[str, int]:
-        """The counts of `judge.CHANGES`. accepted: drafts of both, since an ended own drafter's row has no count."""
+        """Return the counts of `judge.CHANGES`.
+
+        `accepted` is the total of both drafters, since the server reports no count for a local drafter that has ended.
+        """
         there = self.row(JOINED).get("accepted", 0)
         return {
             **{f"changes_to_{who}": self.changes[who] for who in (OWN, JOINED)},
@@ -61,7 +65,7 @@ class JoinedCluster(Cluster):
         }
 
     def own_pid(self) -> int | None:
-        """Of the own drafter, if the system has such a process."""
+        """Return the process id of the local drafter, or None if it is not running."""
         for pid in family(self.endpoint.pid):
             with suppress(FileNotFoundError, ProcessLookupError):
                 if b"worker" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
@@ -71,7 +75,7 @@ class JoinedCluster(Cluster):
 
 @contextmanager
 def running_joined(pair: Pair, slots: int, report: Path, say: Callable[[str], None]) -> Iterator[JoinedCluster]:
-    """All processes up, for the block's duration. `report`: directory for their logs. Raises UserError."""
+    """Run all processes for the duration of the block, with their logs in `report`. Raises UserError."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-chaos-")))
         host = Store(folder / "host")

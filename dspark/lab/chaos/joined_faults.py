@@ -1,7 +1,7 @@
-"""The faults of `--scenario joined`. Each makes the drafter change twice under load, or is not verified.
+"""The faults of `--scenario joined`. Each must cause a failover and a return under load, or it is not verified.
 
-Before a fault the joined machine drafts, and the own drafter has no process. While it lasts, a new process of the own
-drafter must have drafts accepted. Once it is healed, the joined machine must again, and that process must end.
+Before a fault the joined machine drafts, and the local drafter has no process. While it lasts, a new process of the
+local drafter must have drafts accepted. Once it is healed, the joined machine must again, and that process must end.
 """
 
 from __future__ import annotations
@@ -41,27 +41,27 @@ class Change(Fault):
         return self.random.uniform(*STOPPED_HOLD_S)
 
     def prepare(self) -> None:
-        self._drafts_there()
+        self._wait_for_remote_drafts()
 
     def verify(self) -> Evidence:
-        evidence = self._drafts_here()
+        evidence = self._wait_for_local_drafts()
         self.cluster.changes[OWN] += 1
         return evidence
 
     def verify_healed(self) -> Evidence:
-        evidence = self._drafts_there()
+        evidence = self._wait_for_remote_drafts()
         self.cluster.changes[JOINED] += 1
         return evidence
 
-    def _drafts_here(self) -> Evidence:
+    def _wait_for_local_drafts(self) -> Evidence:
         pid = wait_for("the own drafter to start", self.cluster.own_pid, START_S)
         return {"own_pid": pid, "accepted": self._accepted_from(OWN)}
 
-    def _drafts_there(self) -> Evidence:
-        wait_for("the own drafter to be ended", self._is_own_ended, START_S)
+    def _wait_for_remote_drafts(self) -> Evidence:
+        wait_for("the own drafter to be ended", self._has_local_drafter_ended, START_S)
         return {"accepted": self._accepted_from(JOINED)}
 
-    def _is_own_ended(self) -> bool:
+    def _has_local_drafter_ended(self) -> bool:
         return self.cluster.row(OWN)["state"] == "ended" and self.cluster.own_pid() is None
 
     def _accepted_from(self, who: str) -> int:
@@ -112,7 +112,7 @@ class DrainJoined(Ended):
 
 
 class StopJoined(Change):
-    """As in a sleep: its connection stays open, and nothing passes."""
+    """The second machine freezes as if asleep: its connection stays open, and nothing passes."""
 
     kind = "stop_joined"
 
@@ -156,7 +156,7 @@ class CutJoined(Change):
 
 
 class KillOwn(CutJoined):
-    """The own drafter gets SIGKILL while it stands in, and the endpoint must start another."""
+    """The local drafter gets SIGKILL after a failover, and the endpoint must start another."""
 
     kind = "kill_own"
 
@@ -164,7 +164,7 @@ class KillOwn(CutJoined):
         killed = super().verify()["own_pid"]
         os.kill(killed, signal.SIGKILL)
         wait_for("another own drafter", lambda: self.cluster.own_pid() not in (None, killed), START_S)
-        return {"killed": killed, **self._drafts_here()}
+        return {"killed": killed, **self._wait_for_local_drafts()}
 
 
 JOINED_FAULTS: dict[str, type[Fault]] = {

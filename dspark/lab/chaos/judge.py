@@ -1,4 +1,4 @@
-"""What was wrong with a run: answers against their undisturbed texts, faults against their evidence, and the rest.
+"""The verdict on a chaos run: checks answers against their undisturbed texts, and faults against their evidence.
 
 Pure: takes what was recorded, decides, changes nothing. Every count that must be zero has its problems in words, so
 that a failed run says why.
@@ -27,11 +27,11 @@ COPIED = {
     "verified_copies": "spec_decode_num_copied_tokens_total",
     "accepted_copies": "spec_decode_num_accepted_copied_tokens_total",
 }
-"""The part of those drafts that no worker made."""
+"""The part of those drafts that came from prompt lookup."""
 GUESSES = {"ahead_hits": "worker_ahead_hits_total", "ahead_misses": "worker_ahead_misses_total"}
 """The same for workers that work ahead. They do so only while they hold few requests, so one of each is enough."""
 CHANGES = ("changes_to_own", "changes_to_joined", "moved_requests", "accepted_from_own", "accepted_from_joined")
-"""Of a run with a joined machine. The faults decide who drafts how long, so here too one of each is enough."""
+"""The counts of a run with a joined machine. The faults decide who drafts how long, so one of each is enough."""
 ONE_IN = 50
 """A run shows nothing unless each other count has grown by one for so many tokens that were answered."""
 
@@ -47,10 +47,11 @@ class Reference:
 
 @dataclass(frozen=True)
 class Findings:
-    """All that is judged. leaks: what was still held after the end, in words.
+    """Everything that the verdict is based on.
 
-    alarm: highest value of the acceptance alarm, None when the endpoint never reported one. deadline_s: of a request.
-    exercised: see `exercised`.
+    `leaks` describes what was still held after the end. `alarm` is the highest value of the acceptance alarm, or None
+    if the endpoint never reported one. `deadline_s` applies to each request. `exercised` comes from the function of
+    that name.
     """
 
     answers: Sequence[Answer]
@@ -77,7 +78,7 @@ class Verdict:
         return not self.problems
 
     def note(self, count: str, problem: str, by: int = 1) -> None:
-        """One more of a kind."""
+        """Record a problem, and add `by` to its count."""
         self.counts[count] += by
         self.problems.append(f"{count}: {problem}")
 
@@ -98,7 +99,7 @@ COUNTS = (
 
 
 def exercised(before: Metrics, after: Metrics, *, workers: bool, copies: bool) -> dict[str, int]:
-    """How the counts have grown that a run with these sources must show. Copies are no evidence for a worker."""
+    """Return the growth of the counts that these draft sources must show. Lookup drafts do not count for a worker."""
     counts = {key: int(after.total(name) - before.total(name)) for key, name in (EXERCISED | COPIED).items()}
     if workers:
         counts["accepted_from_workers"] = counts["accepted_drafts"] - counts["accepted_copies"]
@@ -110,18 +111,18 @@ def judge(findings: Findings) -> Verdict:
     verdict = Verdict(dict.fromkeys(COUNTS, 0))
     for answer in findings.answers:
         verdict.counts["requests"] += 1
-        _judge_answer(answer, findings, verdict)
+        _check_answer(answer, findings, verdict)
     for fault in findings.faults:
         verdict.counts["faults"] += 1
         if not fault.ok:
             verdict.note("faults_unverified", f"{fault.planned.kind} on link {fault.planned.link}: {fault.problem}")
     for leak in findings.leaks:
         verdict.note("leaked", leak)
-    _judge_whole(findings, verdict)
+    _check_run(findings, verdict)
     return verdict
 
 
-def _judge_answer(answer: Answer, findings: Findings, verdict: Verdict) -> None:
+def _check_answer(answer: Answer, findings: Findings, verdict: Verdict) -> None:
     name = f"{answer.case.key}{' (stream)' if answer.stream else ''}"
     took = None if answer.ended is None else answer.ended - answer.started
     if took is None or took > findings.deadline_s:
@@ -130,17 +131,17 @@ def _judge_answer(answer: Answer, findings: Findings, verdict: Verdict) -> None:
         verdict.note("failed", f"{name}: {answer.error}")
     elif answer.cancelled:
         verdict.counts["cancelled"] += 1
-        _judge_tokens(answer, findings.references, verdict, name)
+        _check_tokens(answer, findings.references, verdict, name)
     elif not answer.ids or answer.finish_reason is None:
         verdict.note("bad_200", f"{name}: {len(answer.ids)} tokens, finish reason {answer.finish_reason}")
     else:
         verdict.counts["completed"] += 1
-        _judge_tokens(answer, findings.references, verdict, name)
-        _judge_usage(answer, findings.references, verdict, name)
+        _check_tokens(answer, findings.references, verdict, name)
+        _check_usage(answer, findings.references, verdict, name)
 
 
-def _judge_tokens(answer: Answer, references: Mapping[str, Reference], verdict: Verdict, name: str) -> None:
-    """The whole text, or the beginning of it when the client left."""
+def _check_tokens(answer: Answer, references: Mapping[str, Reference], verdict: Verdict, name: str) -> None:
+    """Compare the whole text with its reference, or only its beginning if the client disconnected."""
     if answer.case.lane is Lane.LAW:
         if len(answer.ids) != answer.case.max_tokens and not answer.cancelled:
             verdict.note("wrong_tokens", f"{name}: {len(answer.ids)} tokens, not {answer.case.max_tokens}")
@@ -155,16 +156,16 @@ def _judge_tokens(answer: Answer, references: Mapping[str, Reference], verdict: 
         verdict.note("wrong_tokens", f"{name}: the tokens are right, the text is not")
 
 
-def _judge_usage(answer: Answer, references: Mapping[str, Reference], verdict: Verdict, name: str) -> None:
-    law = answer.case.lane is Lane.LAW
-    prompt = len(LAW_PROMPT) if law else references[answer.case.key].prompt_tokens
+def _check_usage(answer: Answer, references: Mapping[str, Reference], verdict: Verdict, name: str) -> None:
+    is_sampled = answer.case.lane is Lane.LAW
+    prompt = len(LAW_PROMPT) if is_sampled else references[answer.case.key].prompt_tokens
     expected = (prompt, len(answer.ids), prompt + len(answer.ids))
     if answer.usage != expected:
         verdict.note("wrong_usage", f"{name}: {answer.usage}, not {expected}")
 
 
-def _judge_whole(findings: Findings, verdict: Verdict) -> None:
-    """What no single answer shows."""
+def _check_run(findings: Findings, verdict: Verdict) -> None:
+    """Check what no single answer shows: the distribution, memory, alarms, and that the run exercised enough."""
     if findings.law.broken:
         detail = findings.law.impossible or f"p = {findings.law.p}"
         verdict.note("wrong_tokens", f"first tokens of the ratio lane do not follow the target distribution: {detail}")
@@ -179,7 +180,8 @@ def _judge_whole(findings: Findings, verdict: Verdict) -> None:
         verdict.problems.append("nothing that was answered had been drafted: the run shows nothing")
     tokens = sum(len(answer.ids) for answer in findings.answers)
     for name, count in findings.exercised.items():
-        if count == 0 if name in (*GUESSES, *CHANGES) else count * ONE_IN < tokens:
+        is_too_low = count == 0 if name in (*GUESSES, *CHANGES) else count * ONE_IN < tokens
+        if is_too_low:
             verdict.problems.append(
                 f"{name}: only {count} for {tokens} tokens that were answered: the run shows little"
             )

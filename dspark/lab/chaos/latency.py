@@ -16,7 +16,7 @@ Window = tuple[float, float]
 
 
 def percentile(values: Sequence[float], share: float) -> float | None:
-    """Nearest rank; None of nothing."""
+    """Return the percentile by nearest rank, or None if there are no values."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else None
 
@@ -47,7 +47,7 @@ def inter_token_s(answers: Sequence[Answer], windows: Sequence[Window]) -> tuple
 
 
 def respeculation_s(answers: Sequence[Answer], loss: float) -> list[float]:
-    """For each stream that was under way at `loss`: seconds until it next brought a drafted token.
+    """Return how long each stream that ran at the time `loss` took to bring its next drafted token.
 
     A stream that ended without one is left out: it may have had nothing left to draft.
     """

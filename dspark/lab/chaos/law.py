@@ -20,7 +20,10 @@ Law = dict[tuple[int, ...], float]
 
 @dataclass(frozen=True)
 class LawOutcome:
-    """Of `samples` texts. p is None when there were too few for a test; `impossible` names a text that cannot come."""
+    """The result of the test on `samples` texts.
+
+    `p` is None if there were too few. `impossible` names a text that was seen although its probability is 0.
+    """
 
     samples: int
     statistic: float | None = None

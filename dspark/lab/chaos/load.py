@@ -23,9 +23,10 @@ RETRY_S = 0.5
 
 @dataclass(frozen=True)
 class Mix:
-    """Shares of all requests: judged by law; streamed; streams whose client leaves in the middle unasked.
+    """The shares of the kinds of requests.
 
-    uncached: with a cache salt of their own, so that the prefix cache must keep evicting.
+    `law` is the share for the distribution test, `stream` that of streams, and `leave` that of streams whose client
+    disconnects halfway. `uncached` requests have a unique salt, so that the prefix cache must keep evicting.
     """
 
     law: float = 0.5
@@ -37,7 +38,7 @@ class Mix:
 class Load:
     """`clients` threads, which begin at `start`. `on_end` gets every answer, in the thread that asked.
 
-    pause_s: the mean of a client's pauses between two requests.
+    `pause_s` is the mean of a client's pauses between two requests.
     """
 
     def __init__(
@@ -57,7 +58,7 @@ class Load:
         self._pause_s = pause_s
         self._lock = threading.Condition()
         self._stop = threading.Event()
-        self._to_leave = self._left = self._laws = self._hurries = 0
+        self._to_leave = self._left = self._distribution_requests = self._hurries = 0
         self._threads = [
             threading.Thread(target=self._run, args=(make_client, Random(f"{seed}/{number}")), daemon=True)
             for number in range(clients)
@@ -99,39 +100,41 @@ class Load:
 
     def _run(self, make_client: Callable[[], Client], random: Random) -> None:
         client = make_client()
-        cases = self._dealt(random)
+        cases = self._shuffled_cases(random)
         while not self._stop.is_set():
-            case = next(cases) if random.random() >= self._mix.law else self._next_law()
+            case = next(cases) if random.random() >= self._mix.law else self._next_distribution_case()
             if random.random() < self._mix.uncached:
                 case = replace(case, cache_salt=f"once-{random.getrandbits(64)}")
             answer = Answer(case, random.random() < self._mix.stream, time.monotonic())
             with self._lock:
                 self.answers.append(answer)
-            own_leave = case.max_tokens // 2 if random.random() < self._mix.leave else None
-            client.ask(case, answer, partial(self._leaves, own_leave))
+            leave_after_tokens = case.max_tokens // 2 if random.random() < self._mix.leave else None
+            client.ask(case, answer, partial(self._leaves, leave_after_tokens))
             self._on_end(answer)
             if answer.error is not None:
                 self._stop.wait(RETRY_S)
             with self._lock:
                 self._lock.wait_for(lambda: self._hurries, random.uniform(0, 2 * self._pause_s))
 
-    def _dealt(self, random: Random) -> Iterator[Case]:
+    def _shuffled_cases(self, random: Random) -> Iterator[Case]:
         """Every case once before any comes twice, so that all parts of a run have the same mix."""
         while True:
             yield from random.sample(self._cases, len(self._cases))
 
-    def _next_law(self) -> Case:
+    def _next_distribution_case(self) -> Case:
         with self._lock:
-            self._laws += 1
-            return law_case(self._laws)
+            self._distribution_requests += 1
+            return law_case(self._distribution_requests)
 
-    def _leaves(self, own: int | None, answer: Answer) -> bool:
+    def _leaves(self, leave_after_tokens: int | None, answer: Answer) -> bool:
         # How often one could leave a stream depends on what was accepted: the texts left over would have another law.
         if answer.case.lane is Lane.LAW:
             return False
         with self._lock:
             told = self._to_leave > 0
-            self._to_leave -= told
-            leaves = told or (own is not None and len(answer.ids) >= own)
-            self._left += leaves
+            if told:
+                self._to_leave -= 1
+            leaves = told or (leave_after_tokens is not None and len(answer.ids) >= leave_after_tokens)
+            if leaves:
+                self._left += 1
             return leaves

@@ -32,7 +32,7 @@ class MemoryRow:
 
     @property
     def flat(self) -> bool:
-        """Not seen to grow beyond the bound."""
+        """Whether the growth is within its bound, or could not be measured."""
         return self.growth_mib is None or self.growth_mib <= self.bound_mib
 
 

@@ -25,11 +25,11 @@ SIBLING = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 @dataclass(frozen=True)
 class Pair:
-    """target: as `--target` takes it. drafters: directories of the two versions, none for copies.
+    """A target, as `--target` takes it, and two versions of its drafter, or none for prompt lookup.
 
-    max_tokens: of an answer. context: of endpoint and workers, in tokens. draft_deadline_ms: the watchdog of a round.
-    method: the source of drafts, as users name it. copy: copies may take rounds from a drafter, as they do when served.
-    options: further ones of the endpoint.
+    `max_tokens` limits an answer, `context` is that of endpoint and workers, and `draft_deadline_ms` limits a round.
+    `method` is the source of drafts, as users name it. With `copy`, prompt lookup may take rounds from a drafter, as in
+    production. `options` go to the endpoint.
     """
 
     target: str
@@ -66,7 +66,7 @@ def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
 
 
 def _write_hybrid(directory: Path) -> Path:
-    """Its layers add less than the tests' do, so that its texts repeat themselves enough for drafts to be accepted."""
+    """Write a Qwen3.5 with damped layer outputs, so that its texts repeat enough for drafts to be accepted."""
     from safetensors.torch import load, save_file
 
     from dspark.random_models import tiny_hybrid

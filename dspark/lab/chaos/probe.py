@@ -37,21 +37,21 @@ class StatsProbe:
             self._client.send([encode_frame(Stats(self._epoch))])
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """See `ClientTransport`."""
+        """Pass the frames on, and remember the epoch of a HELLO among them."""
         for frame in frames:
-            if _is(frame, MessageType.HELLO) and isinstance(hello := examine(bytes(frame)).message, Hello):
+            if _has_type(frame, MessageType.HELLO) and isinstance(hello := examine(bytes(frame)).message, Hello):
                 self._epoch = hello.epoch
         return self._client.send(frames, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[Received]:
-        """See `ClientTransport`; reports are taken out."""
+        """Return the frames that have arrived, except for STATS reports."""
         frames = self._client.poll(timeout_ms)
-        return [frame for frame in frames if not self._takes(frame)]
+        return [frame for frame in frames if not self._intercept_report(frame)]
 
-    def _takes(self, frame: Received) -> bool:
+    def _intercept_report(self, frame: Received) -> bool:
         if (
             isinstance(frame, PlacedFrame)
-            or not _is(frame, MessageType.STATS)
+            or not _has_type(frame, MessageType.STATS)
             or not isinstance(report := examine(bytes(frame)).message, Stats)
         ):
             return False
@@ -59,9 +59,9 @@ class StatsProbe:
         return True
 
     def close(self) -> None:
-        """See `ClientTransport`."""
+        """Close the wrapped transport."""
         self._client.close()
 
 
-def _is(frame: Buffer, kind: MessageType) -> bool:
+def _has_type(frame: Buffer, kind: MessageType) -> bool:
     return len(frame) > _TYPE_AT and frame[_TYPE_AT] == kind

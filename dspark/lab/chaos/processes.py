@@ -54,7 +54,7 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """Of the process that was started last."""
+        """The id of the process that was started last."""
         assert self.process is not None
         return self.process.pid
 
@@ -138,7 +138,7 @@ class Child:
 
 @contextmanager
 def signals_held() -> Iterator[None]:
-    """An interrupt that comes inside the block takes effect behind it.
+    """Defer interrupts until the end of the block.
 
     Otherwise one that comes between the birth of a child and the note of its process id leaves the child behind.
     """
@@ -170,7 +170,7 @@ def rss_kib(pid: int) -> int:
 
 
 def peak_rss_kib(pid: int) -> int:
-    """The most that `rss_kib` has been."""
+    """Return the peak of `rss_kib`."""
     with suppress(FileNotFoundError, ProcessLookupError):
         for line in Path(f"/proc/{pid}/status").read_text("utf-8").splitlines():
             if line.startswith("VmHWM:"):

@@ -25,9 +25,10 @@ JOINED = "joined"
 
 @dataclass(frozen=True)
 class Program:
-    """seconds: length of the load; None ends it `LEAD_S` after the last fault is healed.
+    """The faults and the load of one scenario.
 
-    copies: False leaves copies and predictions out, so that every drafted token is a worker's.
+    The load lasts `seconds`, or if that is None, until `LEAD_S` after the last fault is healed. Without `copies`,
+    prompt lookup and predictions are off, so that every drafted token is a worker's.
     """
 
     faults: list[Planned]

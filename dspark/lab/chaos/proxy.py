@@ -38,7 +38,7 @@ class Proxy:
     """All of the process but its standard streams. Owned by one thread."""
 
     def __init__(self, worker: str, seed: int) -> None:
-        """`worker`: address of the worker. `seed`: of which frames a rule with a probability hurts."""
+        """Forward to the address `worker`. `seed` decides which frames a rule with a probability hits."""
         self._worker = worker
         self._seed = seed
         self._rules = {action: Rule(action, p=0.0) for action in Action}

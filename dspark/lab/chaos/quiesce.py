@@ -1,4 +1,4 @@
-"""After the load: what is still held somewhere although nobody asks for anything any more.
+"""Finds leaks: requests, leases and slots that are still held after the load has ended.
 
 The endpoint's gauges and its view of each worker must come to zero within `QUIET_S`; then each worker is asked over its
 link (STATS) how many slots it holds open for the endpoint.

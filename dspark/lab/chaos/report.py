@@ -21,7 +21,7 @@ LOSSES = ("kill", "kill_all", "takeover")
 def result(
     findings: Findings, verdict: Verdict, facts: Mapping[str, object], server: Mapping[str, float]
 ) -> dict[str, Any]:
-    """Everything. facts: of the run (seed, minutes, ...). server: the endpoint's own re-speculation times."""
+    """Return the result object. `facts` describe the run, and `server` has the endpoint's own failover times."""
     return {
         **verdict.counts,
         **findings.exercised,

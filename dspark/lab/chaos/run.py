@@ -44,18 +44,18 @@ from dspark.lab.chaos.schedule import Planned
 from dspark.reports import plots
 from dspark.system import termination_signals
 
-MOST_SLOTS = 16
+MAX_SLOTS = 16
 Say = Callable[[str], None]
 
 
 @dataclass(frozen=True)
 class Options:
-    """What to run. seconds and fault_every_s hold for mixed, endurance and joined.
+    """The options of a run. `seconds` and `fault_every_s` apply to the mixed, endurance and joined scenarios.
 
-    report: directory for history, result and the logs of all processes. method: the source of drafts.
-    deadline_s: of one request, from its start. pause_s: the mean of a client's pauses between requests.
+    `report` is the directory for the history, the result and all logs. `method` is the source of drafts. `deadline_s`
+    limits each request, and `pause_s` is a client's mean pause between requests.
 
-    Raises UserError for a program that needs workers, where the method has none.
+    Raises UserError if the scenario needs workers and the method has none.
     """
 
     seconds: float
@@ -116,7 +116,7 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         say(f"preparing the {options.pair} pair")
         pair = replace(PAIRS[options.pair](Path(directory), options.method), copy=program.copies)
         law = exact_law(pair.target)
-        slots = min(options.concurrency, MOST_SLOTS)
+        slots = min(options.concurrency, MAX_SLOTS)
         with (
             running_joined(pair, slots, options.report, say)
             if options.program == JOINED
@@ -147,13 +147,13 @@ class _Run:
         self._model = cluster.view.model()
 
     def go(self, interrupt: Interrupt) -> dict[str, Any]:
-        """Undisturbed texts, chaos, verdict."""
+        """Record the undisturbed texts, run the load with its faults, and return the result."""
         self._say(f"recording {len(self._cases)} undisturbed texts")
         references = record(self._client(), self._cases)
         for key, reference in references.items():
             self._history.write("reference", case=key, ids=reference.ids, prompt_tokens=reference.prompt_tokens)
         if self._options.seconds >= WARM_UP_S + SHORTEST_S:  # in a shorter run memory is not judged
-            fill_caches(self._client(), references, min(self._options.concurrency, MOST_SLOTS))
+            fill_caches(self._client(), references, min(self._options.concurrency, MAX_SLOTS))
         chats = [case for case in self._cases if case.chat and self._program.copies]
         load = Load(
             self._client,
@@ -220,7 +220,7 @@ class _Run:
         self._say(f"fault {planned.number}: {planned.kind} on link {planned.link}: {state}")
 
     def _wait(self, interrupt: Interrupt, nemesis: Nemesis) -> None:
-        """Until the time is over, or the plan, or somebody interrupts."""
+        """Wait until the time is over, the plan is done, or an interrupt arrives."""
         if self._program.seconds is not None:
             interrupt.asked.wait(self._program.seconds)
             return

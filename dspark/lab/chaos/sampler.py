@@ -23,7 +23,7 @@ EVERY_S = 1.0
 class Sampler:
     """`memory` holds what was seen; `alarm` the highest value of the acceptance alarm, None before the first.
 
-    guesses: the last counts of `GUESSES` by process, since they begin anew in a worker that is started again.
+    `guesses` has the last counts of `GUESSES` by process, since they begin anew in a worker that is started again.
     """
 
     def __init__(self, cluster: Cluster, history: History) -> None:

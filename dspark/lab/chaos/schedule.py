@@ -16,7 +16,7 @@ FIRST_S = 3.0
 
 @dataclass(frozen=True)
 class Planned:
-    """A fault to come. at_s: after the start of the plan. link: which worker or proxy. draw: seed of its choices."""
+    """A fault that hits worker or proxy number `link`, `at_s` after the start. `draw` seeds its choices."""
 
     number: int
     at_s: float

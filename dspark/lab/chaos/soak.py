@@ -96,15 +96,21 @@ class Soak:
     def sample(self) -> Sample:
         """Read every process's metrics."""
         plan = self._plan
-        own = Metrics.parse(_fetch(plan.url, "/metrics", plan.api_key))
-        read = {plan.url: own} | {url: Metrics.parse(_fetch(url, "/metrics", None)) for url in plan.worker_urls}
+        server_metrics = Metrics.parse(_fetch(plan.url, "/metrics", plan.api_key))
+        read = {plan.url: server_metrics} | {
+            url: Metrics.parse(_fetch(url, "/metrics", None)) for url in plan.worker_urls
+        }
         return Sample(
             at_s=round(time.monotonic() - self._started, 1),
             requests=self._requests,
-            **Drafts.of(own)._asdict(),
+            **Drafts.of(server_metrics)._asdict(),
             rss_kib={url: int(one.total("process_resident_memory_bytes")) // 1024 for url, one in read.items()},
             started={url: one.total("process_start_time_seconds") for url, one in read.items()},
-            alarms=[name.split('"')[1] for name, value in own.series.items() if value and name.startswith("alarm{")],
+            alarms=[
+                name.split('"')[1]
+                for name, value in server_metrics.series.items()
+                if value and name.startswith("alarm{")
+            ],
         )
 
     def samples(self) -> Iterator[Sample]:

@@ -17,7 +17,10 @@ _BARS = "▁▂▃▄▅▆▇█"
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """Totals at one time. accepted: proposals whose first draft was taken. rss_kib, started: by process."""
+    """The totals at one time.
+
+    `accepted` counts the proposals whose first draft was accepted. `rss_kib` and `started` are keyed by process.
+    """
 
     at_s: float
     requests: int

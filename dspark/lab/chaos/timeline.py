@@ -22,9 +22,9 @@ class Held(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """One sample. at_s: since the load began. calm: no fault is under way. processes: the living ones, by name.
+    """One sample of the living processes, `at_s` after the load began.
 
-    from_workers: the total of accepted tokens that are no copies.
+    `calm` means that no fault is under way. `from_workers` is the total of accepted tokens without lookup drafts.
     """
 
     at_s: float
@@ -36,7 +36,7 @@ class Moment(NamedTuple):
 
 @dataclass
 class Timeline:
-    """From the start of the load to its end. seconds: as planned. faults_s: when each began."""
+    """The samples of a load that was planned to last `seconds`. `faults_s` says when each fault began."""
 
     seconds: float
     concurrency: int
@@ -45,7 +45,7 @@ class Timeline:
 
 
 def read_timeline(history: Path) -> Timeline:
-    """Raises UserError unless it is the history of an endurance run whose load has begun."""
+    """Read the samples. Raises UserError unless `history` is that of an endurance run whose load has begun."""
     remedy = "give the --report of a run with --scenario endurance, once its load has begun"
     try:
         with history.open(encoding="utf-8") as file:
@@ -56,10 +56,13 @@ def read_timeline(history: Path) -> Timeline:
             timeline = Timeline(float(load["seconds"]), int(load["concurrency"]))
             under_way = 0
             for event in events:
-                at_s, kind = event["at"] - load["at"], event["event"]
-                under_way += (kind == "inject") - (kind == "fault")
+                at_s = event["at"] - load["at"]
+                kind = event["event"]
                 if kind == "inject":
+                    under_way += 1
                     timeline.faults_s.append(at_s)
+                elif kind == "fault":  # logged when the fault has ended
+                    under_way -= 1
                 elif kind == "sample":
                     timeline.moments.append(_moment(event, at_s, calm=not under_way))
                 elif kind == "end":
@@ -72,7 +75,7 @@ def read_timeline(history: Path) -> Timeline:
 
 
 def _moment(sample: dict[str, Any], at_s: float, calm: bool) -> Moment:
-    """Proxies are left out: they are part of the check, and not of what is served."""
+    """Parse a sample. Proxies are left out, since they belong to the test and not to the deployment."""
     processes = {
         name: Held(sample["pids"][name], kib / 1024, int(sample["open_files"][name]))
         for name, kib in sample["rss_kib"].items()

@@ -20,7 +20,7 @@ QUIET_MS = 20
 
 
 def for_checkpoint(source: TargetOutline, target: str, drafter: Path | None) -> str:
-    """With a drafter of ours: `drafter`, or the one that the target brings or that ships for it."""
+    """Return the facts file for `drafter`, or else for the drafter inside the target or the one that ships for it."""
     option = "--drafter run/checkpoint; or give --draft-identity"
     where = str(drafter or deepseek_v4.inside(target) or speculative.shipped_drafter(target, option))
     spec = kind_of(where).read(where, source.config)
@@ -28,7 +28,10 @@ def for_checkpoint(source: TargetOutline, target: str, drafter: Path | None) -> 
 
 
 def for_foreign(source: TargetOutline, name: str, taps: str) -> str:
-    """With a drafter called `name`, which drafts over the target's whole vocabulary. `taps`: layers, or `none`."""
+    """Return the facts file for a third-party drafter `name`, which drafts over the target's whole vocabulary.
+
+    `taps` lists its layers, or is `none`.
+    """
     config = source.config
     try:
         layers = () if taps == "none" else tuple(map(int, (taps or str((config.layers - 1) // 2)).split(",")))

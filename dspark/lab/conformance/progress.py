@@ -31,7 +31,8 @@ class Progress:
 
     def __call__(self, result: CaseResult) -> None:
         self._done += 1
-        self._failed += not result.good
+        if not result.good:
+            self._failed += 1
         self._last = f", after {result.case.id} [{where(result)}]"
         if not result.good and result.attempts:
             tell(f"{result.case.id} [{where(result)}] failed: {result.note}")

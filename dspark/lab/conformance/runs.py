@@ -53,7 +53,7 @@ from dspark_proto.transports.text_file import TextFileError, decode
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """`cases`: ids or families, empty for all. `report`: directory for report.json, report.xml and report.html."""
+    """The options of a run. `cases` holds ids or families, or nothing for all. `report` is the reports' directory."""
 
     cases: tuple[str, ...] = ()
     transports: tuple[str, ...] = ()

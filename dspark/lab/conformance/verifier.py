@@ -1,6 +1,6 @@
 """The product's verifier as a testee: the engine's draft link, driven as the engine drives it, without a model.
 
-A `Requests` has a few requests that never end for long: it leases, steps, collects, judges rows with the engine's own
+`Requests` keeps a few requests running: it leases, steps, collects, validates rows with the engine's own
 check, commits, and goes on target-only where a proposal is missing. The link blocks in its transport while a round is
 under way. Time is the harness's, so `LinkMachine` lets it run until it would block and then hands back control.
 
@@ -26,17 +26,17 @@ from dspark_proto.placement import Place
 from dspark_proto.transports import ClientTransport
 
 DEADLINE_MS = 2000
-"""Of a round; the drafter may offer less."""
+"""The deadline of a round. The drafter may offer less."""
 
 PATIENCE_MS = 15_000
-"""The link rests up to 5 s after a lost generation, and as long again while the worker takes the context."""
+"""The link backs off for up to 5 s after a lost generation, and as long again while the worker takes the context."""
 
 REQUESTS = 2
 ROUNDS = 12
 PROMPT = 6
 TEXT_MAX = 256
-TARGET_ONLY_TURNS = 8
-"""After so many turns a request that the worker has no place for has ended."""
+TARGET_ONLY_STEPS = 8
+"""A request for which the worker has no capacity ends after this many steps."""
 
 SORTS = ((Lane.RATIO, 0, 1.0), (Lane.RATIO, 32, 1.0), (Lane.GREEDY, 1, 0.0))
 """Lane, support and temperature of requests: dense rows, sparse ones, tokens. Each request is of the first sort that
@@ -93,7 +93,7 @@ class _Request:
 
 
 class Requests:
-    """See the module. `turn` is one round of the engine."""
+    """A mock of the engine that keeps a few requests running over the real draft link."""
 
     def __init__(self, parts: VerifierParts, offer: HelloParameters, client: ClientTransport, **clock: Any) -> None:
         self.link = parts.link("conformance", offer, DEADLINE_MS, client, **clock)
@@ -104,11 +104,11 @@ class Requests:
         self._sessions = 0
         self._running = [self._begin(slot, 0) for slot in range(REQUESTS)]
 
-    def turn(self) -> bool:
-        """One round; False when nothing could be asked for."""
+    def step(self) -> bool:
+        """Run one round. Return False if no request could ask for drafts."""
         self.link.pump()
         for place, request in enumerate(self._running):
-            if request.round >= ROUNDS or request.idle >= TARGET_ONLY_TURNS:
+            if request.round >= ROUNDS or request.idle >= TARGET_ONLY_STEPS:
                 self.link.release(request.lease)
                 sort = (request.sort + 1) % len(SORTS) if request.idle else 0
                 self._running[place] = self._begin(request.lease.slot, sort)
@@ -118,7 +118,7 @@ class Requests:
         round_ = self.link.step([self._ask(request) for request in asking])
         ready = self.link.collect(round_)
         for request in asking:
-            self._judge(request, ready.get(request.lease.slot))
+            self._commit(request, ready.get(request.lease.slot))
         return True
 
     def held(self) -> dict[str, int]:
@@ -149,7 +149,7 @@ class Requests:
         return request
 
     def _asking(self) -> list[_Request]:
-        """Those that a STEP may ask for; the others are target-only for a while."""
+        """Return the requests that the next STEP may include. The others run target-only for a while."""
         asking: list[_Request] = []
         for request in self._running:
             refused = self.link.refusal(request.lease, [one.lease for one in asking])
@@ -172,8 +172,8 @@ class Requests:
             commit_token=request.tokens[-1],
         )
 
-    def _judge(self, request: _Request, event: ProposalReady | None) -> None:
-        """Accept a varying number of drafts, and put a token of the target's own behind them."""
+    def _commit(self, request: _Request, event: ProposalReady | None) -> None:
+        """Accept a varying number of drafts, and append a token of the target."""
         if event is not None:
             try:
                 drafted = self._parts.read(event, self._vocab).tokens
@@ -209,25 +209,25 @@ class LinkMachine:
         self._sent: list[bytes] = []
         self._crash: Exception | None = None
         self._stopped = False
-        self._turns = threading.Semaphore(0)
-        self._rests = threading.Semaphore(0)
+        self._resume = threading.Semaphore(0)
+        self._paused = threading.Semaphore(0)
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def start(self, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Start the link, and return its first frames."""
         return self.expire(now_ns)
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Deliver one frame, and return the frames that the link sends in response."""
         self._arrived.append(memoryview(frame))
         return self.expire(now_ns)
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`. Raises what the link raised."""
+        """Run the link at `now_ns` until it would block, and return what it sent. Raises what the link raised."""
         self._now_ns = now_ns
-        self._turns.release()
-        self._rests.acquire()
+        self._resume.release()
+        self._paused.acquire()
         if self._crash is not None:
             raise self._crash
         sent = self._sent
@@ -235,53 +235,53 @@ class LinkMachine:
         return sent
 
     def held(self) -> dict[str, int]:
-        """See `PeerMachine`."""
+        """Return the resources that the link holds outside a round."""
         return {} if self._requests is None else self._requests.held()
 
     def end(self) -> None:
         """Stop the thread."""
         self._stopped = True
-        self._turns.release()
+        self._resume.release()
         self._thread.join()
 
     def _run(self) -> None:
         try:
-            self._turns.acquire()
+            self._resume.acquire()
             self._requests = Requests(self._parts, self._offer, self, now_ns=lambda: self._now_ns)
             while True:
-                if not self._requests.turn():
-                    self._rest()
+                if not self._requests.step():
+                    self._pause()
         except _Stopped:
             return
         except Exception as error:  # whatever it was, the case that caused it must hear of it
             self._crash = error
-        self._rests.release()
+        self._paused.release()
 
-    def _rest(self) -> None:
+    def _pause(self) -> None:
         """Hand back control until the harness has news."""
-        self._rests.release()
-        self._turns.acquire()
+        self._paused.release()
+        self._resume.acquire()
         if self._stopped:
             raise _Stopped
 
     # The link's transport end
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """See `ClientTransport`."""
+        """Queue the frames for the harness."""
         self._sent += [bytes(frame) for frame in frames]
         return True
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
-        """See `ClientTransport`; waits on the harness's time."""
+        """Return the frames that have arrived, waiting on the harness's clock."""
         until = self._now_ns + timeout_ms * 1_000_000
         while not self._arrived and self._now_ns < until:
-            self._rest()
+            self._pause()
         frames = list(self._arrived)
         self._arrived = deque()
         return frames
 
     def close(self) -> None:
-        """See `ClientTransport`."""
+        """Do nothing, since there is no socket."""
 
 
 class LinkTestee(InProcess):
@@ -297,7 +297,7 @@ class LinkTestee(InProcess):
         return self._machine
 
     def close(self) -> None:
-        """See `Testee`."""
+        """Close the testee, and stop the link's thread."""
         super().close()
         if self._machine is not None:
             self._machine.end()

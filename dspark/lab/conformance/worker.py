@@ -35,7 +35,7 @@ class WorkerMachine:
         self._worker = worker
 
     def start(self, now_ns: int) -> list[bytes]:
-        """A drafter waits."""
+        """Send nothing, since the verifier speaks first."""
         return []
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
@@ -50,7 +50,7 @@ class WorkerMachine:
         return self._sent()
 
     def held(self) -> dict[str, int]:
-        """STATS tells."""
+        """Report nothing, since the harness asks a worker with STATS."""
         return {}
 
     def _sent(self) -> list[bytes]:

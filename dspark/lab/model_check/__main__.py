@@ -16,7 +16,8 @@ def main() -> int:
         started = process_time()
         report = explore(make())
         print(f"{name}\n  {report}, {process_time() - started:.1f} s", flush=True)
-        failed += bool(report.broken)
+        if report.broken:
+            failed += 1
     return int(failed > 0)
 
 

@@ -144,7 +144,8 @@ class LivePair:
         verifier = self.verifier
         staging = self.verifier.staging
         assert staging is not None
-        verifier.state, verifier.negotiated = frozen.verifier_state, self._terms[frozen.peer_epoch]
+        verifier.state = frozen.verifier_state
+        verifier.negotiated = self._terms[frozen.peer_epoch]
         _fill(self.slot, _VERIFIER_FIELDS, frozen.verifier_slot)
         self.slot.lease = None if frozen.lease is None else staging.leases[frozen.lease]
         for lease, (state, key, layout, consumers, content) in zip(staging.leases, frozen.leases, strict=True):

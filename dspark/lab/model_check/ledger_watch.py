@@ -27,7 +27,7 @@ _DORMANT = SlotState.DORMANT
 _L = LeaseState
 
 Origin = Callable[[VerifierSlot], tuple[int, int, Hashable]]
-"""Under which (generation, round, epoch) the reply that a slot just accepted was drawn."""
+"""A function that returns the (generation, round, epoch) under which a slot's accepted reply was drawn."""
 
 Drawn = Callable[[DrafterSlot], tuple[Hashable, Hashable]]
 """(session, random number key) of the reply that a slot just made."""
@@ -133,7 +133,8 @@ class VerifierWatch:
             return
         if staging is not self._staging:
             self._first_block += len(self._blocks)
-            self._staging, self._blocks = staging, [_EMPTY] * len(staging.leases)
+            self._staging = staging
+            self._blocks = [_EMPTY] * len(staging.leases)
         for index, lease in enumerate(staging.leases):
             was = self._blocks[index]
             now = _block(lease)

@@ -168,10 +168,10 @@ class SlotLedger:
         """What the action does, from the production code; None when an end refuses it."""
         key = (world.pair, world.tokens, name, argument)
         if key not in self._changes:
-            self._changes[key] = self._tried(world, name, argument)
+            self._changes[key] = self._try_action(world, name, argument)
         return self._changes[key]
 
-    def _tried(self, world: World, name: str, argument: int) -> Change | None:
+    def _try_action(self, world: World, name: str, argument: int) -> Change | None:
         self._actions.pair.load(self._pairs.value(world.pair))
         before: list[Event] = []
         try:
@@ -197,12 +197,12 @@ class SlotLedger:
         ]
         key = world.laws, change.events, masks[_WRITERS], masks[_CONSUMERS]
         if key not in self._verdicts:
-            self._verdicts[key] = self._judged(*key)
+            self._verdicts[key] = self._check_events(*key)
         laws, broken = self._verdicts[key]
         return World(change.pair, change.tokens, laws, world.reconnects + change.reconnects, *masks), broken
 
-    def _judged(self, laws: int, events: int, writers: int, consumers: int) -> tuple[int, str]:
-        """What the ledgers went through; then a late write by every transport, and a look by every consumer."""
+    def _check_events(self, laws: int, events: int, writers: int, consumers: int) -> tuple[int, str]:
+        """Check the ledgers' events, followed by a late write by every transport and a read by every consumer."""
         checker = self._checker
         checker.thaw(self._laws.value(laws))
         users = [Event(Kind.WROTE, VERIFIER, *self._actions.memory.value(number)) for number in bits(writers)]
@@ -241,7 +241,7 @@ class _Actions:
         self.pair.connect()
 
     def run(self, name: str, argument: int, context: tuple[int, ...]) -> None:
-        """Raises LocalProtocolError when an end refuses the action."""
+        """Run the action `name`. Raises LocalProtocolError if an end refuses it."""
         self.context = context
         self.added = [0] * 5
         self.dropped = [0] * 5
@@ -359,7 +359,7 @@ class _Actions:
         return self.pair.leases[block]
 
     def _origin(self, _slot: VerifierSlot) -> tuple[int, int, Hashable]:
-        """Under what the reply that has just been accepted was drawn: its token says so."""
+        """Decode the generation, round and epoch of the reply that was just accepted from its token."""
         epoch, rest = divmod(self._drawn_token, 64)
         return *divmod(rest, 8), EPOCHS[epoch]
 

@@ -246,7 +246,9 @@ class _StagingRules:
         block = self._block(event)
         if block.state is not LeaseState.FREE:
             return f"the block is {block.state.value} for {block.key}"
-        block.state, block.key, block.consumers = LeaseState.LEASED, event[2:5], 0
+        block.state = LeaseState.LEASED
+        block.key = event[2:5]
+        block.consumers = 0
         return ""
 
     def block_moved(self, event: Event) -> str:

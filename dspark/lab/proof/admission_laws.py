@@ -1,4 +1,4 @@
-"""Exact laws when somebody decides how many drafts are verified, and rules that decide it wrongly.
+"""Exact output distributions under rules that choose how many drafts are verified, including wrong rules.
 
 Purpose: three settings. One request whose confidences are functions of the drafts before a position; two requests that
 share a budget; and rounds that remember the drafts which the round before threw away.
@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache
+from itertools import product
 
 import numpy as np
 
@@ -203,13 +204,13 @@ def pair_law(depths_of: Depths, head: Confidence, length: int) -> SequenceLaw:
         if len(one) >= length and len(two) >= length:
             return {one[:length] + two[:length]: Fraction(1)}
         found: SequenceLaw = {}
-        for left, p_left in drawn(FIRST, one):
-            for right, p_right in drawn(SECOND, two):
-                depths = depths_of([confidences_of(left, head), confidences_of(right, head)])
-                for after_one, p in appended(cut_to(left, depths[0]), one):
-                    for after_two, r in appended(cut_to(right, depths[1]), two):
-                        for tokens, rest in law(after_one, after_two).items():
-                            found[tokens] = found.get(tokens, Fraction(0)) + p_left * p_right * p * r * rest
+        for (left, p_left), (right, p_right) in product(drawn(FIRST, one), drawn(SECOND, two)):
+            depths = depths_of([confidences_of(left, head), confidences_of(right, head)])
+            left_outcomes = appended(cut_to(left, depths[0]), one)
+            right_outcomes = appended(cut_to(right, depths[1]), two)
+            for (after_one, p), (after_two, r) in product(left_outcomes, right_outcomes):
+                for tokens, rest in law(after_one, after_two).items():
+                    found[tokens] = found.get(tokens, Fraction(0)) + p_left * p_right * p * r * rest
         return found
 
     return law((), ())
@@ -245,10 +246,10 @@ def budget_of_this_round(chains: Sequence[Sequence[Fraction]]) -> list[int]:
 
 @dataclass(frozen=True)
 class Memory:
-    """What rounds know of drafts that were thrown away.
+    """What rounds know of discarded drafts.
 
-    same_numbers: keys without the round, so a position that is drafted again gets its old draft.
-    stale_rule: the next round is verified only where the first thrown-away draft was token 0.
+    With ``same_numbers``, the random keys omit the round, so a position that is drafted again gets its old draft. With
+    ``stale_rule``, the next round is verified only if the first discarded draft was token 0.
     """
 
     same_numbers: bool = False

@@ -24,7 +24,7 @@ _CLOSE = 1e-15
 
 @dataclass(frozen=True)
 class Outcome:
-    """A statistic with its reference distribution. kind: "chi2", "G" or "z"; df: 0 for z."""
+    """A test statistic with its p-value. ``kind`` is "chi2", "G" or "z", and ``df`` is 0 for "z"."""
 
     kind: str
     statistic: float

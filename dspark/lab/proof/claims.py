@@ -24,7 +24,7 @@ Refusals = (GrammarError, GroupError, ResidualIdentityError, RowError, RuntimeEr
 
 @dataclass(frozen=True)
 class Finding:
-    """What is wrong. joint, first_token: total variation, None where no law was compared or none came out."""
+    """A failed claim, with the total variation of the joint and first-token distributions if they were compared."""
 
     text: str
     joint: Fraction | None = None
@@ -32,7 +32,7 @@ class Finding:
 
 
 class Claim(Protocol):
-    """parts: the fields of ``Subject`` that it runs. cases: how many comparisons it makes."""
+    """A statement that is checked with ``cases`` comparisons, by running the ``parts`` of a ``Subject``."""
 
     @property
     def name(self) -> str: ...
@@ -44,7 +44,7 @@ class Claim(Protocol):
     def cases(self) -> int: ...
 
     def check(self, subject: Subject) -> Finding | None:
-        """None when the claim holds."""
+        """Return what is wrong with ``subject``, or None if the claim holds."""
         ...
 
 
@@ -52,7 +52,7 @@ class Claim(Protocol):
 class LawClaim:
     """The joint law that the subject gives is the wanted one, fraction by fraction.
 
-    heads: places in a sequence at which a first token stands (two of them where two requests are one sequence).
+    ``heads`` are the indices of first tokens in a sequence (two of them where two requests are one sequence).
     """
 
     name: str

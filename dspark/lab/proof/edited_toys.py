@@ -1,4 +1,4 @@
-"""Toys whose rows have a memory: penalties, bans and grammars; and wrong ways to keep that memory.
+"""Toy models with stateful logits processors (penalties, bans and grammars), and mutants that mishandle the state.
 
 Purpose: rows of production (states that advance over the drafts of a block and start again from the committed text)
 against rows of the oracle (which looks at the whole text every time).
@@ -207,4 +207,4 @@ ROW_MUTANTS: dict[str, RowAt] = {
     "bonus row without edits": _bonus_without_edits,
     "prompt left out of the repetition penalty": _prompt_forgotten,
 }
-"""By name; ``without_rollback`` is the one that has a state of its own."""
+"""The stateless mutants, by name. ``without_rollback`` is apart because it has a state of its own."""

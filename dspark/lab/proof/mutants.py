@@ -1,4 +1,4 @@
-"""The whole zoo: every deliberate mistake by name, and other code that must not be taken for one.
+"""The registry of mutants, which the proof must catch, and of equivalent implementations, which it must not flag.
 
 Purpose: a mutant is ``PRODUCTION`` with one part replaced. It says what the mistake is and whether the law of the first
 token alone would show it; the suite measures both.
@@ -34,7 +34,9 @@ _SAME = "same distribution"
 
 @dataclass(frozen=True)
 class Mutant:
-    """Fields:
+    """The sampler with one deliberate mistake.
+
+    Fields:
     name: what `--plant` takes.
     bug: the mistake in words.
     part: the field of ``Subject`` that is replaced.

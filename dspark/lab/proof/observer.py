@@ -39,9 +39,10 @@ MATCH = "match"
 
 @dataclass(frozen=True)
 class Judged:
-    """A draft of the ratio lane that was reached. place: 0 for the first of its round; chance: sum min(p, q).
+    """A draft that token-by-token verification reached, at index ``place`` of its round.
 
-    likeness: q of the token that was committed there; mean, variance: of q under p, which is what they should be.
+    ``chance`` is its acceptance probability, sum min(p, q). ``likeness`` is q of the token that was committed there,
+    whose ``mean`` and ``variance`` should be those of q under p.
     """
 
     place: int
@@ -54,8 +55,11 @@ class Judged:
 
 @dataclass(frozen=True)
 class Committed:
-    """A committed token. seed, position: whose and where; place: in its row of p, uniform on [0, 1); best: p of the
-    row's maximum; was_best: whether that is the token."""
+    """A token that the request with ``seed`` committed at ``position``.
+
+    ``place`` is its quantile under p, which is uniform on [0, 1). ``best`` is the highest probability in p, and
+    ``was_best`` says whether this token has it.
+    """
 
     lane: str
     seed: int
@@ -67,7 +71,7 @@ class Committed:
 
 @dataclass(frozen=True)
 class Corrected:
-    """A correction of the ratio lane. place: in its residual max(p - q, 0), uniform on [0, 1); None outside of it."""
+    """A correction. ``place`` is its quantile in the residual max(p - q, 0), or None if it has no mass there."""
 
     token: int
     place: float | None
@@ -75,7 +79,7 @@ class Corrected:
 
 @dataclass
 class Observer:
-    """Records of one run. ratio: the step on trial, None for production."""
+    """The records of one run. ``ratio`` is the verification step under test, or None for production's."""
 
     ratio: Step | None = None
     judged: list[Judged] = field(default_factory=list)
@@ -97,7 +101,7 @@ class Observer:
         keys: Keys,
         grid: Grid = STANDARD,
     ) -> Verdict:
-        """In the place of ``verify.verify_ratio``."""
+        """Run ``verify.verify_ratio``, or the step under test, and record its decisions."""
         if self.ratio is None:
             verdict = verify.verify_ratio(tickets_at, rows, tokens, anchor_position, keys, grid)
         else:
@@ -122,7 +126,7 @@ class Observer:
         keys: Keys,
         grid: Grid = STANDARD,
     ) -> Verdict:
-        """In the place of ``verify_block``. A block is judged as a whole: no single draft has a chance of its own."""
+        """Run ``verify_block``, and record only its tokens, since a block's drafts are not accepted one by one."""
         verdict = verify_block(tickets_at, rows, tokens, anchor_position, keys, grid)
         self._commit(BLOCK, tickets_at, tokens, anchor_position, keys, verdict)
         return verdict
@@ -135,13 +139,13 @@ class Observer:
         noise: Keys,
         grid: Grid = STANDARD,
     ) -> Verdict:
-        """In the place of ``verify.verify_match``."""
+        """Run ``verify.verify_match``, and record its tokens."""
         verdict = verify.verify_match(tickets_at, tokens, anchor_position, noise, grid)
         self._commit(MATCH, tickets_at, tokens, anchor_position, noise, verdict)
         return verdict
 
     def sample_target_only(self, tickets: Int64s, position: int, keys: Keys, grid: Grid = STANDARD) -> int:
-        """In the place of ``verify.sample_target_only``."""
+        """Run ``verify.sample_target_only``, and record its token."""
         token = verify.sample_target_only(tickets, position, keys, grid)
         self._record(MATCH if keys.round == 0 else RATIO, tickets, position, keys, token)
         return token

@@ -37,12 +37,12 @@ TITLES = {
 
 @dataclass(frozen=True, slots=True)
 class ProveOptions:
-    """quick: smaller samples and fewer claims. seed: of all samples. plant: a mutant's name.
+    """The options of ``dspark prove``.
 
-    served: whether Tiers 2 and 3, which start a worker and an endpoint, are run.
+    ``quick`` uses smaller samples and fewer claims, ``seed`` seeds all samples, and ``plant`` names a mutant to test
+    instead of production. ``served`` includes Tiers 2 and 3, which start a worker and an endpoint.
 
-    Raises:
-        UserError: no mutant has that name.
+    Raises UserError if no mutant has that name.
     """
 
     quick: bool = False
@@ -154,7 +154,7 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
 
 
 def settle(proof: Proof, evidence: Evidence, declared: Sequence[tuple[str, str]], seconds: tuple[float, float]) -> None:
-    """Judge all tests together and add both tiers. seconds: of Tier 2 and of Tier 3."""
+    """Evaluate all statistical tests together, and add Tiers 2 and 3, which took ``seconds``, to the proof."""
     proof.tests = judge(in_declared_order(evidence.trials, declared))
     proof.facts = evidence.facts
     proof.rates = evidence.rates

@@ -150,7 +150,7 @@ def as_page(proof: Proof) -> str:
 
 
 def _plots(proof: Proof) -> str:
-    """As HTML; nothing without matplotlib or without figures."""
+    """Return the plots as HTML, or nothing if matplotlib or the data is missing."""
     if not plots.available() or not proof.tests:
         return ""
     figure = plots.new_figure(11, 4)

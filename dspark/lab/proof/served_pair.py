@@ -50,7 +50,7 @@ class ServingError(RuntimeError):
 
 @dataclass(frozen=True)
 class Pair:
-    """Directories of a target and of a drafter that fits it, if any. method: the source, as users name it."""
+    """The directories of a target and of its drafter, if any. ``method`` names the source of drafts."""
 
     target: Path
     drafter: Path | None
@@ -127,7 +127,7 @@ def worker_process(pair: Pair, *, remembers: bool = False) -> Iterator[Worker]:
 
 @dataclass
 class Served:
-    """A running endpoint with its engine, worker and observer. clients: requests that are sent at once."""
+    """A running endpoint with its engine, worker and observer. ``clients`` requests are sent at once."""
 
     pair: Pair
     spark: Spark
@@ -199,14 +199,14 @@ class Served:
         return Metrics.parse(self.spark.metrics.render().decode()).total(name, **labels)
 
     def drafts(self, *, copied: bool = False) -> Drafts:
-        """The worker's so far, or the copies."""
+        """Return the worker's draft counts so far, or with ``copied`` those of prompt lookup."""
         kinds = ("verified", "accepted", "copied", "accepted_copied")
-        verified, accepted, *copies = (self.count(f"spec_decode_num_{kind}_tokens_total") for kind in kinds)
-        return Drafts(*copies) if copied else Drafts(verified - copies[0], accepted - copies[1])
+        verified, accepted, *lookup = (self.count(f"spec_decode_num_{kind}_tokens_total") for kind in kinds)
+        return Drafts(*lookup) if copied else Drafts(verified - lookup[0], accepted - lookup[1])
 
     @contextmanager
     def block_rule(self) -> Iterator[None]:
-        """Proposals of the ratio lane are judged as blocks. For an engine at rest."""
+        """Use block verification inside the ``with`` block. The engine must be idle at both ends of it."""
         engine = self.spark.engine.core
         drafter = engine.drafter
         engine.drafter = drafter and replace(drafter, rejection_sample_method="block")
@@ -228,7 +228,7 @@ class Served:
         )
 
     def wait_up(self) -> None:
-        """Until drafts can come. Raises ServingError after ``WAIT_S`` seconds."""
+        """Wait until the link to the worker is up. Raises ServingError after ``WAIT_S`` seconds."""
         until = time.monotonic() + WAIT_S
         while not self.link_up:
             if time.monotonic() > until:
@@ -287,7 +287,7 @@ def serve(
 
     The settings are the served ones; without a ``planner``, depths follow the times of ``steady_depth``.
 
-    speculative: fields of the speculative configuration, e.g. ``draft_temperature``. Proposals are judged token by
+    ``speculative`` has fields of the speculative config, e.g. ``draft_temperature``. Proposals are judged token by
     token, unless it says otherwise or inside ``Served.block_rule``.
     """
     from dspark.lab.steady_depth import SteadyPlanner, steady_depth

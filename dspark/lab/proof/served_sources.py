@@ -1,4 +1,4 @@
-"""Tiers 2 and 3 for the other sources of drafts than DSpark: draft models, an MTP head, copies and earlier answers.
+"""Tiers 2 and 3 for the draft sources other than DSpark: draft models, MTP, prompt lookup and remembered answers.
 
 Invariants: as in ``tier2``. Every series has the same tests, and fails unless its own source was accepted and rejected
 in it. Part of the composition root, as ``served_pair``.
@@ -30,7 +30,11 @@ _QUESTION = "aabacbbcca" * 2
 
 @dataclass(frozen=True)
 class Series:
-    """copied: the drafts on trial are copies, and no worker's. ahead: whether the worker works ahead, None for none."""
+    """A series of requests that tests one source of drafts.
+
+    With ``copied``, that source is prompt lookup. ``ahead`` says whether the worker must work ahead, or is None if that
+    is not checked.
+    """
 
     name: str
     copied: bool
@@ -71,7 +75,7 @@ class Run:
     log: Log
 
     def draft_model(self, pair: Pair, worker: Worker) -> None:
-        """The worker works ahead only while it holds few requests, so the number of clients decides on that."""
+        """Test a draft model. The number of clients decides whether it works ahead, which needs few requests."""
         with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
             self.series(served, IN_TURN)
             self.series(replace(served, clients=1), AHEAD)
@@ -84,7 +88,7 @@ class Run:
             self.series(replace(served, clients=resting.CLIENTS), RESTING)
 
     def other_tokens(self, pair: Pair, worker: Worker) -> None:
-        """With so few clients that the worker works ahead too."""
+        """Test a draft model with another tokenizer, with so few clients that the worker also works ahead."""
         with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
             self.series(replace(served, clients=2), TRANSLATED)
 
@@ -93,8 +97,10 @@ class Run:
             self.series(served, MTP)
 
     def remembering(self, pair: Pair, worker: Worker) -> None:
-        """All requests have one scope and one prompt, so earlier answers shape every row; also between a guess and its
-        STEP, since two clients take turns.
+        """Test a worker that remembers answers.
+
+        All requests have one scope and one prompt, so earlier answers shape every draft distribution. Two clients
+        alternate, so that also happens between a guess and its STEP.
         """
         with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
             self.series(replace(served, clients=2), REMEMBERING)
@@ -103,7 +109,10 @@ class Run:
         self.evidence.fact(TIER, name, learned >= self.sizes.long, f"{learned:.0f} answers")
 
     def without_a_worker(self, pair: Pair) -> None:
-        """No match is as long as the later servers want it, so none of their drafts is from the request's own text."""
+        """Test prompt lookup, predictions and remembered answers.
+
+        The last two servers demand a longer match than exists, so none of their drafts is from the request's own text.
+        """
         with self._serve(Pair(pair.target, None, "suffix"), None) as served:
             self.series(served, ALONE)
         with self._serve(Pair(pair.target, None, "ngram"), None, prompt_lookup_min=1000) as served:
@@ -112,7 +121,7 @@ class Run:
             self.series(served, EARLIER)
 
     def under_faults(self, pair: Pair, worker: Worker) -> None:
-        """All of Tier 3 for a draft model that works ahead, with copies beside it."""
+        """All of Tier 3 for a draft model that works ahead, together with prompt lookup."""
         found = Evidence()
         with (
             serve(pair, worker, self.observer, deadline_ms=tier3.DEADLINE_MS) as served,
@@ -176,7 +185,10 @@ def _requests(served: Served, series: Series) -> tuple[Sampling, list[int], dict
 def _guesses(
     worker: Worker | None, evidence: Evidence, tier: str, series: str, *, ahead: bool | None, restarts: bool = False
 ) -> Iterator[None]:
-    """Working ahead had hits and misses; or most rounds were drafted in turn. restarts: the counters begin anew."""
+    """Record that working ahead had hits and misses, or without ``ahead`` that most rounds followed no guess.
+
+    ``restarts`` means that the worker's counters begin anew inside the block.
+    """
     if worker is None or ahead is None:
         yield
         return

@@ -1,10 +1,10 @@
 """Exact laws of the sources of drafts that read no taps, and wrong ways to build them.
 
 Purpose: three settings. A draft model whose chain ends by its survival; its second round, prepared ahead while the
-first is verified; and copies, whose source and depth follow the committed text. In the first two a reply may be late,
+first is verified; and prompt lookup, whose source and depth follow the committed text. In the first two a reply may be late,
 and that is the likelier the more the model has computed for it.
 
-Invariants: the chain sampler, the drafter with its memory, the guesses, the copier and its choice of depth are the
+Invariants: the chain sampler, the drafter with its memory, the guesses, prompt lookup and its choice of depth are the
 served ones. The draft model is a table whose rows have one token, or two of equal weight, so the top bit of a random
 number decides a draw and all draws can be enumerated. A setting that never met its cases raises ValueError.
 
@@ -46,13 +46,16 @@ Script = dict[tuple[int, int], int]
 Reply = Callable[[ChainSampler, Draft], Proposal]
 """What a worker sends for a round."""
 TakesCopy = Callable[[int, Prefix, Prefix], bool]
-"""Whether the copy is verified, from its planned depth, its tokens and the worker's drafts. Only the depth counts."""
+"""A rule that says whether a lookup draft is verified, from its planned depth, its tokens and the worker's drafts.
+
+A correct rule reads only the depth.
+"""
 _Rows = tuple[tuple[tuple[int, Fraction], ...], ...]
 
 _WIDTH = 16
 _FIRST_ROUND = 100
 _SHORT, _LONG = 0.5, 0.4
-"""Values of `stop_below`. A chain is settled at two drafts after a row of two tokens, and leaves a filler; or at three,
+"""Values of `stop_below`. A chain is fixed at two drafts after a row of two tokens, and leaves a filler; or at three,
 where a second such row would have ended it."""
 _SUPPORTS = ((0, 2), (1,), (1,), (0, 1), (1, 2), (0, 1), (0,))
 
@@ -64,7 +67,7 @@ def _support(text: Sequence[int]) -> tuple[int, ...]:
 class _TableModel:
     """A `Model` whose next row depends on all that its cache holds, so a line with a wrong token shows.
 
-    experts: the time of a pass depends on its tokens. time: of all passes so far.
+    With ``experts``, the time of a pass depends on its tokens, as in an MoE model. ``time`` sums all passes so far.
     """
 
     def __init__(self, experts: bool) -> None:
@@ -84,7 +87,7 @@ class _TableModel:
         for row, segment in zip(logits, segments, strict=True):
             cache[segment.slot][segment.start :] = segment.tokens
             row[list(_support(cache[segment.slot]))] = 0
-            self.time += sum(1 + self._experts * token for token in segment.tokens)
+            self.time += sum(1 + token if self._experts else 1 for token in segment.tokens)
         return ForwardResult(logits, np.empty((0, 0), np.uint16))
 
 
@@ -186,8 +189,8 @@ def _unless_late(toy: Toy, prefix: Prefix, in_time: Fraction, verified: Sequence
     return law
 
 
-def _met(seen: set[Found], least: int, what: str) -> None:
-    if len(seen) < least:
+def _require_coverage(seen: set[Found], min_count: int, what: str) -> None:
+    if len(seen) < min_count:
         raise ValueError(f"the toy shows too little: {what} {sorted(map(str, seen))}")
 
 
@@ -217,7 +220,7 @@ def chain_law(
         return law
 
     law = oracle.joint_law(one_round, 3)
-    _met(lengths, 1 if late else 2, "the chains have the lengths")
+    _require_coverage(lengths, 1 if late else 2, "the chains have the lengths")
     return law
 
 
@@ -225,7 +228,7 @@ def stops_at_its_own_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
     """A draft that is not the first of its row is thought unlikely, and becomes a filler."""
     reply = served_reply(sampler, draft)
     drawn = zip(reply.tokens, reply.rows, reply.confidences, strict=True)
-    return replace(reply, confidences=[units * (token == int(row.ids[0])) for token, row, units in drawn])
+    return replace(reply, confidences=[units if token == int(row.ids[0]) else 0 for token, row, units in drawn])
 
 
 def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
@@ -241,7 +244,7 @@ def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
 
 
 def late_if_the_experts_are_slow(sampler: ChainSampler, draft: Draft) -> Proposal:
-    """The number of passes is settled before the first draw, but not their time."""
+    """The number of passes is fixed before the first draw, but not their time."""
     sampler.drafter.even_passes = True
     return served_reply(sampler, draft)
 
@@ -286,19 +289,19 @@ def ahead_law(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceLaw
         hits.add(hit := guesses.foresaw([0, *committed]))
         return worker.timed(on_a_hit if hit else served_reply, worker.step(committed, _FIRST_ROUND + 1))
 
-    def judged(prefix: Prefix, reply: Proposal) -> SequenceLaw:
+    def verify_reply(prefix: Prefix, reply: Proposal) -> SequenceLaw:
         return _verified(toy, prefix, reply.tokens[: _drafts(reply)], reply.rows[: _drafts(reply)], step)
 
     both: SequenceLaw = defaultdict(Fraction)
     for script, (_, draft), share in _explored(first, {}):
-        for committed, chance in _unless_late(toy, (), Fraction(1, 2), judged((), draft.proposal)).items():
+        for committed, chance in _unless_late(toy, (), Fraction(1, 2), verify_reply((), draft.proposal)).items():
             if len(committed) == 3:
                 both[committed] += share * chance
                 continue
             for _, (reply, in_time), again in _explored(partial(second, committed), script):
-                law = _unless_late(toy, committed, in_time, judged(committed, reply))
+                law = _unless_late(toy, committed, in_time, verify_reply(committed, reply))
                 _add(both, share * chance * again, law, committed)
-    _met(hits, 2, "guesses were right:")
+    _require_coverage(hits, 2, "guesses were right:")
     return oracle.joint_law(lambda prefix: oracle.round_law(toy.p, toy.q, prefix, 0) if prefix else both, 3)
 
 
@@ -309,17 +312,23 @@ def branch_by_its_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
     return reply if reply.tokens[0] == likeliest else Proposal([likeliest], [greedy_row(likeliest)], [CONFIDENCE_MAX])
 
 
-# --- copies ----------------------------------------------------------------------------------------------------------
+# --- prompt lookup ---------------------------------------------------------------------------------------------------
 
 _PROMPT = (0, 1, 2, 0, 0, 1, 1, 0, 1, 2)
 _PREDICTED = (1, 2, 2, 0, 1)
 
 
 def copies_law(toy: Toy, takes_copy: TakesCopy, step: Step, *, predicted: bool, beside: bool) -> SequenceLaw:
-    """Joint law of 4 tokens. beside: a worker has the rounds in which its one draft promises more than the copy."""
+    """Return the joint distribution of 4 tokens under prompt lookup.
+
+    With ``beside``, a worker drafts the rounds in which its one draft promises more than the lookup draft.
+    """
     depths: set[int] = set()
     worker = {0: (1, 0.4)} if beside else {}
-    plan = choice.Plan(CURVE, 1 + beside, 1 + 0.4 * beside, float(CURVE.seconds(1 + beside)), worker, 0.0)
+    worker_depth = 1 if beside else 0
+    plan = choice.Plan(
+        CURVE, 1 + worker_depth, 1 + 0.4 * worker_depth, float(CURVE.seconds(1 + worker_depth)), worker, 0.0
+    )
 
     @cache
     def one_round(prefix: Prefix) -> SequenceLaw:
@@ -328,25 +337,25 @@ def copies_law(toy: Toy, takes_copy: TakesCopy, step: Step, *, predicted: bool, 
         offer = Copier(CopySettings(), text, len(_PROMPT), prediction).offer(3)
         depth = choice.by_gain({0: offer}, plan).get(0, 0) if offer else 0
         depths.add(depth)
-        copy = choice.proposal(offer, depth or 1) if offer else None
+        lookup = choice.proposal(offer, depth or 1) if offer else None
         law: SequenceLaw = defaultdict(Fraction)
-        for case, share in proposals(toy, prefix, int(beside)):
-            if copy is not None and takes_copy(depth, tuple(copy.tokens), case.tokens):
-                _add(law, share, _verified(toy, prefix, copy.tokens, copy.rows, step))
+        for case, share in proposals(toy, prefix, worker_depth):
+            if lookup is not None and takes_copy(depth, tuple(lookup.tokens), case.tokens):
+                _add(law, share, _verified(toy, prefix, lookup.tokens, lookup.rows, step))
             else:
                 _add(law, share, _case_law(case, step))
         return law
 
     law = oracle.joint_law(one_round, 4)
-    _met(depths, 3, "copies have the depths")
+    _require_coverage(depths, 3, "copies have the depths")
     return law
 
 
-def copy_as_planned(depth: int, copy: Prefix, drafts: Prefix) -> bool:
-    """As the engine does it, which does not even ask the worker then."""
+def copy_as_planned(depth: int, lookup: Prefix, drafts: Prefix) -> bool:
+    """Decide by the planned depth alone, as the engine does, which then does not even ask the worker."""
     return depth > 0
 
 
-def copy_where_the_worker_differs(depth: int, copy: Prefix, drafts: Prefix) -> bool:
-    """Both sources draft, and the worker keeps the round if it agrees with the copy."""
-    return drafts[:1] != copy[:1]
+def copy_where_the_worker_differs(depth: int, lookup: Prefix, drafts: Prefix) -> bool:
+    """Both sources draft, and the worker keeps the round if it agrees with the lookup draft."""
+    return drafts[:1] != lookup[:1]

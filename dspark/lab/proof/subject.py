@@ -1,4 +1,4 @@
-"""What is on trial: every decision of the sampler that a claim can run, production by default.
+"""The code under test: every decision of the sampler that a claim can run, production by default.
 
 Purpose: one value that a mutant changes in exactly one place (``dataclasses.replace``), and that all claims take.
 """
@@ -21,7 +21,9 @@ from dspark_vllm.confidences import handed_over
 
 @dataclass(frozen=True)
 class Subject:
-    """Fields:
+    """The parts of the sampler that claims run.
+
+    Fields:
     ratio, match, greedy: verification steps of the lanes; block: the ratio lane's other rule.
     edited: the ratio step over rows that processors with a memory make.
     sharded: one rank's step.
@@ -31,7 +33,7 @@ class Subject:
     memory: keys of the rounds, and whether old drafts may admit new ones.
     read_sparse, read_dense: validation of a reply.
     chain, ahead: a draft model's reply, and its reply where it has guessed the outcome of the round before.
-    source: whether a copy takes the round from a worker.
+    source: whether prompt lookup takes the round from a worker.
     """
 
     ratio: Step = toys.production

@@ -83,7 +83,7 @@ def marginal(law: TokenLaw, places: Sequence[int]) -> TokenLaw:
 
 
 def conditional(law: TokenLaw, given: int) -> dict[Tokens, TokenLaw]:
-    """For each way in which the first ``given`` tokens can come, the law of the one behind them."""
+    """Return the distribution of the next token for each possible prefix of ``given`` tokens."""
     groups: dict[Tokens, TokenLaw] = {}
     for tokens, mass in marginal(law, range(given + 1)).items():
         groups.setdefault(tokens[:given], {})[tokens[given:]] = mass

@@ -129,7 +129,7 @@ def _deep() -> Iterator[LawClaim]:
 
 
 def _rounds() -> Iterator[Claim]:
-    """Not only the tokens: how many one round appends, jointly with them."""
+    """Yield the claims about one round, which cover both its tokens and how many it appends."""
     for toy in TOYS:
         for prefix in ((), (0,), (1, 2)):
             name = f"{toy.name}, after {list(prefix)}: one round of depth 2"
@@ -154,7 +154,7 @@ def _one_round(lane: str, toy: Toy, prefix: Prefix, subject: Subject) -> Sequenc
 
 
 def _acceptance(subject: Subject) -> str | None:
-    """An exact but slow lane would keep every law and fail this."""
+    """Check the acceptance rates. An exact but wasteful rule would keep every distribution and fail this."""
     pairs = []
     for toy in (PLAIN, TOP_K):
         p = toy.p(())
@@ -175,7 +175,10 @@ def _block_acceptance(subject: Subject) -> str | None:
 
 
 def _block_gain(_: Subject) -> str | None:
-    """At the serving constants, up to the floors of the weights; toys whose q misses a token gain too."""
+    """Check that block verification accepts no fewer drafts, at the serving constants and up to rounding.
+
+    Toys whose q misses a token gain too.
+    """
     pairs = []
     for toy in (Toy("standard", STANDARD), Toy("standard, colder", STANDARD, support=3, draft_temperature=0.5)):
         for depth in (1, 2, 3):
@@ -346,7 +349,7 @@ def _pair_law(head: Confidence, subject: Subject) -> SequenceLaw:
 
 
 def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[LawClaim]:
-    """Each names the part of its source alone: the lanes' mutants have claims that cost less."""
+    """Yield the claims about draft sources. Each names only its source's part, as other mutants have cheaper ones."""
     for lane in lanes:
         toy = replace(PLAIN, grid=TINY if lane == "block" else SMALL)
         laws: dict[tuple[str, str, int], Callable[[Subject], SequenceLaw]] = {
@@ -405,7 +408,7 @@ def _seed_regressions(_: Subject) -> str | None:
     for v in (2, 3, 4):
         toy = uniform_toy(v)
 
-        def keep_zero(chain):
+        def keep_zero(chain: Sequence[Fraction]) -> int:
             return int(chain[1])
 
         biased = _first(admitted_law(toy, 2, 1, keep_zero, only_zero_head), v)

@@ -50,7 +50,7 @@ Pair = tuple[str, object, object]
 
 
 def claims(rounds: int = 150, seed: int = 0) -> list[Claim]:
-    """All of Tier 1. rounds: random rounds per lane; seed: where their seeds start."""
+    """Return all claims of Tier 1, with ``rounds`` random rounds per acceptance mode, seeded from ``seed`` on."""
     seeds = range(seed, seed + rounds)
     rows = len(_LOGITS) * len(_POLICIES)
     ends = "coins at the edge of acceptance, corrections at the edges of the residual"
@@ -166,8 +166,8 @@ def _match(subject: Subject, seeds: range) -> Iterator[Pair]:
         case = _case(_random_toy(seed), Keys(seed, 0, 1), seed % 7)
         first = case.anchor_position + 1
         if seed % 2:  # drafts that are right, up to one
-            own = tuple(sample_target_only(case.tickets_at(i), first + i, noise) for i in range(1))
-            case = replace(case, tokens=(own + case.tokens[1:])[: len(case.tokens)])
+            sampled = tuple(sample_target_only(case.tickets_at(i), first + i, noise) for i in range(1))
+            case = replace(case, tokens=(sampled + case.tokens[1:])[: len(case.tokens)])
         wanted = oracle.match(
             _target_lists(case),
             case.tokens,
@@ -179,7 +179,7 @@ def _match(subject: Subject, seeds: range) -> Iterator[Pair]:
 
 
 def _greedy(subject: Subject, seeds: range) -> Iterator[Pair]:
-    """At temperature 0 the lane is the match lane, whose samples are all the argmax."""
+    """Compare greedy verification with the match rule at temperature 0, whose samples are all the argmax."""
     for seed in seeds:
         case = _case(_random_toy(seed, temperature=0.0), Keys(seed, 0, 1), seed % 7)
         best = [max(range(case.vocab), key=lambda v: (row[v], -v)) for row in _raw_logits(case)]
@@ -232,8 +232,8 @@ def _edges(subject: Subject) -> Iterator[Pair]:
     for name, (tickets, counts, token) in _EDGES.items():
         toy = FixedToy(name, STANDARD, len(tickets), len(counts), tickets=tickets, counts=counts)
         case = Case(toy, (), (toy.draft(()),), (token,))
-        turn = -(-tickets[token] * COIN // (dict(counts)[token] * _SCALE))
-        for coin in (0, turn - 1, turn, turn + 1, COIN - 1):
+        threshold = -(-tickets[token] * COIN // (dict(counts)[token] * _SCALE))
+        for coin in (0, threshold - 1, threshold, threshold + 1, COIN - 1):
             if 0 <= coin < COIN:
                 yield from _edge(subject, case, f"{name}, coin {coin}", {"acceptance": coin})
         for coin in (0, COIN // 2, COIN - 1):
@@ -254,8 +254,8 @@ def _random_edges(seeds: range) -> Iterator[Pair]:
         rng = np.random.default_rng([seed, 7])
         count = int(rng.integers(1, MASS))
         ticket = int(rng.integers(0, TOTAL))
-        turn = min(-(-ticket * COIN // (count * _SCALE)), COIN - 1)
-        for coin in (max(turn - 1, 0), turn):
+        threshold = min(-(-ticket * COIN // (count * _SCALE)), COIN - 1)
+        for coin in (max(threshold - 1, 0), threshold):
             wanted = oracle.accepts(Fraction(coin, COIN), Fraction(count, MASS), Fraction(ticket, TOTAL))
             yield f"c={count}, a={ticket}, U={coin}", accepts(coin, count, ticket), wanted
 
@@ -394,7 +394,7 @@ def _sharded_rounds(seeds: range) -> Iterator[Pair]:
             def rank(group: Group, shards: Shards = shards, case: Case = case, keys: Keys = keys) -> object:
                 held = slice(shards.bounds[group.rank], shards.bounds[group.rank + 1])
 
-                def part_at(i):
+                def part_at(i: int) -> Int64s:
                     return case.tickets_at(i)[held]
 
                 anchor = case.anchor_position

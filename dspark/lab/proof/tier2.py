@@ -82,7 +82,7 @@ DECLARED: tuple[tuple[str, str], ...] = tuple((TIER, name) for name in (*_TESTS,
 
 @dataclass(frozen=True)
 class Sizes:
-    """How much is sampled. short: requests of four tokens for each joint; long, length: longer texts, their tokens."""
+    """The sample sizes: ``short`` requests of four tokens per joint test, and ``long`` texts of ``length`` tokens."""
 
     short: int
     long: int
@@ -137,7 +137,7 @@ def drafted(
 
 def depth_fact(served: Served, evidence: Evidence, tier: str) -> None:
     """Adaptive depth has acted: drafts that were asked for, and not lost, were left unverified."""
-    # Rows are dear only in a full batch. The choices of one request make one, however quick the clients were so far.
+    # Drafts are expensive only in a full batch. One request's choices fill it, however quick the clients were so far.
     served.complete(n=SLOTS, max_tokens=64, temperature=1.0, seed=0)
     asked, verified = (served.count(f"spec_decode_num_{name}_tokens_total") for name in ("draft", "verified"))
     cut = asked - verified - _DEPTH * served.count("proposal_discards_total")
@@ -187,9 +187,9 @@ def _given(samples: Sequence[Tokens], law: TokenLaw, given: int) -> Outcome:
     """The next token within each class of equal prefixes; classes too small for two cells say nothing."""
     groups = []
     for prefix, following in conditional(law, given).items():
-        behind = [sample[given : given + 1] for sample in samples if sample[:given] == prefix]
-        if behind:
-            groups.append(_cells(behind, following))
+        next_tokens = [sample[given : given + 1] for sample in samples if sample[:given] == prefix]
+        if next_tokens:
+            groups.append(_cells(next_tokens, following))
     return chi_square([cells for cells in groups if len(cells) > 1])
 
 

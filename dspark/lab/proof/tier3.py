@@ -23,7 +23,7 @@ TIER = "3"
 DEADLINE_MS = 250
 _RUNNING_S = 0.6
 _STOPPED_S = 0.4
-_MOST_SERIES = 50
+_MAX_SERIES = 50
 _LATE = "deadlines missed: "
 _KILLED = "worker killed and restarted: "
 _JOINT = "joint of tokens 1 to 3, chi2"
@@ -70,7 +70,7 @@ def _late(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evid
         seeds = iter(request_seeds(seed, 8, 1_000_000))
         # A quick machine ends a series between two stops, and a busy one may lose all its drafts: so go on until both
         # have happened. That looks at no token.
-        for _ in range(_MOST_SERIES):
+        for _ in range(_MAX_SERIES):
             served.many(list(islice(seeds, sizes.long)), max_tokens=sizes.length, temperature=1.0)
             if (
                 served.count("proposal_discards_total", reason="late") > before
@@ -122,11 +122,11 @@ def _killed(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Ev
 
 
 def _wait_for_successor(served: Served, reconnects: float) -> None:
-    """Until the link is up with another process. The facts say so when it did not come."""
+    """Wait until the link is up with a new worker. If none comes, the caller's facts report that."""
     until = time.monotonic() + 60
     while time.monotonic() < until:
         if served.link_up and served.count("worker_reconnects_total") > reconnects:
             return
-        # The link turns with the engine, which turns for requests.
+        # The link is polled in the engine's steps, which need a request.
         served.tokens(max_tokens=2, temperature=0.0)
         time.sleep(0.05)

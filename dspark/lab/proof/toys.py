@@ -6,7 +6,7 @@ the intervals on which the step goes on in the same way, and weighs each interva
 
 Invariants: no law is rounded. The explorer relies on one thing: each outcome of a step fills one run of each coin.
 
-It judges nothing.
+It gives no verdict.
 """
 
 from __future__ import annotations
@@ -182,7 +182,7 @@ def _intervals(outcome: Callable[[int], object], coin: int) -> Iterator[tuple[in
 
 
 def _last_of_run(outcome: Callable[[int], object], start: int, coin: int) -> int:
-    """By halving, which alone takes up to 90 steps.
+    """Find the last value with the same outcome as ``start`` by bisection, which alone takes up to 90 steps.
 
     Most runs end at a simple fraction of the coin, so now and then both sides of the nearest one are tried too. A wrong
     guess costs only those two steps.

@@ -17,7 +17,7 @@ Key = TypeVar("Key")
 
 @dataclass(frozen=True)
 class Trial:
-    """A declared test. outcome: None when it could not be made; then ``error`` says why. samples: what it is over."""
+    """A declared test over ``samples`` samples. If it could not run, ``outcome`` is None and ``error`` says why."""
 
     tier: str
     name: str

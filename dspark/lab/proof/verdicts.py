@@ -15,7 +15,7 @@ ALPHA = 1e-6
 
 @dataclass(frozen=True)
 class TierResult:
-    """A tier: claims (or tests and facts) and what did not hold. cases: single comparisons behind the claims."""
+    """A tier's passed and failed claims (or tests and facts), which took ``cases`` single comparisons."""
 
     tier: str
     title: str
@@ -31,7 +31,11 @@ class TierResult:
 
 @dataclass(frozen=True)
 class MutantResult:
-    """killed_by: the first claim that fails, None for a survivor. first_token: whether the first token shows it."""
+    """How the claims did against a mutant.
+
+    ``killed_by`` is the first claim that fails, or None for a survivor. ``first_token`` says whether the first token's
+    distribution shows the mistake.
+    """
 
     mutant: Mutant
     killed_by: str | None
@@ -66,7 +70,7 @@ def judge(trials: list[Trial]) -> list[Judged]:
 
 @dataclass
 class Proof:
-    """A whole run. mode: "quick" or "long"; planted: name of the mutant on trial, None for production."""
+    """A whole run. ``mode`` is "quick" or "long". ``planted`` names the mutant under test, if there is one."""
 
     mode: str
     seed: int

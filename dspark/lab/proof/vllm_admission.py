@@ -24,7 +24,7 @@ from dspark_proto import CONFIDENCE_MAX
 from dspark_vllm.confidences import handed_over
 
 Handed = Callable[[Sequence[int], bool], Sequence[float]]
-"""From a worker's confidences, and whether the request has a seed, to what vLLM gets."""
+"""A function from a worker's confidences, and whether the request has a seed, to the confidences that vLLM gets."""
 Chains = tuple[tuple[Fraction, ...], ...]
 DEPTH = LENGTH = 2
 _CURVE = StepCurve({rows: Fraction(seconds) for rows, seconds in enumerate((10, 10, 11, 12, 20, 28), 1)})
@@ -38,10 +38,10 @@ def divided(budget: int, chains: Sequence[Sequence[Number]]) -> list[int]:
 
 
 def adaptive_law(handed: Handed, head: Confidence, *, seeded: bool) -> SequenceLaw:
-    """Of both requests' first tokens, one behind the other.
+    """Return the joint distribution of both requests' first tokens, concatenated.
 
-    seeded: both have one prompt and one seed, and so share their drafts' random numbers at equal positions. Their texts
-    are then not independent, and this is the law of the second alone, which loses the ties.
+    With ``seeded``, both have one prompt and one seed, and so share their drafts' random numbers at equal positions.
+    Their texts are then not independent, and this is the distribution of the second alone, which loses the ties.
     """
     toys = (FIRST, FIRST if seeded else SECOND)
 
@@ -95,7 +95,7 @@ def _chain(toy: Toy, text: Prefix, numbers: tuple[int, ...]) -> Prefix:
 
 
 def _after(toy: Toy, text: Prefix, drafts: Prefix, depth: int | None) -> list[tuple[Prefix, Fraction]]:
-    """The text after a round. depth: None for a request that has left the batch."""
+    """Return the distribution of the text after a round. ``depth`` is None once the request has left the batch."""
     if depth is None:
         return [(text, Fraction(1))]
     verdicts = verdicts_of(toy, text, drafts[:depth]).items()

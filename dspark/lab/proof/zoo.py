@@ -1,6 +1,6 @@
 """Mutants of the ratio lane's verification step, each with one deliberate mistake.
 
-Purpose: show that the suite can fail. Every animal is a mistake that a shipped system has made or that the literature
+Purpose: show that the suite can fail. Every mutant is a mistake that a shipped system has made or that the literature
 warns of. The clean step below is the production rule taken apart, so that a mutant replaces exactly one part.
 
 Nothing here is on a serving path.
@@ -219,7 +219,7 @@ MUTANTS: dict[str, Step] = {
     "admission looks at the drafted token": _admit_only_zero,
     "discard by the length of the reply": _discard_by_length,
 }
-"""By name; ``mutants`` adds what each mistake is."""
+"""The mutants by name. The module ``mutants`` describes each mistake."""
 
 
 def _accept_from_one(case: Case, index: int, coin: int) -> bool:

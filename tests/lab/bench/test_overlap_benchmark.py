@@ -84,7 +84,7 @@ def test_bytes_pass_unchanged_and_late(far: FarEnd) -> None:
 
 
 def test_half_of_the_delay_in_each_direction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a clock that stands still: nothing leaves before it is due, in order, also when the delay shrinks."""
+    """Bytes leave in order and never before they are due, even if the delay shrinks. The test sets the clock."""
     now = 100.0
     monkeypatch.setattr("dspark.lab.relay.time.perf_counter", lambda: now)
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -64,7 +64,7 @@ def chaos(*words):
     "changes",
     [
         {},
-        {"rounds": lambda minute: 25 if minute < 70 else 5, "connected": lambda minute: 3 * (minute > 70)},
+        {"rounds": lambda minute: 25 if minute < 70 else 5, "connected": lambda minute: 3 if minute > 70 else 0},
         {"worker_files": lambda minute: -(30 < minute < 33)},
     ],
     ids=["flat", "the machine gets busy", "a link is down for a while"],
@@ -81,13 +81,16 @@ def test_a_flat_run_is_all_right(tmp_path, changes):
     ("changes", "said"),
     [
         ({"mib": lambda minute: minute / 10}, "MiB; the bound is 8"),
-        ({"worker_mib": lambda minute: 12 * (minute > 70)}, "worker 0 grew by 1"),
+        ({"worker_mib": lambda minute: 12 if minute > 70 else 0}, "worker 0 grew by 1"),
         ({"files": lambda minute: int(minute / 12)}, "open files; the bound is 3"),
         ({"worker_files": lambda minute: int(minute > 60)}, "worker 0 grew by 1 open files"),
         ({"share": lambda minute: 0.4 - minute / 1000}, "acceptance fell from"),
         ({"copied": lambda minute: 1 if minute > 100 else 0.5}, "no draft of a worker was accepted from minute 103"),
-        ({"rounds": lambda minute: 25 if minute < 80 else 3 * (minute % 2 == 0), "copied": lambda _: 0}, "few drafts"),
-        ({"worker_pid": lambda minute: 2 + (minute > 60)}, "one worker must live"),
+        (
+            {"rounds": lambda minute: 25 if minute < 80 else (0 if minute % 2 else 3), "copied": lambda _: 0},
+            "few drafts",
+        ),
+        ({"worker_pid": lambda minute: 3 if minute > 60 else 2}, "one worker must live"),
         ({"minutes": 21}, "too few samples"),
         ({"problems": ["hung: greedy-0", "endurance: an earlier verdict"]}, "hung: greedy-0"),
     ],

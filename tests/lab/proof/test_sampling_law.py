@@ -128,7 +128,7 @@ def correction_with_the_acceptance_coin(
 
 
 def test_residuals_have_two_tokens() -> None:
-    """With one token in the residual, a correction that shares noise would look right."""
+    """A correction that shares noise would look right if the residual had only one token."""
     assert np.count_nonzero(residual(target(()), proposal(()))) == 2
 
 
