@@ -4,7 +4,7 @@ Purpose: say what a row, a draw, an acceptance, a residual and a whole decoding 
 and obvious and shares nothing with ``dyadic``, ``tickets``, ``verify`` or ``processors``. Tests hold those to
 it with ``==``; nothing here rounds.
 
-Invariants: no float, no numpy, no import of the modules it judges. Probabilities are ``Fraction``.
+Invariants: no float, no numpy, no import of the modules it checks. Probabilities are ``Fraction``.
 
 It is never on a serving path.
 
@@ -12,7 +12,7 @@ Layers:
 
 - *integer semantics* (``allocate``, ``draw``, ``tickets``, ``accepts``, ``residual``, ``pick``, ``verify``):
   what a decision is for given integers, in any number system (mass, total, coin);
-- *laws* (``acceptance_probability`` .. ``joint_law``): the distribution of what those decisions emit;
+- *distributions* (``acceptance_probability`` .. ``joint_law``): the distribution of what those decisions emit;
 - *processors* (``Rules`` .. ``survivors``): which logits a row is made of, and which ids it keeps.
 """
 
@@ -24,7 +24,7 @@ from fractions import Fraction
 from math import floor
 
 Prefix = tuple[int, ...]
-Law = dict[int, Fraction]
+Distribution = dict[int, Fraction]
 SequenceLaw = dict[Prefix, Fraction]
 Model = Callable[[Prefix], Sequence[Fraction]]
 Outcome = tuple[int, int, str]
@@ -168,7 +168,7 @@ def block_masses(weight: Fraction, p: Sequence[Fraction], q: Mapping[int, Fracti
     ]
 
 
-# --- laws --------------------------------------------------------------------------------------
+# --- distributions -----------------------------------------------------------------------------
 
 
 def normalised(weights: Sequence[Fraction]) -> list[Fraction]:
@@ -192,18 +192,18 @@ def acceptance_probability(q: Fraction, p: Fraction) -> Fraction:
     return min(Fraction(1), p / q)
 
 
-def correction_law(p: Sequence[Fraction], q: Sequence[Fraction]) -> Law:
-    """Law of the token after a rejection: (p - q)+ over the whole vocabulary, normalised."""
+def correction_law(p: Sequence[Fraction], q: Sequence[Fraction]) -> Distribution:
+    """Distribution of the token after a rejection: (p - q)+ over the whole vocabulary, normalised."""
     above = [max(target - draft, Fraction(0)) for target, draft in zip(p, q, strict=True)]
     mass = sum(above)
     return {token: share / mass for token, share in enumerate(above) if share}
 
 
 def round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> SequenceLaw:
-    """Law of the tokens that one round of ``depth`` drafts appends to ``prefix``."""
+    """Distribution of the tokens that one round of ``depth`` drafts appends to ``prefix``."""
     if depth == 0:
         return {(token,): p for token, p in enumerate(target(prefix)) if p}
-    law: SequenceLaw = {}
+    distribution: SequenceLaw = {}
     p = target(prefix)
     q = draft(prefix)
     rejected = Fraction(0)
@@ -214,35 +214,35 @@ def round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> Sequen
         rejected += share - accepted
         if accepted:
             for rest, probability in round_law(target, draft, (*prefix, token), depth - 1).items():
-                _add(law, (token, *rest), accepted * probability)
+                _add(distribution, (token, *rest), accepted * probability)
     if rejected:
         for token, probability in correction_law(p, q).items():
-            _add(law, (token,), rejected * probability)
-    return law
+            _add(distribution, (token,), rejected * probability)
+    return distribution
 
 
 def joint_law(one_round: Callable[[Prefix], Mapping[Prefix, Fraction]], length: int) -> SequenceLaw:
-    """Joint law of the first ``length`` tokens when rounds are composed until that many are committed."""
+    """Joint distribution of the first ``length`` tokens when rounds are composed until that many are committed."""
 
     def extend(prefix: Prefix) -> SequenceLaw:
         if len(prefix) >= length:
             return {prefix[:length]: Fraction(1)}
-        law: SequenceLaw = {}
+        distribution: SequenceLaw = {}
         for tokens, probability in one_round(prefix).items():
             for sequence, rest in extend(prefix + tokens).items():
-                _add(law, sequence, probability * rest)
-        return law
+                _add(distribution, sequence, probability * rest)
+        return distribution
 
     return extend(())
 
 
 def ancestral_law(target: Model, length: int) -> SequenceLaw:
-    """Joint law of ``length`` tokens of the target alone: what every lane has to equal."""
+    """Joint distribution of ``length`` tokens of the target alone: what every acceptance mode has to equal."""
     return joint_law(lambda prefix: {(token,): p for token, p in enumerate(target(prefix)) if p}, length)
 
 
-def _add(law: SequenceLaw, sequence: Prefix, probability: Fraction) -> None:
-    law[sequence] = law.get(sequence, Fraction(0)) + probability
+def _add(distribution: SequenceLaw, sequence: Prefix, probability: Fraction) -> None:
+    distribution[sequence] = distribution.get(sequence, Fraction(0)) + probability
 
 
 # --- processors --------------------------------------------------------------------------------
@@ -306,7 +306,7 @@ def survivors(weights: Sequence[Fraction], min_p: Fraction, top_k: int, top_p: F
 
 
 def match(target: Sequence[Sequence[int]], tokens: Sequence[int], uniform: Callable[[int], int], coin: int) -> Outcome:
-    """One round of the match lane: (accepted, last token, kind); ``uniform(index)`` is in [0, coin).
+    """One round of the match mode: (accepted, last token, kind); ``uniform(index)`` is in [0, coin).
 
     The target's own tokens come first, drafts are compared afterwards: this says that they change no token.
     """
@@ -318,39 +318,39 @@ def match(target: Sequence[Sequence[int]], tokens: Sequence[int], uniform: Calla
 
 
 def match_round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> SequenceLaw:
-    """Law of one round of one-entry rows, in textbook form: accept x with p(x), else p without x, renormalised.
+    """Distribution of a round of one-entry rows, in textbook form: accept x with p(x), else p without x, renormalised.
 
-    Drafts come from any law ``draft``; it changes how long the round is.
+    Drafts come from any distribution ``draft``; it changes how long the round is.
     """
     p = target(prefix)
     if depth == 0:
         return {(token,): share for token, share in enumerate(p) if share}
-    law: SequenceLaw = {}
+    distribution: SequenceLaw = {}
     for drafted, q_drafted in enumerate(draft(prefix)):
         if q_drafted == 0:
             continue
         if p[drafted]:
             for rest, share in match_round_law(target, draft, (*prefix, drafted), depth - 1).items():
-                _add(law, (drafted, *rest), q_drafted * p[drafted] * share)
+                _add(distribution, (drafted, *rest), q_drafted * p[drafted] * share)
         if p[drafted] < 1:
             others = normalised([Fraction(0) if token == drafted else share for token, share in enumerate(p)])
             for token, share in enumerate(others):
                 if share:
-                    _add(law, (token,), q_drafted * (1 - p[drafted]) * share)
-    return law
+                    _add(distribution, (token,), q_drafted * (1 - p[drafted]) * share)
+    return distribution
 
 
 def stopped_round_law(
     target: Model, draft: Model, prefix: Prefix, longest: int, admits: Callable[[Prefix], bool]
 ) -> SequenceLaw:
-    """Law of one ratio round whose draft k is verified iff ``admits(x_1 .. x_(k-1))``, asked until the first no."""
+    """Distribution of a ratio round that verifies draft k iff ``admits(x_1 .. x_(k-1))``, until the first refusal."""
 
     def follow(drafts: Prefix) -> SequenceLaw:
         context = prefix + drafts
         p = target(context)
         if len(drafts) == longest or not admits(drafts):
             return {(token,): share for token, share in enumerate(p) if share}
-        law: SequenceLaw = {}
+        distribution: SequenceLaw = {}
         q = draft(context)
         rejected = Fraction(0)
         for token, share in enumerate(q):
@@ -360,10 +360,10 @@ def stopped_round_law(
             rejected += share - accepted
             if accepted:
                 for rest, probability in follow((*drafts, token)).items():
-                    _add(law, (token, *rest), accepted * probability)
+                    _add(distribution, (token, *rest), accepted * probability)
         for token, probability in correction_law(p, q).items() if rejected else ():
-            _add(law, (token,), rejected * probability)
-        return law
+            _add(distribution, (token,), rejected * probability)
+        return distribution
 
     return follow(())
 

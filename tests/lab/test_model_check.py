@@ -54,7 +54,7 @@ def test_a_model_that_holds_is_counted() -> None:
     assert str(explore(Lift())) == "lift: 6 states, 15 transitions, depth 3, holds"
 
 
-def test_a_broken_law_comes_with_the_shortest_way_to_it() -> None:
+def test_a_broken_invariant_comes_with_the_shortest_way_to_it() -> None:
     report = explore(Lift(forbidden=4))
     assert (report.broken, report.trace) == ("too high", ("up", "two up", "up"))
     assert str(report).splitlines()[1:] == ["    1  up", "    2  two up", "    3  up"]

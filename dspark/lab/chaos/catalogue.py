@@ -2,7 +2,7 @@
 
 A greedy request, and a seeded one in the match mode, have one correct text whatever happens to the workers. The text of
 a ratio request depends on the rounds in which it was drafted, so the distribution of its first tokens is tested
-instead. It samples four tokens after `LAW_PROMPT` at temperature 1, of which the first three are counted.
+instead. It samples four tokens after `DISTRIBUTION_PROMPT` at temperature 1, of which the first three are counted.
 
 This module draws no random numbers.
 """
@@ -12,11 +12,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-LAW_PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
+DISTRIBUTION_PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
 """Longer than a block of the prefix cache, so that requests begin with a hit."""
-LAW_TOKENS = 3
-LAW_TOP_K = 3
-LAW_SEED = 1_000_000
+DISTRIBUTION_TOKENS = 3
+DISTRIBUTION_TOP_K = 3
+DISTRIBUTION_SEED = 1_000_000
 LONG_PROMPT = tuple(32 + i * 7 % 200 for i in range(272))
 """Longer than a prefill chunk, which is the shortest hit where the target runs on torch."""
 LETTERS = (65, 66, 67)
@@ -35,11 +35,11 @@ PROMPTS = (
 
 
 class Lane(StrEnum):
-    """How a case's answer is judged."""
+    """How a case's answer is checked."""
 
     GREEDY = "greedy"
     MATCH = "match"
-    LAW = "law"
+    DISTRIBUTION = "law"
 
 
 @dataclass(frozen=True)
@@ -75,14 +75,14 @@ class Case:
         if self.lane is Lane.MATCH:
             sampling = {"temperature": 1.0, "seed": self.seed}
             extra["dspark_lane"] = "match"
-        elif self.lane is Lane.LAW:
+        elif self.lane is Lane.DISTRIBUTION:
             sampling = {"temperature": 1.0, "seed": self.seed}
-            extra |= {"top_k": LAW_TOP_K, "dspark_lane": "ratio"}
+            extra |= {"top_k": DISTRIBUTION_TOP_K, "dspark_lane": "ratio"}
         return {"max_tokens": self.max_tokens, **sampling, "extra_body": extra}
 
 
 def fixed_cases(max_tokens: int) -> list[Case]:
-    """Cases with one right text: every prompt greedily, every prompt in the match lane, half of them as a chat."""
+    """Cases with one right text: every prompt greedily, every prompt in the match mode, half of them as a chat."""
     cases = []
     for number, prompt in enumerate(PROMPTS):
         chat = number % 2 == 1
@@ -101,6 +101,6 @@ def predicting(case: Case, text: str) -> Case:
     return replace(case, prediction=text[:third] + text[third + 3 : 2 * third] + " or so " + text[2 * third :])
 
 
-def law_case(number: int) -> Case:
+def distribution_case(number: int) -> Case:
     """Return request `number` of the distribution test. Each has a seed of its own."""
-    return Case("law", Lane.LAW, LAW_PROMPT, LAW_TOKENS + 1, seed=LAW_SEED + number)
+    return Case("law", Lane.DISTRIBUTION, DISTRIBUTION_PROMPT, DISTRIBUTION_TOKENS + 1, seed=DISTRIBUTION_SEED + number)

@@ -1,6 +1,6 @@
-"""Whether memory, open files and acceptance are flat after the warm-up. What cannot be judged is a problem, no pass.
+"""Whether memory, open files and acceptance are flat after the warm-up. What cannot be checked is a problem, no pass.
 
-Only processes that live from the warm-up to the end are judged, since a restart hides a leak. No check looks at a rate
+Only processes that live from the warm-up to the end are checked, since a restart hides a leak. No check looks at a rate
 or a latency, so a busy machine gives the same verdict.
 """
 
@@ -29,7 +29,7 @@ def warm_up_s(timeline: Timeline) -> float:
     return min(WARM_UP_S, timeline.seconds / 3)
 
 
-def judge_endurance(timeline: Timeline) -> dict[str, Any]:
+def check_endurance(timeline: Timeline) -> dict[str, Any]:
     """The figures and the problems; docs/internals/chaos.md describes the keys."""
     start_s = warm_up_s(timeline)
     warm = [moment for moment in timeline.moments if moment.at_s >= start_s]
@@ -93,7 +93,7 @@ def _without_workers(warm: Sequence[Moment]) -> Iterator[str]:
 
 
 def endurance_lines(values: Mapping[str, Any]) -> list[str]:
-    """The figures of `judge_endurance` as a table."""
+    """The figures of `check_endurance` as a table."""
     span = f"minute {values['from_minute']:g} to {values['to_minute']:g}"
     lines = [f"{span:22}{'MiB':>8}{'growth':>8}{'bound':>8}{'files':>8}{'growth':>8}{'bound':>8}"]
     lines += [f"{name:22}" + "".join(f"{v:>8g}" for v in row.values()) for name, row in values["processes"].items()]

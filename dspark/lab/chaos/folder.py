@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
-from dspark.lab.chaos.endurance import judge_endurance
+from dspark.lab.chaos.endurance import check_endurance
 from dspark.lab.chaos.endurance_plot import draw
 from dspark.lab.chaos.timeline import read_timeline
 from dspark.reports import plots
@@ -21,7 +21,7 @@ _PROBLEM_PREFIX = "endurance: "
 
 def with_endurance(values: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """A result with the verdict on the folder's samples, in place of an earlier one. Raises UserError."""
-    found = judge_endurance(read_timeline(folder / HISTORY))
+    found = check_endurance(read_timeline(folder / HISTORY))
     problems = [problem for problem in values["problems"] if not problem.startswith(_PROBLEM_PREFIX)]
     problems += [_PROBLEM_PREFIX + problem for problem in found.pop("problems")]
     return {**values, "endurance": found, "ok": not problems, "problems": problems}

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from dspark.lab.chaos.catalogue import LAW_PROMPT, Lane
+from dspark.lab.chaos.catalogue import DISTRIBUTION_PROMPT, Lane
 from dspark.lab.chaos.client import Answer
+from dspark.lab.chaos.distribution import DistributionOutcome
 from dspark.lab.chaos.endpoint_view import Metrics
-from dspark.lab.chaos.law import LawOutcome
 from dspark.lab.chaos.memory import MemoryRow
 from dspark.lab.chaos.nemesis import Injected
 
@@ -60,7 +60,7 @@ class Findings:
     faults: Sequence[Injected]
     leaks: Sequence[str]
     memory: Sequence[MemoryRow]
-    law: LawOutcome
+    distribution: DistributionOutcome
     alarm: float | None
     exercised: Mapping[str, int]
 
@@ -142,7 +142,7 @@ def _check_answer(answer: Answer, findings: Findings, verdict: Verdict) -> None:
 
 def _check_tokens(answer: Answer, references: Mapping[str, Reference], verdict: Verdict, name: str) -> None:
     """Compare the whole text with its reference, or only its beginning if the client disconnected."""
-    if answer.case.lane is Lane.LAW:
+    if answer.case.lane is Lane.DISTRIBUTION:
         if len(answer.ids) != answer.case.max_tokens and not answer.cancelled:
             verdict.note("wrong_tokens", f"{name}: {len(answer.ids)} tokens, not {answer.case.max_tokens}")
         return
@@ -157,8 +157,8 @@ def _check_tokens(answer: Answer, references: Mapping[str, Reference], verdict: 
 
 
 def _check_usage(answer: Answer, references: Mapping[str, Reference], verdict: Verdict, name: str) -> None:
-    is_sampled = answer.case.lane is Lane.LAW
-    prompt = len(LAW_PROMPT) if is_sampled else references[answer.case.key].prompt_tokens
+    is_sampled = answer.case.lane is Lane.DISTRIBUTION
+    prompt = len(DISTRIBUTION_PROMPT) if is_sampled else references[answer.case.key].prompt_tokens
     expected = (prompt, len(answer.ids), prompt + len(answer.ids))
     if answer.usage != expected:
         verdict.note("wrong_usage", f"{name}: {answer.usage}, not {expected}")
@@ -166,8 +166,8 @@ def _check_usage(answer: Answer, references: Mapping[str, Reference], verdict: V
 
 def _check_run(findings: Findings, verdict: Verdict) -> None:
     """Check what no single answer shows: the distribution, memory, alarms, and that the run exercised enough."""
-    if findings.law.broken:
-        detail = findings.law.impossible or f"p = {findings.law.p}"
+    if findings.distribution.broken:
+        detail = findings.distribution.impossible or f"p = {findings.distribution.p}"
         verdict.note("wrong_tokens", f"first tokens of the ratio lane do not follow the target distribution: {detail}")
     for row in findings.memory:
         if not row.flat:

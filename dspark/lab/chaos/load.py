@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
-from dspark.lab.chaos.catalogue import Case, Lane, law_case
+from dspark.lab.chaos.catalogue import Case, Lane, distribution_case
 from dspark.lab.chaos.client import Answer, Client
 
 RETRY_S = 0.5
@@ -25,11 +25,11 @@ RETRY_S = 0.5
 class Mix:
     """The shares of the kinds of requests.
 
-    `law` is the share for the distribution test, `stream` that of streams, and `leave` that of streams whose client
-    disconnects halfway. `uncached` requests have a unique salt, so that the prefix cache must keep evicting.
+    `distribution` is the share for the distribution test, `stream` that of streams, and `leave` that of streams whose
+    client disconnects halfway. `uncached` requests have a unique salt, so that the prefix cache must keep evicting.
     """
 
-    law: float = 0.5
+    distribution: float = 0.5
     stream: float = 0.7
     leave: float = 0.05
     uncached: float = 0.0
@@ -102,7 +102,7 @@ class Load:
         client = make_client()
         cases = self._shuffled_cases(random)
         while not self._stop.is_set():
-            case = next(cases) if random.random() >= self._mix.law else self._next_distribution_case()
+            case = next(cases) if random.random() >= self._mix.distribution else self._next_distribution_case()
             if random.random() < self._mix.uncached:
                 case = replace(case, cache_salt=f"once-{random.getrandbits(64)}")
             answer = Answer(case, random.random() < self._mix.stream, time.monotonic())
@@ -124,11 +124,11 @@ class Load:
     def _next_distribution_case(self) -> Case:
         with self._lock:
             self._distribution_requests += 1
-            return law_case(self._distribution_requests)
+            return distribution_case(self._distribution_requests)
 
     def _leaves(self, leave_after_tokens: int | None, answer: Answer) -> bool:
-        # How often one could leave a stream depends on what was accepted: the texts left over would have another law.
-        if answer.case.lane is Lane.LAW:
+        # How often one could leave a stream depends on what was accepted, so the remaining texts would be biased.
+        if answer.case.lane is Lane.DISTRIBUTION:
             return False
         with self._lock:
             told = self._to_leave > 0

@@ -3,7 +3,7 @@
 A process that was started again is another one. The warm-up is `WARM_UP_S`, or a third of a longer life: caches are
 paged in as requests reach into them. Growth is the slope of the least-squares line through the samples after
 the warm-up, times their span; it must stay below `BOUND_MIB`, or `BOUND_SHARE` of the size where that is more. Shorter
-lives than `SHORTEST_S` after the warm-up are shown and not judged.
+lives than `SHORTEST_S` after the warm-up are shown and not checked.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BOUND_SHARE = 0.05
 
 @dataclass(frozen=True)
 class MemoryRow:
-    """One process: sizes in MiB, growth over the judged span, slope in MiB a minute; None where it was too short."""
+    """One process: sizes in MiB, growth over the checked span, slope in MiB a minute; None where it was too short."""
 
     name: str
     pid: int

@@ -18,7 +18,7 @@ from pathlib import Path
 
 DSPARK = "dspark"
 DRAFT_MODEL = "draft_model"
-COPIES = "suffix"
+PROMPT_LOOKUP = "suffix"
 LARGER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 SIBLING = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -48,7 +48,7 @@ def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False
 
     target = (_write_hybrid if recurrent else write_packable_target)(directory / "target")
     write = write_stranger if translated else write_sibling if method == DRAFT_MODEL else write_drafter
-    seeds = () if method == COPIES else (1, 2)
+    seeds = () if method == PROMPT_LOOKUP else (1, 2)
     drafters = tuple(write(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
     return Pair(str(target), drafters, max_tokens=128, context=320, draft_deadline_ms=300, method=method)
 
@@ -60,7 +60,7 @@ def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
     from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
 
     register.candidates(Options(LLAMA))
-    noises = (0.0,) if method == COPIES else (0.0, 0.04, 0.05)
+    noises = (0.0,) if method == PROMPT_LOOKUP else (0.0, 0.04, 0.05)
     target, *drafters = (write_gguf(directory / f"noise-{noise}.gguf", "olmo2", noise=noise) for noise in noises)
     return Pair(target, tuple(map(Path, drafters)), 128, 320, 300, method, options=UNROUNDED)
 
@@ -88,7 +88,7 @@ def embedded_pair(directory: Path, method: str = DSPARK) -> Pair:
         if method == DRAFT_MODEL
         else ("embedded", EMBEDDED_DRAFTER)
     )
-    drafters = () if method == COPIES else (first, _as_another_version(first, directory / "drafter-2"))
+    drafters = () if method == PROMPT_LOOKUP else (first, _as_another_version(first, directory / "drafter-2"))
     return Pair(target, drafters, max_tokens=48, context=320, draft_deadline_ms=1000, method=method)
 
 

@@ -55,13 +55,13 @@ def endurance(links: int, seconds: float, every_s: float, seed: int) -> Program:
     left_out = (KillAll.kind, Swap.kind, Takeover.kind, *(ending if links == 1 else ()))
     faults = plan([kind for kind in FAULTS if kind not in left_out], links, seconds, every_s, seed)
     aimed = [replace(fault, link=links - 1) if fault.kind in ending else fault for fault in faults]
-    return Program(aimed, Mix(law=0.3, leave=0.2, uncached=0.2), seconds)
+    return Program(aimed, Mix(distribution=0.3, leave=0.2, uncached=0.2), seconds)
 
 
 def takeover(links: int, _seconds: float, _every_s: float, seed: int) -> Program:
     """One worker after the other is killed, with time to come back in between."""
     faults = [Planned(n, LEAD_S + n * APART_S, Takeover.kind, (seed + n) % links, n) for n in range(KILLS)]
-    return Program(faults, Mix(law=0.0, stream=1.0, leave=0.0), None, copies=False)
+    return Program(faults, Mix(distribution=0.0, stream=1.0, leave=0.0), None, copies=False)
 
 
 def swap(_links: int, _seconds: float, _every_s: float, seed: int) -> Program:

@@ -31,7 +31,7 @@ def result(
         "inter_token_ms": _inter_token(findings),
         "respeculate_ms": _respeculate(findings, server),
         "rss": [_rounded(asdict(row)) for row in findings.memory],
-        "law": _rounded(asdict(findings.law)),
+        "law": _rounded(asdict(findings.distribution)),
         "alarm": findings.alarm,
         **facts,
         "problems": verdict.problems[:SHOWN_PROBLEMS],
@@ -118,9 +118,9 @@ def _tables(values: Mapping[str, Any]) -> list[str]:
         slope = "-" if row["slope_mib_min"] is None else f"{row['slope_mib_min']:.2f}"
         sizes = f"{row['first_mib']:>9.1f}{row['last_mib']:>9.1f}"
         lines.append(f"{row['name']:14}{row['pid']:>9}{row['seconds']:>8.0f}{sizes}{slope:>9}")
-    law = values["law"]
+    test = values["law"]
     lines += [
         "",
-        f"distribution of the ratio lane: {law['samples']} texts, p = {law['p']}; acceptance alarm: {values['alarm']}",
+        f"distribution in ratio mode: {test['samples']} texts, p = {test['p']}; acceptance alarm: {values['alarm']}",
     ]
     return lines

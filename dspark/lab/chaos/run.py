@@ -1,8 +1,8 @@
 """A run from its first process to its verdict.
 
-Order: the law of the ratio lane, the processes, the undisturbed text of every case (one request at a time, without
-speculation), then load, faults and samples together; at the end faults are healed, requests waited for, and what is
-still held is looked for. An interrupt ends the load early and keeps the summary.
+Order: the distribution of the ratio mode, the processes, the undisturbed text of every case (one request at a time,
+without speculation), then load, faults and samples together; at the end faults are healed, requests waited for, and
+what is still held is looked for. An interrupt ends the load early and keeps the summary.
 
 Invariants: what was started is ended, whatever happens; the history is whole at every moment.
 """
@@ -26,17 +26,17 @@ from dspark.lab.chaos import report as reports
 from dspark.lab.chaos.catalogue import LETTERS, Case, Lane, fixed_cases, predicting
 from dspark.lab.chaos.client import Answer, Client
 from dspark.lab.chaos.cluster import Cluster, Link, running
+from dspark.lab.chaos.distribution import Distribution, check_distribution, exact_distribution
 from dspark.lab.chaos.faults import FAULTS, Fault
 from dspark.lab.chaos.folder import HISTORY, PLOT, RESULT, plot, with_endurance
 from dspark.lab.chaos.history import History
 from dspark.lab.chaos.joined_cluster import JoinedCluster, running_joined
 from dspark.lab.chaos.joined_faults import JOINED_FAULTS
 from dspark.lab.chaos.judge import GUESSES, Findings, Reference, exercised, judge
-from dspark.lab.chaos.law import Law, exact_law, judge_law
 from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.memory import SHORTEST_S, WARM_UP_S
 from dspark.lab.chaos.nemesis import Injected, Nemesis
-from dspark.lab.chaos.pairs import COPIES, DRAFT_MODEL, DSPARK, PAIRS
+from dspark.lab.chaos.pairs import DRAFT_MODEL, DSPARK, PAIRS, PROMPT_LOOKUP
 from dspark.lab.chaos.programs import ENDURANCE, JOINED, LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
@@ -71,8 +71,10 @@ class Options:
     pause_s: float = 0.0
 
     def __post_init__(self) -> None:
-        if self.method == COPIES and self.program != "mixed":
-            raise UserError(f"--scenario {self.program} needs workers, and --method {COPIES} has none: use another one")
+        if self.method == PROMPT_LOOKUP and self.program != "mixed":
+            raise UserError(
+                f"--scenario {self.program} needs workers, and --method {PROMPT_LOOKUP} has none: use another one"
+            )
 
 
 class Interrupt:
@@ -103,7 +105,7 @@ def interruptible() -> Iterator[Interrupt]:
 
 def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
     """The result object; it is also in the report directory. Raises UserError when the processes do not come up."""
-    if options.method == COPIES:
+    if options.method == PROMPT_LOOKUP:
         options = replace(options, workers=0)
     elif options.program == JOINED:
         options = replace(options, workers=1)
@@ -115,14 +117,14 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="dspark-chaos-") as directory, closing(history):
         say(f"preparing the {options.pair} pair")
         pair = replace(PAIRS[options.pair](Path(directory), options.method), copy=program.copies)
-        law = exact_law(pair.target)
+        distribution = exact_distribution(pair.target)
         slots = min(options.concurrency, MAX_SLOTS)
         with (
             running_joined(pair, slots, options.report, say)
             if options.program == JOINED
             else running(pair, options.workers, slots, options.seed, options.report, say)
         ) as cluster:
-            values = _Run(options, program, cluster, history, law, say).go(interrupt)
+            values = _Run(options, program, cluster, history, distribution, say).go(interrupt)
     if options.program == ENDURANCE:
         values = with_endurance(values, options.report)
     (options.report / RESULT).write_text(reports.as_json(values) + "\n", "utf-8")
@@ -135,13 +137,19 @@ class _Run:
     """The part of a run that has all processes up."""
 
     def __init__(
-        self, options: Options, program: Program, cluster: Cluster, history: History, law: Law, say: Say
+        self,
+        options: Options,
+        program: Program,
+        cluster: Cluster,
+        history: History,
+        distribution: Distribution,
+        say: Say,
     ) -> None:
         self._options = options
         self._program = program
         self._cluster = cluster
         self._history = history
-        self._law = law
+        self._distribution = distribution
         self._say = say
         self._cases = fixed_cases(cluster.pair.max_tokens)
         self._model = cluster.view.model()
@@ -241,7 +249,7 @@ class _Run:
             counts |= self._cluster.exercised(counts["accepted_from_workers"])
         elif self._options.method == DRAFT_MODEL:
             counts |= {key: sum(one[key] for one in sampler.guesses.values()) for key in GUESSES}
-        whole = [a for a in load.answers if a.case.lane is Lane.LAW and len(a.ids) == a.case.max_tokens]
+        whole = [a for a in load.answers if a.case.lane is Lane.DISTRIBUTION and len(a.ids) == a.case.max_tokens]
         return Findings(
             answers=load.answers,
             references=references,
@@ -249,7 +257,7 @@ class _Run:
             faults=nemesis.injected,
             leaks=held,
             memory=sampler.memory.rows(),
-            law=judge_law(whole, self._law),
+            distribution=check_distribution(whole, self._distribution),
             alarm=sampler.alarm,
             exercised=counts,
         )

@@ -1,4 +1,4 @@
-"""The verdict of a soak, and its lines. What could not be judged is a problem, never a pass."""
+"""The verdict of a soak, and its lines. What could not be checked is a problem, never a pass."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 
 class Step(NamedTuple):
-    """One transition: what happens, where it leads, and which law it breaks ("" for none)."""
+    """One transition: what happens, where it leads, and which invariant it breaks ("" for none)."""
 
     label: str
     state: Hashable
@@ -42,7 +42,7 @@ class Model(Protocol):
 
 @dataclass(frozen=True)
 class Report:
-    """``broken`` is the law that fails, after the steps of ``trace``; "" when the model holds."""
+    """``broken`` is the invariant that fails, after the steps of ``trace``; "" when the model holds."""
 
     name: str
     states: int
@@ -127,7 +127,7 @@ class _Graph:
 
 
 def explore(model: Model, max_states: int = 200_000) -> Report:
-    """Search until a law is broken or everything has been seen; more than ``max_states`` is an error too."""
+    """Search until an invariant is broken or everything has been seen; more than ``max_states`` is an error too."""
     graph = _Graph(model.initial())
     missing = set(model.goals)
     number = 0

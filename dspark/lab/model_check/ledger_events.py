@@ -2,7 +2,7 @@
 
 An event is a small tuple. ``place`` names whose ledger it is: one side of one connection ("spark0-worker1", for
 instance, and another name for the worker's side). Order is the order of the log; time
-plays no part. Written by the simulator, by the slot model and by ``ledger_watch``; judged by ``trace_check``.
+plays no part. Written by the simulator, by the slot model and by ``ledger_watch``; checked by ``trace_check``.
 """
 
 from __future__ import annotations

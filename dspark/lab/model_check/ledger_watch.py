@@ -218,7 +218,7 @@ _BLOCK_MOVES: Final = {
     (_L.FILLED, _L.FREE): (Kind.RELEASED,),
     (_L.QUARANTINED, _L.FREE): (Kind.LIFTED,),
 }
-"""The moves that can occur in one call; any other is reported as the state that it ends in, to be judged."""
+"""The moves that can occur in one call; any other is reported as the state that it ends in, to be checked."""
 
 _ENTERED: Final = {
     _L.FREE: Kind.ABANDONED,

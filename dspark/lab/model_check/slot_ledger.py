@@ -4,8 +4,8 @@ The network is the set of all frames ever sent: any of them may arrive now, late
 that their callers may: step with and without a commit, commit alone, cancel, reset, close, time out, answer, fail,
 connect again, to a restarted worker too; a transport may go on writing for a dead round until it has confirmed that it
 stopped, and a consumer holds its proposal for as long as it likes. What an end refuses (LocalProtocolError) is not a
-transition. Laws: those of ``trace_check``, fed with what the ledgers went through; whence a reply comes is read from
-its token. Bounds: ``generations``, ``rounds`` per generation, ``reconnects``.
+transition. Invariants: those of ``trace_check``, fed with what the ledgers went through; whence a reply comes is read
+from its token. Bounds: ``generations``, ``rounds`` per generation, ``reconnects``.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ _ALL: Final = -1
 
 
 class World(NamedTuple):
-    """One state. ``pair``, ``tokens`` and ``laws`` number interned values; the others are masks of such numbers:
+    """One state. ``pair``, ``tokens`` and ``invariants`` number interned values; the others are masks of such numbers:
     frames ever sent, STEP items in the worker's hands, and (block, key) of who writes and who reads staging.
     """
 
     pair: int
     tokens: int
-    laws: int
+    invariants: int
     reconnects: int = 0
     up: int = 0
     down: int = 0
@@ -98,7 +98,7 @@ class SlotLedger:
         self._pairs = Numbers()
         self._tokens = Numbers()
         self._events = Numbers()
-        self._laws = Numbers()
+        self._invariants = Numbers()
         self._changes: dict[Hashable, Change | None] = {}
         self._verdicts: dict[Hashable, tuple[int, str]] = {}
         self._checker = TraceChecker()
@@ -108,8 +108,8 @@ class SlotLedger:
         """Connected, nothing open."""
         for event in self._actions.pair.events():
             self._checker.feed(event)
-        laws = self._laws.number(self._checker.freeze())
-        return World(self._pairs.number(self._actions.pair.save()), self._tokens.number(_START), laws)
+        invariants = self._invariants.number(self._checker.freeze())
+        return World(self._pairs.number(self._actions.pair.save()), self._tokens.number(_START), invariants)
 
     def steps(self, state: Hashable) -> Iterator[Step]:
         """Every transition that both ends allow; what changes nothing is left out."""
@@ -195,20 +195,20 @@ class SlotLedger:
             mask & ~dropped | added
             for mask, added, dropped in zip(world[4:], change.added, change.dropped, strict=True)
         ]
-        key = world.laws, change.events, masks[_WRITERS], masks[_CONSUMERS]
+        key = world.invariants, change.events, masks[_WRITERS], masks[_CONSUMERS]
         if key not in self._verdicts:
             self._verdicts[key] = self._check_events(*key)
-        laws, broken = self._verdicts[key]
-        return World(change.pair, change.tokens, laws, world.reconnects + change.reconnects, *masks), broken
+        invariants, broken = self._verdicts[key]
+        return World(change.pair, change.tokens, invariants, world.reconnects + change.reconnects, *masks), broken
 
-    def _check_events(self, laws: int, events: int, writers: int, consumers: int) -> tuple[int, str]:
+    def _check_events(self, invariants: int, events: int, writers: int, consumers: int) -> tuple[int, str]:
         """Check the ledgers' events, followed by a late write by every transport and a read by every consumer."""
         checker = self._checker
-        checker.thaw(self._laws.value(laws))
+        checker.thaw(self._invariants.value(invariants))
         users = [Event(Kind.WROTE, VERIFIER, *self._actions.memory.value(number)) for number in bits(writers)]
         users += [Event(Kind.READ, VERIFIER, *self._actions.memory.value(number)) for number in bits(consumers)]
         broken = next(filter(None, map(checker.feed, (*self._events.value(events), *users))), "")
-        return self._laws.number(checker.freeze()), broken
+        return self._invariants.number(checker.freeze()), broken
 
     def _label(self, name: str, argument: int) -> str:
         if name in ("to worker", "to verifier"):

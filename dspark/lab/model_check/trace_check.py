@@ -1,6 +1,6 @@
 """Replays a trace of ledger events and names the first one that no correct ledger could log.
 
-What is judged: generations only grow; a round is used once per generation and one is unresolved at most; a reply is
+What is checked: generations only grow; a round is used once per generation and one is unresolved at most; a reply is
 accepted once, and only under the generation, round and epoch that it was drawn under; a commit is reported at most once
 and only of an accepted round; nothing is drawn twice under one random number key; a block is leased, written and read
 only by its key. Slots and blocks move by the production tables, so the two cannot drift. Streaming: memory is bounded

@@ -105,17 +105,17 @@ class Threshold:
 def admitted_law(
     toy: Toy, longest: int, length: int, depth_of: Depth, head: Confidence, step: Step = production
 ) -> SequenceLaw:
-    """Joint law of ``length`` tokens of rounds whose depth ``depth_of`` chooses, judged by ``step``."""
+    """Joint distribution of ``length`` tokens of rounds whose depth ``depth_of`` chooses, verified by ``step``."""
 
     @cache
     def one_round(prefix: Prefix) -> SequenceLaw:
-        law: SequenceLaw = {}
+        distribution: SequenceLaw = {}
         for case, share in proposals(toy, prefix, longest):
             kept = cut_to(case, depth_of(confidences_of(case, head)))
-            for verdict, chance in verdicts_of(toy, prefix, kept.tokens, step).items():
+            for verdict, probability in verdicts_of(toy, prefix, kept.tokens, step).items():
                 emitted = (*case.tokens[: verdict.accepted], verdict.token)
-                law[emitted] = law.get(emitted, Fraction(0)) + share * chance
-        return law
+                distribution[emitted] = distribution.get(emitted, Fraction(0)) + share * probability
+        return distribution
 
     return oracle.joint_law(one_round, length)
 
@@ -126,7 +126,7 @@ A_CURVE = StepCurve({1: Fraction(1), 2: Fraction(2), 3: Fraction(20, 9)})
 
 @dataclass(frozen=True)
 class Memoryless(Toy):
-    """The same p and q behind every prefix, as tickets and counts."""
+    """The same p and q after every prefix, as tickets and counts."""
 
     p_tickets: tuple[int, ...] = ()
     q_counts: tuple[int, ...] = ()
@@ -156,7 +156,7 @@ def uniform_toy(vocab: int) -> Memoryless:
 
 
 def only_zero_head(_toy: Toy, prefix: Prefix) -> Fraction:
-    """1 behind token 0, else 0: with ``peek_at_the_first`` the draft is kept only when it is token 0."""
+    """1 after token 0, else 0: with ``peek_at_the_first`` the draft is kept only when it is token 0."""
     return Fraction(int(prefix[-1:] == (0,)))
 
 
@@ -188,7 +188,7 @@ def shared_budget(chains: Sequence[Sequence[Fraction]]) -> list[int]:
 
 
 def pair_law(depths_of: Depths, head: Confidence, length: int) -> SequenceLaw:
-    """Joint law of both requests' first tokens, one behind the other; a request that has them leaves the batch."""
+    """Joint distribution of both requests' first tokens, concatenated. A request that has them leaves the batch."""
 
     def drawn(toy: Toy, prefix: Prefix) -> Iterator[tuple[Case, Fraction]]:
         return proposals(toy, prefix, 0 if len(prefix) >= length else 2)
@@ -200,7 +200,7 @@ def pair_law(depths_of: Depths, head: Confidence, length: int) -> SequenceLaw:
         return [((*prefix, *case.tokens[: v.accepted], v.token), share) for v, share in verdicts]
 
     @cache
-    def law(one: Prefix, two: Prefix) -> SequenceLaw:
+    def distribution(one: Prefix, two: Prefix) -> SequenceLaw:
         if len(one) >= length and len(two) >= length:
             return {one[:length] + two[:length]: Fraction(1)}
         found: SequenceLaw = {}
@@ -209,14 +209,14 @@ def pair_law(depths_of: Depths, head: Confidence, length: int) -> SequenceLaw:
             left_outcomes = appended(cut_to(left, depths[0]), one)
             right_outcomes = appended(cut_to(right, depths[1]), two)
             for (after_one, p), (after_two, r) in product(left_outcomes, right_outcomes):
-                for tokens, rest in law(after_one, after_two).items():
+                for tokens, rest in distribution(after_one, after_two).items():
                     found[tokens] = found.get(tokens, Fraction(0)) + p_left * p_right * p * r * rest
         return found
 
-    return law((), ())
+    return distribution((), ())
 
 
-def independent_law(length: int) -> SequenceLaw:
+def independent_distribution(length: int) -> SequenceLaw:
     """Both targets alone."""
     one, two = (oracle.ancestral_law(toy.p, length) for toy in (FIRST, SECOND))
     return {a + b: p * r for a, p in one.items() for b, r in two.items()}
@@ -260,8 +260,8 @@ FRESH = Memory()
 """Production: the round is in the key, so a rule may look at what an earlier round threw away."""
 
 
-def remembering_law(toy: Memoryless, memory: Memory, length: int) -> SequenceLaw:
-    """Joint law of ``length`` tokens of rounds of depth 2. The state is the text and the drafts thrown away last."""
+def remembering_distribution(toy: Memoryless, memory: Memory, length: int) -> SequenceLaw:
+    """Joint distribution of ``length`` tokens at depth 2. The state is the text and the last discarded drafts."""
 
     def chains(past: Prefix) -> Iterator[tuple[Prefix, Fraction]]:
         q = toy.q(())
@@ -275,16 +275,16 @@ def remembering_law(toy: Memoryless, memory: Memory, length: int) -> SequenceLaw
                 yield chain, share
 
     @cache
-    def law(text: Prefix, past: Prefix) -> SequenceLaw:
+    def distribution(text: Prefix, past: Prefix) -> SequenceLaw:
         if len(text) >= length:
             return {text[:length]: Fraction(1)}
         found: SequenceLaw = {}
         for chain, share in chains(past):
             refused = memory.stale_rule and past and past[0] != 0
-            for verdict, chance in verdicts_of(toy, (), () if refused else chain).items():
+            for verdict, probability in verdicts_of(toy, (), () if refused else chain).items():
                 emitted = (*chain[: verdict.accepted], verdict.token)
-                for tokens, rest in law(text + emitted, chain[len(emitted) :]).items():
-                    found[tokens] = found.get(tokens, Fraction(0)) + share * chance * rest
+                for tokens, rest in distribution(text + emitted, chain[len(emitted) :]).items():
+                    found[tokens] = found.get(tokens, Fraction(0)) + share * probability * rest
         return found
 
-    return law((), ())
+    return distribution((), ())

@@ -1,4 +1,4 @@
-"""The ratio lane's block rule as Tier 0 explores it, what it should accept, and the rule with one mistake each.
+"""The ratio mode's block rule as Tier 0 explores it, what it should accept, and the rule with one mistake each.
 
 Purpose: block verification decides with ratios whose denominators are squares of the total, so its toys stand on
 coarser grids of their own. The clean step below is the rule taken apart, in fractions of N^2.
@@ -26,7 +26,7 @@ Keep = Callable[[Case, list[int], Draws], int]
 
 
 def exact_block_grid(mass: int, total: int) -> Grid:
-    """A grid whose coin divides by every chance and every mass of block verification: no rounding anywhere."""
+    """A grid whose coin divides by every probability and every mass of block verification: no rounding anywhere."""
     return Grid(mass, total, math.lcm(*range(1, total * total + 1)))
 
 
@@ -39,7 +39,7 @@ def production_block(case: Case, draws: Draws) -> Verdict:
 
 
 def expected_accepted(toy: Toy, depth: int, *, block: bool) -> Fraction:
-    """Drafts that a round behind the empty prefix is expected to accept under either rule, by its definition."""
+    """Drafts that a round after the empty prefix is expected to accept under either rule, by its definition."""
     found = Fraction(0)
     for length in range(1, depth + 1):
         for case, share in proposals(toy, (), length):

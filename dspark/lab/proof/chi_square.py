@@ -2,7 +2,8 @@
 
 Invariants:
 
-- Cells that are expected fewer than ``FEWEST`` times are merged into one; what is impossible must not have been seen.
+- Cells that are expected fewer than ``MIN_EXPECTED_COUNT`` times are merged into one.
+- What is impossible must not have been seen.
 - A p-value is exact for the reference distribution to about 1e-12 relative; none is read from a table.
 - ``holm`` rejects at level alpha over all tests together, whatever their dependence.
 
@@ -17,7 +18,7 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 
-FEWEST = 10.0
+MIN_EXPECTED_COUNT = 10.0
 _TINY = 1e-300
 _CLOSE = 1e-15
 
@@ -79,30 +80,30 @@ def normal_tail(z: float) -> float:
 
 
 class ImpossibleError(ValueError):
-    """Something was seen that the law gives no probability."""
+    """Something was seen that the distribution gives no probability."""
 
 
-def merged_cells(counts: Mapping[Hashable, int], law: Mapping[Hashable, float]) -> list[tuple[float, float]]:
+def merged_cells(counts: Mapping[Hashable, int], distribution: Mapping[Hashable, float]) -> list[tuple[float, float]]:
     """(seen, expected) of the cells, rare ones merged.
 
     Raises:
-        ImpossibleError: a count outside the law.
+        ImpossibleError: a count outside the distribution.
     """
-    impossible = [cell for cell in counts if counts[cell] and not law.get(cell)]
+    impossible = [cell for cell in counts if counts[cell] and not distribution.get(cell)]
     if impossible:
         raise ImpossibleError(f"{impossible[0]!r} was seen and has no probability")
     total = sum(counts.values())
     cells = []
     rare_seen = 0.0
     rare = 0.0
-    for cell, probability in law.items():
+    for cell, probability in distribution.items():
         expected = probability * total
-        if expected >= FEWEST:
+        if expected >= MIN_EXPECTED_COUNT:
             cells.append((float(counts.get(cell, 0)), expected))
         else:
             rare_seen = rare_seen + counts.get(cell, 0)
             rare = rare + expected
-    if rare >= FEWEST:
+    if rare >= MIN_EXPECTED_COUNT:
         cells.append((rare_seen, rare))
     elif rare and cells:
         # Too little for a cell of its own: it joins the smallest, so that nothing that was seen is left out.
@@ -140,7 +141,7 @@ def z_test(seen: float, expected: float, variance: float) -> Outcome:
 def holm(p_values: Sequence[float], alpha: float) -> list[float]:
     """The threshold of each test: it fails when its p-value is at or below it, in Holm's order.
 
-    The smallest of m p-values meets alpha / m, the next alpha / (m - 1), .. until one passes; those behind it pass too
+    The smallest of m p-values meets alpha / m, the next alpha / (m - 1), .. until one passes; those after it pass too
     and get the threshold at which the procedure stopped.
     """
     order = sorted(range(len(p_values)), key=lambda place: p_values[place])

@@ -1,7 +1,8 @@
 """A claim: one statement that the suite holds the subject to, with ``==``.
 
-Purpose: a name, the parts of the subject that it runs, and a check that says what is wrong. A claim about a law keeps
-both laws at hand, so that a finding can say how far apart they are and whether the first token alone shows it.
+Purpose: a name, the parts of the subject that it runs, and a check that says what is wrong. A claim about a
+distribution keeps both distributions at hand, so that a finding can say how far apart they are and whether the first
+token alone shows it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dspark.sampling.dyadic import RowError
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.tickets import ResidualIdentityError, TicketError
 
-# What a wrong step can run into before it gets a law wrong.
+# What a wrong step can run into before it gets a distribution wrong.
 Refusals = (GrammarError, GroupError, ResidualIdentityError, RowError, RuntimeError, TicketError, ValueError)
 
 
@@ -49,8 +50,8 @@ class Claim(Protocol):
 
 
 @dataclass(frozen=True)
-class LawClaim:
-    """The joint law that the subject gives is the wanted one, fraction by fraction.
+class DistributionClaim:
+    """The joint distribution that the subject gives is the wanted one, fraction by fraction.
 
     ``heads`` are the indices of first tokens in a sequence (two of them where two requests are one sequence).
     """
@@ -108,9 +109,9 @@ def total_variation(one: SequenceLaw, other: SequenceLaw) -> Fraction:
     )
 
 
-def _marginal(law: SequenceLaw, place: int) -> SequenceLaw:
+def _marginal(distribution: SequenceLaw, place: int) -> SequenceLaw:
     found: SequenceLaw = {}
-    for sequence, share in law.items():
+    for sequence, share in distribution.items():
         key: Prefix = sequence[place : place + 1]
         found[key] = found.get(key, Fraction(0)) + share
     return found

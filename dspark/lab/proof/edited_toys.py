@@ -66,7 +66,7 @@ def production_row(toy: EditedToy, prefix: Prefix, state: EditState | None) -> I
 
 @cache
 def committed_state(toy: EditedToy, prefix: Prefix) -> EditState | None:
-    """The state behind a committed text."""
+    """The state after a committed text."""
     if not prefix:
         return first_state(toy.edits, toy.prompt, toy.vocab)
     before = committed_state(toy, prefix[:-1])
@@ -163,7 +163,7 @@ EDITED_TOYS = (COUNTS, REPETITION, GRAMMAR, BANS, EVERYTHING, COLD)
 
 
 def without_rollback() -> Step:
-    """An engine that advances one state while it judges and does not take it back after a rejection."""
+    """An engine that advances one state while it verifies and does not take it back after a rejection."""
     left: dict[tuple[EditedToy, Prefix], EditState | None] = {}
 
     def step(case: Case, draws: Draws) -> Verdict:

@@ -1,6 +1,6 @@
-"""Verification steps of the match and the greedy lane, and wrong ones.
+"""Verification steps of the match and the greedy mode, and wrong ones.
 
-Purpose: both lanes in the shape in which Tier 0 explores steps: a case and draws in, a verdict out.
+Purpose: both acceptance modes in the shape in which Tier 0 explores steps: a case and draws in, a verdict out.
 
 It never serves.
 """
@@ -17,12 +17,12 @@ from dspark.sampling.verify import Draws, Kind, Verdict, sample_target_only, ver
 
 
 def match_step(case: Case, draws: Draws) -> Verdict:
-    """The code that serves the match lane. It is given no row."""
+    """The code that serves the match mode. It is given no row."""
     return verify_match(case.tickets_at, case.tokens, case.anchor_position, draws, case.grid)
 
 
 def greedy_step(case: Case, draws: Draws) -> Verdict:
-    """The code that serves the greedy lane, on target rows of temperature 0. It asks for no draw."""
+    """The code that serves the greedy mode, on target rows of temperature 0. It asks for no draw."""
     return verify_greedy([int(case.tickets_at(i).argmax()) for i in range(len(case.tokens) + 1)], case.tokens)
 
 
@@ -78,7 +78,7 @@ MATCH_EQUIVALENTS: dict[str, Step] = {"accept x with p, else p without x": _redr
 
 
 def _second_best_is_good_enough(case: Case, draws: Draws) -> Verdict:
-    """The greedy lane with a tolerance: a draft among the two largest logits is accepted."""
+    """The greedy mode with a tolerance: a draft among the two largest logits is accepted."""
     best = []
     for index in range(len(case.tokens) + 1):
         logits = case.toy.target_logits(case.prefix + case.tokens[:index])

@@ -1,7 +1,7 @@
 """The registry of mutants, which the proof must catch, and of equivalent implementations, which it must not flag.
 
-Purpose: a mutant is ``PRODUCTION`` with one part replaced. It says what the mistake is and whether the law of the first
-token alone would show it; the suite measures both.
+Purpose: a mutant is ``PRODUCTION`` with one part replaced. It says what the mistake is and whether the distribution of
+the first token alone would show it; the suite measures both.
 
 Sources: design notes of shipped systems and papers, see each mistake.
 """
@@ -40,7 +40,7 @@ class Mutant:
     name: what `--plant` takes.
     bug: the mistake in words.
     part: the field of ``Subject`` that is replaced.
-    by_marginals: whether the law of the first token alone differs; None where no law is compared.
+    by_marginals: whether the distribution of the first token alone differs; None where no distribution is compared.
     make: the subject, new each time, because a mistake may have a memory.
     serves: whether the mistake can also be planted into a running engine.
     """
@@ -269,7 +269,7 @@ def _sources() -> list[Mutant]:
             "source chosen by a draw",
             "the copy takes the round where the worker has drawn something else",
             True,
-            source_laws.copy_where_the_worker_differs,
+            source_laws.lookup_where_the_worker_differs,
         ),
     ]
 
@@ -298,4 +298,4 @@ def _equivalents() -> list[Mutant]:
 
 MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutant in _all()}
 EQUIVALENTS: dict[str, Mutant] = {other.name: other for other in _equivalents()}
-"""Same law by construction; a suite that flags one of them measures something else than the law."""
+"""Same distribution by construction; a suite that flags one of them measures something else than the distribution."""

@@ -5,11 +5,11 @@ each draft whether it was accepted and how likely that was, and for each committ
 
 Invariants:
 
-- A call is answered by the step on trial and by nothing else; the observer changes no argument, and its own numbers
+- A call is answered by the step under test and by nothing else; the observer changes no argument, and its own numbers
   are of the test domain, which no decision uses.
 - Given the text before it, a draft is accepted with probability sum min(p, q) over its declared row, and the place of a
   committed token in its own row of p (spread over the token's mass by a number of its own) is uniform on
-  [0, 1), independent of all places before it. Both hold behind every prefix, so all positions of all texts are one
+  [0, 1), independent of all places before it. Both hold after every prefix, so all positions of all texts are one
   sample.
 """
 
@@ -41,12 +41,12 @@ MATCH = "match"
 class Judged:
     """A draft that token-by-token verification reached, at index ``place`` of its round.
 
-    ``chance`` is its acceptance probability, sum min(p, q). ``likeness`` is q of the token that was committed there,
-    whose ``mean`` and ``variance`` should be those of q under p.
+    ``probability`` is its acceptance probability, sum min(p, q). ``likeness`` is q of the token that was committed
+    there, whose ``mean`` and ``variance`` should be those of q under p.
     """
 
     place: int
-    chance: float
+    probability: float
     accepted: bool
     likeness: float
     mean: float
@@ -197,11 +197,11 @@ def _served_case(tickets_at: TicketsAt, rows: Sequence[Row], tokens: Sequence[in
 
 
 def _judged(place: int, tickets: Int64s, row: Row, token: int, accepted: bool) -> Judged:
-    chance = int(np.minimum(tickets[row.ids], row.counts * STANDARD.scale).sum()) / TOTAL
+    probability = int(np.minimum(tickets[row.ids], row.counts * STANDARD.scale).sum()) / TOTAL
     p = tickets[row.ids] / TOTAL
     q = row.counts / STANDARD.mass
     mean = float(p @ q)
-    return Judged(place, chance, accepted, row.count(token) / STANDARD.mass, mean, float(p @ (q * q)) - mean**2)
+    return Judged(place, probability, accepted, row.count(token) / STANDARD.mass, mean, float(p @ (q * q)) - mean**2)
 
 
 # --- tests over records ----------------------------------------------------------------------------------------------
@@ -211,9 +211,9 @@ _SIDE = 8
 
 
 def acceptance_test(judged: Sequence[Judged]) -> Outcome:
-    """Accepted drafts against the sum of their chances."""
-    variance = sum(draft.chance * (1 - draft.chance) for draft in judged)
-    return z_test(sum(draft.accepted for draft in judged), math.fsum(draft.chance for draft in judged), variance)
+    """Accepted drafts against the sum of their probabilities."""
+    variance = sum(draft.probability * (1 - draft.probability) for draft in judged)
+    return z_test(sum(draft.accepted for draft in judged), math.fsum(draft.probability for draft in judged), variance)
 
 
 def likeness_test(judged: Sequence[Judged]) -> Outcome:

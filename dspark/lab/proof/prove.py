@@ -94,8 +94,8 @@ def show(mutant: Mutant, log: Log) -> MutantResult:
             found.append((claim.name, finding))
     killed_by, text = (found[0][0], found[0][1].text) if found else (None, "")
     log(f"{mutant.name}: {len(found)} of {len(claims)} claims fail")
-    laws = [finding.first_token for _, finding in found if finding.first_token is not None]
-    return MutantResult(mutant, killed_by, text, len(found), len(claims), any(laws) if laws else None)
+    distributions = [finding.first_token for _, finding in found if finding.first_token is not None]
+    return MutantResult(mutant, killed_by, text, len(found), len(claims), any(distributions) if distributions else None)
 
 
 _ZOO_CLAIMS = tier0.zoo_claims()
@@ -150,10 +150,12 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
             tier3.run(served, faulty, options.seed, evidence, log)
         sources.under_faults(siblings, sibling)
     declared = (*tier2.DECLARED, *tier3.DECLARED, *served_sources.DECLARED)
-    settle(proof, evidence, declared, (between - started, time.monotonic() - between))
+    add_served_tiers(proof, evidence, declared, (between - started, time.monotonic() - between))
 
 
-def settle(proof: Proof, evidence: Evidence, declared: Sequence[tuple[str, str]], seconds: tuple[float, float]) -> None:
+def add_served_tiers(
+    proof: Proof, evidence: Evidence, declared: Sequence[tuple[str, str]], seconds: tuple[float, float]
+) -> None:
     """Evaluate all statistical tests together, and add Tiers 2 and 3, which took ``seconds``, to the proof."""
     proof.tests = judge(in_declared_order(evidence.trials, declared))
     proof.facts = evidence.facts

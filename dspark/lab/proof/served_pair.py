@@ -140,7 +140,7 @@ class Served:
     def complete(self, **fields: object) -> dict[str, Any]:
         """Answer of POST /v1/completions: token ids, and which of them were drafts, under ``dspark`` of the choice.
 
-        Sampled ones are in the ratio lane, whose law is the harder one. With ``messages`` it is a chat.
+        Sampled ones are in the ratio mode, whose distribution is the harder one. With ``messages`` it is a chat.
         """
         lane = "ratio" if fields.get("temperature", 1) else "auto"
         path, prompt = ("chat/completions", {}) if "messages" in fields else ("completions", {"prompt": list(PROMPT)})
@@ -167,7 +167,7 @@ class Served:
             return list(pool.map(lambda body: self.tokens(**body), bodies))
 
     def many_in_lane(self, lane: str, seeds: Sequence[int], length: int, top_k: int) -> list[tuple[int, ...]]:
-        """The same through the engine alone: the endpoint has no field for the lane."""
+        """The same through the engine alone: the endpoint has no field for the acceptance mode."""
         with ThreadPoolExecutor(self.clients) as pool:
             return list(pool.map(lambda seed: self._in_lane(lane, seed, length, top_k), seeds))
 
@@ -287,7 +287,7 @@ def serve(
 
     The settings are the served ones; without a ``planner``, depths follow the times of ``steady_depth``.
 
-    ``speculative`` has fields of the speculative config, e.g. ``draft_temperature``. Proposals are judged token by
+    ``speculative`` has fields of the speculative config, e.g. ``draft_temperature``. Proposals are verified token by
     token, unless it says otherwise or inside ``Served.block_rule``.
     """
     from dspark.lab.steady_depth import SteadyPlanner, steady_depth

@@ -149,8 +149,8 @@ class Run:
                 served.many(seeds[sizes.short + 1 :: 2], max_tokens=sizes.length, **fields)
                 committed = list(served.observer.committed)
                 samples = tier2.firsts(served.many(seeds[: sizes.short], max_tokens=4, **fields), 3)
-        law = target_law(served.pair.target, prompt, sampling, 3)
-        tier2.joint_tests(evidence, TIER, f"{name}: ", samples, law, ("chi2",))
+        distribution = target_law(served.pair.target, prompt, sampling, 3)
+        tier2.joint_tests(evidence, TIER, f"{name}: ", samples, distribution, ("chi2",))
         for title, test in _LONG_TESTS.items():
             evidence.test(TIER, f"{name}: {title}", len(committed), partial(test, committed))
         seeded: list[dict[str, object]] = [{"seed": seed, "dspark_lane": "match"} for seed in seeds[:3]]

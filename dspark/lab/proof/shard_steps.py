@@ -1,6 +1,7 @@
 """The round over vocabulary shards as Tier 0 explores it, and wrong ways to choose a shard.
 
-Purpose: every rank explores all draws in step with the others; all of them have to find the law of the whole row.
+Purpose: every rank explores all draws in step with the others; all of them have to find the distribution of the whole
+row.
 
 Invariants: ranks are threads of this process; a mutant replaces how the shard, or the token in it, is chosen.
 
@@ -41,11 +42,11 @@ def production_rank(
     )
 
 
-def sharded_law(toy: Toy, bounds: tuple[int, ...], depth: int, length: int, rank: Rank) -> SequenceLaw:
-    """Joint law that every rank finds, rows made by shards too.
+def sharded_distribution(toy: Toy, bounds: tuple[int, ...], depth: int, length: int, rank: Rank) -> SequenceLaw:
+    """Joint distribution that every rank finds, rows made by shards too.
 
     Raises:
-        RuntimeError: the ranks found different laws.
+        RuntimeError: the ranks found different distributions.
     """
     shards = Shards(bounds)
 
@@ -61,10 +62,10 @@ def sharded_law(toy: Toy, bounds: tuple[int, ...], depth: int, length: int, rank
 
         return joint_law(toy, depth, length, step)
 
-    laws = LocalGroup(len(bounds) - 1).run(work)
-    if any(law != laws[0] for law in laws):
+    distributions = LocalGroup(len(bounds) - 1).run(work)
+    if any(distribution != distributions[0] for distribution in distributions):
         raise RuntimeError("the ranks found different distributions")
-    return laws[0]
+    return distributions[0]
 
 
 def _everything(totals: list[int]) -> list[int]:

@@ -1,8 +1,8 @@
-"""Exact laws of the sources of drafts that read no taps, and wrong ways to build them.
+"""Exact distributions of the sources of drafts that read no taps, and wrong ways to build them.
 
 Purpose: three settings. A draft model whose chain ends by its survival; its second round, prepared ahead while the
-first is verified; and prompt lookup, whose source and depth follow the committed text. In the first two a reply may be late,
-and that is the likelier the more the model has computed for it.
+first is verified; and prompt lookup, whose source and depth follow the committed text. In the first two a reply may be
+late, and that is the likelier the more the model has computed for it.
 
 Invariants: the chain sampler, the drafter with its memory, the guesses, prompt lookup and its choice of depth are the
 served ones. The draft model is a table whose rows have one token, or two of equal weight, so the top bit of a random
@@ -45,7 +45,7 @@ Script = dict[tuple[int, int], int]
 """Random numbers by round and position."""
 Reply = Callable[[ChainSampler, Draft], Proposal]
 """What a worker sends for a round."""
-TakesCopy = Callable[[int, Prefix, Prefix], bool]
+TakesLookup = Callable[[int, Prefix, Prefix], bool]
 """A rule that says whether a lookup draft is verified, from its planned depth, its tokens and the worker's drafts.
 
 A correct rule reads only the depth.
@@ -103,7 +103,7 @@ class _ScriptedKeys:
 
 
 def _explored(run: Callable[[Script], Found], given: Script) -> Iterator[tuple[Script, Found, Fraction]]:
-    """Every way in which the numbers that ``run`` asks for, beyond the given ones, can fall; and its chance."""
+    """Every way in which the numbers that ``run`` asks for, beyond the given ones, can fall; and its probability."""
     scripts = [dict(given)]
     while scripts:
         script = scripts.pop()
@@ -133,7 +133,7 @@ class _Worker:
         return Draft(chain, len(context), cast(Keys, _ScriptedKeys(self._script, round_)))
 
     def timed(self, reply: Reply, draft: Draft) -> tuple[Proposal, Fraction]:
-        """The reply, and its chance to be in time on a machine that stalls at random."""
+        """The reply, and its probability to be in time on a machine that stalls at random."""
         before = self._model.time
         return reply(self.sampler, draft), Fraction(2, 2 + self._model.time - before)
 
@@ -152,7 +152,7 @@ def _drafts(reply: Proposal) -> int:
 
 
 def _verified(toy: Toy, prefix: Prefix, tokens: Sequence[int], rows: Sequence[Row], step: Step) -> SequenceLaw:
-    """Law of what a round appends. The rows are at the serving constants."""
+    """Distribution of what a round appends. The rows are at the serving constants."""
     shares = (zip(row.ids.tolist(), (Fraction(n, MASS) for n in row.counts.tolist()), strict=True) for row in rows)
     return _appended(toy, prefix, tuple(tokens), tuple(map(tuple, shares)), step)
 
@@ -165,28 +165,28 @@ def _appended(toy: Toy, prefix: Prefix, tokens: Prefix, shares: _Rows, step: Ste
         Row(np.array([token for token, _ in row], np.int32), np.array([int(q * toy.grid.mass) for _, q in row]))
         for row in shares
     )
-    return _case_law(Case(toy, prefix, rows, tokens), step)
+    return _case_distribution(Case(toy, prefix, rows, tokens), step)
 
 
-def _case_law(case: Case, step: Step) -> SequenceLaw:
-    law: SequenceLaw = defaultdict(Fraction)
-    for verdict, chance in verdict_law(partial(step, case), case.grid.coin).items():
-        law[*case.tokens[: verdict.accepted], verdict.token] += chance
-    return law
+def _case_distribution(case: Case, step: Step) -> SequenceLaw:
+    distribution: SequenceLaw = defaultdict(Fraction)
+    for verdict, probability in verdict_law(partial(step, case), case.grid.coin).items():
+        distribution[*case.tokens[: verdict.accepted], verdict.token] += probability
+    return distribution
 
 
-def _add(law: SequenceLaw, share: Fraction, more: SequenceLaw, before: Prefix = ()) -> None:
-    for tokens, chance in more.items():
-        law[before + tokens] += share * chance
+def _add(distribution: SequenceLaw, share: Fraction, more: SequenceLaw, before: Prefix = ()) -> None:
+    for tokens, probability in more.items():
+        distribution[before + tokens] += share * probability
 
 
 def _unless_late(toy: Toy, prefix: Prefix, in_time: Fraction, verified: SequenceLaw) -> SequenceLaw:
     """A late reply is dropped whole, and the target samples alone."""
-    law: SequenceLaw = defaultdict(Fraction)
-    _add(law, in_time, verified)
+    distribution: SequenceLaw = defaultdict(Fraction)
+    _add(distribution, in_time, verified)
     if in_time < 1:
-        _add(law, 1 - in_time, oracle.round_law(toy.p, toy.q, prefix, 0))
-    return law
+        _add(distribution, 1 - in_time, oracle.round_law(toy.p, toy.q, prefix, 0))
+    return distribution
 
 
 def _require_coverage(seen: set[Found], min_count: int, what: str) -> None:
@@ -197,10 +197,13 @@ def _require_coverage(seen: set[Found], min_count: int, what: str) -> None:
 # --- a chain that stops ----------------------------------------------------------------------------------------------
 
 
-def chain_law(
+def chain_distribution(
     toy: Toy, reply: Reply, step: Step, depth_of: Depth = len, *, late: bool = False, experts: bool = False
 ) -> SequenceLaw:
-    """Joint law of 3 tokens. Rounds ask for 3 drafts, drop the fillers, and verify as many as ``depth_of`` says."""
+    """Joint distribution of 3 tokens.
+
+    Rounds ask for 3 drafts, drop the fillers, and verify as many as ``depth_of`` says.
+    """
     lengths: set[int] = set()
 
     def sent(prefix: Prefix, script: Script) -> tuple[Proposal, Fraction]:
@@ -212,16 +215,16 @@ def chain_law(
 
     @cache
     def one_round(prefix: Prefix) -> SequenceLaw:
-        law: SequenceLaw = defaultdict(Fraction)
+        distribution: SequenceLaw = defaultdict(Fraction)
         for _, (proposal, in_time), share in _explored(partial(sent, prefix), {}):
             depth = depth_of([Fraction(units, CONFIDENCE_MAX) for units in proposal.confidences[: _drafts(proposal)]])
             verified = _verified(toy, prefix, proposal.tokens[:depth], proposal.rows[:depth], step)
-            _add(law, share, _unless_late(toy, prefix, in_time, verified))
-        return law
+            _add(distribution, share, _unless_late(toy, prefix, in_time, verified))
+        return distribution
 
-    law = oracle.joint_law(one_round, 3)
+    distribution = oracle.joint_law(one_round, 3)
     _require_coverage(lengths, 1 if late else 2, "the chains have the lengths")
-    return law
+    return distribution
 
 
 def stops_at_its_own_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
@@ -232,7 +235,7 @@ def stops_at_its_own_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
 
 
 def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
-    """The chain ends by the confidences behind its draws, as in the other lanes. Without deadlines that is exact."""
+    """The chain ends by the confidences after its draws, as in the other modes. Without deadlines that is exact."""
     sampler.drafter.begin([draft.chain])
     draft.chain.settled = True
     draft.most = inf
@@ -268,10 +271,10 @@ def fillers_with_another_row(sampler: ChainSampler, draft: Draft) -> Proposal:
 # --- a reply prepared ahead ------------------------------------------------------------------------------------------
 
 
-def ahead_law(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceLaw:
-    """Joint law of 3 tokens of two rounds of depth 2, between which the worker gets ``slices`` passes of guesses done.
+def ahead_distribution(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceLaw:
+    """Joint distribution of 3 tokens of two rounds of depth 2, with ``slices`` passes of guesses between them.
 
-    What those have prepared makes the second reply quicker, and so does the first chain where it was not verified.
+    Prepared guesses make the second reply quicker, and so does the first chain where it was not verified.
     """
     hits: set[bool] = set()
 
@@ -294,13 +297,13 @@ def ahead_law(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceLaw
 
     both: SequenceLaw = defaultdict(Fraction)
     for script, (_, draft), share in _explored(first, {}):
-        for committed, chance in _unless_late(toy, (), Fraction(1, 2), verify_reply((), draft.proposal)).items():
+        for committed, probability in _unless_late(toy, (), Fraction(1, 2), verify_reply((), draft.proposal)).items():
             if len(committed) == 3:
-                both[committed] += share * chance
+                both[committed] += share * probability
                 continue
             for _, (reply, in_time), again in _explored(partial(second, committed), script):
-                law = _unless_late(toy, committed, in_time, verify_reply(committed, reply))
-                _add(both, share * chance * again, law, committed)
+                distribution = _unless_late(toy, committed, in_time, verify_reply(committed, reply))
+                _add(both, share * probability * again, distribution, committed)
     _require_coverage(hits, 2, "guesses were right:")
     return oracle.joint_law(lambda prefix: oracle.round_law(toy.p, toy.q, prefix, 0) if prefix else both, 3)
 
@@ -318,7 +321,9 @@ _PROMPT = (0, 1, 2, 0, 0, 1, 1, 0, 1, 2)
 _PREDICTED = (1, 2, 2, 0, 1)
 
 
-def copies_law(toy: Toy, takes_copy: TakesCopy, step: Step, *, predicted: bool, beside: bool) -> SequenceLaw:
+def prompt_lookup_distribution(
+    toy: Toy, takes_lookup: TakesLookup, step: Step, *, predicted: bool, beside: bool
+) -> SequenceLaw:
     """Return the joint distribution of 4 tokens under prompt lookup.
 
     With ``beside``, a worker drafts the rounds in which its one draft promises more than the lookup draft.
@@ -338,24 +343,24 @@ def copies_law(toy: Toy, takes_copy: TakesCopy, step: Step, *, predicted: bool, 
         depth = choice.by_gain({0: offer}, plan).get(0, 0) if offer else 0
         depths.add(depth)
         lookup = choice.proposal(offer, depth or 1) if offer else None
-        law: SequenceLaw = defaultdict(Fraction)
+        distribution: SequenceLaw = defaultdict(Fraction)
         for case, share in proposals(toy, prefix, worker_depth):
-            if lookup is not None and takes_copy(depth, tuple(lookup.tokens), case.tokens):
-                _add(law, share, _verified(toy, prefix, lookup.tokens, lookup.rows, step))
+            if lookup is not None and takes_lookup(depth, tuple(lookup.tokens), case.tokens):
+                _add(distribution, share, _verified(toy, prefix, lookup.tokens, lookup.rows, step))
             else:
-                _add(law, share, _case_law(case, step))
-        return law
+                _add(distribution, share, _case_distribution(case, step))
+        return distribution
 
-    law = oracle.joint_law(one_round, 4)
+    distribution = oracle.joint_law(one_round, 4)
     _require_coverage(depths, 3, "copies have the depths")
-    return law
+    return distribution
 
 
-def copy_as_planned(depth: int, lookup: Prefix, drafts: Prefix) -> bool:
+def lookup_as_planned(depth: int, lookup: Prefix, drafts: Prefix) -> bool:
     """Decide by the planned depth alone, as the engine does, which then does not even ask the worker."""
     return depth > 0
 
 
-def copy_where_the_worker_differs(depth: int, lookup: Prefix, drafts: Prefix) -> bool:
+def lookup_where_the_worker_differs(depth: int, lookup: Prefix, drafts: Prefix) -> bool:
     """Both sources draft, and the worker keeps the round if it agrees with the lookup draft."""
     return drafts[:1] != lookup[:1]

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, source_laws, toys
 from dspark.lab.proof.admission_laws import FRESH, Depth, Depths, Memory, early_stop, shared_budget
 from dspark.lab.proof.shard_steps import Rank
-from dspark.lab.proof.source_laws import Reply, TakesCopy
+from dspark.lab.proof.source_laws import Reply, TakesLookup
 from dspark.lab.proof.toys import Drawn, Step
 from dspark.lab.proof.vllm_admission import Handed
 from dspark.lab.proof.worker_steps import ReadDense, ReadSparse
@@ -24,10 +24,10 @@ class Subject:
     """The parts of the sampler that claims run.
 
     Fields:
-    ratio, match, greedy: verification steps of the lanes; block: the ratio lane's other rule.
+    ratio, match, greedy: verification steps of the acceptance modes; block: the ratio mode's other rule.
     edited: the ratio step over rows that processors with a memory make.
     sharded: one rank's step.
-    drawn: law of the token that the worker drafts.
+    drawn: distribution of the token that the worker drafts.
     admission, shared: depth of one request, depths of two.
     handed: the confidences that the plugin gives to vLLM's adaptive verification.
     memory: keys of the rounds, and whether old drafts may admit new ones.
@@ -51,7 +51,7 @@ class Subject:
     read_dense: ReadDense = validate_dense_reply
     chain: Reply = source_laws.served_reply
     ahead: Reply = source_laws.served_reply
-    source: TakesCopy = source_laws.copy_as_planned
+    source: TakesLookup = source_laws.lookup_as_planned
 
 
 PRODUCTION = Subject()

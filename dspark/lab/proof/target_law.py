@@ -1,4 +1,4 @@
-"""The exact law of the first tokens that a real target gives, by walking every prefix.
+"""The exact distribution of the first tokens that a real target gives, by walking every prefix.
 
 Purpose: what Tiers 2 and 3 compare counts with. The target is run one prefix at a time, without engine, drafter, batch
 or cache reuse; rows are those of ``processors.target_row``.
@@ -21,7 +21,7 @@ from dspark.targets.loading import PACKED, load_for_serving
 from dspark.targets.source import open_target
 
 Tokens = tuple[int, ...]
-TokenLaw = dict[Tokens, float]
+TokenDistribution = dict[Tokens, float]
 
 
 @dataclass(frozen=True)
@@ -52,40 +52,40 @@ def checked_dtype() -> str:
     return PACKED if choose_dtype("auto", "cpu") == PACKED else "fp32"
 
 
-def target_law(target: Path, prompt: Sequence[int], sampling: Sampling, length: int) -> TokenLaw:
-    """Joint law of the first ``length`` tokens behind a prompt, in ``checked_dtype``."""
+def target_law(target: Path, prompt: Sequence[int], sampling: Sampling, length: int) -> TokenDistribution:
+    """Joint distribution of the first ``length`` tokens after a prompt, in ``checked_dtype``."""
     dtype = checked_dtype()
     positions = len(prompt) + length + 1
     model, _ = load_for_serving(open_target(str(target)), device="cpu", dtype=dtype, max_positions=positions, threads=1)
     cache = model.new_cache(1, positions)
     first = first_state(sampling.edits, prompt, model.description.vocab_size)
-    law: dict[Tokens, tuple[float, EditState | None]] = {(): (1.0, first)}
+    distribution: dict[Tokens, tuple[float, EditState | None]] = {(): (1.0, first)}
     for _ in range(length):
         longer: dict[Tokens, tuple[float, EditState | None]] = {}
-        for prefix, (mass, state) in law.items():
+        for prefix, (mass, state) in distribution.items():
             row = [*prompt, *prefix]
             logits = model.forward(cache, [Segment(0, 0, row)], logit_rows=[len(row) - 1]).logits[0]
             tickets = target_row(np.asarray(logits), sampling.policy, state)
             for token in np.flatnonzero(tickets).tolist():
                 share = mass * int(tickets[token]) / TOTAL
                 longer[*prefix, token] = share, None if state is None else state.after(token)
-        law = longer
-    return {tokens: mass for tokens, (mass, _) in law.items()}
+        distribution = longer
+    return {tokens: mass for tokens, (mass, _) in distribution.items()}
 
 
-def marginal(law: TokenLaw, places: Sequence[int]) -> TokenLaw:
-    """The law of the tokens at some places."""
-    found: TokenLaw = {}
-    for tokens, mass in law.items():
+def marginal(distribution: TokenDistribution, places: Sequence[int]) -> TokenDistribution:
+    """The distribution of the tokens at some places."""
+    found: TokenDistribution = {}
+    for tokens, mass in distribution.items():
         key = tuple(tokens[place] for place in places)
         found[key] = found.get(key, 0.0) + mass
     return found
 
 
-def conditional(law: TokenLaw, given: int) -> dict[Tokens, TokenLaw]:
+def conditional(distribution: TokenDistribution, given: int) -> dict[Tokens, TokenDistribution]:
     """Return the distribution of the next token for each possible prefix of ``given`` tokens."""
-    groups: dict[Tokens, TokenLaw] = {}
-    for tokens, mass in marginal(law, range(given + 1)).items():
+    groups: dict[Tokens, TokenDistribution] = {}
+    for tokens, mass in marginal(distribution, range(given + 1)).items():
         groups.setdefault(tokens[:given], {})[tokens[given:]] = mass
     return {
         prefix: {token: mass / sum(group.values()) for token, mass in group.items()} for prefix, group in groups.items()

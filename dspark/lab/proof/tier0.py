@@ -1,7 +1,9 @@
-"""Tier 0: exact joint laws by enumeration, for every lane, depth, support, processor, shard split and admission rule.
+"""Tier 0: exact joint distributions by enumeration.
 
-Invariants: no randomness and no tolerance; laws are fractions and compared with ``==``. The one exception is the claim
-about the serving constants, whose coin of 2**64 values rounds: it has a proven bound.
+It covers every acceptance mode, depth, support, processor, shard split and admission rule.
+
+Invariants: no randomness and no tolerance; distributions are fractions and compared with ``==``. The one exception is
+the claim about the serving constants, whose coin of 2**64 values rounds: it has a proven bound.
 """
 
 from __future__ import annotations
@@ -24,23 +26,23 @@ from dspark.lab.proof.admission_laws import (
     appendix_a_head,
     erratic,
     global_argmax,
-    independent_law,
+    independent_distribution,
     only_zero_head,
     overlap,
     pair_law,
-    remembering_law,
+    remembering_distribution,
     saturated,
     stopping,
     uniform_toy,
 )
 from dspark.lab.proof.block_steps import TINY, exact_block_grid, expected_accepted
-from dspark.lab.proof.claims import Claim, FactClaim, LawClaim, first_difference, parts, total_variation
+from dspark.lab.proof.claims import Claim, DistributionClaim, FactClaim, first_difference, parts, total_variation
 from dspark.lab.proof.edited_toys import EDITED_TOYS
-from dspark.lab.proof.shard_steps import sharded_law
-from dspark.lab.proof.source_laws import ahead_law, chain_law, copies_law
+from dspark.lab.proof.shard_steps import sharded_distribution
+from dspark.lab.proof.source_laws import ahead_distribution, chain_distribution, prompt_lookup_distribution
 from dspark.lab.proof.subject import Subject
 from dspark.lab.proof.toys import MEDIUM, SMALL, Step, Toy, joint_law, proposals, round_law, verdict_law
-from dspark.lab.proof.vllm_admission import adaptive_law, second_alone
+from dspark.lab.proof.vllm_admission import adaptive_distribution, second_alone
 from dspark.lab.proof.worker_steps import FAULTY_DENSE, FAULTY_SPARSE, SOUND_DENSE, SOUND_SPARSE
 from dspark.sampling.dyadic import RowError, RowFault
 from dspark.sampling.processors import SamplingPolicy
@@ -91,16 +93,16 @@ def _target(toy: Toy, length: int) -> Callable[[], SequenceLaw]:
     return lambda: oracle.ancestral_law(toy.p, length)
 
 
-def _lane_claim(lane: str, toy: Toy, depth: int, length: int) -> LawClaim:
+def _lane_claim(lane: str, toy: Toy, depth: int, length: int) -> DistributionClaim:
     def seen(subject: Subject) -> SequenceLaw:
         step: Step = getattr(subject, lane)
         return joint_law(toy, depth, length, step, subject.drawn)
 
     name = f"{lane}, {toy.name}, depth {depth}: joint distribution of {length} tokens"
-    return LawClaim(name, parts(lane, "drawn"), seen, _target(toy, length))
+    return DistributionClaim(name, parts(lane, "drawn"), seen, _target(toy, length))
 
 
-def _lanes() -> Iterator[LawClaim]:
+def _lanes() -> Iterator[DistributionClaim]:
     for lane in ("ratio", "match"):
         for toy in TOYS:
             yield from (_lane_claim(lane, toy, depth, 3) for depth in (0, 1, 2))
@@ -114,7 +116,7 @@ def _lanes() -> Iterator[LawClaim]:
         yield from (_lane_claim("greedy", toy, depth, 3) for depth in range(5))
 
 
-def _deep() -> Iterator[LawClaim]:
+def _deep() -> Iterator[DistributionClaim]:
     for lane in ("ratio", "match"):
         for toy in TOYS:
             yield _lane_claim(lane, toy, 2, 4)
@@ -134,12 +136,12 @@ def _rounds() -> Iterator[Claim]:
         for prefix in ((), (0,), (1, 2)):
             name = f"{toy.name}, after {list(prefix)}: one round of depth 2"
             wanted = (oracle.round_law, oracle.match_round_law)
-            for lane, law in zip(("ratio", "match"), wanted, strict=True):
-                yield LawClaim(
+            for lane, distribution in zip(("ratio", "match"), wanted, strict=True):
+                yield DistributionClaim(
                     f"{lane}, {name}",
                     parts(lane, "drawn"),
                     partial(_one_round, lane, toy, prefix),
-                    partial(law, toy.p, toy.q, prefix, 2),
+                    partial(distribution, toy.p, toy.q, prefix, 2),
                 )
     yield FactClaim("first draft is accepted with sum min(p, q) and sum p q", parts("ratio", "match"), _acceptance, 4)
     yield FactClaim("block: drafts accepted as its definition says", parts("block"), _block_acceptance, 4)
@@ -191,8 +193,8 @@ def _block_gain(_: Subject) -> str | None:
 def _accepted(toy: Toy, step: Step, depth: int = 1) -> Fraction:
     total = Fraction(0)
     for case, share in proposals(toy, (), depth):
-        law = verdict_law(lambda draws, case=case: step(case, draws), toy.grid.coin)  # type: ignore[misc]
-        total += share * sum(chance * verdict.accepted for verdict, chance in law.items())
+        distribution = verdict_law(lambda draws, case=case: step(case, draws), toy.grid.coin)  # type: ignore[misc]
+        total += share * sum(probability * verdict.accepted for verdict, probability in distribution.items())
     return total
 
 
@@ -206,26 +208,26 @@ def _serving_constants(subject: Subject) -> str | None:
 # --- processors, shards ----------------------------------------------------------------------------------------------
 
 
-def _edited(length: int, depths: tuple[int, ...] = (0, 1, 2, 3)) -> Iterator[LawClaim]:
+def _edited(length: int, depths: tuple[int, ...] = (0, 1, 2, 3)) -> Iterator[DistributionClaim]:
     for toy in EDITED_TOYS:
         for depth in depths:
-            yield LawClaim(
+            yield DistributionClaim(
                 f"processors, {toy.name}, depth {depth}: joint distribution of {length} tokens",
                 parts("edited"),
-                partial(_edited_law, toy, depth, length),
+                partial(_edited_distribution, toy, depth, length),
                 _target(toy, length),
             )
 
 
-def _edited_law(toy: Toy, depth: int, length: int, subject: Subject) -> SequenceLaw:
+def _edited_distribution(toy: Toy, depth: int, length: int, subject: Subject) -> SequenceLaw:
     return joint_law(toy, depth, length, subject.edited)
 
 
-def _sharded_law(toy: Toy, bounds: tuple[int, ...], depth: int, length: int, subject: Subject) -> SequenceLaw:
-    return sharded_law(toy, bounds, depth, length, subject.sharded)
+def _sharded_distribution(toy: Toy, bounds: tuple[int, ...], depth: int, length: int, subject: Subject) -> SequenceLaw:
+    return sharded_distribution(toy, bounds, depth, length, subject.sharded)
 
 
-def _shards(*, few: bool = False) -> Iterator[LawClaim]:
+def _shards(*, few: bool = False) -> Iterator[DistributionClaim]:
     cases: list[tuple[str, Toy, tuple[int, ...], int, int]] = [
         (name, replace(PLAIN, grid=SMALL), bounds, 1, 2) for name, bounds in SPLITS.items()
     ]
@@ -235,17 +237,17 @@ def _shards(*, few: bool = False) -> Iterator[LawClaim]:
     else:
         cases.append(("two shards", DENSE, (0, 2, 4), 2, 2))
     for name, toy, bounds, depth, length in cases:
-        yield LawClaim(
+        yield DistributionClaim(
             f"{name} {list(bounds)}, {toy.name}, depth {depth}: joint distribution of {length} tokens",
             parts("sharded"),
-            partial(_sharded_law, toy, bounds, depth, length),
+            partial(_sharded_distribution, toy, bounds, depth, length),
             _target(toy, length),
         )
     standard = Toy("standard", STANDARD)
-    yield LawClaim(
+    yield DistributionClaim(
         "two shards at the serving constants: one round of depth 1 as over the whole row",
         parts("sharded"),
-        lambda subject: sharded_law(standard, (0, 1, 3), 1, 1, subject.sharded),
+        lambda subject: sharded_distribution(standard, (0, 1, 3), 1, 1, subject.sharded),
         lambda: joint_law(standard, 1, 1),
     )
 
@@ -264,72 +266,72 @@ def _admission() -> Iterator[Claim]:
     toys = (replace(PLAIN, grid=SMALL), Toy("colder draft", SMALL, support=3, draft_temperature=0.5))
     for toy in toys:
         for head_name, head in _HEADS.items():
-            yield LawClaim(
+            yield DistributionClaim(
                 f"early stop, {toy.name}, {head_name}: joint distribution of 3 tokens",
                 parts("admission"),
-                partial(_admitted_law, toy, head),
+                partial(_admitted_distribution, toy, head),
                 _target(toy, 3),
             )
             for rule_name, rule in _RULES.items():
-                yield LawClaim(
+                yield DistributionClaim(
                     f"{rule_name}, {toy.name}, {head_name}: joint distribution of 3 tokens",
                     frozenset(),
-                    partial(_stopped_law, toy, head, rule),
+                    partial(_stopped_distribution, toy, head, rule),
                     _target(toy, 3),
                 )
     for head_name, head in _HEADS.items():
-        yield LawClaim(
+        yield DistributionClaim(
             f"early stop of a block, {head_name}: joint distribution of 3 tokens",
             parts("admission", "block"),
             partial(_admitted_block, replace(PLAIN, grid=TINY), head),
             _target(replace(PLAIN, grid=TINY), 3),
         )
-    yield LawClaim(
+    yield DistributionClaim(
         "DSpark appendix A: joint distribution of 2 tokens",
         parts("admission"),
         lambda subject: admitted_law(APPENDIX_A, 2, 2, subject.admission, appendix_a_head),
         _target(APPENDIX_A, 2),
     )
     for head_name, head in {**_HEADS, "saturated head": saturated}.items():
-        yield LawClaim(
+        yield DistributionClaim(
             f"two requests share a budget, {head_name}: joint distribution of 2 tokens each",
             parts("shared"),
-            partial(_pair_law, head),
-            partial(independent_law, 2),
+            partial(_pair_distribution, head),
+            partial(independent_distribution, 2),
             heads=(0, 2),
         )
-    yield LawClaim(
+    yield DistributionClaim(
         "rounds that remember discarded drafts: joint distribution of 3 tokens",
         parts("memory"),
-        lambda subject: remembering_law(APPENDIX_A, subject.memory, 3),
+        lambda subject: remembering_distribution(APPENDIX_A, subject.memory, 3),
         _target(APPENDIX_A, 3),
     )
     yield from _in_vllm()
 
 
-def _in_vllm() -> Iterator[LawClaim]:
+def _in_vllm() -> Iterator[DistributionClaim]:
     for head_name, head in {**_HEADS, "saturated head": saturated}.items():
         name = f"vLLM's adaptive verification, {head_name}"
-        yield LawClaim(
+        yield DistributionClaim(
             f"{name}: joint distribution of 2 tokens of each of two requests",
             parts("handed"),
-            partial(_adaptive_law, head, False),
-            partial(independent_law, 2),
+            partial(_adaptive_distribution, head, False),
+            partial(independent_distribution, 2),
             heads=(0, 2),
         )
-        yield LawClaim(
+        yield DistributionClaim(
             f"{name}: joint distribution of 2 tokens beside a request of the same seed",
             parts("handed"),
-            partial(_adaptive_law, head, True),
+            partial(_adaptive_distribution, head, True),
             second_alone,
         )
 
 
-def _adaptive_law(head: Confidence, seeded: bool, subject: Subject) -> SequenceLaw:
-    return adaptive_law(subject.handed, head, seeded=seeded)
+def _adaptive_distribution(head: Confidence, seeded: bool, subject: Subject) -> SequenceLaw:
+    return adaptive_distribution(subject.handed, head, seeded=seeded)
 
 
-def _admitted_law(toy: Toy, head: Confidence, subject: Subject) -> SequenceLaw:
+def _admitted_distribution(toy: Toy, head: Confidence, subject: Subject) -> SequenceLaw:
     return admitted_law(toy, 2, 3, subject.admission, head)
 
 
@@ -337,51 +339,54 @@ def _admitted_block(toy: Toy, head: Confidence, subject: Subject) -> SequenceLaw
     return admitted_law(toy, 2, 3, subject.admission, head, subject.block)
 
 
-def _stopped_law(toy: Toy, head: Confidence, rule: StoppingRule, _: Subject) -> SequenceLaw:
+def _stopped_distribution(toy: Toy, head: Confidence, rule: StoppingRule, _: Subject) -> SequenceLaw:
     return admitted_law(toy, 2, 3, stopping(rule), head)
 
 
-def _pair_law(head: Confidence, subject: Subject) -> SequenceLaw:
+def _pair_distribution(head: Confidence, subject: Subject) -> SequenceLaw:
     return pair_law(subject.shared, head, 2)
 
 
 # --- sources of drafts without taps ----------------------------------------------------------------------------------
 
 
-def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[LawClaim]:
+def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[DistributionClaim]:
     """Yield the claims about draft sources. Each names only its source's part, as other mutants have cheaper ones."""
     for lane in lanes:
         toy = replace(PLAIN, grid=TINY if lane == "block" else SMALL)
-        laws: dict[tuple[str, str, int], Callable[[Subject], SequenceLaw]] = {
+        distributions: dict[tuple[str, str, int], Callable[[Subject], SequenceLaw]] = {
             ("a chain stops by its survival", "chain", 3): partial(_chain, toy, lane, False),
             ("a chain stops, then the early stop", "chain", 3): partial(_chain, toy, lane, True),
             ("a slow chain may be late", "chain", 3): partial(_late_chain, toy, lane, False),
             ("a chain with slow experts may be late", "chain", 3): partial(_late_chain, toy, lane, True),
-            ("copies alone", "source", 4): partial(_copies, toy, lane, False, False),
-            ("copies and a prediction beside a worker", "source", 4): partial(_copies, toy, lane, True, True),
+            ("copies alone", "source", 4): partial(_prompt_lookup, toy, lane, False, False),
+            ("copies and a prediction beside a worker", "source", 4): partial(_prompt_lookup, toy, lane, True, True),
         }
         for slices in (5,) if few else (5, 20):  # 5 leave only some tokens of a row prepared
-            laws[f"a reply prepared in up to {slices} passes", "ahead", 3] = partial(_ahead, toy, lane, slices)
-        for (name, part, length), law in laws.items():
-            yield LawClaim(
-                f"{lane}, {name}: joint distribution of {length} tokens", parts(part), law, _target(toy, length)
+            distributions[f"a reply prepared in up to {slices} passes", "ahead", 3] = partial(_ahead, toy, lane, slices)
+        for (name, part, length), distribution in distributions.items():
+            yield DistributionClaim(
+                f"{lane}, {name}: joint distribution of {length} tokens",
+                parts(part),
+                distribution,
+                _target(toy, length),
             )
 
 
 def _chain(toy: Toy, lane: str, cut: bool, subject: Subject) -> SequenceLaw:
-    return chain_law(toy, subject.chain, getattr(subject, lane), subject.admission if cut else len)
+    return chain_distribution(toy, subject.chain, getattr(subject, lane), subject.admission if cut else len)
 
 
 def _late_chain(toy: Toy, lane: str, experts: bool, subject: Subject) -> SequenceLaw:
-    return chain_law(toy, subject.chain, getattr(subject, lane), late=True, experts=experts)
+    return chain_distribution(toy, subject.chain, getattr(subject, lane), late=True, experts=experts)
 
 
 def _ahead(toy: Toy, lane: str, slices: int, subject: Subject) -> SequenceLaw:
-    return ahead_law(toy, subject.ahead, getattr(subject, lane), slices)
+    return ahead_distribution(toy, subject.ahead, getattr(subject, lane), slices)
 
 
-def _copies(toy: Toy, lane: str, predicted: bool, beside: bool, subject: Subject) -> SequenceLaw:
-    return copies_law(toy, subject.source, getattr(subject, lane), predicted=predicted, beside=beside)
+def _prompt_lookup(toy: Toy, lane: str, predicted: bool, beside: bool, subject: Subject) -> SequenceLaw:
+    return prompt_lookup_distribution(toy, subject.source, getattr(subject, lane), predicted=predicted, beside=beside)
 
 
 # --- seed regressions, replies ---------------------------------------------------------------------------------------
@@ -398,8 +403,8 @@ def _other() -> Iterator[Claim]:
     yield FactClaim("faulty dense replies are refused", parts("read_dense"), _dense_refusals, len(FAULTY_DENSE))
 
 
-def _first(law: SequenceLaw, vocab: int, place: int = 0) -> list[Fraction]:
-    return [sum((p for tokens, p in law.items() if tokens[place] == v), Fraction(0)) for v in range(vocab)]
+def _first(distribution: SequenceLaw, vocab: int, place: int = 0) -> list[Fraction]:
+    return [sum((p for tokens, p in distribution.items() if tokens[place] == v), Fraction(0)) for v in range(vocab)]
 
 
 def _seed_regressions(_: Subject) -> str | None:
@@ -422,7 +427,7 @@ def _seed_regressions(_: Subject) -> str | None:
     pairs.append(("appendix A, global search", search, wrong))
     stops = _first(admitted_law(APPENDIX_A, 2, 1, _early_stop_of_appendix_a, appendix_a_head), 2)
     pairs.append(("appendix A, early stop", stops, right))
-    reused, fresh = (remembering_law(APPENDIX_A, Memory(same), 2) for same in (True, False))
+    reused, fresh = (remembering_distribution(APPENDIX_A, Memory(same), 2) for same in (True, False))
     pairs.append(("fresh numbers", _first(fresh, 2, 1), right))
     pairs.append(("numbers used again are biased", _first(reused, 2, 1) != right, True))
     return first_difference(pairs)

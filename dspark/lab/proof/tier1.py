@@ -200,7 +200,7 @@ def _raw_logits(case: Case) -> list[list[float]]:
 
 @dataclass(frozen=True)
 class FixedToy(Toy):
-    """One target row and one proposal row behind every prefix."""
+    """One target row and one proposal row after every prefix."""
 
     tickets: tuple[int, ...] = ()
     counts: tuple[tuple[int, int], ...] = ()

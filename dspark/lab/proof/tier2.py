@@ -1,9 +1,9 @@
-"""Tier 2: the law of text that comes out of the real path: worker, wire, engine, HTTP.
+"""Tier 2: the distribution of text that comes out of the real path: worker, wire, engine, HTTP.
 
 Invariants: the tests are ``DECLARED``; samples are seeded, but adaptive depths follow the batches that happen to form,
-so only the figures of ``run_fixed`` repeat; every series must show that it was drafted for; the expected laws come
-from ``target_law`` and from the target rows themselves, not from the path on trial. Part of the composition root, as
-``served_pair``.
+so only the figures of ``run_fixed`` repeat; every series must show that it was drafted for; the expected distributions
+come from ``target_law`` and from the target rows themselves, not from the path under test. Part of the composition
+root, as ``served_pair``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dspark.lab.proof.observer import (
     place_test,
 )
 from dspark.lab.proof.served_pair import PROMPT, SLOTS, Served
-from dspark.lab.proof.target_law import Sampling, TokenLaw, Tokens, conditional, marginal, target_law
+from dspark.lab.proof.target_law import Sampling, TokenDistribution, Tokens, conditional, marginal, target_law
 from dspark.lab.proof.trials import Evidence, Rate
 from dspark.sampling.logit_edits import LogitEdits
 from dspark.sampling.philox import Domain, Keys
@@ -156,37 +156,44 @@ def firsts(texts: Sequence[Tokens], length: int) -> list[Tokens]:
 
 
 def joint_tests(
-    evidence: Evidence, tier: str, of: str, samples: Sequence[Tokens], law: TokenLaw, kinds: Sequence[str]
+    evidence: Evidence,
+    tier: str,
+    of: str,
+    samples: Sequence[Tokens],
+    distribution: TokenDistribution,
+    kinds: Sequence[str],
 ) -> None:
-    """Declared tests of a joint law."""
+    """Declared tests of a joint distribution."""
     make: Mapping[str, Callable[[list[list[tuple[float, float]]]], Outcome]] = {"chi2": chi_square, "G": g_test}
     for kind in kinds:
-        evidence.test(tier, f"{of}{JOINT}, {kind}", len(samples), partial(_joint, make[kind], samples, law))
+        evidence.test(tier, f"{of}{JOINT}, {kind}", len(samples), partial(_joint, make[kind], samples, distribution))
 
 
 def _joint(
-    make: Callable[[list[list[tuple[float, float]]]], Outcome], samples: Sequence[Tokens], law: TokenLaw
+    make: Callable[[list[list[tuple[float, float]]]], Outcome],
+    samples: Sequence[Tokens],
+    distribution: TokenDistribution,
 ) -> Outcome:
-    return make([_cells(samples, law)])
+    return make([_cells(samples, distribution)])
 
 
-def _cells(samples: Sequence[Tokens], law: TokenLaw) -> list[tuple[float, float]]:
-    return merged_cells(Counter(samples), law)  # type: ignore[arg-type]
+def _cells(samples: Sequence[Tokens], distribution: TokenDistribution) -> list[tuple[float, float]]:
+    return merged_cells(Counter(samples), distribution)  # type: ignore[arg-type]
 
 
-def _ratio(served: Served, law: TokenLaw, seeds: Sequence[int], evidence: Evidence) -> None:
+def _ratio(served: Served, distribution: TokenDistribution, seeds: Sequence[int], evidence: Evidence) -> None:
     samples = firsts(served.many(seeds, max_tokens=4, **PLAIN.body()), 3)
-    joint_tests(evidence, TIER, "ratio over HTTP: ", samples, law, ("chi2", "G"))
+    joint_tests(evidence, TIER, "ratio over HTTP: ", samples, distribution, ("chi2", "G"))
     pairs = [sample[1:] for sample in samples]
-    evidence.test(TIER, _TESTS[2], len(pairs), lambda: chi_square([_cells(pairs, marginal(law, (1, 2)))]))
+    evidence.test(TIER, _TESTS[2], len(pairs), lambda: chi_square([_cells(pairs, marginal(distribution, (1, 2)))]))
     for given, name in ((1, _TESTS[3]), (2, _TESTS[4])):
-        evidence.test(TIER, name, len(samples), partial(_given, samples, law, given))
+        evidence.test(TIER, name, len(samples), partial(_given, samples, distribution, given))
 
 
-def _given(samples: Sequence[Tokens], law: TokenLaw, given: int) -> Outcome:
+def _given(samples: Sequence[Tokens], distribution: TokenDistribution, given: int) -> Outcome:
     """The next token within each class of equal prefixes; classes too small for two cells say nothing."""
     groups = []
-    for prefix, following in conditional(law, given).items():
+    for prefix, following in conditional(distribution, given).items():
         next_tokens = [sample[given : given + 1] for sample in samples if sample[:given] == prefix]
         if next_tokens:
             groups.append(_cells(next_tokens, following))
@@ -194,9 +201,9 @@ def _given(samples: Sequence[Tokens], law: TokenLaw, given: int) -> Outcome:
 
 
 def _processors(served: Served, seeds: Sequence[int], evidence: Evidence) -> None:
-    law = target_law(served.pair.target, PROMPT, PROCESSED, 3)
+    distribution = target_law(served.pair.target, PROMPT, PROCESSED, 3)
     samples = firsts(served.many(seeds, max_tokens=4, **PROCESSED.body()), 3)
-    joint_tests(evidence, TIER, "processors over HTTP: ", samples, law, ("chi2", "G"))
+    joint_tests(evidence, TIER, "processors over HTTP: ", samples, distribution, ("chi2", "G"))
 
 
 def _long(served: Served, sizes: Sizes, seed: int, evidence: Evidence) -> None:
@@ -215,15 +222,15 @@ def _long(served: Served, sizes: Sizes, seed: int, evidence: Evidence) -> None:
         evidence.test(TIER, _TESTS[13 + place], len(drafts), partial(acceptance_test, drafts))
         if drafts:
             seen = sum(draft.accepted for draft in drafts) / len(drafts)
-            expected = sum(draft.chance for draft in drafts) / len(drafts)
+            expected = sum(draft.probability for draft in drafts) / len(drafts)
             evidence.rates.append(Rate(place + 1, len(drafts), seen, expected))
 
 
-def _block(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evidence) -> None:
-    """The same laws where proposals are judged as a whole."""
+def _block(served: Served, distribution: TokenDistribution, sizes: Sizes, seed: int, evidence: Evidence) -> None:
+    """The same distributions where proposals are verified as a whole."""
     seeds = request_seeds(seed, 5, sizes.short + sizes.long)
     samples = firsts(served.many(seeds[: sizes.short], max_tokens=4, **PLAIN.body()), 3)
-    joint_tests(evidence, TIER, "block rule over HTTP: ", samples, law, ("chi2", "G"))
+    joint_tests(evidence, TIER, "block rule over HTTP: ", samples, distribution, ("chi2", "G"))
     served.observer.clear()
     served.many(seeds[sizes.short :], max_tokens=sizes.length, temperature=1.0)
     committed = served.observer.committed

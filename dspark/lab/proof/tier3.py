@@ -1,8 +1,8 @@
-"""Tier 3: the same laws while deadlines are missed, leases are set up again, and the worker is killed and restarted.
+"""Tier 3: the same distributions while deadlines are missed, leases are renewed, and the worker is killed.
 
 Invariants: faults come by the clock, never by what was drafted; that they came is a fact of its own, so a run without
-faults fails. The texts of two runs differ, because a fault costs a round; their law does not. Part of the composition
-root, as ``served_pair``.
+faults fails. The texts of two runs differ, because a fault costs a round; their distribution does not. Part of the
+composition root, as ``served_pair``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from itertools import islice
 
 from dspark.lab.proof.observer import acceptance_test, likeness_test, neighbour_test, place_test
 from dspark.lab.proof.served_pair import PROMPT, Served
-from dspark.lab.proof.target_law import TokenLaw, Tokens, target_law
+from dspark.lab.proof.target_law import TokenDistribution, Tokens, target_law
 from dspark.lab.proof.tier2 import PLAIN, Sizes, firsts, joint_tests, request_seeds
 from dspark.lab.proof.trials import Evidence
 
@@ -43,13 +43,13 @@ DECLARED: tuple[tuple[str, str], ...] = tuple((TIER, name) for name in _TESTS)
 
 def run(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callable[[str], None]) -> None:
     """All of Tier 3 on a running pair whose deadline is ``DEADLINE_MS``."""
-    law = target_law(served.pair.target, PROMPT, PLAIN, 3)
+    distribution = target_law(served.pair.target, PROMPT, PLAIN, 3)
     seeds = request_seeds(seed, 6, 12)
     undisturbed = served.many_in_lane("match", seeds, 48, 0)
     log(f"tier 3: {sizes.short} requests and {sizes.long} texts while the worker stutters")
-    _late(served, law, sizes, seed, evidence)
+    _late(served, distribution, sizes, seed, evidence)
     log("tier 3: the worker is killed and restarted under requests")
-    _killed(served, law, sizes, seed, evidence)
+    _killed(served, distribution, sizes, seed, evidence)
     with served.stutter(_RUNNING_S, _STOPPED_S):
         disturbed = served.many_in_lane("match", seeds, 48, 0)
     evidence.fact(
@@ -60,7 +60,7 @@ def run(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callab
     )
 
 
-def _late(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evidence) -> None:
+def _late(served: Served, distribution: TokenDistribution, sizes: Sizes, seed: int, evidence: Evidence) -> None:
     before = served.count("proposal_discards_total", reason="late")
     accepted = served.drafts().accepted
     served.observer.clear()
@@ -77,17 +77,19 @@ def _late(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evid
                 and len(served.observer.judged) >= sizes.long
             ):
                 break
-    _tests(served, _LATE, short, law, evidence)
+    _tests(served, _LATE, short, distribution, evidence)
     late = served.count("proposal_discards_total", reason="late") - before
     evidence.fact(TIER, "deadlines were missed", late > 0, f"{late:.0f} proposals came late and were discarded")
     taken = served.drafts().accepted - accepted
     evidence.fact(TIER, "drafts were accepted between missed deadlines", taken > 0, f"{taken:.0f} accepted")
 
 
-def _tests(served: Served, fault: str, short: Sequence[Tokens], law: TokenLaw, evidence: Evidence) -> None:
+def _tests(
+    served: Served, fault: str, short: Sequence[Tokens], distribution: TokenDistribution, evidence: Evidence
+) -> None:
     committed = list(served.observer.committed)
     judged = list(served.observer.judged)
-    joint_tests(evidence, TIER, fault, short, law, ("chi2",))
+    joint_tests(evidence, TIER, fault, short, distribution, ("chi2",))
     names = [f"{fault}places in the target rows, chi2", f"{fault}places of consecutive tokens, chi2"]
     for name, test in zip(names, (place_test, neighbour_test), strict=True):
         evidence.test(TIER, name, len(committed), partial(test, committed))
@@ -96,7 +98,7 @@ def _tests(served: Served, fault: str, short: Sequence[Tokens], law: TokenLaw, e
     evidence.test(TIER, acceptance, len(judged), lambda: acceptance_test(judged))
 
 
-def _killed(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evidence) -> None:
+def _killed(served: Served, distribution: TokenDistribution, sizes: Sizes, seed: int, evidence: Evidence) -> None:
     """Requests go on all the time; the process dies among them, and its successor is used before they end."""
     served.wait_up()
     reconnects = served.count("worker_reconnects_total")
@@ -114,7 +116,7 @@ def _killed(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Ev
     after = served.drafts().accepted
     short += firsts(served.many([next(series) for _ in range(half)], max_tokens=4, **PLAIN.body()), 3)
     served.many([next(series) for _ in range(sizes.long)], max_tokens=sizes.length, temperature=1.0)
-    _tests(served, _KILLED, short, law, evidence)
+    _tests(served, _KILLED, short, distribution, evidence)
     came = served.count("worker_reconnects_total") - reconnects
     evidence.fact(TIER, "the link reconnected to a new worker", came >= 1, f"{came:.0f} reconnects")
     taken = served.drafts().accepted - after

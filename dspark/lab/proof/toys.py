@@ -1,10 +1,11 @@
-"""Toy models in small number systems, and the exact law of a verification step by exploring all its draws.
+"""Toy models in small number systems, and the exact distribution of a verification step by exploring all its draws.
 
 Purpose: the production functions run unchanged; only the grid is small (so that every probability is a fraction of the
 coin) and the random numbers are scripted. A step asks for a draw; the explorer answers with every value, grouped into
 the intervals on which the step goes on in the same way, and weighs each interval exactly.
 
-Invariants: no law is rounded. The explorer relies on one thing: each outcome of a step fills one run of each coin.
+Invariants: no distribution is rounded. The explorer relies on one thing: each outcome of a step fills one run of each
+coin.
 
 It gives no verdict.
 """
@@ -29,7 +30,7 @@ from dspark.sampling.verify import Draws, Verdict, verify_ratio
 
 Use = tuple[Domain, int]
 Drawn = Callable[["Toy", Prefix], dict[int, Fraction]]
-"""Law of the token that a worker drafts behind a prefix."""
+"""Distribution of the token that a worker drafts after a prefix."""
 
 
 def exact_grid(mass: int, total: int) -> Grid:
@@ -151,8 +152,8 @@ class Scripted:
 
 
 def verdict_law(run: Callable[[Draws], Verdict], coin: int) -> dict[Verdict, Fraction]:
-    """Exact law of a step: every draw is uniform on [0, coin)."""
-    law: dict[Verdict, Fraction] = {}
+    """Exact distribution of a step: every draw is uniform on [0, coin)."""
+    distribution: dict[Verdict, Fraction] = {}
 
     def follow(script: dict[Use, int]) -> Verdict | Use:
         try:
@@ -163,13 +164,13 @@ def verdict_law(run: Callable[[Draws], Verdict], coin: int) -> dict[Verdict, Fra
     def explore(script: dict[Use, int], weight: Fraction) -> None:
         outcome = follow(script)
         if isinstance(outcome, Verdict):
-            law[outcome] = law.get(outcome, Fraction(0)) + weight
+            distribution[outcome] = distribution.get(outcome, Fraction(0)) + weight
             return
         for low, high in _intervals(lambda value: follow({**script, outcome: value}), coin):
             explore({**script, outcome: low}, weight * Fraction(high - low + 1, coin))
 
     explore({}, Fraction(1))
-    return law
+    return distribution
 
 
 def _intervals(outcome: Callable[[int], object], coin: int) -> Iterator[tuple[int, int]]:
@@ -221,8 +222,8 @@ def proposals(
             yield Case(toy, prefix, rows, tokens), share
             return
         row = toy.draft(prefix + tokens)
-        for token, chance in drawn(toy, prefix + tokens).items():
-            yield from extend((*rows, row), (*tokens, token), share * chance)
+        for token, probability in drawn(toy, prefix + tokens).items():
+            yield from extend((*rows, row), (*tokens, token), share * probability)
 
     return extend((), (), Fraction(1))
 
@@ -230,19 +231,19 @@ def proposals(
 def round_law(
     toy: Toy, prefix: Prefix, depth: int, step: Step = production, drawn: Drawn = drawn_from_the_row
 ) -> SequenceLaw:
-    """Exact law of what one round appends, with the given verification step."""
-    law: SequenceLaw = {}
+    """Exact distribution of what one round appends, with the given verification step."""
+    distribution: SequenceLaw = {}
     for case, share in proposals(toy, prefix, depth, drawn):
         verdicts = verdict_law(lambda draws, case=case: step(case, draws), toy.grid.coin)  # type: ignore[misc]
         for verdict, probability in verdicts.items():
             emitted = (*case.tokens[: verdict.accepted], verdict.token)
-            law[emitted] = law.get(emitted, Fraction(0)) + share * probability
-    return law
+            distribution[emitted] = distribution.get(emitted, Fraction(0)) + share * probability
+    return distribution
 
 
 def joint_law(
     toy: Toy, depth: int, length: int, step: Step = production, drawn: Drawn = drawn_from_the_row
 ) -> SequenceLaw:
-    """Exact joint law of ``length`` tokens when rounds of ``depth`` are composed."""
+    """Exact joint distribution of ``length`` tokens when rounds of ``depth`` are composed."""
     one_round = cache(lambda prefix: round_law(toy, prefix, depth, step, drawn))
     return oracle.joint_law(one_round, length)

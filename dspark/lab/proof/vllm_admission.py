@@ -1,4 +1,4 @@
-"""The exact law of two requests under vLLM's adaptive verification, with the confidences that the plugin hands over.
+"""The exact distribution of two requests under vLLM's adaptive verification, with the plugin's confidences.
 
 vLLM takes the number of drafts to verify from an earlier round's confidences. This round's divide them: by survival,
 and ties by request, then position. That rule is written anew here, and a slow test compares it with vLLM's kernel.
@@ -37,7 +37,7 @@ def divided(budget: int, chains: Sequence[Sequence[Number]]) -> list[int]:
     return [sum(request == place for _, request in ranked[:budget]) for place in range(len(chains))]
 
 
-def adaptive_law(handed: Handed, head: Confidence, *, seeded: bool) -> SequenceLaw:
+def adaptive_distribution(handed: Handed, head: Confidence, *, seeded: bool) -> SequenceLaw:
     """Return the joint distribution of both requests' first tokens, concatenated.
 
     With ``seeded``, both have one prompt and one seed, and so share their drafts' random numbers at equal positions.
@@ -50,7 +50,7 @@ def adaptive_law(handed: Handed, head: Confidence, *, seeded: bool) -> SequenceL
         return tuple(map(Fraction, handed(units, seeded)))
 
     @cache
-    def law(texts: tuple[Prefix, ...], earlier: Chains) -> SequenceLaw:
+    def distribution(texts: tuple[Prefix, ...], earlier: Chains) -> SequenceLaw:
         running = [request for request, text in enumerate(texts) if len(text) < LENGTH]
         if not running:
             return {texts[1] if seeded else texts[0] + texts[1]: Fraction(1)}
@@ -61,15 +61,15 @@ def adaptive_law(handed: Handed, head: Confidence, *, seeded: bool) -> SequenceL
             depths = dict(zip(running, divided(budget, [chains[one] for one in running]), strict=True))
             ends = [_after(toys[one], texts[one], drafts[one], depths.get(one)) for one in range(2)]
             for (first, p), (second, r) in product(*ends):
-                for tokens, rest in law((first, second), chains).items():
+                for tokens, rest in distribution((first, second), chains).items():
                     found[tokens] = found.get(tokens, Fraction(0)) + share * p * r * rest
         return found
 
-    return law(((), ()), ((Fraction(1),) * DEPTH,) * 2)
+    return distribution(((), ()), ((Fraction(1),) * DEPTH,) * 2)
 
 
 def second_alone() -> SequenceLaw:
-    """What `adaptive_law` must be for requests with a seed."""
+    """What `adaptive_distribution` must be for requests with a seed."""
     return oracle.ancestral_law(FIRST.p, LENGTH)
 
 

@@ -1,7 +1,7 @@
 """What a worker draws and what a verifier reads, as Tier 0 runs them, and wrong ways to do either.
 
-Purpose: the two places at which the declared q can differ from the law of the draft: the draw, and the reading of a
-reply.
+Purpose: the two places at which the declared q can differ from the distribution of the draft: the draw, and the reading
+of a reply.
 
 It never serves.
 """
@@ -38,16 +38,16 @@ def from_finer_counts(toy: Toy, prefix: Prefix) -> dict[int, Fraction]:
 
 def drawn_again_when_unlikely(toy: Toy, prefix: Prefix) -> dict[int, Fraction]:
     """A retried request is drafted afresh, and it is retried when the draft was not the most likely token."""
-    law = drawn_from_the_row(toy, prefix)
-    top = max(law, key=lambda token: law[token])
-    again = 1 - law[top]
-    return {token: share * again + (share if token == top else 0) for token, share in law.items()}
+    distribution = drawn_from_the_row(toy, prefix)
+    top = max(distribution, key=lambda token: distribution[token])
+    again = 1 - distribution[top]
+    return {token: share * again + (share if token == top else 0) for token, share in distribution.items()}
 
 
 def in_order_of_probability(toy: Toy, prefix: Prefix) -> dict[int, Fraction]:
-    """Other numbers draw other tokens, but the law is the row's. (The audit tells such a worker from a sound one.)"""
-    law = drawn_from_the_row(toy, prefix)
-    return {token: law[token] for token in sorted(law, key=lambda token: -law[token])}
+    """Draw other tokens from the same distribution. The audit tells such a worker from a sound one."""
+    distribution = drawn_from_the_row(toy, prefix)
+    return {token: distribution[token] for token in sorted(distribution, key=lambda token: -distribution[token])}
 
 
 # --- replies -------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Mutants of the ratio lane's verification step, each with one deliberate mistake.
+"""Mutants of the ratio mode's verification step, each with one deliberate mistake.
 
 Purpose: show that the suite can fail. Every mutant is a mistake that a shipped system has made or that the literature
 warns of. The clean step below is the production rule taken apart, so that a mutant replaces exactly one part.
@@ -236,7 +236,7 @@ def _without_bonus(case: Case, draws: Draws) -> Verdict:
 
 
 def _capped_afterwards(case: Case, draws: Draws) -> Verdict:
-    """A round cut to one token after it was judged; that token is the accepted draft, where it was accepted."""
+    """A round cut to one token after it was verified; that token is the accepted draft, where it was accepted."""
     verdict = production(case, draws)
     return Verdict(0, case.tokens[0], verdict.kind) if verdict.accepted else verdict
 
@@ -254,4 +254,4 @@ EQUIVALENTS: dict[str, Step] = {
     "round capped after its verdict": _capped_afterwards,
     "proposals discarded by a coin": _discarded_by_a_coin,
 }
-"""Other steps with the same law."""
+"""Other steps with the same distribution."""

@@ -26,7 +26,7 @@ VOCAB = 3
 
 
 def rows_of(seed: int) -> tuple[dict[tuple[int, ...], np.ndarray], dict[tuple[int, ...], Row]]:
-    """A target law and a draft row for every prefix of up to two tokens."""
+    """A target distribution and a draft row for every prefix of up to two tokens."""
     random = np.random.default_rng(seed)
     prefixes = [p for n in range(3) for p in itertools.product(range(VOCAB), repeat=n)]
     p = {x: random.dirichlet(np.ones(VOCAB)) for x in prefixes}

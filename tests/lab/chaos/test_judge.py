@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.lab.chaos.catalogue import LAW_PROMPT, LAW_TOKENS, Case, Lane, law_case
+from dspark.lab.chaos.catalogue import DISTRIBUTION_PROMPT, DISTRIBUTION_TOKENS, Case, Lane, distribution_case
 from dspark.lab.chaos.client import Answer
+from dspark.lab.chaos.distribution import DistributionOutcome, check_distribution
 from dspark.lab.chaos.judge import CHANGES, COUNTS, EXERCISED, Findings, Reference, judge
-from dspark.lab.chaos.law import LawOutcome, judge_law
 from dspark.lab.chaos.memory import MemoryRow, MemoryTable
 from dspark.lab.chaos.nemesis import Injected
 from dspark.lab.chaos.schedule import Planned
@@ -24,8 +24,8 @@ DEADLINE_S = 30.0
 def answered(case: Case, **changes: object) -> Answer:
     """A right answer, but for `changes`."""
     answer = Answer(case, True, 100.0, 101.0, finish_reason="length")
-    if case.lane is Lane.LAW:
-        answer.ids, answer.text, prompt = [9] * case.max_tokens, "law", len(LAW_PROMPT)
+    if case.lane is Lane.DISTRIBUTION:
+        answer.ids, answer.text, prompt = [9] * case.max_tokens, "law", len(DISTRIBUTION_PROMPT)
     else:
         right = REFERENCES[case.key]
         answer.ids, answer.text, prompt = list(right.ids), right.text, right.prompt_tokens
@@ -44,7 +44,7 @@ def fault(**changes: object) -> Injected:
 
 
 def findings(*more: Answer, **changes: object) -> Findings:
-    right = [answered(GREEDY), answered(MATCH), answered(law_case(1))]
+    right = [answered(GREEDY), answered(MATCH), answered(distribution_case(1))]
     flat = MemoryRow("endpoint", 7, 600.0, 100.0, 101.0, 0.1, 1.0, 24.0)
     found = Findings(
         [*right, *more],
@@ -53,7 +53,7 @@ def findings(*more: Answer, **changes: object) -> Findings:
         [fault()],
         [],
         [flat],
-        LawOutcome(400, 9.0, 8, 0.3),
+        DistributionOutcome(400, 9.0, 8, 0.3),
         0.0,
         dict.fromkeys(EXERCISED, 6),
     )
@@ -95,17 +95,27 @@ PLANTED: dict[str, tuple[str, int, Callable[[], Findings]]] = {
     "a short text of the ratio lane": (
         "wrong_tokens",
         1,
-        lambda: findings(answered(law_case(2), ids=[9] * LAW_TOKENS, usage=(len(LAW_PROMPT), 3, len(LAW_PROMPT) + 3))),
+        lambda: findings(
+            answered(
+                distribution_case(2),
+                ids=[9] * DISTRIBUTION_TOKENS,
+                usage=(len(DISTRIBUTION_PROMPT), 3, len(DISTRIBUTION_PROMPT) + 3),
+            )
+        ),
     ),
-    "a broken law": ("wrong_tokens", 1, lambda: findings(law=LawOutcome(400, 99.0, 8, 1e-9))),
-    "an impossible text": ("wrong_tokens", 1, lambda: findings(law=LawOutcome(400, impossible="(1, 2, 3)"))),
+    "a broken law": ("wrong_tokens", 1, lambda: findings(distribution=DistributionOutcome(400, 99.0, 8, 1e-9))),
+    "an impossible text": (
+        "wrong_tokens",
+        1,
+        lambda: findings(distribution=DistributionOutcome(400, impossible="(1, 2, 3)")),
+    ),
     "a request that never ends": ("hung", 1, lambda: findings(answered(GREEDY, ended=None))),
     "a request past its deadline": ("hung", 1, lambda: findings(answered(GREEDY, ended=100.0 + DEADLINE_S + 1))),
     "an empty 200": ("bad_200", 1, lambda: findings(answered(GREEDY, ids=[], text="", usage=(3, 0, 3)))),
     "a 200 that breaks off": ("bad_200", 1, lambda: findings(answered(GREEDY, finish_reason=None))),
     "an error": ("failed", 1, lambda: findings(answered(GREEDY, error="APIError: 500"))),
     "a wrong completion count": ("wrong_usage", 1, lambda: findings(answered(GREEDY, usage=(3, 5, 8)))),
-    "a wrong prompt count": ("wrong_usage", 1, lambda: findings(answered(law_case(2), usage=(7, 4, 11)))),
+    "a wrong prompt count": ("wrong_usage", 1, lambda: findings(answered(distribution_case(2), usage=(7, 4, 11)))),
     "a wrong total": ("wrong_usage", 1, lambda: findings(answered(GREEDY, usage=(3, 4, 8)))),
     "no usage": ("wrong_usage", 1, lambda: findings(answered(GREEDY, usage=None))),
     "a lease": ("leaked", 1, lambda: findings(leaks=["worker 0 holds 1 slots open"])),
@@ -139,19 +149,19 @@ def test_what_no_single_answer_shows_fails_the_run_too(changes: dict[str, object
     assert problem.startswith(word)
 
 
-def law_answers(texts: dict[tuple[int, ...], int]) -> list[Answer]:
-    return [answered(law_case(1), ids=[*text, 9]) for text, count in texts.items() for _ in range(count)]
+def distribution_answers(texts: dict[tuple[int, ...], int]) -> list[Answer]:
+    return [answered(distribution_case(1), ids=[*text, 9]) for text, count in texts.items() for _ in range(count)]
 
 
-def test_the_law_is_held_to_at_its_level_and_silent_on_few_texts() -> None:
-    law = {(1, 1, 1): 0.5, (1, 1, 2): 0.3, (2, 2, 2): 0.2}
-    right = judge_law(law_answers({(1, 1, 1): 100, (1, 1, 2): 60, (2, 2, 2): 40}), law)
+def test_the_distribution_is_held_to_at_its_level_and_silent_on_few_texts() -> None:
+    distribution = {(1, 1, 1): 0.5, (1, 1, 2): 0.3, (2, 2, 2): 0.2}
+    right = check_distribution(distribution_answers({(1, 1, 1): 100, (1, 1, 2): 60, (2, 2, 2): 40}), distribution)
     assert (right.broken, right.samples, right.p) == (False, 200, 1.0)
-    assert judge_law(law_answers({(1, 1, 1): 140, (1, 1, 2): 30, (2, 2, 2): 30}), law).broken
-    impossible = judge_law(law_answers({(1, 1, 1): 100, (3, 3, 3): 1}), law)
+    assert check_distribution(distribution_answers({(1, 1, 1): 140, (1, 1, 2): 30, (2, 2, 2): 30}), distribution).broken
+    impossible = check_distribution(distribution_answers({(1, 1, 1): 100, (3, 3, 3): 1}), distribution)
     assert impossible.broken
     assert impossible.impossible is not None
-    few = judge_law(law_answers({(1, 1, 1): 4}), law)
+    few = check_distribution(distribution_answers({(1, 1, 1): 4}), distribution)
     assert (few.broken, few.p) == (False, None)
 
 

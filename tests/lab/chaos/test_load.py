@@ -12,8 +12,8 @@ import pytest
 
 from dspark.lab.chaos.catalogue import Case, Lane, fixed_cases
 from dspark.lab.chaos.client import Answer, Client
+from dspark.lab.chaos.distribution import DistributionOutcome
 from dspark.lab.chaos.judge import Findings, Reference, Verdict, judge
-from dspark.lab.chaos.law import LawOutcome
 from dspark.lab.chaos.load import Load, Mix
 from dspark.lab.chaos.nemesis import Injected
 from dspark.lab.chaos.schedule import Planned
@@ -111,7 +111,7 @@ def client(straw: Any, timeout_s: float = 30) -> Client:
 
 def verdict(*answers: Answer) -> Verdict:
     fault = Injected(Planned(0, 0.0, "kill", 0, 0), 0.0, 0.0, 0.0, 0.0)
-    return judge(Findings(answers, REFERENCES, DEADLINE_S, [fault], [], [], LawOutcome(0), 0.0, {}))
+    return judge(Findings(answers, REFERENCES, DEADLINE_S, [fault], [], [], DistributionOutcome(0), 0.0, {}))
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def run_load(straw: Any, mix: Mix, clients: int = 2) -> Load:
 
 def test_a_hanging_request_is_hung_and_does_not_hold_up_the_end(straw: Any) -> None:
     straw.mode = "endless"
-    load = run_load(straw, Mix(law=0.0, stream=1.0, leave=0.0))
+    load = run_load(straw, Mix(distribution=0.0, stream=1.0, leave=0.0))
     load.start()
     wait_until(lambda: len(load.running()) == 2, 10)
     load.finish(0.1)
@@ -162,7 +162,7 @@ def test_silence_past_the_deadline_is_a_failed_request(straw: Any) -> None:
 
 def test_clients_that_are_told_to_leave_close_their_connection(straw: Any) -> None:
     straw.mode = "endless"
-    load = run_load(straw, Mix(law=0.0, stream=1.0, leave=0.0), clients=1)
+    load = run_load(straw, Mix(distribution=0.0, stream=1.0, leave=0.0), clients=1)
     load.start()
     wait_until(lambda: load.running() and load.running()[0].ids, 10)
     load.leave(1)
@@ -175,8 +175,8 @@ def test_clients_that_are_told_to_leave_close_their_connection(straw: Any) -> No
     load.finish(10)
 
 
-def test_texts_that_are_judged_by_law_are_never_left(straw: Any) -> None:
-    load = run_load(straw, Mix(law=1.0, stream=1.0, leave=1.0))
+def test_texts_that_are_judged_by_distribution_are_never_left(straw: Any) -> None:
+    load = run_load(straw, Mix(distribution=1.0, stream=1.0, leave=1.0))
     load.leave(1000)
     load.start()
     wait_until(lambda: len(load.answers) > 6, 10)
@@ -195,9 +195,9 @@ def asked(straw: Any, mix: Mix, count: int) -> list[Case]:
 
 
 def test_the_mix_of_a_thread_is_its_seeds(straw: Any) -> None:
-    cases, again = (asked(straw, Mix(law=0.2, uncached=0.3), 36) for _ in range(2))
+    cases, again = (asked(straw, Mix(distribution=0.2, uncached=0.3), 36) for _ in range(2))
     assert cases == again
-    fixed = [case.key for case in cases if case.lane is not Lane.LAW]
+    fixed = [case.key for case in cases if case.lane is not Lane.DISTRIBUTION]
     assert len(fixed) < len(cases)
     assert sorted(fixed[: len(fixed_cases(8))]) == sorted(case.key for case in fixed_cases(8))
     own_salts = [case.cache_salt for case in cases if case.cache_salt != "load"]

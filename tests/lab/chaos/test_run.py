@@ -28,7 +28,7 @@ KINDS = ("kill", "corrupt", "reset", "stop_proxy")
 
 def four_faults(_links: int, _seconds: float, _every_s: float, _seed: int) -> Program:
     """One worker is killed while the other one's link is hurt in three ways."""
-    return Program([Planned(n, 1.0, kind, min(n, 1), n) for n, kind in enumerate(KINDS)], Mix(law=0.5), None)
+    return Program([Planned(n, 1.0, kind, min(n, 1), n) for n, kind in enumerate(KINDS)], Mix(distribution=0.5), None)
 
 
 def test_copies_have_no_workers_to_take_over_from(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ def test_programs_plan_what_their_names_say() -> None:
     assert {fault.kind for fault in made["takeover"].faults} == {"takeover"}
     assert {fault.link for fault in made["takeover"].faults} == {0, 1}
     assert "takeover" not in {fault.kind for fault in PROGRAMS["mixed"](2, 600.0, 10.0, 4).faults}
-    assert (made["takeover"].mix.law, made["takeover"].mix.stream) == (0.0, 1.0)
+    assert (made["takeover"].mix.distribution, made["takeover"].mix.stream) == (0.0, 1.0)
     assert [fault.kind for fault in made["swap"].faults] == ["swap", "swap"]
 
 

@@ -135,10 +135,10 @@ def test_tails_at_the_ends() -> None:
 
 
 def test_rare_cells_are_merged_and_none_is_lost() -> None:
-    law = {"a": 0.5, "b": 0.4, "c": 0.05, "d": 0.05}
-    cells = merged_cells({"a": 48, "b": 44, "c": 8}, law)
+    distribution = {"a": 0.5, "b": 0.4, "c": 0.05, "d": 0.05}
+    cells = merged_cells({"a": 48, "b": 44, "c": 8}, distribution)
     assert cells == [(48, 50), (44, 40), (8, pytest.approx(10))]
-    few = merged_cells({"a": 30, "b": 20, "d": 1}, law)
+    few = merged_cells({"a": 30, "b": 20, "d": 1}, distribution)
     assert few == [(30, pytest.approx(25.5)), (21, pytest.approx(25.5))]
 
 
@@ -293,7 +293,7 @@ def test_what_the_observer_expects_by_hand() -> None:
     observer = Observer()
     verdict = observer.verify_ratio(lambda _: tickets, [row], [1], 9, Keys(5, 0, 1))
     (draft,) = observer.judged
-    assert (draft.chance, draft.mean) == (0.5, 5 / 16)
+    assert (draft.probability, draft.mean) == (0.5, 5 / 16)
     assert draft.variance == pytest.approx(1 / 32 + 9 / 64 - 25 / 256)
     assert draft.accepted == (verdict.accepted == 1)
     assert len(observer.committed) == verdict.accepted + 1
@@ -389,7 +389,7 @@ def test_tier_2_sees_a_planted_residual(served: Served) -> None:
     assert acceptance_test(served.observer.judged).p > 1e-6
 
 
-def test_tier_2_sees_texts_of_another_law(served: Served) -> None:
+def test_tier_2_sees_texts_of_another_distribution(served: Served) -> None:
     served.observer.ratio = MUTANTS["accept-always"].make().ratio
     served.observer.clear()
     try:
@@ -401,7 +401,7 @@ def test_tier_2_sees_texts_of_another_law(served: Served) -> None:
 
 
 def test_the_acceptance_test_sees_an_exact_but_slow_lane(served: Served) -> None:
-    """Rejecting every draft in favour of a plain sample of p keeps the law."""
+    """Rejecting every draft in favour of a plain sample of p keeps the distribution."""
 
     def never(case: Case, draws: Draws) -> Verdict:
         token = sample_target_only(case.tickets_at(0), case.anchor_position + 1, draws)

@@ -1,4 +1,4 @@
-"""Sampled law of the real numbers: Philox keys, packed and validated rows, serving constants.
+"""Sampled distribution of the real numbers: Philox keys, packed and validated rows, serving constants.
 
 Exact enumeration (``tests/exact``) proves the rule; these tests show that the keyed draws feed it independent
 uniforms and that nothing is lost between the worker's arrays and the verifier's. Seeds are fixed, so every
@@ -98,7 +98,7 @@ def chi_square(verify: Verify) -> float:
     return sum((seen.get(cell, 0) - mean) ** 2 / mean for cell, mean in expected.items())
 
 
-def test_joint_of_three_tokens_has_the_targets_law() -> None:
+def test_joint_of_three_tokens_has_the_targets_distribution() -> None:
     assert chi_square(verify_ratio) < BAR_63
 
 
@@ -138,7 +138,7 @@ def test_the_chi_square_can_fail(bug: Verify) -> None:
 
 
 def test_first_draft_is_accepted_as_often_as_p_and_q_overlap() -> None:
-    """An exact but slow verifier (or a wrong row) would pass every test of the law and fail this one."""
+    """An exact but slow verifier (or a wrong row) would pass every test of the distribution and fail this one."""
     tickets, row = target(()), proposal(())
     overlap = sum(min(int(tickets[v]) / TOTAL, row.count(v) / 2**24) for v in range(VOCAB))
     accepted = sum(decode(seed, verify_ratio)[1][0].accepted > 0 for seed in range(3000))
