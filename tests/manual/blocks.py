@@ -7,7 +7,7 @@ from functools import cache
 
 from tests.processes import ROOT
 
-DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
 FURTHER_DOCUMENTS = [ROOT / "CHANGELOG.md", ROOT / "proto" / "SPEC.md"]
 SHELLS = {"sh", "bash", "zsh", "shell", "console"}
 OURS = r"(\.venv/bin/)?(dspark|make|python3?|pip|pytest)( |$)"
@@ -18,19 +18,25 @@ OTHERS = r"(\$|aiperf|cd|cp|curl|docker|git|kubectl|llama-server|mv|openssl|scp|
 def is_whole(command):
     try:
         words = shlex.split(command)
-    except ValueError:  # within quotes, or behind a backslash
+    except ValueError:  # within quotes, or after a backslash
         return False
     return words.count("do") == words.count("done")
 
 
 def commands_of(block):
-    """Where the block has prompts, the other lines are output. A block without any of our programs is one script."""
-    found, begun, has_prompts = [], "", re.search(r"^\$ ", block, re.M)
+    """Return the commands in a code block.
+
+    If the block has `$` prompts, its other lines are output. A block without any of our programs is one script.
+    """
+    found = []
+    begun = ""
+    has_prompts = re.search(r"^\$ ", block, re.M)
     for line in block.splitlines():
         if begun or line.startswith("$ ") or not has_prompts:
             begun += re.sub(r"(^|\s+)# .*", "", line.removeprefix("$ "))
             if is_whole(begun):
-                found, begun = [*found, re.sub(" +", " ", begun).strip()], ""
+                found.append(re.sub(" +", " ", begun).strip())
+                begun = ""
             else:
                 begun = begun.removesuffix("\\") if begun.endswith("\\") else f"{begun}\n"
     assert not begun, f"it does not end: {begun}"
@@ -47,6 +53,6 @@ def commands_in(text):
 
 @cache
 def printed():
-    """Each command once, with the name of a page that prints it."""
+    """Return each command once, with the name of a page that prints it."""
     pages = (*DOCUMENTS, *FURTHER_DOCUMENTS)
     return {command: page.name for page in pages for command in commands_in(page.read_text("utf-8"))}

@@ -6,7 +6,7 @@ from tests.manual.terminal import Terminal
 
 @pytest.fixture(scope="session")
 def pair_of_the_manual(tmp_path_factory):
-    """It drafts blocks as long as the shipped drafters do, so that a printed depth holds."""
+    """Write a tiny target and a drafter with the shipped drafters' block size, so that printed depths are valid."""
     from dspark.random_models.tiny_pair import write_drafter, write_packable_target
 
     folder = tmp_path_factory.mktemp("manual")

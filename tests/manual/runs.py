@@ -22,7 +22,10 @@ NOT_RUN = {
     r"dspark plan --target deepseek-ai/": "it needs a download",
     r"st run |python tests/proto/atheris_frames": "it needs a program that the tests do not install",
     r"(CMAKE_ARGS=.* )?pip install|make setup|deploy/setup.sh": "it installs into the environment of the running tests",
-    r"uv tool install": "it needs a registry and the address of the repository",
+    r"uv tool install": "it needs uv and a registry; tests/test_installed.py installs the same package with pip",
+    r"docker build": "it needs Docker and a registry of images",
+    r"make docs": "it installs Sphinx; `make ci` runs it before the tests",
+    r"dspark (serve|join) .*--lend": "it needs a second host; tests/e2e/test_lending.py offloads layers in namespaces",
     r"cp tests/|mv requirements|python -m dspark_proto.(standard|conformance.case_list)": "it rewrites the checkout",
     r"make (ci|installed)|\.venv/bin/pytest": "it runs the tests, of which this is one",
     r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/drafters/test_new_kind.py serves with it",
@@ -37,14 +40,14 @@ NOT_RUN = {
     r"python -m tests.damaged_files.campaign": "it takes minutes; tests/damaged_files/test_readers.py has a short run",
     r"dspark conformance run --listen": "it waits for the reader's own verifier",
 }
-"""Of these, the shell's syntax and dspark's options are parsed."""
+"""The commands that are not run, each with its reason. Their shell syntax and dspark options are still parsed."""
 
 TINY = "--target tiny/target"
 SMALL = "--threads 1 --max-context 128"
 DRAFTING = """--speculative-config '{"model":"tiny/drafter"}'"""
 URL = "--url http://127.0.0.1:8000"
 INSTALLED = "-C checkout VENV=$HOME/.venv -o $HOME/.venv/.ready -o $HOME/.venv/.servable"
-"""Added to make's commands: it must take this environment as it is, and install nothing."""
+"""The arguments that tell make to use this environment as it is, and to install nothing."""
 FACTS = "dspark conformance facts --target embedded --draft-identity my-draft@1 --taps 2,14,26 > facts.json"
 PEER = "python proto/examples/plain_peer.py --listen tcp://127.0.0.1:7777 --facts facts.json"
 
@@ -112,10 +115,11 @@ def names_a_drafter(command):
 
 
 def serves(terminal, command):
-    """With the printed method, depth and number of workers."""
+    """Check that the server starts with the printed method, depth and number of workers."""
     a_trained_drafter(terminal)
     drafter = "" if names_a_drafter(command) else "--drafter tiny/drafter"
-    engine = engine_of(terminal.start(command, f"{TINY} {SMALL} --port 0 {drafter}".strip()))
+    target = "" if re.search(r"dspark serve \w", command) else TINY
+    engine = engine_of(terminal.start(command, f"{target} {SMALL} --port 0 {drafter}".strip()))
     config = json.loads(value_of(command, "--speculative-config", "{}"))
     workers = 0 if config.get("method") in ("suffix", "ngram") else int(value_of(command, "--workers", 1))
     assert (engine["worker"], len(engine.get("workers", ()))) == ("up" if workers else "none", workers)
@@ -129,7 +133,7 @@ def make_serves(terminal, command):
 
 
 def a_gguf_for_llama_cpp(terminal):
-    """dspark's own engines refuse it. It drafts for itself."""
+    """Write a GGUF that dspark's own engines refuse, and that needs no separate drafter."""
     write_gguf(terminal.folder / "tiny.gguf")
     terminal.switch_on_llama_cpp()
 
@@ -183,20 +187,31 @@ def chats(terminal, command):
     assert ("The text is the same." in " ".join(output.split())) == ("--compare" in command)
 
 
+def answers_curl(terminal, command):
+    a_server(terminal)
+    answer = json.loads(terminal.run(f"{command} 2>/dev/null"))
+    assert answer["choices"][0]["message"]["role"] == "assistant"
+    assert answer["usage"]["completion_tokens"] > 0
+
+
+def counts_style_findings(terminal, command):
+    assert "fragment" in terminal.run(f"cd checkout; {command}")
+
+
 def a_guarded_worker(terminal):
     terminal.write("link.secret", "a secret of sixteen bytes or more")
     a_worker(terminal, "--secret-file link.secret")
 
 
 def soaks(terminal, command):
-    """So short a soak has too few drafts for a good verdict."""
+    """Run a very short soak, which must fail because it sees too few drafts."""
     a_worker(terminal, "--http-port 7778")
     a_server(terminal)
     assert "too few drafts" in terminal.run(command, f"{URL} --hours 0.0001 --max-tokens 4", status=1)
 
 
 def a_cluster_file(terminal):
-    """Of this host, in place of the guide's three."""
+    """Write a cluster file for this host alone, in place of the guide's three."""
     models = {"target": "tiny/target", "drafter": "tiny/drafter", "threads": 1, "max_context": 128}
     roles = {"groups": {"main": {"port": 0}}, "workers": {"pool": {}}}
     terminal.write("cluster.yaml", json.dumps(models | roles | {"deadlines": {"health_s": 120, "step_s": 120}}))
@@ -225,7 +240,7 @@ def measures_speculation(terminal, command):
 def measures_peers(terminal, command):
     terminal.write("tiny.gguf", "GGUF")
     models = f"--model tiny/target --peer-model tiny.gguf {DRAFTING} --serve-args=--threads=1"
-    output = terminal.run(command, f"{models} --turns 1 --max-tokens 8 --max-context 128 --case 1_t0")
+    output = terminal.run(command, f"{models} --repetitions 1 --max-tokens 8 --max-context 128 --case 1_t0")
     assert "resident memory, ratio" in output
 
 
@@ -254,14 +269,14 @@ def measures_deepseek_v4(terminal, command):
 
 
 def counts_on_a_device(terminal, command):
-    """Its counts are exact, so the guide has the very table."""
+    """Check that the status page has exactly the printed table, whose counts are deterministic."""
     table = terminal.run(f"{command} 2>/dev/null")
     assert "| verifier" in table
-    assert table in (ROOT / "docs" / "guides" / "gpus.md").read_text("utf-8")
+    assert table in (ROOT / "docs" / "status.md").read_text("utf-8")
 
 
 def a_capture(terminal):
-    """Of the harness, which talks to the example peer."""
+    """Record the traffic between the conformance harness and the example peer."""
     the_example_peer(terminal)
     recorder = terminal.start(
         "dspark conformance capture --to tcp://127.0.0.1:7777 --listen tcp://127.0.0.1:7778 --output first.dspcap"
@@ -283,7 +298,7 @@ def the_peer_listens(terminal, command):
 
 
 def make_tests(terminal, command):
-    """Of all tests it runs one small file, since this is one of them."""
+    """Run `make test` on one small file only, because this check is itself part of the test suite."""
     terminal.environment["PYTEST_ADDOPTS"] = "tests/proto/test_philox.py"
     assert re.search(r"\d+ passed", terminal.run(f"{command} {INSTALLED}"))
 
@@ -295,12 +310,13 @@ SERVING = {
     r"make test$": make_tests,
     r"dspark doctor qwen.gguf": plans_for_a_card,
     r"dspark doctor": says("threads per role"),
-    r"dspark serve .*--worker ": joins,
+    r"dspark serve .*--(worker|workers-file) ": joins,
     r"dspark serve": serves,
     r"dspark worker": listens,
     r"dspark spark": joins,
     r"dspark chat": chats,
     r"curl -o trace.json": after(a_server, writes("trace.json")),
+    r"curl \S+/v1/chat/completions": answers_curl,
     r"dspark soak": soaks,
     r"dspark check": after(a_guarded_worker, says(": ok", "--timeout 60")),
     r"dspark keys": writes("*.key", "*.key.pub"),
@@ -326,9 +342,10 @@ MEASURING = {
         "accepted per position", f"{TINY} {DRAFTING} --prompts 1 --max-tokens 12 --threads 1"
     ),
     r"dspark bench rows": says("dense validate", "--rounds 2"),
-    r"dspark bench wire": says("zmq", "--turns 8 --transports zmq"),
+    r"dspark bench wire": says("zmq", "--repetitions 8 --transports zmq"),
 }
 CHECKING = {
+    r"python -m tests.style": counts_style_findings,
     r"dspark fuzz": says("escapes", "--frames 400"),
     r"dspark sim": says("wrong", "--rounds 300 --seed 1"),
     r"dspark conformance list": says("DSP2-"),

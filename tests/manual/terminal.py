@@ -38,10 +38,11 @@ REASONS = {
     "--threads --serve-args": "the other core runs other tests",
     "--max-context --draft-vocab": "the tiny target's are smaller than the default",
     "--prompt": "nobody types",
-    "--peer-model": "llama-server's stand-in reads no model",
+    "--peer-model": "the mock llama-server reads no model",
     "--timeout": "a busy machine must not fail the test",
     "--json": "the test reads figures",
-    "--tokens --blocks --rows --prompts --max-tokens --text --turns --rounds --small": "the full size takes minutes",
+    "--tokens --blocks --rows --prompts --max-tokens --text --rounds --small": "the full size takes minutes",
+    "--repetitions": "the full size takes minutes",
     "--layers": "the full size takes 19 GB",
     "--frames --case --transport --transports --hours": "the full size takes minutes",
     "--seed": "every run is the same",
@@ -50,7 +51,7 @@ REASONS = {
 
 
 def options_of(text):
-    """`--a 1 --b` as {"--a": "--a 1", "--b": "--b"}; make's `NAME=VALUE` counts as an option."""
+    """Parse `--a 1 --b` into {"--a": "--a 1", "--b": "--b"}; make's `NAME=VALUE` counts as an option."""
     return {re.split("[ =]", one)[0]: one for one in re.split(r" (?=--?[a-zA-Z]|[A-Z]+=)", text) if one}
 
 
@@ -64,11 +65,12 @@ def with_options(command, options):
 
 
 class Terminal(ExitStack):
-    """Its folder is also the home, and has the files that the documents take for granted."""
+    """A shell whose folder is also its home, and has the files that the documents take for granted."""
 
     def __init__(self, folder, pair):
         super().__init__()
-        self.folder, self._ports = folder, {}
+        self.folder = folder
+        self._ports = {}
         links = {"tiny": pair.target.parent, ".venv": sys.prefix, "proto": ROOT / "proto", "checkout": ROOT}
         for name, place in links.items():
             (folder / name).symlink_to(place)
@@ -113,7 +115,7 @@ class Terminal(ExitStack):
         return process
 
     def run(self, command, options="", status=0):
-        """What it prints."""
+        """Run the command to its end, and return its output."""
         process = self._open(script := self.here(with_options(command, options)))
         output, _ = process.communicate(timeout=600)
         assert process.returncode == status, f"{script}\n{output}"
@@ -126,7 +128,7 @@ class Terminal(ExitStack):
 
 
 def end(process):
-    """With its children, which make does not stop."""
+    """Stop the process and its children, which make would leave running, and return its exit status."""
     if process.poll() is None:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGTERM)

@@ -11,7 +11,7 @@ import typer
 
 from dspark.app.cli import app
 from dspark.startup import speculative
-from tests.manual.blocks import DOCUMENTS, commands_in, printed
+from tests.manual.blocks import DOCUMENTS, FURTHER_DOCUMENTS, commands_in, printed
 from tests.manual.runs import NOT_RUN, RUN, commands_for, pattern_of
 from tests.manual.terminal import value_of
 from tests.processes import ROOT
@@ -74,7 +74,7 @@ def test_a_command_that_is_not_run_parses(command, dspark, monkeypatch) -> None:
 
 
 def anchors_of(page: Path) -> list[str]:
-    """Of its headings, as GitHub makes them, and of the glossary's terms."""
+    """Return the anchors of the page's headings, as GitHub makes them, and of the glossary's terms."""
     text = page.read_text("utf-8")
     headings = [re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in re.findall(r"^#+ (.*)", text, re.M)]
     return headings + re.findall(r'<a id="([\w-]+)">', text)
@@ -85,11 +85,13 @@ def test_source_paths_and_linked_headings_exist(document: Path) -> None:
     text = document.read_text("utf-8")
     paths = re.findall(r"`((?:dspark\w*|proto|workers|spark|tests|deploy|docs)/[\w./*-]*)`", text)
     assert [path for path in paths if not any(ROOT.glob(path))] == []
-    for page, anchor in re.findall(r"\]\(([\w./-]*)#([\w-]+)\)", text):
+    for page, anchor in re.findall(r"\]\(([\w./-]*)#([^)]+)\)", text):
         assert anchor in anchors_of(document.parent / (page or document.name))
 
 
-def test_the_readme_links_to_every_page() -> None:
-    readme = (ROOT / "README.md").read_text("utf-8")
-    pages = [str(page.relative_to(ROOT)) for page in DOCUMENTS[1:] if page.parent.name != "reports"]
-    assert [page for page in pages if f"({page})" not in readme] == []
+def test_the_index_links_to_every_page() -> None:
+    index = ROOT / "docs" / "index.md"
+    links = re.findall(r"\]\((.+?)\)", index.read_text("utf-8"))
+    linked_pages = {(index.parent / link).resolve() for link in links}
+    assert {*DOCUMENTS, *FURTHER_DOCUMENTS} - linked_pages == {index}
+    assert "(docs/index.md)" in (ROOT / "README.md").read_text("utf-8")
