@@ -23,12 +23,14 @@ SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"num_speculative_tokens":$(S
 QUOTED_TARGET = '$(subst ','\'',$(TARGET))'
 BIN = $(VENV)/bin
 PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet
+# Prints the requirements of one extra, so that pip can install them without building dspark again.
+PRINT_EXTRA = $(BIN)/python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$(1)"], sep="\n")' < pyproject.toml
 C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
 READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup torch optional serve chat test test-all test-slow test-rdma test-windows check lint types format reference coverage ci bench installed wheels prove clean
+.PHONY: setup torch optional serve chat test test-all test-slow test-rdma test-windows check lint types format reference docs coverage ci bench installed wheels prove clean
 
 setup: $(READY)
 
@@ -36,12 +38,11 @@ $(READY) $(VENV)/.servable: pyproject.toml setup.py deploy/setup.sh $(C_SOURCES)
 	@PYTHON="$(PYTHON)" deploy/setup.sh "$(VENV)" $(if $(filter $(READY),$@),dev,serve)
 	@touch $@
 
-# Packages whose tests are skipped without them: ucxx (70 MB), and the DFlash authors' model, which judges ours. Both go
-# past the torch that is installed: ucxx needs none, and dflash comes without its dependencies, which would replace it.
+# Packages whose tests are skipped without them: ucxx (70 MB), and the DFlash authors' model, which ours is compared with.
+# Both leave the installed torch alone: ucxx needs none, and dflash comes without its dependencies, which would replace it.
 # And llama.cpp, whose wheel is compiled once, in about five CPU-minutes, and kept outside the checkout.
 optional: setup
-	$(BIN)/python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$(UCX_EXTRA)"], sep="\n")' \
-		< pyproject.toml > $(VENV)/optional.txt
+	$(call PRINT_EXTRA,$(UCX_EXTRA)) > $(VENV)/optional.txt
 	$(BIN)/python .ci/llama_wheel.py >> $(VENV)/optional.txt
 	$(PIP) -r $(VENV)/optional.txt
 	$(PIP) --no-deps 'dflash==0.1.0'
@@ -91,6 +92,17 @@ format: setup
 reference: setup
 	$(BIN)/python -m dspark.app.reference docs/reference/commands.md
 
+$(VENV)/.docs: pyproject.toml | $(READY)
+	$(call PRINT_EXTRA,docs) > $(VENV)/docs.txt
+	$(PIP) -r $(VENV)/docs.txt
+	@touch $@
+
+# The manual as a searchable site. A broken link or anchor fails the build. Every page is read again each time, because
+# an incremental build would not notice that a link in an unchanged page has lost its target.
+docs: $(VENV)/.docs
+	$(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/docs
+	@echo "docs: open build/docs/index.html"
+
 CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.py placement.py rounds.py slots.py) \
 	$(addprefix tests/proto/test_wire_,staging.py v1.py without_taps.py final_norm.py) tests/proto/test_philox.py \
 	$(addprefix tests/proto/test_wire_,expected_rows.py rare_frames.py reply_storage.py streamed_replies.py) \
@@ -105,7 +117,7 @@ coverage: setup
 # What continuous integration runs. mypy and coverage run beside the tests, so that no core waits for the slower of them.
 # A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped.
 ci: export TESTS_REQUIRE += dflash llama_cpp $(if $(filter Linux,$(shell uname -s)),ucxx)
-ci: optional lint
+ci: optional lint docs
 	$(MAKE) -j 3 types coverage test-all SLOWEST=25
 
 bench: setup

@@ -11,7 +11,7 @@ endfunction()
 
 function(shorten_build)
     target_compile_options(ggml-cpu PRIVATE -O2)
-    # Portable stand-ins for kernels that x86 and ARM have elsewhere, which would take a sixth of the whole build.
+    # Portable fallbacks for kernels that x86 and ARM have elsewhere, which would take a sixth of the whole build.
     optimise(ggml-cpu -O1 ggml/src/ggml-cpu/repack.cpp)
     # What runs for every pass, and for every token of a vocabulary.
     optimise(ggml-base -O1 ggml/src/ggml.c ggml/src/ggml-alloc.c ggml/src/ggml-backend.cpp ggml/src/ggml-quants.c)

@@ -29,7 +29,10 @@ SETTINGS = {
 
 
 def settings(cpu_flags: list[str]) -> dict[str, str]:
-    """The instructions are named one by one, so that the key says all that the wheel needs of a processor."""
+    """Return the CMake settings for a processor with `cpu_flags`.
+
+    Each instruction set is named, so that the cache key covers everything that the wheel needs of a processor.
+    """
     return SETTINGS | {f"GGML_{name}": "ON" if flag in cpu_flags else "OFF" for name, flag in X86_FEATURES.items()}
 
 
@@ -39,7 +42,10 @@ def key(requirement: str, chosen: dict[str, str]) -> str:
 
 
 def build(requirement: str, chosen: dict[str, str], folder: Path) -> None:
-    """The folder appears whole or not at all. pip's own cache is passed by, since it knows nothing of the flags."""
+    """Build the wheel into `folder`, which appears complete or not at all.
+
+    pip's own cache is bypassed, because it does not take the CMake settings into account.
+    """
     print(f"building {requirement} for {folder}, which takes some minutes without output", file=sys.stderr)
     defined = chosen | {"CMAKE_PROJECT_llama.cpp_INCLUDE": str(TUNING)}
     environment = {

@@ -21,7 +21,7 @@ PYTHON = f"""case "$*" in
     *tomllib*) exec {sys.executable} "$@";;
     *find_spec*) exit 1;;
     *" install "*) echo "pip $*";;
-    *pytest*) echo "$*";;
+    *pytest*|*sphinx*) echo "$*";;
 esac
 case "$*" in
     *--no-index*) [ -n "$ON_DISK" ];;
@@ -124,7 +124,7 @@ def test_a_failed_build_fails_the_set_up(make, tmp_path):
 
 
 def test_ci_runs_all_that_make_test_runs(make, tmp_path):
-    """It runs the same command, with one condition less on the tests."""
+    """CI runs the same command, with one condition fewer on the tests."""
     for tool in ("ruff", "clang-format", "mypy", "coverage"):
         (tmp_path / "bin" / tool).symlink_to("dspark")
     (quick,), (in_ci,) = (re.findall(r"^-m pytest .*", make(target).stdout, re.M) for target in ("test", "ci"))
@@ -133,8 +133,16 @@ def test_ci_runs_all_that_make_test_runs(make, tmp_path):
     assert (ROOT / ".ci" / "run").read_text().endswith(" make ci\n")
 
 
+def test_ci_builds_the_site_strictly_and_installs_its_generator_once(make, tmp_path):
+    for tool in ("ruff", "clang-format", "mypy", "coverage"):
+        (tmp_path / "bin" / tool).symlink_to("dspark")
+    assert re.search(r"^-m sphinx .*--fail-on-warning", make("ci").stdout, re.M)
+    assert (tmp_path / "docs.txt").read_text().splitlines() == EXTRAS["docs"]
+    assert "pip " not in make("docs").stdout
+
+
 def test_ci_installs_ucxx_and_llama_cpp_beside_the_torch_that_is_there_and_requires_them(make, tmp_path):
-    make("setup")
+    make("docs")
     (tmp_path / "bin" / "python").write_text(
         f'#!/bin/sh\n[ "$1" = -c ] && exec {sys.executable} "$@"\n'
         '[ "$1" = .ci/llama_wheel.py ] && { echo llama.whl; [ -z "$BUILD_FAILS" ]; exit; }\necho "$TESTS_REQUIRE: $*"\n'
