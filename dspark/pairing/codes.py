@@ -1,4 +1,7 @@
-"""The code of an invitation, as in 7-copper-violin: how one is made, and how it is read as people type it."""
+"""Generates and parses pairing codes, such as 7-copper-violin.
+
+The number is public, and tells a guest which host to try. The two words are the secret.
+"""
 
 from __future__ import annotations
 
@@ -27,26 +30,42 @@ tomato topaz tractor trumpet tulip tundra tunnel turtle umbrella unicorn valley 
 volcano waffle wagon walnut walrus whale whistle willow window winter wizard wolf yellow zebra zipper
 compass harp meteor
 """.split()  # noqa: SIM905
-"""A code has two of these 256. A stranger gets three guesses at the host, and as an impostor three from each `join`:
-one chance in 10,900 with one `join`."""
+"""The 256 words, of which a code has two.
 
-_APART = r"[\s\u2010-\u2015\u2212_-]+"
-_TYPED = re.compile(rf"(?:(\S+)\s+)??([0-9]{{1,2}}){_APART}([a-z]+){_APART}([a-z]+)", re.IGNORECASE)
+An attacker gets three guesses at the host, and three more from each `dspark join` by posing as its host. With one
+`dspark join`, the probability of success is 6 / 256**2, or about 1 in 10,900.
+"""
+
+_SEPARATOR = r"[\s\u2010-\u2015\u2212_-]+"
+"""Spaces, underscores, hyphens, and the dashes that other programs substitute for hyphens."""
+_HOST_AND_CODE = re.compile(
+    rf"(?:(?P<host>\S+)\s+)??(?P<number>[0-9]{{1,2}}){_SEPARATOR}(?P<first>[a-z]+){_SEPARATOR}(?P<second>[a-z]+)",
+    re.IGNORECASE,
+)
+_INCOMPLETE_CODE = re.compile(rf"[0-9]{{1,2}}{_SEPARATOR}[A-Za-z]+")
 
 
 def new_code() -> Code:
-    return Code(1 + secrets.randbelow(99), (secrets.choice(WORDS), secrets.choice(WORDS)))
+    number = 1 + secrets.randbelow(99)
+    return Code(number, (secrets.choice(WORDS), secrets.choice(WORDS)))
 
 
-def read(typed: str) -> tuple[str | None, Code | None]:
-    """The host and the code of `[HOST] [CODE]`. A typing error costs no try. Raises UserError."""
-    if (found := _TYPED.fullmatch(typed := typed.strip())) is None:
-        if len(typed.split()) > 1 or re.fullmatch(rf"[0-9]{{1,2}}{_APART}[A-Za-z]+", typed):
-            raise UserError(f"{typed!r} is no code: give a number and two words, as `dspark serve --invite` prints")
-        return typed or None, None
-    words = found[3].lower(), found[4].lower()
+def parse_host_and_code(text: str) -> tuple[str | None, Code | None]:
+    """Parse `[HOST] [CODE]`, and return None for a part that is absent.
+
+    A malformed code or an unknown word raises UserError here, so that a typo does not use up one of the tries.
+    """
+    text = text.strip()
+    match = _HOST_AND_CODE.fullmatch(text)
+    if match is None:
+        if len(text.split()) > 1 or _INCOMPLETE_CODE.fullmatch(text):
+            raise UserError(f"{text!r} is not a code: give a number and two words, as `dspark serve --invite` prints")
+        return text or None, None
+
+    words = (match["first"].lower(), match["second"].lower())
     for word in words:
         if word not in WORDS:
-            near = "".join(f" Did you mean {one!r}?" for one in difflib.get_close_matches(word, WORDS, 1))
-            raise UserError(f"no code has the word {word!r}: compare it with the other machine's screen.{near}")
-    return found[1], Code(int(found[2]), words)
+            similar = difflib.get_close_matches(word, WORDS, n=1)
+            suggestion = f" Did you mean {similar[0]!r}?" if similar else ""
+            raise UserError(f"no code has the word {word!r}: compare it with the other machine's screen.{suggestion}")
+    return match["host"], Code(int(match["number"]), words)

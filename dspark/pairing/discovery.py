@@ -1,4 +1,8 @@
-"""mDNS: a host announces where it listens, and a guest collects such hints. Anybody can announce anything."""
+"""Finds hosts on the local network with mDNS.
+
+A host announces its address, with the fingerprint of its key and the number of its open invitation as TXT properties.
+Anyone can announce anything, so a discovered address is only a candidate. The code or the key authenticates the host.
+"""
 
 from __future__ import annotations
 
@@ -14,112 +18,129 @@ import psutil
 import zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from dspark.pairing.places import EVERYWHERE, Place
+from dspark.pairing.places import EVERYWHERE, MAX_LINK_PORT, Place
 from dspark.process import logs
 
 logger = logging.getLogger(__name__)
-logging.getLogger("zeroconf").setLevel(logging.ERROR)  # it warns with a traceback of every address that has gone
+logging.getLogger("zeroconf").setLevel(logging.ERROR)  # it logs a traceback whenever a local address disappears
 
-SERVICE = "_dspark._tcp.local."
-LOOK_S = 1.0
-HINTS_MAX = 16
-_RESOLVE_MS = 3000
+SERVICE_TYPE = "_dspark._tcp.local."
+POLL_INTERVAL_S = 1.0
+MAX_CANDIDATES = 16
+_POLLS_PER_BROWSER = 20
+_RESOLVE_TIMEOUT_MS = 3000
+_CLOUD_METADATA_IP = "169.254.169.254"
 
 
 def own_addresses(host: str = EVERYWHERE) -> list[str]:
-    """The IPv4 addresses at which other machines may reach a socket that is bound to `host`."""
-    is_up = {name for name, facts in psutil.net_if_stats().items() if facts.isup}
-    found = [one for name, all_ in psutil.net_if_addrs().items() if name in is_up for one in all_]
-    addresses = {one.address for one in found if one.family == socket.AF_INET and not one.address.startswith("127.")}
-    return sorted(addresses if host in (EVERYWHERE, "::") else addresses & {host})
+    """Return the IPv4 addresses at which other machines may reach a socket that is bound to `host`."""
+    interfaces_up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
+    ips = set()
+    for interface, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            if interface in interfaces_up and entry.family == socket.AF_INET and not entry.address.startswith("127."):
+                ips.add(entry.address)
+    return sorted(ips if host in (EVERYWHERE, "::") else ips & {host})
 
 
-async def announce(place: Place, properties: Callable[[], Mapping[str, str]]) -> None:
-    """Until it is cancelled, and anew whenever the machine's addresses or the properties change."""
-    await _repeat(lambda: _announce(place, properties))
+async def announce(address: Place, get_properties: Callable[[], Mapping[str, str]]) -> None:
+    """Announce a host until cancelled, and start over whenever its IP addresses or its properties change."""
+    await _repeat_forever(lambda: _announce_until_change(address, get_properties))
 
 
-async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
-    """Networks come and go under the library's feet, and nobody would see a task that has died of it."""
+async def search(key: str, value: str, candidates: list[Place]) -> None:
+    """Search until cancelled, and keep in `candidates` the latest hosts whose property `key` has this `value`."""
+    await _repeat_forever(lambda: _browse(key, value, candidates))
+
+
+async def _repeat_forever(work: Callable[[], Awaitable[None]]) -> None:
+    """Repeat `work`, even after errors: zeroconf fails when a network goes away, and nothing watches this task."""
     while True:
         try:
             await work()
         except Exception as error:
-            logger.warning("mDNS has failed, and begins again: %r", error, extra=logs.event("mdns", cause="error"))
-            await asyncio.sleep(LOOK_S)
+            logger.warning("mDNS has failed, and is restarting: %r", error, extra=logs.event("mdns", cause="error"))
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _announce(place: Place, properties: Callable[[], Mapping[str, str]]) -> None:
-    addresses = own_addresses(place.host)
-    said = dict(properties())
-    async with _joined_group(addresses) as group:
-        if group is not None:
-            name = f"dspark-{secrets.token_hex(6)}"  # no cache has an old address for it, and no neighbour has it
+async def _announce_until_change(address: Place, get_properties: Callable[[], Mapping[str, str]]) -> None:
+    ips = own_addresses(address.host)
+    properties = dict(get_properties())
+    async with _open_mdns(ips) as mdns:
+        if mdns is not None:
+            # A random name collides with no other host, and no mDNS cache holds a stale address for it.
+            name = f"dspark-{secrets.token_hex(6)}"
             info = AsyncServiceInfo(
-                SERVICE,
-                f"{name}.{SERVICE}",
-                place.port,
-                properties=said,
+                SERVICE_TYPE,
+                f"{name}.{SERVICE_TYPE}",
+                address.port,
+                properties=properties,
                 server=f"{name}.local.",
-                parsed_addresses=addresses,
+                parsed_addresses=ips,
             )
-            await (await group.async_register_service(info, cooperating_responders=True))
-        while (addresses, said) == (own_addresses(place.host), properties()):
-            await asyncio.sleep(LOOK_S)
+            broadcast = await mdns.async_register_service(info, cooperating_responders=True)
+            await broadcast
+        while ips == own_addresses(address.host) and properties == get_properties():
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def search(key: str, value: str, hints: list[Place]) -> None:
-    """Until it is cancelled, keep in `hints` the latest places whose announcement has this property."""
-    await _repeat(lambda: _search(key, value, hints))
+async def _browse(key: str, value: str, candidates: list[Place]) -> None:
+    """Run one mDNS browser for a limited time, or until this machine's IP addresses change.
 
+    A browser queries less and less often, and misses what is announced while the machine sleeps. A new one asks again.
+    """
+    ips = own_addresses()
+    async with _open_mdns(ips) as mdns, asyncio.TaskGroup() as resolvers:
 
-async def _search(key: str, value: str, hints: list[Place]) -> None:
-    addresses = own_addresses()
-    async with _joined_group(addresses) as group, asyncio.TaskGroup() as resolving:
+        def on_service(name: str, state_change: zeroconf.ServiceStateChange, **_: object) -> None:
+            if mdns is not None and state_change is not zeroconf.ServiceStateChange.Removed:
+                with suppress(RuntimeError):  # the task group is shutting down
+                    resolvers.create_task(_resolve(mdns, name, key, value, candidates))
 
-        def heard(name: str, state_change: zeroconf.ServiceStateChange, **_: object) -> None:
-            if group is not None and state_change is not zeroconf.ServiceStateChange.Removed:
-                with suppress(RuntimeError):  # the search is ending
-                    resolving.create_task(_resolve(group, name, key, value, hints))
-
-        browser = AsyncServiceBrowser(group.zeroconf, SERVICE, handlers=[heard]) if group else None
+        browser = AsyncServiceBrowser(mdns.zeroconf, SERVICE_TYPE, handlers=[on_service]) if mdns else None
         try:
-            # A browser asks ever more rarely, and a machine that slept has missed what was announced meanwhile.
-            for _ in range(20):
-                await asyncio.sleep(LOOK_S)
-                if addresses != own_addresses():
+            for _ in range(_POLLS_PER_BROWSER):
+                await asyncio.sleep(POLL_INTERVAL_S)
+                if ips != own_addresses():
                     break
         finally:
             if browser is not None:
                 await browser.async_cancel()
 
 
-async def _resolve(group: AsyncZeroconf, name: str, key: str, value: str, hints: list[Place]) -> None:
-    with suppress(zeroconf.Error):  # a stranger's malformed name
-        info = AsyncServiceInfo(SERVICE, name)
-        if not await info.async_request(group.zeroconf, _RESOLVE_MS) or info.decoded_properties.get(key) != value:
+async def _resolve(mdns: AsyncZeroconf, name: str, key: str, value: str, candidates: list[Place]) -> None:
+    """Add the addresses of the service `name` to `candidates`, if its property `key` has this `value`."""
+    with suppress(zeroconf.Error):  # anyone can announce a malformed name
+        info = AsyncServiceInfo(SERVICE_TYPE, name)
+        is_resolved = await info.async_request(mdns.zeroconf, _RESOLVE_TIMEOUT_MS)
+        if not is_resolved or info.decoded_properties.get(key) != value:
             return
-        for address in filter(_may_be_a_neighbour, info.parsed_addresses(zeroconf.IPVersion.V4Only)):
-            if info.port and info.port < 65535 and (place := Place(address, info.port)) not in hints:
-                hints[:] = [*hints, place][-HINTS_MAX:]
+        if not info.port or info.port > MAX_LINK_PORT:
+            return
+        for ip in info.parsed_addresses(zeroconf.IPVersion.V4Only):
+            address = Place(ip, info.port)
+            if _is_safe_to_dial(ip) and address not in candidates:
+                candidates.append(address)
+                del candidates[:-MAX_CANDIDATES]
 
 
-def _may_be_a_neighbour(address: str) -> bool:
-    """A hint must not steer a connection to this machine's own services, or to a cloud's."""
-    one = ipaddress.ip_address(address)
-    return not (one.is_loopback or one.is_unspecified or one.is_multicast or address == "169.254.169.254")
+def _is_safe_to_dial(ip: str) -> bool:
+    """Return False for an address that would direct the guest to its own services, or to a cloud's metadata service."""
+    parsed = ipaddress.ip_address(ip)
+    return not (parsed.is_loopback or parsed.is_unspecified or parsed.is_multicast or ip == _CLOUD_METADATA_IP)
 
 
 @asynccontextmanager
-async def _joined_group(addresses: list[str]) -> AsyncIterator[AsyncZeroconf | None]:
-    """None without a network, or where the system refuses multicast."""
-    group = None
+async def _open_mdns(ips: list[str]) -> AsyncIterator[AsyncZeroconf | None]:
+    """Join the mDNS multicast group on these interfaces. Yield None if there are none, or if the system refuses."""
+    mdns = None
+    if ips:
+        try:
+            mdns = AsyncZeroconf(interfaces=ips, ip_version=zeroconf.IPVersion.V4Only)
+        except (OSError, RuntimeError) as error:
+            logger.warning("mDNS does not work here (%s): give `dspark join` the first machine's address", error)
     try:
-        group = AsyncZeroconf(interfaces=addresses, ip_version=zeroconf.IPVersion.V4Only) if addresses else None
-    except (OSError, RuntimeError) as error:
-        logger.warning("mDNS does not work here (%s): give `dspark join` the first machine's address", error)
-    try:
-        yield group
+        yield mdns
     finally:
-        if group is not None:
-            await group.async_close()
+        if mdns is not None:
+            await mdns.async_close()

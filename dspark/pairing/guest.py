@@ -1,7 +1,12 @@
-"""The guest's end: it pairs with a code, and then dials its host whenever it has no link.
+"""The guest's end of a link: it pairs with a code once, and then reconnects to its host whenever the link is down.
 
-It tries the address that the user gave, the one that answered last, and every hint of mDNS, all at once. Only the host
-can finish CURVE's handshake for the host's key, so a false hint costs one connection and nothing else.
+It dials all candidate addresses at once: the one that the user gave, the one that worked last, and those from mDNS.
+Only the owner of the host's key can complete the CURVE handshake, so a wrong address costs just one connection.
+
+Invariants:
+
+- A new pairing is stored only after the host has sent its HELLO over the encrypted link.
+- The host can revoke the pairing only over that link. A rejected handshake, which anyone could forge, deletes nothing.
 """
 
 from __future__ import annotations
@@ -9,9 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import secrets
 import socket
-import sys
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -21,35 +24,39 @@ import zmq
 
 from dspark.errors import UserError
 from dspark.pairing import discovery
-from dspark.pairing.invitation import Applicant
+from dspark.pairing.connection import Connection
+from dspark.pairing.invitation import PairingClient
 from dspark.pairing.link import Link, Service
 from dspark.pairing.places import Place, read_place
-from dspark.pairing.sockets import Line, Loop, link_socket
-from dspark.pairing.store import Pairing, Store, fingerprint, own_name
+from dspark.pairing.sockets import LoopThread
+from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
 from dspark_proto.join.fields import JoinError, Part
 from dspark_proto.join.messages import Bye, Hello, Status
 from dspark_proto.join.pairing import Code, Party
 from dspark_proto.join.session import ByeError
 from dspark_proto.join.task import Task
-from dspark_proto.transports.dialer import has_name
 
 logger = logging.getLogger(__name__)
 
-SEARCH_S, OTHERS_S = 10.0, 2.0
-"""How long a code's host is looked for, and how much longer after one has refused, in case that was an impostor."""
-DIAL_S = 3.0
-PAUSE_S = 0.5
-FIRST_LINK_S = 15.0
-RIVAL_S = 60.0
-"""To be replaced twice within it means another process. Once may be a late HELLO of this one's earlier connection."""
-_NEVER_MS = 10**9
-"""Told never to connect again, ZeroMQ would drop what has come and is not yet read, such as a BYE."""
-_AGAIN = "run `dspark serve --invite` there, and `dspark join CODE` here"
+SEARCH_S = 10.0
+"""How long the guest searches for the host that has a code."""
+SEARCH_AFTER_REFUSAL_S = 2.0
+"""How long the search continues after a machine has refused the code, in case that machine was an impostor."""
+HANDSHAKE_TIMEOUT_S = 3.0
+POLL_INTERVAL_S = 0.5
+FIRST_LINK_TIMEOUT_S = 15.0
+"""How long the guest tries to bring up the link after its code was accepted. Once paired, it tries forever."""
+DUPLICATE_WINDOW_S = 60.0
+"""The time within which a second replacement of the link means that another process uses this machine's key.
+
+A single replacement may be caused by a late HELLO on an earlier connection of this process.
+"""
+_PAIR_AGAIN_HINT = "run `dspark serve --invite` there, and `dspark join CODE` here"
 
 
 @dataclass(frozen=True, slots=True)
 class Linked:
-    """A link is up. is_new: it is the one that has made the pairing."""
+    """The event that the link to the host `name` is up. `is_new` says that this link has completed the pairing."""
 
     name: str
     place: Place
@@ -57,64 +64,70 @@ class Linked:
 
 
 @dataclass(frozen=True, slots=True)
-class Away:
-    """There is no link. It is told when the reason changes."""
+class Disconnected:
+    """The event that the link to the host `name` is down. It is repeated only when the reason changes."""
 
     name: str
     reason: str
 
 
-Event = Linked | Away | Task | UserError
-"""After a UserError the guest has given up."""
+Event = Linked | Disconnected | Task | UserError
+"""What a guest reports to its owner. A UserError means that the guest has given up."""
 
 
 class Guest:
-    """Its methods are for any thread. on_event: called in the link's thread, so it must be quick."""
+    """The thread-safe interface to a guest, whose link runs in a background thread.
+
+    The host may open streams to the `services`. `on_event` is called in the link's thread, so it must return quickly.
+    """
 
     def __init__(self, store: Store, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
         self._dialer = _Dialer(store, services, on_event)
-        self._loop = Loop()
+        self._loop = LoopThread()
 
-    def start(self, host: Pairing | Code, typed: Place | None) -> None:
-        """Pair if a code is given, and keep a link from then on."""
-        self._loop.call(self._dialer.start, host, typed)
+    def start(self, host: Pairing | Code, given_address: Place | None) -> None:
+        """Pair first if `host` is a code, and keep a link up from then on. `given_address` comes from the user."""
+        self._loop.call_soon(self._dialer.start, host, given_address)
 
-    def tell(self, status: Status) -> None:
-        """The host gets it now, and at the start of each later link."""
-        self._loop.call(self._dialer.tell, status)
+    def set_status(self, status: Status) -> None:
+        """Send `status` to the host now, and again after each reconnection."""
+        self._loop.call_soon(self._dialer.set_status, status)
 
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> socket.socket:
-        """A stream from the host. It ends early if the link does, or if the host refuses it."""
-        own, far = socket.socketpair()
-        self._loop.call(self._dialer.attach, far, service, digest, offset)
-        return own
+        """Open a stream to a service of the host. It ends early if the link goes down, or if the host refuses it."""
+        caller_end, link_end = socket.socketpair()
+        self._loop.call_soon(self._dialer.attach, link_end, service, digest, offset)
+        return caller_end
 
     @property
     def round_trip_ms(self) -> float | None:
         link = self._dialer.link
-        return None if link is None or link.session.round_trip_s is None else 1000 * link.session.round_trip_s
+        return None if link is None else link.round_trip_ms
 
     def close(self) -> None:
         self._loop.close()
 
 
 class _Dialer:
+    """The implementation of `Guest`. All of its methods run in the link's thread."""
+
     def __init__(self, store: Store, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
         self.link: Link | None = None
         self._store = store
         self._services = services
         self._on_event = on_event
-        self._own = Party(store.keys[0], own_name())
+        self._identity = Party(store.public_key, machine_name())
         self._status = Status()
         self._pairing: Pairing | None = None
-        self._trouble: str | None = None
-        self._calls: list[_Call] = []
-        self._replaced_s = -math.inf
+        """The stored pairing. When joining with a code, it is None until the first link is up."""
+        self._disconnect_reason: str | None = None
+        self._connections: list[Connection] = []
+        self._replaced_at_s = -math.inf
 
-    def start(self, host: Pairing | Code, typed: Place | None) -> None:
-        self._running = asyncio.create_task(self._run(host, typed))
+    def start(self, host: Pairing | Code, given_address: Place | None) -> None:
+        self._main_task = asyncio.create_task(self._run(host, given_address))
 
-    def tell(self, status: Status) -> None:
+    def set_status(self, status: Status) -> None:
         self._status = status
         if self.link is not None:
             self.link.session.tell(status)
@@ -125,212 +138,190 @@ class _Dialer:
         else:
             self.link.attach(local, service, digest, offset)
 
-    async def _run(self, host: Pairing | Code, typed: Place | None) -> None:
+    async def _run(self, host: Pairing | Code, given_address: Place | None) -> None:
         self._context = zmq.Context()
+        last_address: Place | None
         try:
             if isinstance(host, Code):
-                party, reached = await self._pair(host, typed)
-                await self._stay(party, typed, reached)
+                party, last_address = await self._pair(host, given_address)
             else:
                 self._pairing = host
-                typed = typed or (read_place(host.typed) if host.typed else None)
-                await self._stay(Party(host.public_key, host.name), typed, host.reached and read_place(host.reached))
+                party = Party(host.public_key, host.name)
+                if given_address is None and host.typed:
+                    given_address = read_place(host.typed)
+                last_address = read_place(host.reached) if host.reached else None
+            await self._keep_connected(party, given_address, last_address)
         except UserError as error:
             self._on_event(error)
-        except Exception as error:  # nobody else would see it, and the command would wait for ever
+        except Exception as error:  # nothing awaits this task, so the command would otherwise wait forever
             self._on_event(UserError(f"the link has failed: {error!r}"))
             raise
         finally:
-            for call in self._calls:
-                call.close()
-            self._context.destroy()  # `term` would wait for ever for a socket of a call that was half made
+            for connection in self._connections:
+                connection.close()
+            self._context.destroy()  # `term` would wait forever for the socket of a half-constructed connection
 
-    async def _pair(self, code: Code, typed: Place | None) -> tuple[Party, Place]:
-        applicant = Applicant(code, self._own)
-        until = time.monotonic() + SEARCH_S
-        async with _hints("invitation", str(code.number), is_wanted=typed is None) as hints:
-            while time.monotonic() < until:
-                for place in [typed] if typed else list(hints):
-                    if party := await applicant.apply(place):
-                        return party, place
-                if typed:
+    async def _pair(self, code: Code, given_address: Place | None) -> tuple[Party, Place]:
+        """Return the identity and the address of the host that knows `code`, or raise UserError."""
+        client = PairingClient(code, self._identity)
+        deadline_s = time.monotonic() + SEARCH_S
+        async with _discover("invitation", str(code.number), enabled=given_address is None) as discovered:
+            while time.monotonic() < deadline_s:
+                candidates = [given_address] if given_address else list(discovered)
+                for address in candidates:
+                    if host := await client.try_address(address):
+                        return host, address
+                if given_address:
                     break
-                until = min(until, time.monotonic() + OTHERS_S) if applicant.was_answered else until
+                if client.has_connected:
+                    deadline_s = min(deadline_s, time.monotonic() + SEARCH_AFTER_REFUSAL_S)
                 await asyncio.sleep(0.1)
-        unseen = (
+        not_found = (
             f"no machine nearby has a code that begins with {code.number}. A code is good once, and for ten minutes. "
-            f"If this one is fresh, the network hides announcements: run `dspark join HOST {code}`"
+            f"If this one is fresh, the network blocks mDNS: run `dspark join HOST {code}`"
         )
-        raise UserError(applicant.trouble or unseen)
+        raise UserError(client.failure or not_found)
 
-    async def _stay(self, host: Party, typed: Place | None, reached: Place | str | None) -> None:
-        """Raises UserError."""
-        until = time.monotonic() + FIRST_LINK_S
+    async def _keep_connected(self, host: Party, given_address: Place | None, last_address: Place | None) -> None:
+        """Connect, run the link until it ends, and repeat. Raises UserError when a retry cannot help."""
+        first_link_deadline_s = time.monotonic() + FIRST_LINK_TIMEOUT_S
+
+        def is_first_link_overdue() -> bool:
+            return self._pairing is None and time.monotonic() > first_link_deadline_s
+
         while True:
-            known = [place for place in (typed, reached) if isinstance(place, Place)]
-            is_near = bool(known) and known[0].is_local
-            async with _hints("key", fingerprint(host.key), is_wanted=not is_near) as hints:
-                while not (call := await self._dial(host, [*known, *hints])):
-                    if self._pairing is None and time.monotonic() > until:
-                        raise UserError(f"the code is right, but {reached} does not answer: let that TCP port in there")
-                    self._check_pairing()
-                    await asyncio.sleep(PAUSE_S)
-            reached = call.place
-            try:
-                reason = await self._converse(host, call, typed)
-            finally:
-                call.close()
-            self._lost(host, reason)
-            if self._pairing is None and time.monotonic() > until:
-                raise UserError(f"the code is right, but the link to {reached} fails: {reason}")
-            await asyncio.sleep(PAUSE_S)
+            known = [address for address in (given_address, last_address) if address is not None]
+            is_host_local = bool(known) and known[0].is_local
+            async with _discover("key", fingerprint(host.key), enabled=not is_host_local) as discovered:
+                while not (connection := await self._dial(host, [*known, *discovered])):
+                    if is_first_link_overdue():
+                        raise UserError(
+                            f"the code is right, but {last_address} does not answer: open that TCP port in its firewall"
+                        )
+                    self._check_not_revoked()
+                    await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _dial(self, host: Party, places: list[Place]) -> _Call | None:
-        """The first of them that has the host's key."""
-        calls = self._calls
-        chosen = None
-        calls.clear()
+            last_address = connection.address
+            try:
+                reason = await self._run_link(host, connection, given_address)
+            finally:
+                connection.close()
+            self._on_link_ended(host, reason)
+            if is_first_link_overdue():
+                raise UserError(f"the code is right, but the link to {last_address} fails: {reason}")
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _dial(self, host: Party, addresses: list[Place]) -> Connection | None:
+        """Dial all `addresses` at once, and return the first connection whose peer proves to have the host's key."""
+        winner = None
+        self._connections.clear()
         try:
-            calls.extend(_Call(self._context, self._store.keys, host.key, place) for place in dict.fromkeys(places))
+            for address in dict.fromkeys(addresses):
+                self._connections.append(Connection(self._context, self._store.keys, host.key, address))
+            handshakes = [connection.handshake for connection in self._connections]
             with suppress(TimeoutError):
-                for settled in asyncio.as_completed([call.outcome for call in calls], timeout=DIAL_S):
-                    if chosen := await settled:
-                        return chosen
+                for handshake in asyncio.as_completed(handshakes, timeout=HANDSHAKE_TIMEOUT_S):
+                    winner = await handshake
+                    if winner is not None:
+                        return winner
         finally:
-            for call in calls:
-                if call is not chosen:
-                    call.close()
-        # A refusal is not encrypted, so anybody could have sent it, and the pairing stays.
-        is_refused = any(call.is_refused for call in calls)
-        self._away(host, f"it does not know this machine any more: {_AGAIN}" if is_refused else None)
+            for connection in self._connections:
+                if connection is not winner:
+                    connection.close()
+
+        if any(connection.is_refused for connection in self._connections):
+            # A refusal is not encrypted, so anyone could have sent it. Keep the pairing.
+            self._report_disconnected(host, f"it does not know this machine any more: {_PAIR_AGAIN_HINT}")
+        elif self._disconnect_reason is None:  # an earlier reason, such as why the link ended, says more
+            self._report_disconnected(host, "it does not answer: start `dspark serve` there")
         return None
 
-    async def _converse(self, host: Party, call: _Call, typed: Place | None) -> JoinError:
-        def heard(message: Part) -> None:
+    async def _run_link(self, host: Party, connection: Connection, given_address: Place | None) -> JoinError:
+        """Run a link over `connection`, and return the reason why it ended."""
+
+        def on_message(message: Part) -> None:
             if isinstance(message, Task):
                 self._on_event(message)
             elif isinstance(message, Hello):
                 self.link = link
-                self._trouble = None
+                self._disconnect_reason = None
                 link.session.tell(self._status)
-                self._greeted(host, call.place, typed)
+                self._on_hello(host, connection.address, given_address)
 
-        link = call.link = Link(call.line.send, self._services, heard, is_host=False)
+        link = Link(connection.dealer.send, self._services, on_message, is_host=False)
+        connection.link = link
         try:
             while not link.ended.done():
-                await asyncio.wait([link.ended], timeout=PAUSE_S)
-                self._check_pairing()
+                await asyncio.wait([link.ended], timeout=POLL_INTERVAL_S)
+                self._check_not_revoked()
             return link.ended.result()
         finally:
             self.link = None
             link.end(ByeError("leaving"), Bye(reason="leaving"))
 
-    def _greeted(self, host: Party, place: Place, typed: Place | None) -> None:
-        """Only now is a new pairing stored: the host has done the same."""
+    def _on_hello(self, host: Party, address: Place, given_address: Place | None) -> None:
+        """Store the pairing and the host's addresses. The HELLO shows that the host has stored its side."""
         is_new = self._pairing is None
         try:
-            pairing = self._pairing or self._store.add("host", host.key, host.name)
+            stored = self._pairing or self._store.add("host", host.key, host.name)
         except UserError as error:
             self._on_event(error)
             return
-        self._pairing = pairing.model_copy(update={"reached": str(place), "typed": typed and str(typed)})
-        try:
-            if self._pairing != pairing:
+        addresses = {"reached": str(address), "typed": str(given_address) if given_address else None}
+        self._pairing = stored.model_copy(update=addresses)
+        if self._pairing != stored:
+            try:
                 self._store.update(self._pairing)
-        except UserError as error:
-            logger.warning("the address of %s is not kept for the next start: %s", pairing.name, error)
-        self._on_event(Linked(pairing.name, place, is_new))
+            except UserError as error:
+                logger.warning("cannot save the address of %s for the next start: %s", stored.name, error)
+        self._on_event(Linked(stored.name, address, is_new))
 
-    def _check_pairing(self) -> None:
+    def _check_not_revoked(self) -> None:
         if self._pairing is not None and not self._store.has(self._pairing):
             raise UserError(f"the pairing with {self._pairing.name} is revoked on this machine")
 
-    def _lost(self, host: Party, error: JoinError) -> None:
-        reason = error.reason if isinstance(error, ByeError) else None
-        if reason == "revoked" and self._pairing is not None:
-            self._store.revoke(self._pairing)
-        if reason == "replaced":
-            before_s = self._replaced_s
-            self._replaced_s = time.monotonic()
-            reason = reason if self._replaced_s - before_s < RIVAL_S else "fault"
-        final = {
-            "revoked": f"{host.name} has revoked the pairing: to pair again, {_AGAIN}",
-            "replaced": f"another `dspark join` with this machine's key has joined {host.name}: run only one",
-            "version": f"{host.name} has another release of dspark: install the same on both machines",
-        }
-        if reason in final:
-            raise UserError(final[reason])
-        self._away(
-            host, {"leaving": "dspark was stopped there", "fault": "it has lost the link"}.get(reason or "", str(error))
-        )
+    def _on_link_ended(self, host: Party, error: JoinError) -> None:
+        """Report why the link has ended, or raise UserError if the guest must not reconnect."""
+        bye_reason = error.reason if isinstance(error, ByeError) else None
+        match bye_reason:
+            case "revoked":
+                if self._pairing is not None:
+                    self._store.revoke(self._pairing)
+                raise UserError(f"{host.name} has revoked the pairing: to pair again, {_PAIR_AGAIN_HINT}")
+            case "version":
+                raise UserError(f"{host.name} has another release of dspark: install the same on both machines")
+            case "replaced":
+                if time.monotonic() - self._replaced_at_s < DUPLICATE_WINDOW_S:
+                    raise UserError(
+                        f"another `dspark join` with this machine's key has joined {host.name}: run only one"
+                    )
+                self._replaced_at_s = time.monotonic()
+                reason = "it has lost the link"
+            case "fault":
+                reason = "it has lost the link"
+            case "leaving":
+                reason = "dspark was stopped there"
+            case _:
+                reason = str(error)
+        self._report_disconnected(host, reason)
 
-    def _away(self, host: Party, reason: str | None) -> None:
-        """reason: None if nobody has answered, which is no news after a link has ended."""
-        reason = reason or self._trouble or "it does not answer: start `dspark serve` there"
-        if reason != self._trouble:
-            self._trouble = reason
-            self._on_event(Away(self._pairing.name if self._pairing else host.name, reason))
-
-
-class _Call:
-    """One connection. ZeroMQ must not make another by itself, which would put a gap into the streams."""
-
-    def __init__(
-        self, context: zmq.Context[zmq.Socket[bytes]], keys: tuple[bytes, bytes], host_key: bytes, place: Place
-    ) -> None:
-        self.place = place
-        self.is_refused = False
-        self.link: Link | None = None
-        self.outcome: asyncio.Future[_Call | None] = asyncio.get_running_loop().create_future()
-        dealer = link_socket(context, zmq.DEALER, keys[1], ipv6=False)
-        dealer.curve_publickey = keys[0]
-        dealer.curve_serverkey = host_key
-        dealer.reconnect_ivl = _NEVER_MS
-        ends = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_AUTH
-        watch = dealer.get_monitor_socket(
-            ends | zmq.EVENT_HANDSHAKE_SUCCEEDED, f"inproc://watch-{secrets.token_hex(8)}"
-        )
-        self.line, self._watch = Line(dealer, self._receive), Line(watch, self._observe)
-        self._connecting = asyncio.create_task(self._connect(place))
-
-    async def _connect(self, place: Place) -> None:
-        try:
-            if has_name(place.endpoint):  # ZeroMQ would look it up in the one thread that all calls need
-                found = await asyncio.get_running_loop().getaddrinfo(place.host, None)
-                place = Place(str(min(found, key=lambda one: one[0] != socket.AF_INET)[4][0]), place.port)
-            self.line.socket.ipv6 = ":" in place.host
-            self.line.socket.connect(place.endpoint)
-        except (OSError, UnicodeError, zmq.ZMQError):
-            self.outcome.set_result(None)
-
-    def _receive(self, parts: list[zmq.Frame]) -> None:
-        if self.link is not None:
-            self.link.take(parts[-1].buffer)
-
-    def _observe(self, parts: list[zmq.Frame]) -> None:
-        event = int.from_bytes(parts[0].bytes[:2], sys.byteorder)
-        self.is_refused |= event == zmq.EVENT_HANDSHAKE_FAILED_AUTH
-        if not self.outcome.done():
-            self.outcome.set_result(self if event == zmq.EVENT_HANDSHAKE_SUCCEEDED else None)
-        elif self.link is not None:  # a BYE may still wait to be read
-            asyncio.get_running_loop().call_later(0.1, self.link.end, JoinError("the connection has ended"))
-
-    def close(self) -> None:
-        if self.line.socket.closed:
-            return
-        self._connecting.cancel()
-        self.line.socket.monitor(None, 0)  # an event for a monitor that is closed would block the library for ever
-        self.line.close()
-        self._watch.close()
+    def _report_disconnected(self, host: Party, reason: str) -> None:
+        if reason != self._disconnect_reason:
+            self._disconnect_reason = reason
+            name = self._pairing.name if self._pairing else host.name
+            self._on_event(Disconnected(name, reason))
 
 
 @asynccontextmanager
-async def _hints(key: str, value: str, *, is_wanted: bool) -> AsyncIterator[list[Place]]:
-    hints: list[Place] = []
-    searching = [asyncio.create_task(discovery.search(key, value, hints))] if is_wanted else []
+async def _discover(key: str, value: str, *, enabled: bool) -> AsyncIterator[list[Place]]:
+    """Yield a list that mDNS fills in the background, with the hosts whose property `key` has this `value`."""
+    candidates: list[Place] = []
+    if not enabled:
+        yield candidates
+        return
+    search = asyncio.create_task(discovery.search(key, value, candidates))
     try:
-        yield hints
+        yield candidates
     finally:
-        for task in searching:
-            task.cancel()
-        await asyncio.gather(*searching, return_exceptions=True)
+        search.cancel()
+        await asyncio.gather(search, return_exceptions=True)

@@ -1,7 +1,12 @@
-"""The host's end: it admits its guests' keys, holds an invitation open, and gives guests' services local addresses.
+"""The host's end of the links: it invites and authenticates guests, and connects local sockets to their services.
 
-Invariants: it listens and announces only while it has a guest's pairing or an invitation; a key is stored only once
-its owner has come over the encrypted link; a revoked guest loses its link within a second.
+One ZeroMQ ROUTER socket serves all guests. A guest is identified by its public CURVE key, and has at most one link.
+
+Invariants:
+
+- The host listens and announces itself only while it has a paired guest or an invitation.
+- A guest's key is stored only after that guest has connected over the encrypted link.
+- A revoked guest loses its link within a second, even if another process has revoked it.
 """
 
 from __future__ import annotations
@@ -24,8 +29,8 @@ from dspark.errors import UserError
 from dspark.pairing import codes, discovery, invitation
 from dspark.pairing.link import Link, Service
 from dspark.pairing.places import Place
-from dspark.pairing.sockets import Line, Loop, link_socket
-from dspark.pairing.store import Pairing, Store, fingerprint, own_name
+from dspark.pairing.sockets import CallbackSocket, LoopThread, create_link_socket
+from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
 from dspark.process import logs
 from dspark_proto.join.fields import JoinError, Part
 from dspark_proto.join.messages import Bye, Hello, Status
@@ -35,318 +40,381 @@ from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 ARRIVAL_S = 30.0
-"""How long a guest that has proved the code has to come over the link."""
+"""The time within which a guest must connect to the link's port, after it has proved that it knows the code."""
+_ZAP_ENDPOINT = "inproc://zeromq.zap.01"
+"""The endpoint at which ZeroMQ asks whether a client may connect (the ZeroMQ Authentication Protocol, RFC 27)."""
 
 
 @dataclass(frozen=True, slots=True)
 class GuestState:
-    """A paired guest. address: where its link comes from, None while it is away. trouble: why its last link ended."""
+    """A snapshot of one paired guest."""
 
     name: str
     key: bytes
     address: str | None = None
+    """The IP address from which it is connected, or None while it is disconnected."""
     services: tuple[str, ...] = ()
+    """The services that it offers on its current link."""
     status: Status = field(default_factory=Status)
     round_trip_ms: float | None = None
-    trouble: str | None = None
+    disconnect_reason: str | None = None
     offers: tuple[str, ...] = ()
-    """Its services when it was last here, also before this process began."""
+    """The services that it offered on its latest link, which may have been before this process started."""
 
 
 class Host:
-    """Its methods and `guests` are for any thread. on_change: called in the links' thread, so it must be quick.
+    """The thread-safe interface to a host, whose links run in a background thread.
 
-    Raises UserError for a port or a folder that cannot be used.
+    Guests may open streams to the `services`. `on_change` is called whenever `guests` changes. It runs in the links'
+    thread, so it must return quickly. With `invite`, the host also makes a `code` with which one new guest can pair.
+
+    Raises UserError if the port or the store's folder cannot be used.
     """
 
     def __init__(
         self,
         store: Store,
-        place: Place,
+        address: Place,
         services: Mapping[str, Service],
         on_change: Callable[[], None] = lambda: None,
         *,
         invite: bool = False,
     ) -> None:
-        self.place = place
-        self._loop = Loop()
-        self._door = _Door(store, place, services, on_change)
+        self.place = address
+        self._loop = LoopThread()
+        self._server = _LinkServer(store, address, services, on_change)
         try:
-            self._loop.run(self._door.open(invite))
+            self._loop.run(self._server.start(invite))
         except BaseException:
             self.close()
             raise
 
     @property
     def guests(self) -> tuple[GuestState, ...]:
-        return self._door.shown
+        """The state of every paired guest, whether connected or not."""
+        return self._server.snapshot
 
     @property
     def code(self) -> Code | None:
-        """Of the invitation, while it is open."""
-        return self._door.code
+        """The invitation's code, or None if no invitation is open."""
+        return self._server.code
 
     @property
     def task(self) -> Task | None:
-        return self._door.task
+        return self._server.task
 
     def set_task(self, task: Task) -> None:
-        """For all guests, now and when they come."""
-        self._loop.call(self._door.set_task, task)
+        """Send `task` to all connected guests, and to each one that connects later."""
+        self._loop.call_soon(self._server.set_task, task)
 
     def excuse(self, key: bytes, reason: str) -> None:
-        """In place of later tasks, this guest is told why it has nothing to draft."""
-        self._loop.call(self._door.excused.update, {key: reason})
+        """Exclude a guest from drafting. In place of each later task, it gets an empty one that gives `reason`."""
+        self._loop.call_soon(self._server.exclusion_reasons.update, {key: reason})
 
     def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]
     ) -> None:
-        """Join each connection to `listener` that it `admits` to a guest's service. While that is away they end."""
-        self._loop.run(self._door.forward(key, service, listener, admits))
+        """Forward connections from `listener` to a guest's service, as `ssh -L` does.
+
+        A connection is closed at once if `admits` returns False for it, or if the guest is disconnected.
+        """
+        self._loop.run(self._server.forward(key, service, listener, admits))
 
     def open(self, key: bytes, service: str) -> socket.socket:
-        """A stream to a guest's service, with no port that others could reach. It ends at once while that is away."""
-        own, far = socket.socketpair()
-        self._loop.call(self._door.attach, key, far, service)
-        return own
+        """Open a stream to a guest's service, without a port that other processes could reach.
+
+        The stream ends at once if the guest is disconnected.
+        """
+        caller_end, link_end = socket.socketpair()
+        self._loop.call_soon(self._server.attach, key, link_end, service)
+        return caller_end
 
     def endpoint_for(self, key: bytes, service: str) -> str:
-        """`forward` from a new address that a verifier can dial, as it dials a worker of its own."""
-        name = f"dspark-{secrets.token_hex(6)}"
-        listener = socket.socket(system.UNIX if system.IS_LINUX else socket.AF_INET)
-        listener.bind(f"\0{name}" if system.IS_LINUX else ("127.0.0.1", 0))
-        self.forward(key, service, listener, lambda connected: True)
-        return f"plain+ipc://@{name}" if system.IS_LINUX else f"plain+tcp://127.0.0.1:{listener.getsockname()[1]}"
+        """Forward a new local endpoint to a guest's service, and return it. A verifier dials it like a local worker."""
+        if system.IS_LINUX:
+            name = f"dspark-{secrets.token_hex(6)}"
+            listener = socket.socket(system.UNIX)
+            listener.bind(f"\0{name}")  # an abstract Unix socket
+            endpoint = f"plain+ipc://@{name}"
+        else:
+            listener = socket.socket(socket.AF_INET)
+            listener.bind(("127.0.0.1", 0))
+            endpoint = f"plain+tcp://127.0.0.1:{listener.getsockname()[1]}"
+        self.forward(key, service, listener, admits=lambda connection: True)
+        return endpoint
 
     def close(self) -> None:
         self._loop.close()
 
 
-class _Door:
+class _LinkServer:
+    """The implementation of `Host`. Its methods run in the links' thread, and its dicts are keyed by public key."""
+
     def __init__(
-        self, store: Store, place: Place, services: Mapping[str, Service], on_change: Callable[[], None]
+        self, store: Store, address: Place, services: Mapping[str, Service], on_change: Callable[[], None]
     ) -> None:
-        self.shown: tuple[GuestState, ...] = ()
+        self.snapshot: tuple[GuestState, ...] = ()
+        """An immutable copy of the guests' states, which other threads read without a lock."""
+        self.task: Task | None = None
+        self.exclusion_reasons: dict[bytes, str] = {}
         self._store = store
-        self._place = place
+        self._address = address
         self._services = services
         self._on_change = on_change
         self._pairings: dict[bytes, Pairing] = {}
         self._states: dict[bytes, GuestState] = {}
-        self._links: dict[bytes, tuple[bytes, Link]] = {}
-        """By key, with the connection's routing id."""
+        self._links: dict[bytes, Link] = {}
+        self._routing_ids: dict[bytes, bytes] = {}
+        """ZeroMQ's id of the connection that carries each of the `_links`."""
         self._invitation: Invitation | None = None
-        self._arriving: Party | None = None
-        self.task: Task | None = None
-        self.excused: dict[bytes, str] = {}
-        self._tasks: list[asyncio.Task[None]] = []
+        self._pending_guest: Party | None = None
+        """The guest that has proved that it knows the code, but has not connected to the link's port yet."""
+        self._background_tasks: list[asyncio.Task[None]] = []
 
     @property
     def code(self) -> Code | None:
-        held = self._invitation
-        return held.code if held is not None and held.is_open(time.time()) else None
+        current = self._invitation  # read it once, because other threads call this too
+        return current.code if current is not None and current.is_open(time.time()) else None
 
-    async def open(self, invite: bool) -> None:
-        public, secret = self._store.keys
-        self._follow(self._store.pairings("guest"))
+    async def start(self, invite: bool) -> None:
+        public_key, secret_key = self._store.keys
+        self._sync_pairings(self._store.pairings("guest"))
+
         context = zmq.Context()
-        self._gate = Line(context.socket(zmq.REP), self._admit)
-        self._gate.socket.bind("inproc://zeromq.zap.01")
-        self._line = Line(link_socket(context, zmq.ROUTER, secret, ipv6=":" in self._place.host), self._receive)
-        self._line.socket.curve_server = True
-        self._line.socket.router_mandatory = True
+        self._zap = CallbackSocket(context.socket(zmq.REP), self._authenticate)
+        self._zap.socket.bind(_ZAP_ENDPOINT)
+        router = create_link_socket(context, zmq.ROUTER, secret_key, ipv6=":" in self._address.host)
+        router.curve_server = True
+        router.router_mandatory = True  # report a frame that cannot be sent, and do not drop it silently
+        self._router = CallbackSocket(router, self._on_frame)
         try:
-            self._line.socket.bind(self._place.endpoint)
+            router.bind(self._address.endpoint)
             if invite:
-                self._invitation = Invitation(codes.new_code(), Party(public, own_name()), time.time())
-                server = await invitation.listen(self._invitation, self._place, self._guessed)
-                self._tasks.append(asyncio.create_task(self._hold(server)))
+                self._invitation = Invitation(codes.new_code(), Party(public_key, machine_name()), time.time())
+                server = await invitation.listen(self._invitation, self._address, self._on_guess)
+                self._background_tasks.append(asyncio.create_task(self._expire_invitation(server)))
         except (OSError, zmq.ZMQError) as error:
-            self._shut(context)
-            is_taken = error.errno in (errno.EADDRINUSE, zmq.EADDRINUSE)
-            remedy = "end the program that has it or the next port" if is_taken else "give an address of this machine"
-            raise UserError(f"--join-listen {self._place}: {error.strerror}: {remedy}, or give another") from None
-        self._tasks.append(asyncio.create_task(self._run(context)))
-        await asyncio.sleep(0)  # a task that is cancelled before its first step cleans nothing up
+            self._shut_down(context)
+            is_in_use = error.errno in (errno.EADDRINUSE, zmq.EADDRINUSE)
+            remedy = "end the program that has it or the next port" if is_in_use else "give an address of this machine"
+            raise UserError(f"--join-listen {self._address}: {error.strerror}: {remedy}, or give another") from None
+
+        self._background_tasks.append(asyncio.create_task(self._run(context)))
+        await asyncio.sleep(0)  # let the tasks start, because one that is cancelled before that cleans nothing up
 
     async def _run(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:
-        announcing = None
-        if not self._place.is_local:
-            announcing = asyncio.create_task(discovery.announce(self._place, self._properties))
+        """Announce the host and poll the store for changes, until no guest can connect any more."""
+        announcer = None
+        if not self._address.is_local:
+            announcer = asyncio.create_task(discovery.announce(self._address, self._mdns_properties))
         try:
             while self._pairings or self._invitation:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
                 try:
-                    self._follow(self._store.pairings("guest"))
-                except UserError:  # it may pass, and meanwhile revoking must work
-                    self._follow(filter(self._store.has, self._pairings.values()))
-            logger.info("no machine is paired or invited, so %s is closed", self._place)
-            if announcing is not None:
-                announcing.cancel()
+                    self._sync_pairings(self._store.pairings("guest"))
+                except UserError:  # the error may be transient, and revocation must work in the meantime
+                    self._sync_pairings(filter(self._store.has, self._pairings.values()))
+            logger.info("no machine is paired or invited, so %s is closed", self._address)
+            if announcer is not None:
+                announcer.cancel()
         finally:
-            self._shut(context)
+            self._shut_down(context)
 
-    def _shut(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:
-        for _, link in list(self._links.values()):
+    def _shut_down(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:
+        for link in list(self._links.values()):
             link.end(ByeError("leaving"), Bye(reason="leaving"))
-        self._line.close()
-        self._gate.close()
+        self._router.close()
+        self._zap.close()
         context.term()
 
-    def _properties(self) -> dict[str, str]:
-        invited = {"invitation": str(code.number)} if (code := self.code) else {}
-        return {"key": fingerprint(self._store.keys[0])} | invited
+    def _mdns_properties(self) -> dict[str, str]:
+        properties = {"key": fingerprint(self._store.public_key)}
+        if code := self.code:
+            properties["invitation"] = str(code.number)
+        return properties
 
-    async def _hold(self, server: asyncio.Server) -> None:
-        """The invitation's port, while its code is good."""
+    async def _expire_invitation(self, server: asyncio.Server) -> None:
+        """Close the invitation port once the code is no longer valid, and give a pending guest time to connect."""
         try:
             while self.code is not None:
                 await asyncio.sleep(0.1)
         finally:
             server.close()
+
         assert self._invitation is not None
         guest = self._invitation.guest
-        until = time.monotonic() + ARRIVAL_S
-        while self._arriving is not None and time.monotonic() < until:
+        deadline_s = time.monotonic() + ARRIVAL_S
+        while self._pending_guest is not None and time.monotonic() < deadline_s:
             await asyncio.sleep(0.1)
-        if guest is None or self._arriving is not None:
-            why = "its tries are used up" if self._invitation.is_worn else "it is ten minutes old"
-            why = f"{guest.name} has used it, and has not reached port {self._place.port}" if guest else why
+
+        has_paired = guest is not None and self._pending_guest is None
+        if not has_paired:
+            if guest is not None:
+                why = f"{guest.name} has used it, and has not reached port {self._address.port}"
+            elif self._invitation.is_worn:
+                why = "its tries are used up"
+            else:
+                why = "it is ten minutes old"
             logger.warning("the invitation has ended without a pairing, because %s: start again for a new code", why)
-        self._invitation = self._arriving = None
+        self._invitation = None
+        self._pending_guest = None
 
-    def _guessed(self, address: str) -> None:
+    def _on_guess(self, ip: str) -> None:
         assert self._invitation is not None
-        self._arriving = self._invitation.guest
-        if self._arriving is None:
-            logger.warning("%s gave a wrong code (tries left: %d)", address, self._invitation.tries)
+        self._pending_guest = self._invitation.guest
+        if self._pending_guest is None:
+            logger.warning("%s gave a wrong code (tries left: %d)", ip, self._invitation.tries)
 
-    def _follow(self, pairings: Iterable[Pairing]) -> None:
-        self._pairings = {one.public_key: one for one in pairings}
+    def _sync_pairings(self, pairings: Iterable[Pairing]) -> None:
+        """Disconnect the guests that are no longer among `pairings`, and refresh the states of the others."""
+        self._pairings = {pairing.public_key: pairing for pairing in pairings}
         for key in self._states.keys() - self._pairings.keys():
-            logger.info("the pairing with %s is revoked", self._states.pop(key).name)
+            revoked = self._states.pop(key)
+            logger.info("the pairing with %s is revoked", revoked.name)
             if key in self._links:
-                self._links[key][1].end(ByeError("revoked"), Bye(reason="revoked"))
+                self._links[key].end(ByeError("revoked"), Bye(reason="revoked"))
         for key, pairing in self._pairings.items():
-            session = self._links[key][1].session if key in self._links else None
-            round_trip_ms = 1000 * session.round_trip_s if session and session.round_trip_s is not None else None
+            round_trip_ms = self._links[key].round_trip_ms if key in self._links else None
             state = self._states.get(key) or GuestState(pairing.name, key)
             self._states[key] = replace(state, round_trip_ms=round_trip_ms, offers=pairing.offers)
-        self._show()
+        self._publish_snapshot()
 
-    def _show(self) -> None:
-        before = self.shown
-        self.shown = tuple(self._states.values())
-        if before != self.shown:
-            asyncio.get_running_loop().call_soon(self._on_change)  # what it raises is then logged, and ends nothing
+    def _publish_snapshot(self) -> None:
+        previous = self.snapshot
+        self.snapshot = tuple(self._states.values())
+        if self.snapshot != previous:
+            # In a callback of its own, an exception is only logged and cannot end a link.
+            asyncio.get_running_loop().call_soon(self._on_change)
 
-    def _admit(self, request: list[zmq.Frame]) -> None:
-        """ZeroMQ's question whether a key may connect (RFC 27). The user id lets each frame tell its sender's key."""
-        version, number, _, address, _, _, key = (part.bytes for part in request)
-        if key in self._pairings or (self._arriving is not None and key == self._arriving.key):
-            self._gate.send(version, number, b"200", b"", key.hex().encode(), b"")
+    def _authenticate(self, request: list[zmq.Frame]) -> None:
+        """Answer a ZAP request: only paired guests and the pending guest may connect."""
+        version, request_id, _domain, ip, _identity, _mechanism, key = (part.bytes for part in request)
+        is_pending = self._pending_guest is not None and key == self._pending_guest.key
+        if key in self._pairings or is_pending:
+            user_id = key.hex().encode()  # ZeroMQ attaches it to each frame, which identifies the sender
+            self._zap.send(version, request_id, b"200", b"", user_id, b"")
         else:
             extra = logs.event("refused", cause="unpaired")
-            logger.info("a machine at %s is not paired, and is refused", address.decode(), extra=extra)
-            self._gate.send(version, number, b"400", b"", b"", b"")
+            logger.info("a machine at %s is not paired, and is refused", ip.decode(), extra=extra)
+            self._zap.send(version, request_id, b"400", b"", b"", b"")
 
-    def _receive(self, parts: list[zmq.Frame]) -> None:
-        route = parts[0].bytes
+    def _on_frame(self, parts: list[zmq.Frame]) -> None:
+        routing_id = parts[0].bytes
         frame = parts[-1]
         key = bytes.fromhex(str(frame["User-Id"]))
-        held, link = self._links.get(key, (b"", None))
-        if link is not None and held == route:
-            link.take(frame.buffer)
+        if self._routing_ids.get(key) == routing_id:
+            self._links[key].receive(frame.buffer)
         elif is_hello(frame.buffer):
-            self._greet(key, route, frame)
-        else:  # of a link that has ended here
-            self._line.send(route, farewell(Bye(reason="fault" if key in self._pairings else "revoked")))
+            self._accept_link(key, routing_id, frame)
+        else:  # the frame belongs to a link that this side has already ended
+            bye = Bye(reason="fault" if key in self._pairings else "revoked")
+            self._router.send(routing_id, farewell(bye))
 
-    def _greet(self, key: bytes, route: bytes, frame: zmq.Frame) -> None:
-        if self._arriving is not None and key == self._arriving.key:
+    def _accept_link(self, key: bytes, routing_id: bytes, hello: zmq.Frame) -> None:
+        """Start a link on a new connection. This completes a pending pairing, and replaces the guest's earlier link."""
+        if self._pending_guest is not None and key == self._pending_guest.key:
             try:
-                logger.info("paired with %s", self._store.add("guest", key, self._arriving.name).name)
-                self._follow(self._store.pairings("guest"))
+                pairing = self._store.add("guest", key, self._pending_guest.name)
+                logger.info("paired with %s", pairing.name)
+                self._sync_pairings(self._store.pairings("guest"))
             except UserError as error:
                 logger.error("%s", error)
-            self._arriving = None
+            self._pending_guest = None
         if key not in self._pairings:
-            self._line.send(route, farewell(Bye(reason="revoked")))
+            self._router.send(routing_id, farewell(Bye(reason="revoked")))
             return
-        if key in self._links:
-            self._links[key][1].end(ByeError("replaced"), Bye(reason="replaced"))
-        heard = partial(self._heard, key, str(frame["Peer-Address"]))
-        link = Link(partial(self._line.send, route), self._services, heard, is_host=True)
-        self._links[key] = route, link
-        link.ended.add_done_callback(lambda ended: self._left(key, link, ended.result()))
-        link.take(frame.buffer)
 
-    def _heard(self, key: bytes, address: str, message: Part) -> None:
+        if key in self._links:
+            self._links[key].end(ByeError("replaced"), Bye(reason="replaced"))
+        send = partial(self._router.send, routing_id)
+        on_message = partial(self._on_message, key, str(hello["Peer-Address"]))
+        link = Link(send, self._services, on_message, is_host=True)
+        self._links[key] = link
+        self._routing_ids[key] = routing_id
+        link.ended.add_done_callback(lambda ended: self._on_link_ended(key, link, ended.result()))
+        link.receive(hello.buffer)
+
+    def _on_message(self, key: bytes, ip: str, message: Part) -> None:
         name = self._states[key].name
         if isinstance(message, Hello):
-            self._states[key] = GuestState(name, key, address, message.services, offers=message.services)
+            self._states[key] = GuestState(name, key, ip, message.services, offers=message.services)
             if self._pairings[key].offers != message.services:
-                with suppress(UserError):  # the next start then only does not wait for a lender
+                with suppress(UserError):  # at worst, the next start does not wait for this guest as a lender
                     self._store.update(self._pairings[key].model_copy(update={"offers": message.services}))
-            logger.info("%s has joined from %s", name, address, extra=logs.event("guest_joined", guest=name))
-            self._tell_task(key)
+            logger.info("%s has joined from %s", name, ip, extra=logs.event("guest_joined", guest=name))
+            self._send_task(key)
         elif isinstance(message, Status):
             self._states[key] = replace(self._states[key], status=message)
-        self._show()
+        self._publish_snapshot()
 
-    def _left(self, key: bytes, link: Link, reason: JoinError) -> None:
-        if key not in self._links or self._links[key][1] is not link:
-            return
+    def _on_link_ended(self, key: bytes, link: Link, error: JoinError) -> None:
+        if self._links.get(key) is not link:
+            return  # a newer link has replaced it
         del self._links[key]
-        if state := self._states.get(key):
-            words = {"leaving": "dspark was stopped there", "version": "it has another release of dspark"}
-            why = words.get(reason.reason, "it has lost the link") if isinstance(reason, ByeError) else str(reason)
-            self._states[key] = GuestState(state.name, key, trouble=why, offers=state.offers)
-            cause = reason.reason if isinstance(reason, ByeError) else "fault"  # `why` may quote the guest
-            extra = logs.event("guest_left", guest=state.name, cause=cause)
-            logger.info("%s is away: %s", state.name, why, extra=extra)
-            self._show()
+        del self._routing_ids[key]
+        state = self._states.get(key)
+        if state is None:
+            return  # the pairing has been revoked
+
+        reason = _explain_disconnect(error)
+        self._states[key] = GuestState(state.name, key, disconnect_reason=reason, offers=state.offers)
+        # The log groups repeated lines by their cause. `reason` would not do, because it may quote the guest.
+        cause = error.reason if isinstance(error, ByeError) else "fault"
+        extra = logs.event("guest_left", guest=state.name, cause=cause)
+        logger.info("%s is away: %s", state.name, reason, extra=extra)
+        self._publish_snapshot()
 
     def attach(self, key: bytes, local: socket.socket, service: str) -> None:
         if key in self._links:
-            self._links[key][1].attach(local, service)
+            self._links[key].attach(local, service)
         else:
             local.close()
 
     def set_task(self, task: Task) -> None:
         self.task = task
         for key in self._links:
-            self._tell_task(key)
+            self._send_task(key)
 
-    def _tell_task(self, key: bytes) -> None:
-        if (task := self.task) is not None:
-            if reason := self.excused.get(key):
-                task = Task(number=0, target=task.target, reason=reason).numbered()
-            self._links[key][1].session.tell(task)
+    def _send_task(self, key: bytes) -> None:
+        task = self.task
+        if task is None:
+            return
+        if reason := self.exclusion_reasons.get(key):
+            task = Task(number=0, target=task.target, reason=reason).numbered()
+        self._links[key].session.tell(task)
 
     async def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]
     ) -> None:
-        def take(connected: socket.socket) -> None:
-            with ExitStack() as refusing:
-                refusing.enter_context(connected)
-                if key in self._links and admits(connected):
-                    self._links[key][1].attach(connected, service)
-                    refusing.pop_all()
-
-        async def accept() -> None:
-            with listener:
-                while True:
-                    try:
-                        connected, _ = await asyncio.get_running_loop().sock_accept(listener)
-                    except OSError:  # such as too many open files
-                        await asyncio.sleep(LOOK_S)
-                    else:
-                        asyncio.get_running_loop().call_soon(take, connected)  # an error costs that connection alone
+        def attach_or_close(connection: socket.socket) -> None:
+            with ExitStack() as cleanup:
+                cleanup.enter_context(connection)
+                if key in self._links and admits(connection):
+                    self._links[key].attach(connection, service)
+                    cleanup.pop_all()
 
         listener.listen()
         listener.setblocking(False)
-        self._tasks.append(asyncio.create_task(accept()))
-        await asyncio.sleep(0)
+        self._background_tasks.append(asyncio.create_task(_accept_forever(listener, attach_or_close)))
+        await asyncio.sleep(0)  # let the task start, so that cancelling it closes the listener
+
+
+async def _accept_forever(listener: socket.socket, on_connection: Callable[[socket.socket], None]) -> None:
+    loop = asyncio.get_running_loop()
+    with listener:
+        while True:
+            try:
+                connection, _ = await loop.sock_accept(listener)
+            except OSError:  # such as too many open files
+                await asyncio.sleep(POLL_INTERVAL_S)
+            else:
+                loop.call_soon(on_connection, connection)  # so that an exception affects only this connection
+
+
+def _explain_disconnect(error: JoinError) -> str:
+    if not isinstance(error, ByeError):
+        return str(error)
+    explanations = {"leaving": "dspark was stopped there", "version": "it has another release of dspark"}
+    return explanations.get(error.reason, "it has lost the link")

@@ -1,4 +1,10 @@
-"""The pairing exchange over TCP, for both ends. Each frame has its length before it, in two bytes."""
+"""Runs the pairing exchange of `dspark_proto.join.pairing` over plain TCP, for both the host and the guest.
+
+An *invitation* is a code that a host currently accepts. The exchange uses SPAKE2, so an eavesdropper learns nothing
+about the code, and an active attacker can test one guess per attempt. Both sides therefore limit their attempts.
+
+Each frame is preceded by its length, as two bytes in little-endian order.
+"""
 
 from __future__ import annotations
 
@@ -11,112 +17,131 @@ from dspark.errors import UserError
 from dspark.pairing.places import Place
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError
+from dspark_proto.join.messages import Refuse
 from dspark_proto.join.pairing import Code, Invitation, Party, RefusedError
 
-ATTEMPT_S = 10.0
-CONNECT_S = 3.0
-ATTEMPTS_MAX = 4
-"""At once from one address. Each costs the host some milliseconds of arithmetic."""
-_BROKEN = (OSError, EOFError, JoinError)  # a timeout is an OSError
-_AGAIN = "start `dspark serve --invite` again for a new one"
+EXCHANGE_TIMEOUT_S = 10.0
+CONNECT_TIMEOUT_S = 3.0
+MAX_EXCHANGES_PER_IP = 4
+"""The limit on concurrent exchanges with one IP address. Each costs the host a few milliseconds of CPU time."""
+_EXCHANGE_ERRORS = (OSError, EOFError, JoinError)  # a timeout is an OSError
+_NEW_CODE_HINT = "start `dspark serve --invite` again for a new one"
 
 
-async def _read(reader: asyncio.StreamReader) -> bytes:
-    if (size := int.from_bytes(await reader.readexactly(2), "little")) > pairing.FRAME_BYTES_MAX:
+async def _read_frame(reader: asyncio.StreamReader) -> bytes:
+    size = int.from_bytes(await reader.readexactly(2), "little")
+    if size > pairing.FRAME_BYTES_MAX:
         raise JoinError(f"a frame of {size} bytes")
     return await reader.readexactly(size)
 
 
-def _write(writer: asyncio.StreamWriter, frame: bytes) -> None:
+def _write_frame(writer: asyncio.StreamWriter, frame: bytes) -> None:
     writer.write(len(frame).to_bytes(2, "little") + frame)
 
 
-async def listen(invitation: Invitation, place: Place, on_guess: Callable[[str], None]) -> asyncio.Server:
-    """on_guess: told the address of whoever has used a try, right or wrong. Raises OSError."""
-    under_way: list[str] = []
+async def listen(invitation: Invitation, address: Place, on_guess: Callable[[str], None]) -> asyncio.Server:
+    """Start the host's server on the invitation port of `address`. Raises OSError if the port cannot be bound.
 
-    async def attend(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        address = (writer.get_extra_info("peername") or ("",))[0]
-        attempt = pairing.Host(invitation)
-        under_way.append(address)
-        with closing(writer), suppress(*_BROKEN):
-            async with asyncio.timeout(ATTEMPT_S):
-                while not attempt.is_over and under_way.count(address) <= ATTEMPTS_MAX:
-                    frame, tries = await _read(reader), invitation.tries
-                    _write(writer, attempt.answer(frame, time.time()))
-                    if invitation.tries < tries:
-                        on_guess(address)
-        under_way.remove(address)
+    `on_guess` is called with the client's IP address after each guess at the code, whether right or wrong.
+    """
+    active_ips: list[str] = []
 
-    # asyncio would take "::" for IPv6 alone, where ZeroMQ takes it for both.
-    return await asyncio.start_server(attend, None if place.host == "::" else place.host, place.invitation_port)
+    async def serve_client(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        peer = writer.get_extra_info("peername")
+        ip = peer[0] if peer else ""
+        exchange = pairing.Host(invitation)
+        active_ips.append(ip)
+        with closing(writer), suppress(*_EXCHANGE_ERRORS):
+            async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+                while not exchange.is_over and active_ips.count(ip) <= MAX_EXCHANGES_PER_IP:
+                    frame = await _read_frame(reader)
+                    tries_before = invitation.tries
+                    _write_frame(writer, exchange.answer(frame, time.time()))
+                    if invitation.tries < tries_before:
+                        on_guess(ip)
+        active_ips.remove(ip)
+
+    # For asyncio "::" means IPv6 only, whereas the link's ZeroMQ socket accepts IPv4 there too.
+    bind_host = None if address.host == "::" else address.host
+    return await asyncio.start_server(serve_client, bind_host, address.invitation_port)
 
 
-class Applicant:
-    """Tries a code at one place after the other. Every place may be an impostor, which gets one guess for each try."""
+class PairingClient:
+    """The guest's side of the exchange, which tries one code at one address after another.
 
-    def __init__(self, code: Code, own: Party) -> None:
-        self.trouble: str | None = None
+    Any address may belong to an impostor, who gains one guess per exchange. So all addresses share one limit of tries.
+    """
+
+    def __init__(self, code: Code, identity: Party) -> None:
+        self.failure: str | None = None
+        """The explanation for the user, in case no address succeeds."""
         self._code = code
-        self._own = own
-        self._tries = pairing.TRIES
-        self._done: set[Place] = set()
-        self._hosts: set[bytes] = set()
-
-    async def apply(self, place: Place) -> Party | None:
-        """The host, or None and the `trouble`. Raises UserError when the tries are used up."""
-        if place in self._done:
-            return None
-        try:
-            async with asyncio.timeout(CONNECT_S):
-                reader, writer = await asyncio.open_connection(place.host, place.invitation_port)
-        except OSError as error:
-            if not self._done:  # what a host has said is of more use
-                self.trouble = _unreached(place, error)
-            return None
-        self._done.add(place)
-        try:
-            with closing(writer):
-                async with asyncio.timeout(ATTEMPT_S):
-                    return await self._exchange(reader, writer)
-        except RefusedError as error:
-            self.trouble = _refused(place, error)
-        except _BROKEN as error:
-            why = error if isinstance(error, JoinError) else "it broke off"
-            self.trouble = f"{place.host} does not answer as a dspark with this code would ({why}): {_AGAIN}"
-        if not self._tries:
-            raise UserError(self.trouble)
-        return None
+        self._identity = identity
+        self._tries_left = pairing.TRIES
+        self._connected_addresses: set[Place] = set()
+        self._tried_host_keys: set[bytes] = set()
 
     @property
-    def was_answered(self) -> bool:
-        return bool(self._done)
+    def has_connected(self) -> bool:
+        """Whether any address has accepted a connection."""
+        return bool(self._connected_addresses)
 
-    async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Party | None:
-        attempt = pairing.Guest(self._code, self._own)
-        _write(writer, attempt.knock)
-        offer = await _read(reader)
-        if (key := pairing.offerer(offer).key) in self._hosts:
-            return None  # at another of its addresses, a wrong code would cost a second try
-        self._hosts.add(key)
-        self._tries -= 1
-        _write(writer, attempt.prove(offer))
-        return attempt.confirmed(await _read(reader))
+    async def try_address(self, address: Place) -> Party | None:
+        """Return the host at `address` if it knows the code, and else None. Raises UserError when no tries are left."""
+        if address in self._connected_addresses:
+            return None
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                reader, writer = await asyncio.open_connection(address.host, address.invitation_port)
+        except OSError as error:
+            if not self.has_connected:  # an earlier answer from a host is the more useful explanation
+                self.failure = _explain_unreachable(address, error)
+            return None
+
+        self._connected_addresses.add(address)
+        try:
+            with closing(writer):
+                async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+                    return await self._run_exchange(reader, writer)
+        except RefusedError as error:
+            self.failure = _explain_refusal(address, error.refusal)
+        except _EXCHANGE_ERRORS as error:
+            why = error if isinstance(error, JoinError) else "it broke off"
+            self.failure = f"{address.host} does not answer as a dspark with this code would ({why}): {_NEW_CODE_HINT}"
+        if not self._tries_left:
+            raise UserError(self.failure)
+        return None
+
+    async def _run_exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Party | None:
+        exchange = pairing.Guest(self._code, self._identity)
+        _write_frame(writer, exchange.knock)
+        offer = await _read_frame(reader)
+        host_key = pairing.offerer(offer).key
+        if host_key in self._tried_host_keys:
+            return None  # a host may have several addresses, and a wrong code must cost it only one try
+        self._tried_host_keys.add(host_key)
+        self._tries_left -= 1
+        _write_frame(writer, exchange.prove(offer))
+        return exchange.confirmed(await _read_frame(reader))
 
 
-def _unreached(place: Place, error: OSError) -> str:
+def _explain_unreachable(address: Place, error: OSError) -> str:
     if isinstance(error, ConnectionRefusedError):
-        return f"{place.host} has no open invitation. A code is good once, and for ten minutes: {_AGAIN}"
+        return f"{address.host} has no open invitation. A code is good once, and for ten minutes: {_NEW_CODE_HINT}"
     why = error.strerror or "no answer"
-    return f"{place.host}: {why}: check the address, and let TCP ports {place.port} and {place.port + 1} in there"
+    ports = f"{address.port} and {address.invitation_port}"
+    return f"{address.host}: {why}: check the address, and open TCP ports {ports} in its firewall"
 
 
-def _refused(place: Place, error: RefusedError) -> str:
-    left = error.refusal.tries
-    return {
-        "version": f"{place.host} has another release of dspark: install the same on both machines",
-        "number": f"{place.host} has a code with another number: compare it with that machine's screen",
-        "closed": f"the code is used or too old: {_AGAIN}",
-        "code": f"{place.host} has another code, or something on the way changes what is sent: "
-        + (f"compare it with that machine's screen (tries left: {left})" if left else _AGAIN),
-    }[error.refusal.reason]
+def _explain_refusal(address: Place, refusal: Refuse) -> str:
+    compare_hint = "compare it with that machine's screen"
+    match refusal.reason:
+        case "version":
+            return f"{address.host} has another release of dspark: install the same on both machines"
+        case "number":
+            return f"{address.host} has a code with another number: {compare_hint}"
+        case "closed":
+            return f"the code is used or too old: {_NEW_CODE_HINT}"
+        case "code":
+            remedy = f"{compare_hint} (tries left: {refusal.tries})" if refusal.tries else _NEW_CODE_HINT
+            return f"{address.host} has another code, or something on the way changes what is sent: {remedy}"

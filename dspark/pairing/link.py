@@ -1,7 +1,10 @@
-"""A session with sockets for its streams: what is written to one here comes out of its partner on the other machine.
+"""Tunnels local sockets through the one connection between a host and a guest.
 
-Bytes are copied through this process and ZeroMQ's thread. That is the price of one encrypted port for everything,
-with a worker that needs to know nothing of it.
+Each stream joins a socket on this machine to a socket on the other. `Session` implements the protocol without I/O, and
+this module moves the bytes. Every stream has its own credit-based flow control, so a slow reader stalls no other.
+
+The bytes are copied through this process and ZeroMQ's thread. In return, one encrypted port serves everything, and a
+worker need not know about the link.
 """
 
 from __future__ import annotations
@@ -21,11 +24,17 @@ from dspark_proto.join.session import PING_S, STREAMS_MAX, ByeError, Session
 logger = logging.getLogger(__name__)
 
 Service = Callable[[Open], socket.socket]
-"""Connects to what a stream asks for, at once. Raises OSError to refuse it."""
+"""A handler for a peer's request to open a stream. It returns a connected socket at once, or raises OSError."""
+
+_TICK_INTERVAL_S = PING_S / 4
 
 
 class Link:
-    """send: False if the frame cannot go. on_message: gets HELLO, TASK and STATUS. `ended` gets the reason."""
+    """One end of a link, for the lifetime of one connection.
+
+    The owner passes each incoming frame to `receive`. `send` transmits an outgoing frame, and returns False if it
+    cannot. `on_message` is called with the peer's HELLO, TASK and STATUS messages.
+    """
 
     def __init__(
         self,
@@ -37,20 +46,28 @@ class Link:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[JoinError] = self._loop.create_future()
+        """A future for the reason why the link has ended."""
         self._send_frame = send
         self._services = services
         self._on_message = on_message
         self._pipes: dict[int, _Pipe] = {}
-        """Also those of closed streams, until their sockets have taken the last byte."""
+        """The pipes by stream id. That of a closed stream stays until its socket has taken the last byte."""
         self._is_broken = False
         self.session = Session(self._send, list(services), time.monotonic(), is_host=is_host)
-        self._timer = self._loop.call_later(PING_S / 4, self._tick)
+        self._timer = self._loop.call_later(_TICK_INTERVAL_S, self._tick)
 
-    def take(self, frame: Buffer) -> None:
+    @property
+    def round_trip_ms(self) -> float | None:
+        """The round-trip time of the last answered ping, or None before the first."""
+        round_trip_s = self.session.round_trip_s
+        return None if round_trip_s is None else 1000 * round_trip_s
+
+    def receive(self, frame: Buffer) -> None:
+        """Handle a frame from the peer. An error ends the link, and is not raised."""
         if self.ended.done():
             return
         try:
-            self._act(self.session.receive(frame, time.monotonic()))
+            self._dispatch(self.session.receive(frame, time.monotonic()))
         except ByeError as error:
             self.end(error)
         except JoinError as error:
@@ -60,13 +77,15 @@ class Link:
             self.end(JoinError(repr(error)), Bye(reason="fault"))
 
     def attach(self, local: socket.socket, service: str, digest: bytes | None = None, offset: int = 0) -> None:
-        """Join a connected socket to a service of the other machine. It is closed if that cannot be."""
-        if self.ended.done() or (stream := self.session.open(service, digest, offset)) is None:
+        """Connect the socket `local` to a service of the peer, or close it if no stream can be opened."""
+        stream = None if self.ended.done() else self.session.open(service, digest, offset)
+        if stream is None:
             local.close()
         else:
             self._pipes[stream] = _Pipe(self.session, stream, local, self._pipes)
 
     def end(self, reason: JoinError, bye: Bye | None = None) -> None:
+        """Send `bye` if given, and abort all streams. A second call does nothing."""
         if self.ended.done():
             return
         if bye is not None:
@@ -75,30 +94,29 @@ class Link:
         self.ended.set_result(reason)
         self._timer.cancel()
         for pipe in list(self._pipes.values()):
-            pipe.close(at_once=True)
+            pipe.close(abort=True)
 
     def _send(self, frame: bytes) -> None:
         if not self._is_broken and not self._send_frame(frame):
-            self._is_broken = True  # nothing follows a gap
+            self._is_broken = True  # no frame may follow a lost one
             self._loop.call_soon(self.end, JoinError("the connection has ended"))
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(PING_S / 4, self._tick)
+        self._timer = self._loop.call_later(_TICK_INTERVAL_S, self._tick)
         try:
             self.session.tick(time.monotonic())
         except JoinError as error:
             self.end(error, Bye(reason="fault"))
 
-    def _act(self, message: Part | Data | None) -> None:
+    def _dispatch(self, message: Part | Data | None) -> None:
         match message:
             case Data():
-                self._pipes[message.stream].deliver(message.payload)
+                self._pipes[message.stream].on_data(message.payload)
             case Credit():
-                self._pipes[message.stream].go_on()
+                self._pipes[message.stream].on_credit()
             case Close():
                 self._pipes[message.stream].close()
-                for unread in [pipe for pipe in self._pipes.values() if not pipe.is_open][:-STREAMS_MAX]:
-                    unread.close(at_once=True)
+                self._limit_closed_pipes()
             case Open():
                 try:
                     local = self._services[message.service](message)
@@ -109,82 +127,95 @@ class Link:
             case Part():
                 self._on_message(message)
 
+    def _limit_closed_pipes(self) -> None:
+        """Abort the oldest closed pipes, so that a peer cannot pile up sockets whose data nobody reads."""
+        closed = [pipe for pipe in self._pipes.values() if not pipe.is_open]
+        for pipe in closed[:-STREAMS_MAX]:
+            pipe.close(abort=True)
+
 
 class _Pipe(asyncio.BufferedProtocol):
-    """Reads its socket as far as credit goes, and gives credit back as far as the socket takes what has come."""
+    """Copies bytes in both directions between one stream and its local socket.
+
+    It reads from the socket only as much as the peer has granted credit for, and it returns credit to the peer only
+    while the socket keeps up. When it is finished, it removes itself from `pipes`.
+    """
 
     def __init__(self, session: Session, stream: int, local: socket.socket, pipes: dict[int, _Pipe]) -> None:
         self._session = session
         self._stream = stream
         self._pipes = pipes
-        self._buffer = memoryview(bytearray(DATA_BYTES_MAX))
+        self._read_buffer = memoryview(bytearray(DATA_BYTES_MAX))
         self._transport: asyncio.Transport | None = None
-        self._early = bytearray()
-        self._held = 0
-        self._is_full = True
+        self._early_data = bytearray()
+        """The data that arrived before the transport was ready."""
+        self._uncredited_bytes = 0
+        self._is_writing_paused = True
         self.is_open = True
-        self._starting = asyncio.create_task(self._start(local))
+        self._start_task = asyncio.create_task(self._start(local))
 
     async def _start(self, local: socket.socket) -> None:
         try:
             if local.family in (socket.AF_INET, socket.AF_INET6):
                 local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await asyncio.get_running_loop().connect_accepted_socket(lambda: self, local)
-        except OSError:  # as macOS says of a connection that is reset already
-            self.close(at_once=True)
+        except OSError:  # macOS raises it for a connection that has already been reset
+            self.close(abort=True)
             local.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._is_full = False
-        self._transport.write(bytes(self._early))
-        self._early.clear()
-        self._give_credit()
+        self._is_writing_paused = False
+        self._transport.write(bytes(self._early_data))
+        self._early_data.clear()
+        self._return_credit()
         if not self.is_open:
             self._transport.close()
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._buffer[: self._session.room(self._stream)]
+        return self._read_buffer[: self._session.room(self._stream)]
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._session.send(self._stream, self._buffer[:nbytes])
+        self._session.send(self._stream, self._read_buffer[:nbytes])
         if self._transport is not None and not self._session.room(self._stream):
             self._transport.pause_reading()
 
-    def go_on(self) -> None:
+    def on_credit(self) -> None:
         if self._transport is not None and self._session.room(self._stream):
             self._transport.resume_reading()
 
-    def deliver(self, payload: Buffer) -> None:
-        self._held += len(payload)
+    def on_data(self, payload: Buffer) -> None:
+        self._uncredited_bytes += len(payload)
         if self._transport is None:
-            self._early += payload
+            self._early_data += payload
         elif not self._transport.is_closing():
             self._transport.write(payload)
-        self._give_credit()
+        self._return_credit()
 
     def pause_writing(self) -> None:
-        self._is_full = True
+        self._is_writing_paused = True
 
     def resume_writing(self) -> None:
-        self._is_full = False
-        self._give_credit()
+        self._is_writing_paused = False
+        self._return_credit()
 
-    def _give_credit(self) -> None:
-        if self.is_open and not self._is_full:
-            self._session.passed_on(self._stream, self._held)
-            self._held = 0
+    def _return_credit(self) -> None:
+        if self.is_open and not self._is_writing_paused:
+            self._session.passed_on(self._stream, self._uncredited_bytes)
+            self._uncredited_bytes = 0
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        self.close(at_once=True)
+        self.close(abort=True)
 
-    def close(self, *, at_once: bool = False) -> None:
-        """Unless `at_once`, the socket still gets what has come for it."""
+    def close(self, *, abort: bool = False) -> None:
+        """Close the stream. Data that has already arrived is still written to the socket, unless `abort` is set."""
         self.is_open = False
         self._session.close(self._stream)
-        if at_once:
+        if abort:
             self._pipes.pop(self._stream, None)
-            self._early.clear()
-        if self._transport is not None:
-            (self._transport.abort if at_once else self._transport.close)()
+            self._early_data.clear()
+            if self._transport is not None:
+                self._transport.abort()
+        elif self._transport is not None:
+            self._transport.close()

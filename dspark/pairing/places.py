@@ -1,22 +1,29 @@
-"""Where a host listens: the port of its link, and the next one for an invitation."""
+"""The address of a host, which uses two consecutive TCP ports: one for the link, and the next for pairing."""
 
 from __future__ import annotations
 
 import ipaddress
 import re
+from contextlib import suppress
 from typing import NamedTuple
 
 from dspark.errors import UserError
 from dspark_proto.transports.endpoint import is_local
 
 PORT = 7780
+MAX_LINK_PORT = 65534
 EVERYWHERE = "0.0.0.0"
-_PLACE = re.compile(
-    r"(?:tcp://)?(?:\[([0-9A-Fa-f:.]+(?:%\w+)?)\]|([A-Za-z0-9][\w.-]{0,252}))(?::([0-9]{1,5}))?", re.ASCII
+_ADDRESS = re.compile(
+    r"(?:tcp://)?"
+    r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]+(?:%\w+)?)\]|(?P<name>[A-Za-z0-9][\w.-]{0,252}))"
+    r"(?::(?P<port>[0-9]{1,5}))?",
+    re.ASCII,
 )
 
 
 class Place(NamedTuple):
+    """A host name or IP address, with the port of the link."""
+
     host: str
     port: int = PORT
 
@@ -29,21 +36,21 @@ class Place(NamedTuple):
 
     @property
     def invitation_port(self) -> int:
-        """CURVE needs the host's key before its first byte, so pairing cannot share the link's port."""
+        """The port for pairing. It cannot be the link's, where a client needs the host's key for its first message."""
         return self.port + 1
 
     @property
     def is_local(self) -> bool:
-        """Then nothing is announced or looked for."""
+        """Whether this is a loopback address, for which mDNS is not used."""
         return is_local(self.endpoint)
 
 
-def read_place(typed: str) -> Place:
-    """HOST or HOST:PORT. Raises UserError."""
-    try:
-        return Place(str(ipaddress.ip_address(typed)))
-    except ValueError:
-        found = _PLACE.fullmatch(typed)
-    if found is None or not 0 < int(found[3] or PORT) < 65535:
-        raise UserError(f"{typed!r} is no address: give HOST or HOST:PORT, with a port from 1 to 65534")
-    return Place(found[1] or found[2], int(found[3] or PORT))
+def read_place(text: str) -> Place:
+    """Parse HOST or HOST:PORT. Raises UserError if it is malformed."""
+    with suppress(ValueError):
+        return Place(str(ipaddress.ip_address(text)))  # without a port, an IPv6 address needs no brackets
+    if match := _ADDRESS.fullmatch(text):
+        port = int(match["port"] or PORT)
+        if 1 <= port <= MAX_LINK_PORT:
+            return Place(match["ipv6"] or match["name"], port)
+    raise UserError(f"{text!r} is not an address: give HOST or HOST:PORT, with a port from 1 to {MAX_LINK_PORT}")

@@ -1,4 +1,8 @@
-"""Pairings that follow from a secret which all machines have: those of a verifier and its lenders in a cluster."""
+"""Derives pairings from a shared secret, so that a verifier and its lenders in a cluster need no code.
+
+Each machine's key pair is a function of the secret and the machine's name. So every machine can compute the others'
+public keys, and anyone who has the secret can act as any of them.
+"""
 
 from __future__ import annotations
 
@@ -23,25 +27,29 @@ def lender_name(number: int) -> str:
 
 
 class SecretStore(Store):
-    """Of the machine that is called `name`. It keeps nothing. Raises UserError."""
+    """A read-only store for the machine `name`, which is paired with each of `peer_names`.
 
-    def __init__(self, file: Path, name: str, others: Role, names: list[str]) -> None:
+    Raises UserError if the secret cannot be read from `file`.
+    """
+
+    def __init__(self, file: Path, name: str, peer_role: Role, peer_names: list[str]) -> None:
         super().__init__(file.parent)
         try:
             self._secret = read_secret(file)
-            self._name = name
         except TransportError as error:
             raise UserError(f"--secret-file {error}") from None
-        self._others = [
-            Pairing(role=others, name=one, key=self._keys(one)[0].hex(), since=date.today()) for one in names
-        ]
+        self._name = name
+        self._pairings: list[Pairing] = []
+        for peer_name in peer_names:
+            public_key, _ = self._derive_keys(peer_name)
+            self._pairings.append(Pairing(role=peer_role, name=peer_name, key=public_key.hex(), since=date.today()))
 
     @cached_property
     def keys(self) -> tuple[bytes, bytes]:
-        return self._keys(self._name)
+        return self._derive_keys(self._name)
 
     def pairings(self, role: Role | None = None) -> list[Pairing]:
-        return [one for one in self._others if role in (None, one.role)]
+        return [pairing for pairing in self._pairings if role is None or pairing.role == role]
 
     def has(self, pairing: Pairing) -> bool:
         return True
@@ -52,6 +60,7 @@ class SecretStore(Store):
     def revoke(self, pairing: Pairing) -> None:
         pass
 
-    def _keys(self, name: str) -> tuple[bytes, bytes]:
-        secret = hmac.digest(self._secret, f"dspark join key of {name}".encode(), "sha256")
-        return z85.decode(zmq.curve_public(z85.encode(secret))), secret
+    def _derive_keys(self, name: str) -> tuple[bytes, bytes]:
+        secret_key = hmac.digest(self._secret, f"dspark join key of {name}".encode(), "sha256")
+        public_key = z85.decode(zmq.curve_public(z85.encode(secret_key)))
+        return public_key, secret_key

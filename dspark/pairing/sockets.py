@@ -1,4 +1,4 @@
-"""ZeroMQ's sockets in an asyncio loop, and the thread that runs that loop."""
+"""Runs ZeroMQ sockets on an asyncio event loop in a background thread."""
 
 from __future__ import annotations
 
@@ -15,36 +15,43 @@ from dspark_proto.join.messages import FRAME_BYTES_MAX
 
 Result = TypeVar("Result")
 
-QUEUE_MESSAGES = 1 << 16
-"""With an honest peer credit bounds what waits in a queue, so a full one means a peer that takes nothing."""
-FAREWELL_MS = 300
-_BURST = 64
-_NOW = int(zmq.NOBLOCK)
+MAX_QUEUED_MESSAGES = 1 << 16
+"""The send queue's limit. Flow control keeps an honest peer below it, so a full queue means that nothing is read."""
+LINGER_MS = 300
+"""How long a closed socket keeps sending, so that its BYE reaches the peer."""
+_MAX_MESSAGES_PER_DRAIN = 64
+"""The number of messages after which a busy socket yields to the event loop."""
+
+# Plain integers are faster than pyzmq's enums, and these are used for every message.
+_NOBLOCK = int(zmq.NOBLOCK)
 _EVENTS = int(zmq.EVENTS)
-_READABLE = int(zmq.POLLIN)
+_POLLIN = int(zmq.POLLIN)
 
 
-class Loop:
-    """An event loop in a thread of its own. Every other object of this package lives in one."""
+class LoopThread:
+    """An event loop in a thread of its own. All sockets and links of a host or guest belong to one such thread."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.SelectorEventLoop()  # Windows' usual one cannot watch ZeroMQ's descriptors
+        self._loop = asyncio.SelectorEventLoop()  # Windows' default loop cannot watch ZeroMQ's descriptors
         self._thread = threading.Thread(target=self._loop.run_forever, name="dspark-link", daemon=True)
         self._thread.start()
 
-    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
-        """From another thread, which waits for the result and still hears Ctrl-C. Raises RuntimeError after `close`."""
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        """Run `coroutine` from another thread, and wait for its result. Raises RuntimeError after `close`.
+
+        The wait is made of short ones, so that Ctrl-C can interrupt it.
+        """
+        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         done = threading.Event()
         future.add_done_callback(lambda _: done.set())
         while not done.wait(0.1):
             if not self._thread.is_alive() and not future.done():
-                work.close()
+                coroutine.close()
                 raise RuntimeError("the link's loop has ended")
         return future.result()
 
-    def call(self, function: Callable[..., object], *arguments: object) -> None:
-        """From another thread, without waiting. Nothing happens after `close`."""
+    def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
+        """Schedule a call from another thread, without waiting for it. Nothing happens after `close`."""
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *arguments)
 
@@ -52,32 +59,40 @@ class Loop:
         """Cancel all tasks, and let them clean up. A second call does nothing."""
         if self._loop.is_closed():
             return
-        self.run(_cancel_others())
+        self.run(_cancel_other_tasks())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
 
-async def _cancel_others() -> None:
+async def _cancel_other_tasks() -> None:
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()
     await asyncio.gather(*others, return_exceptions=True)
 
 
-def link_socket(context: zmq.Context[Any], kind: int, secret_key: bytes, *, ipv6: bool) -> zmq.Socket[bytes]:
-    made: zmq.Socket[bytes] = context.socket(kind)
-    made.curve_secretkey = secret_key
-    made.ipv6 = ipv6
-    made.linger = FAREWELL_MS
-    made.sndhwm = QUEUE_MESSAGES
-    made.maxmsgsize = FRAME_BYTES_MAX + 64
-    made.handshake_ivl = 5000
-    return made
+def create_link_socket(
+    context: zmq.Context[Any], socket_type: int, secret_key: bytes, *, ipv6: bool
+) -> zmq.Socket[bytes]:
+    """Create a socket with the options that both ends of a link share."""
+    socket: zmq.Socket[bytes] = context.socket(socket_type)
+    socket.curve_secretkey = secret_key
+    socket.ipv6 = ipv6
+    socket.linger = LINGER_MS
+    socket.sndhwm = MAX_QUEUED_MESSAGES
+    socket.maxmsgsize = FRAME_BYTES_MAX + 64  # for the sequence number and CURVE's overhead
+    socket.handshake_ivl = 5000
+    return socket
 
 
-class Line:
-    """Calls `on_message` with the parts of each message. pyzmq's own way makes a future for each, on a round's path."""
+class CallbackSocket:
+    """A ZeroMQ socket that calls `on_message` with the parts of each message that it receives.
+
+    It replaces `zmq.asyncio`, which creates a future per message and would add that cost to every round.
+
+    ZeroMQ's file descriptor is edge-triggered. So another `_drain` is scheduled wherever messages may be left unread.
+    """
 
     def __init__(self, socket: zmq.Socket[bytes], on_message: Callable[[list[zmq.Frame]], None]) -> None:
         self.socket = socket
@@ -87,25 +102,25 @@ class Line:
         self._loop.call_soon(self._drain)
 
     def send(self, *parts: bytes) -> bool:
-        """False for a peer that is gone, or takes nothing."""
+        """Send a message without blocking. Return False if the peer is gone or its queue is full."""
         try:
             for part in parts[:-1]:
-                self.socket.send(part, _NOW | zmq.SNDMORE)
-            self.socket.send(parts[-1], _NOW)
+                self.socket.send(part, _NOBLOCK | zmq.SNDMORE)
+            self.socket.send(parts[-1], _NOBLOCK)
         except zmq.ZMQError:
             return False
         finally:
-            self._loop.call_soon(self._drain)  # the descriptor tells only of changes, and a send may have swallowed one
+            self._loop.call_soon(self._drain)  # a send may consume the notification of an incoming message
         return True
 
     def _drain(self) -> None:
-        for _ in range(_BURST):
-            if self.socket.closed or not int(self.socket.get(_EVENTS)) & _READABLE:
+        for _ in range(_MAX_MESSAGES_PER_DRAIN):
+            if self.socket.closed or not int(self.socket.get(_EVENTS)) & _POLLIN:
                 return
             try:
-                self._on_message(self.socket.recv_multipart(_NOW, copy=False))
+                self._on_message(self.socket.recv_multipart(_NOBLOCK, copy=False))
             except Exception:
-                self._loop.call_soon(self._drain)  # the descriptor would not tell of the rest again
+                self._loop.call_soon(self._drain)  # the remaining messages get no new notification
                 raise
         self._loop.call_soon(self._drain)
 

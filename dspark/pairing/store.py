@@ -1,7 +1,13 @@
-"""This machine's CURVE key and its pairings, in a folder that only its user can change.
+"""Stores this machine's CURVE key and its pairings, in a folder that only its user can change.
 
-A pairing is one small file, so processes need no lock: to revoke is to delete, and a running one sees that. What
-changes later lies in a note beside it, since to write the pairing again could undo a revoking.
+The folder holds:
+
+- `key`, the secret key;
+- `ROLE-FINGERPRINT.json` for each pairing, which is written once;
+- `ROLE-FINGERPRINT.note` for the fields of a pairing that change later.
+
+Processes need no lock. To revoke a pairing is to delete its file, which a running process notices by polling. Updates
+go to the note, because rewriting the pairing's own file could undo a concurrent revocation.
 """
 
 from __future__ import annotations
@@ -30,24 +36,27 @@ from dspark_proto.join.fields import Name
 logger = logging.getLogger(__name__)
 
 FOLDER = "DSPARK_PAIRINGS"
-_NOTE = ".note"
-_NOTED = {"typed", "reached", "offers"}
+_NOTE_SUFFIX = ".note"
+_NOTE_FIELDS = {"typed", "reached", "offers"}
 Role = Literal["host", "guest"]
 
 
 class Pairing(BaseModel):
-    """role: the other machine's. typed, reached: a host's address as the user gave it, and where it answered last."""
+    """The record of a paired machine. The names of its fields are part of the stored format."""
 
     model_config = ConfigDict(frozen=True)
 
     role: Role
+    """The role of the other machine."""
     name: Name
     key: Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
     since: date
     typed: str | None = None
+    """A host's address as the user gave it."""
     reached: str | None = None
+    """The address at which a host answered last."""
     offers: tuple[Name, ...] = ()
-    """A guest's services when it was last here."""
+    """The services that a guest offered on its latest link."""
 
     @property
     def public_key(self) -> bytes:
@@ -58,17 +67,23 @@ def fingerprint(key: bytes) -> str:
     return hashlib.sha256(key).hexdigest()[:16]
 
 
-def own_name() -> str:
-    return re.sub("[^A-Za-z0-9_-]+", "-", socket.gethostname().partition(".")[0]).strip("_-")[:40] or "machine"
+def machine_name() -> str:
+    """Return this machine's short host name, reduced to what the join protocol allows."""
+    short_name = socket.gethostname().partition(".")[0]
+    sanitized = re.sub("[^A-Za-z0-9_-]+", "-", short_name).strip("_-")
+    return sanitized[:40] or "machine"
 
 
-def usual_folder() -> Path:
-    settings = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "dspark", "pairings")
-    return Path(os.path.expanduser(os.environ.get(FOLDER) or settings))
+def default_folder() -> Path:
+    config_folder = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "dspark", "pairings")
+    return Path(os.path.expanduser(os.environ.get(FOLDER) or config_folder))
 
 
-def _is_gone(path: Path) -> bool:
-    """Only if the system says so. Another error may pass, and a guest that is told of a revoking forgets its host."""
+def _is_missing(path: Path) -> bool:
+    """Return True only if the system says that `path` does not exist.
+
+    Another error may be transient. It must not count as a revocation, which makes the guest forget its host for good.
+    """
     try:
         os.stat(path)
     except OSError as error:
@@ -76,22 +91,27 @@ def _is_gone(path: Path) -> bool:
     return False
 
 
-def _with_note(pairing: Pairing, file: Path) -> Pairing:
+def _apply_note(pairing: Pairing, file: Path) -> Pairing:
+    """Return `pairing` updated from the note in `file`, or unchanged if the note is missing or damaged."""
     with suppress(OSError, ValidationError):
-        return pairing.model_copy(update=Pairing.model_validate_json(file.read_bytes()).model_dump(include=_NOTED))
+        note = Pairing.model_validate_json(file.read_bytes())
+        return pairing.model_copy(update=note.model_dump(include=_NOTE_FIELDS))
     return pairing
 
 
 class Store:
-    """Reading makes nothing on the disk. Every method raises UserError for a folder that cannot be used."""
+    """The key and the pairings in one folder.
+
+    Listing the pairings does not create the folder. The methods raise UserError if the folder cannot be used.
+    """
 
     def __init__(self, folder: Path | None = None) -> None:
-        self.folder = folder or usual_folder()
-        self._damaged: set[Path] = set()
+        self.folder = folder or default_folder()
+        self._damaged_files: set[Path] = set()
 
     @cached_property
     def keys(self) -> tuple[bytes, bytes]:
-        """This machine's public and secret key, made at their first use."""
+        """This machine's public and secret key, which are generated on first use."""
         import zmq
         from zmq.utils import z85
 
@@ -99,79 +119,101 @@ class Store:
         from dspark_proto.transports.curve import read_secret_key
 
         file = self.folder / "key"
-        with self._private():
+        with self._access_folder():
             if not file.exists():
-                self._write(file, zmq.curve_keypair()[1] + b"\n", replaces=False)
+                _, new_secret = zmq.curve_keypair()
+                self._write(file, new_secret + b"\n", overwrite=False)
         try:
             secret = read_secret_key(file)
         except TransportError as error:
             raise UserError(str(error)) from None
         return z85.decode(zmq.curve_public(secret)), z85.decode(secret)
 
+    @property
+    def public_key(self) -> bytes:
+        return self.keys[0]
+
     def pairings(self, role: Role | None = None) -> list[Pairing]:
-        """The oldest first. A damaged file costs its own pairing alone."""
-        if _is_gone(self.folder):
+        """Return the pairings whose other machine has `role`, or all, the oldest first. Damaged files are skipped."""
+        if _is_missing(self.folder):
             return []
-        with self._private():
+        with self._access_folder():
             names = fnmatch.filter(os.listdir(self.folder), f"{role or '*'}-*.json")  # `glob` hides errors
             found = [self._read(self.folder / name) for name in names]
         return sorted(filter(None, found), key=lambda pairing: (pairing.since, pairing.name))
 
     def add(self, role: Role, key: bytes, name: str) -> Pairing:
-        """It replaces one of the same key. Another machine of the same name keeps that, and this one gets a number."""
-        taken = {one.name for one in self.pairings() if one.public_key != key}
-        names = itertools.chain([name], (f"{name[:56]}-{number}" for number in itertools.count(2)))
-        pairing = Pairing(role=role, name=next(n for n in names if n not in taken), key=key.hex(), since=date.today())
-        with self._private():
-            self._file(pairing).with_suffix(_NOTE).unlink(missing_ok=True)
-            self._write(self._file(pairing), pairing.model_dump_json(indent=2, exclude=_NOTED).encode())
+        """Store a pairing, in place of any with the same role and key. A name that is taken gets a number appended."""
+        taken_names = {pairing.name for pairing in self.pairings() if pairing.public_key != key}
+        candidates = itertools.chain([name], (f"{name[:56]}-{number}" for number in itertools.count(2)))
+        unique_name = next(candidate for candidate in candidates if candidate not in taken_names)
+        pairing = Pairing(role=role, name=unique_name, key=key.hex(), since=date.today())
+        with self._access_folder():
+            self._note_file(pairing).unlink(missing_ok=True)
+            self._write(self._pairing_file(pairing), pairing.model_dump_json(indent=2, exclude=_NOTE_FIELDS).encode())
         return pairing
 
     def update(self, pairing: Pairing) -> None:
-        """Unless it is revoked."""
-        with self._private():
+        """Save the fields of `pairing` that can change, unless it has been revoked."""
+        with self._access_folder():
             if self.has(pairing):
-                self._write(self._file(pairing).with_suffix(_NOTE), pairing.model_dump_json(indent=2).encode())
+                self._write(self._note_file(pairing), pairing.model_dump_json(indent=2).encode())
 
     def has(self, pairing: Pairing) -> bool:
-        return not _is_gone(self._file(pairing))
+        return not _is_missing(self._pairing_file(pairing))
 
     def revoke(self, pairing: Pairing) -> None:
-        with self._private():
-            self._file(pairing).unlink(missing_ok=True)
-            self._file(pairing).with_suffix(_NOTE).unlink(missing_ok=True)
+        with self._access_folder():
+            self._pairing_file(pairing).unlink(missing_ok=True)
+            self._note_file(pairing).unlink(missing_ok=True)
 
-    def _file(self, pairing: Pairing) -> Path:
+    def _pairing_file(self, pairing: Pairing) -> Path:
         return self.folder / f"{pairing.role}-{fingerprint(pairing.public_key)}.json"
 
+    def _note_file(self, pairing: Pairing) -> Path:
+        return self._pairing_file(pairing).with_suffix(_NOTE_SUFFIX)
+
     def _read(self, file: Path) -> Pairing | None:
-        with suppress(FileNotFoundError):
-            with suppress(ValidationError):
-                # A copy under another name would outlive its revoking.
-                if self._file(pairing := Pairing.model_validate_json(file.read_bytes())) == file:
-                    return _with_note(pairing, file.with_suffix(_NOTE))
-            if file not in self._damaged:
-                self._damaged.add(file)
-                logger.warning("%s is no pairing: delete it, and pair that machine again", file)
+        """Return the pairing in `file`, or None if the file is gone or damaged. Damage is logged once."""
+        try:
+            content = file.read_bytes()
+        except FileNotFoundError:
+            return None
+        with suppress(ValidationError):
+            pairing = Pairing.model_validate_json(content)
+            # A copy under another file name is invalid, because it would survive the revocation.
+            if self._pairing_file(pairing) == file:
+                return _apply_note(pairing, self._note_file(pairing))
+        if file not in self._damaged_files:
+            self._damaged_files.add(file)
+            logger.warning("%s is not a valid pairing: delete it, and pair that machine again", file)
         return None
 
-    def _write(self, file: Path, content: bytes, *, replaces: bool = True) -> None:
-        new = self.folder / f"new.{secrets.token_hex(4)}"
-        with open(new, "xb", opener=system.open_private) as opened:
+    def _write(self, file: Path, content: bytes, *, overwrite: bool = True) -> None:
+        """Write `file` atomically, and make it readable only by this user."""
+        temporary = self.folder / f"new.{secrets.token_hex(4)}"
+        with open(temporary, "xb", opener=system.open_private) as opened:
             opened.write(content)
-            if file.suffix != _NOTE:  # a note may be lost, and is written in the thread that carries rounds
+            # Losing a note is harmless. It is written in the link's thread, where an fsync would delay drafts.
+            if file.suffix != _NOTE_SUFFIX:
                 opened.flush()
                 os.fsync(opened.fileno())
-        if not replaces:  # another process may have been quicker, and use what it wrote
-            with suppress(OSError):
-                os.link(new, file)
-        if replaces or not file.exists():  # not every disk has hard links
-            new.replace(file)
-        new.unlink(missing_ok=True)
+        if overwrite:
+            temporary.replace(file)
+            return
+        # A hard link fails if the file exists. Another process may have been faster, and already use what it wrote.
+        with suppress(OSError):
+            os.link(temporary, file)
+        if not file.exists():  # not every file system has hard links
+            temporary.replace(file)
+        temporary.unlink(missing_ok=True)
 
     @contextmanager
-    def _private(self) -> Iterator[None]:
-        """Who could write there could pair any machine."""
+    def _access_folder(self) -> Iterator[None]:
+        """Create the folder or check its permissions, and turn an OSError in the block into a UserError.
+
+        Anyone who could write to the folder could pair any machine.
+        """
         try:
             system.PrivateFolder(self.folder).close()
             yield

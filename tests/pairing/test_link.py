@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from dspark.pairing.guest import Away, Linked
+from dspark.pairing.guest import Disconnected, Linked
 from dspark.pairing.places import Place
 from dspark_proto.join.messages import DRAFTS, PIECE, WINDOW_BYTES, Status
 from dspark_proto.join.task import Task
@@ -73,13 +73,13 @@ def test_a_failing_service_ends_that_link_and_the_next_one_is_told_everything_ag
     first, joiner = machines.paired({PIECE: lambda request: 1 / 0}, {DRAFTS: echo})
     task, status = Task(number=5, target="model"), Status(task=5, phase="ready")
     first.set_task(task)
-    joiner.guest.tell(status)
+    joiner.guest.set_status(status)
     assert joiner.next(Task) == task
     until(lambda: first.guests[0].status == status and first.guests[0].round_trip_ms)
     with dial(first) as rounds:
         assert says_back(rounds)
         assert read_all(joiner.guest.open(PIECE)) == b""
-        joiner.next(Away)
+        joiner.next(Disconnected)
         assert not says_back(rounds)
     assert joiner.next(Task) == task
     until(lambda: first.guests[0].status == status)

@@ -46,11 +46,11 @@ async def test_impostors_can_make_a_guest_compute_with_its_code_three_times_at_m
             writer.write(len(frame).to_bytes(2, "little") + frame)
             await reader.read()
 
-    applicant = invitation.Applicant(CODE, OWN)
+    client = invitation.PairingClient(CODE, OWN)
     servers = [await asyncio.start_server(offer, "127.0.0.1", 0) for _ in range(9)]
     with suppress(UserError):
         for server in servers:
-            await applicant.apply(Place("127.0.0.1", server.sockets[0].getsockname()[1] - 1))
+            await client.try_address(Place("127.0.0.1", server.sockets[0].getsockname()[1] - 1))
     for server in servers:
         server.close()
     assert len(computed) == min(keys, 3)
@@ -86,7 +86,7 @@ async def test_streams_that_were_closed_with_bytes_unread_are_bounded_and_end_wi
         return sum(one.fileno() >= 0 for one in unread[1::2])
 
     link = Link(lambda frame: True, {m.PIECE: service}, lambda message: None, is_host=True)
-    peer = Session(link.take, [], 0, is_host=False)
+    peer = Session(link.receive, [], 0, is_host=False)
     peer.peer = m.Hello(version=1, services=(m.PIECE,))
     for _ in range(STREAMS_MAX + 9):
         peer.send(stream := peer.open(m.PIECE), bytes(m.DATA_BYTES_MAX))
@@ -103,7 +103,7 @@ async def test_a_socket_that_has_broken_costs_its_own_stream():
     sent, broken = [], socket.socket()
     broken.close()
     link = Link(lambda frame: not sent.append(m.decode(frame[4:])), {}, lambda message: None, is_host=True)
-    Session(link.take, [m.DRAFTS], 0, is_host=False)
+    Session(link.receive, [m.DRAFTS], 0, is_host=False)
     link.attach(broken, m.DRAFTS)
     for _ in range(5):
         await asyncio.sleep(0)
@@ -127,7 +127,7 @@ def test_a_check_or_an_observer_that_raises_stops_nothing(machines):
 def bare_guest(machines):
     """A paired machine's connection, with nothing behind it."""
     public, secret = machines.second.keys
-    with zmq.Context() as context, sockets.link_socket(context, zmq.DEALER, secret, ipv6=False) as dealer:
+    with zmq.Context() as context, sockets.create_link_socket(context, zmq.DEALER, secret, ipv6=False) as dealer:
         dealer.curve_publickey, dealer.curve_serverkey = public, machines.first.keys[0]
         dealer.rcvtimeo = 1000 * PATIENCE_S
         dealer.connect(machines.place.endpoint)
@@ -141,7 +141,7 @@ def test_a_guest_s_faults_are_summed_up_in_the_log(machines, caplog):
     for stream in range(1, 10):
         with bare_guest(machines) as dealer:
             Session(dealer.send, [], 0, is_host=False).tell(m.Close(stream=stream))
-            until(lambda stream=stream: f"stream {stream}" in str(first.guests[0].trouble))
+            until(lambda stream=stream: f"stream {stream}" in str(first.guests[0].disconnect_reason))
     assert sum(map(Repeats().admits, caplog.records)) == 6
 
 
@@ -163,7 +163,7 @@ def test_a_guest_that_is_closed_just_as_its_call_is_answered_ends(machines, monk
         is_answered.set()
         await asyncio.sleep(PATIENCE_S)
 
-    monkeypatch.setattr(guest, "_hints", slow_to_end)
+    monkeypatch.setattr(guest, "_discover", slow_to_end)
     second = guest.Guest(machines.second, {}, lambda event: None)
     second.start(machines.second.pairings()[0], None)
     assert is_answered.wait(PATIENCE_S)
@@ -195,7 +195,7 @@ def test_a_host_is_reached_by_its_name(machines):
 
 
 def test_a_call_that_meets_the_end_of_the_loop_neither_hangs_nor_raises_elsewhere(monkeypatch):
-    loop = sockets.Loop()
+    loop = sockets.LoopThread()
     loop._loop.call_soon_threadsafe(loop._loop.stop)
     loop._thread.join()
     ended = []
@@ -209,7 +209,7 @@ def test_a_call_that_meets_the_end_of_the_loop_neither_hangs_nor_raises_elsewher
     until(lambda: ended)
     loop._loop.close()
     monkeypatch.setattr(loop._loop, "is_closed", lambda: False)
-    loop.call(print)
+    loop.call_soon(print)
 
 
 async def test_a_message_that_raises_does_not_strand_those_behind_it():
@@ -224,7 +224,7 @@ async def test_a_message_that_raises_does_not_strand_those_behind_it():
         far.connect("inproc://pair")
         for text in (b"0", b"0", b"0", b"1"):
             far.send(text)
-        with closing(sockets.Line(near, take)):
+        with closing(sockets.CallbackSocket(near, take)):
             assert await asyncio.wait_for(got.get(), PATIENCE_S) == 1
 
 
@@ -282,7 +282,7 @@ def test_two_first_starts_at_once_get_one_key(machines, monkeypatch):
 @pytest.mark.parametrize("work", [lambda: discovery.announce(Place("pc"), dict), lambda: discovery.search("", "", [])])
 async def test_mdns_begins_again_after_an_error(monkeypatch, work):
     looks = []
-    monkeypatch.setattr(discovery, "LOOK_S", 0)
+    monkeypatch.setattr(discovery, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(discovery, "own_addresses", lambda *_: looks.append(1) or failing())  # so it sends nothing
     task = asyncio.create_task(work())
     while len(looks) < 3 and not task.done():

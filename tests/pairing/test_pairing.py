@@ -13,7 +13,7 @@ from dspark.app.joining import inviting
 from dspark.app.options.settings import Joining
 from dspark.errors import UserError
 from dspark.pairing import codes, host
-from dspark.pairing.guest import Away, Linked
+from dspark.pairing.guest import Disconnected, Linked
 from dspark.pairing.places import Place, read_place
 from dspark.pairing.store import FOLDER, Store
 from dspark_proto.join import pairing
@@ -40,14 +40,14 @@ def test_a_code_leaves_each_other_s_keys_and_later_starts_need_none(machines):
     assert {stat.S_IMODE(file.stat().st_mode) for file in machines.second.folder.iterdir()} == {0o600}
 
     first.close()
-    assert "stopped" in joiner.next(Away).reason
+    assert "stopped" in joiner.next(Disconnected).reason
     first = machines.host()
     assert not joiner.next(Linked).is_new
     assert first.code is None
     assert not listens(machines.place.host, machines.place.invitation_port)
 
     joiner.guest.close()
-    until(lambda: first.guests[0].trouble == "dspark was stopped there")
+    until(lambda: first.guests[0].disconnect_reason == "dspark was stopped there")
     assert machines.join().next(Linked).place == machines.place
 
 
@@ -126,7 +126,7 @@ def test_a_key_that_was_revoked_while_its_machine_was_away_is_refused(machines):
     first.close()
     machines.first.revoke(machines.first.pairings()[0])
     first = machines.host(invite=True)
-    assert "does not know this machine" in machines.join().next(Away).reason
+    assert "does not know this machine" in machines.join().next(Disconnected).reason
     assert first.guests == ()
 
 
@@ -144,7 +144,7 @@ def test_another_machine_at_the_host_s_address_gets_no_link(machines):
     machines.first = Store(machines.folder / "impostor")
     machines.first.add("guest", machines.second.keys[0], "second")
     impostor = machines.host()
-    assert "does not answer" in machines.join().next(Away).reason
+    assert "does not answer" in machines.join().next(Disconnected).reason
     assert impostor.guests[0].address is None
 
 
@@ -196,15 +196,19 @@ def test_a_folder_that_others_can_write_to_is_refused(machines):
 )
 def test_a_code_is_read_as_people_type_it(typed):
     code = Code(7, ("copper", "violin"))
-    assert (codes.read(typed), codes.read(f"my-pc:9 {typed}")) == ((None, code), ("my-pc:9", code))
+    assert (codes.parse_host_and_code(typed), codes.parse_host_and_code(f"my-pc:9 {typed}")) == (
+        (None, code),
+        ("my-pc:9", code),
+    )
 
 
 @pytest.mark.parametrize(
-    ("typed", "said"), [("7-coper-violin", "Did you mean 'copper'"), ("7-copper", "no code"), ("a b c d", "no code")]
+    ("typed", "said"),
+    [("7-coper-violin", "Did you mean 'copper'"), ("7-copper", "not a code"), ("a b c d", "not a code")],
 )
 def test_a_mistyped_code_is_refused_before_it_is_sent(typed, said):
     with pytest.raises(UserError, match=said):
-        codes.read(typed)
+        codes.parse_host_and_code(typed)
 
 
 def test_the_words_are_as_many_as_the_odds_assume():
@@ -216,5 +220,5 @@ def test_addresses():
     places = [Place("pc"), Place("10.0.0.7", 9), Place("pc.local", 9), Place("fd00::7"), Place("fd00::7", 9)]
     assert [read_place(one) for one in typed] == [read_place(str(one)) for one in places] == places
     for bad in ("", "pc:0", "pc:65535", "a;b:1", "ipc:///x", "pc:http"):
-        with pytest.raises(UserError, match="is no address"):
+        with pytest.raises(UserError, match="is not an address"):
             read_place(bad)

@@ -72,7 +72,7 @@ def _choose_host(store: Store, arguments: str) -> tuple[Pairing | Code, Place | 
     from dspark.pairing import codes
     from dspark.pairing.places import read_place
 
-    name_or_address, code = codes.read(arguments)
+    name_or_address, code = codes.parse_host_and_code(arguments)
     if code is not None:
         address = read_place(name_or_address) if name_or_address else None
         say(f"pairing with {address.host if address else 'the machine that has this code'}")

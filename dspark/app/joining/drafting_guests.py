@@ -26,7 +26,7 @@ class DraftingGuests:
 
     def _describe_guest(self, guest: GuestState) -> Joined:
         if guest.address is None:
-            because = f", because {guest.trouble}" if guest.trouble else ""
+            because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
             return Joined(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
         task = self._host.task

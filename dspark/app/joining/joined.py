@@ -19,7 +19,7 @@ from dspark.app.joining.task_cache import TaskCache
 from dspark.app.joining.task_runner import DraftTaskRunner
 from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
-from dspark.pairing.guest import Away, Event, Guest, Linked
+from dspark.pairing.guest import Disconnected, Event, Guest, Linked
 from dspark.pairing.link import Service
 from dspark.pairing.places import Place
 from dspark.pairing.store import Pairing, Store
@@ -112,7 +112,7 @@ class JoinClient:
             return
         self.status = status
         self._reported_at_s = time.monotonic()
-        self.guest.tell(status)
+        self.guest.set_status(status)
 
     def _handle_event(self, event: Event) -> None:
         match event:
@@ -123,7 +123,7 @@ class JoinClient:
                 if event.is_new:
                     say(f"paired with {event.name}: from now on, `dspark join` needs no code")
                 say(f"joined {event.name} at {event.place.host}")
-            case Away():
+            case Disconnected():
                 say(f"waiting for {event.name}: {event.reason}")
             case Task():
                 self._switch_task(event)
