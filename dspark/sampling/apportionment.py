@@ -1,4 +1,4 @@
-"""From logits to integer counts: FP64 softmax, largest remainders, and the choice of a support.
+"""Turns logits into integer counts: FP64 softmax, largest remainders, and the choice of a support.
 
 Purpose: the numbers behind a proposal row, one row or many at a time.
 
@@ -143,7 +143,8 @@ def top_indices_rows(values: NDArray[np.floating], how_many: int) -> tuple[Int64
     found = np.zeros(values.shape[0], dtype=np.int64)
     for row, row_values in enumerate(values):
         indices = _top_indices(row_values, how_many)
-        places[row, : indices.size], found[row] = indices, indices.size
+        places[row, : indices.size] = indices
+        found[row] = indices.size
     return places, found
 
 

@@ -11,7 +11,7 @@ Invariants:
 - Which rows are audited depends on a counter, never on a drafted value, so that skipping rows selects on nothing.
 - A failed audit is a worker bug or a lie. The caller discards the proposal and quarantines the worker; as a routine
   fallback it would make a discard depend on drafted content.
-- A one-entry row (greedy drafting, ``match`` and ``greedy`` lanes) has one possible token: no number is computed.
+- A one-entry row (greedy drafting, ``match`` and ``greedy`` modes) has one possible token: no number is computed.
 
 Source: proto/SPEC.md, "Random numbers and replay"; the rule is ``dyadic.draw``.
 """

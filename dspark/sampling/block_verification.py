@@ -1,31 +1,31 @@
-"""Block verification: the ``ratio`` lane's other rule, which judges a proposal as a whole.
+"""Block verification: the other rule of the ``ratio`` acceptance mode, which verifies a proposal as a whole.
 
 Purpose: token verification throws a draft away for its own ratio p/q alone. Over a whole proposal the target is just
 as well served by weighing prefixes: a draft that q overrates is paid for by one before it that q underrates. The
-committed tokens follow the same law, and more of them come from a round.
+committed tokens follow the same distribution, and more of them come from a round.
 
 The rule, in the integers of ``dspark.sampling.tickets`` (N tickets of p, M counts of q, K = N / M):
 
-- The weight of a prefix is w_0 = N and w_(i+1) = min(N, floor(w_i a / (K c))) for the token behind it, with a its
+- The weight of a prefix is w_0 = N and w_(i+1) = min(N, floor(w_i a / (K c))) for the token after it, with a its
   tickets and c its counts. Read w/N as "this much of the prefix's own probability under q may be kept".
 - Let A_i = sum of K c_v w_(i+1)(v) over row i's support: what may still be kept by going on. With R_i = w_i N - A_i,
-  a prefix of i drafts is the longest kept with chance R_i / (R_i + N^2 - w_i N), the whole proposal with w_depth / N;
-  prefixes are tried from the longest down, each with a number of its own, and 0 drafts always are.
-- The token behind the kept prefix has mass w_i a_v - K c_v w_(i+1)(v), over the whole vocabulary.
+  a prefix of i drafts is the longest kept with probability R_i / (R_i + N^2 - w_i N), the whole proposal with
+  w_depth / N. Prefixes are tried from the longest down, each with a number of its own, and 0 drafts are always kept.
+- The token after the kept prefix has mass w_i a_v - K c_v w_(i+1)(v), over the whole vocabulary.
 
-Why it is exact, for any floor: call P_i the chance that at least i drafts are kept, given the first i. From the
+Why it is exact, for any floor: call P_i the probability that at least i drafts are kept, given the first i. From the
 longest down, P_i = A_i/N^2 + (1 - A_i/N^2) R_i / (R_i + N^2 - w_i N) = w_i / N. So a prefix x is drafted and kept
-with chance q(x) w_i / N, and going on to v has q(x) K c_v w_(i+1)(v) / N^2 by a draft plus
+with probability q(x) w_i / N, and going on to v has q(x) K c_v w_(i+1)(v) / N^2 by a draft plus
 q(x) (w_i a_v - K c_v w_(i+1)(v)) / N^2 by the correction: together q(x) w_i / N times a_v / N, which is p. Nothing
 in it asks w for more than K c w' <= w a, and a floor keeps that.
 
 Invariants:
 
 - No float, and no integer above 2^120: w, a <= 2^60, and K c w' <= w a.
-- The chance of i drafts is at most w_i / N; so a prefix whose number is not below that needs no sum.
+- The probability of i drafts is at most w_i / N; so a prefix whose number is not below that needs no sum.
 - Numbers of a round are fresh (the round is in the key): a later draft has a say in an earlier one's fate, so
   numbers that an earlier round has used would bias it.
-- One draft is judged as in ``verify.verify_ratio``, up to the floor: within 2^-60.
+- One draft is verified as in ``verify.verify_ratio``, up to the floor: within 2^-60.
 
 It needs every row of the proposal before it decides, where ``verify_ratio`` stops at the first rejection.
 
@@ -54,7 +54,7 @@ __all__ = ["verify_block"]
 
 @dataclass(frozen=True)
 class Branch:
-    """What may follow a prefix of drafts: the prefix's weight, and the target and proposal rows behind it."""
+    """What may follow a prefix of drafts: the prefix's weight, and the target and proposal rows after it."""
 
     weight: int
     tickets: Int64s
@@ -62,7 +62,7 @@ class Branch:
     grid: Grid
 
     def extended(self, token: int) -> int:
-        """The weight of the prefix with a drafted token behind it. Raises RowError ``zero_at_token``."""
+        """The weight of the prefix with a drafted token after it. Raises RowError ``zero_at_token``."""
         count = self.row.count(token)
         if count == 0:
             raise RowError(RowFault.ZERO_AT_TOKEN, f"token {token} has no count in its row")
@@ -74,7 +74,7 @@ class Branch:
         total = self.grid.total**2
         coin = self.grid.coin
         if u64 * n >= self.weight * coin:
-            return False  # the chance is at most w / N: no need for the sum
+            return False  # the probability is at most w / N: no need for the sum
         stays = self.weight * n - self._going_on
         return u64 * (total - self._going_on) < stays * coin
 
@@ -88,7 +88,7 @@ class Branch:
             raise ResidualIdentityError(f"p holds {self._held} tickets and q {self.row.counts.sum()} counts")
         mass = self.weight * self.grid.total - self._going_on
         if mass <= 0:
-            raise TicketError("nothing to pick from: every draft behind this prefix is kept")
+            raise TicketError("nothing to pick from: every draft after this prefix is kept")
         return self._token_at(u64 * mass // self.grid.coin)
 
     def _ticket(self, token: int) -> int:
@@ -104,8 +104,8 @@ class Branch:
             if token is not None:
                 return token
         # Outside the support masses are w a: there the cumulative tickets serve, less what supported ids below gave.
-        behind = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
-        cumulative = np.add.reduceat(self.tickets, np.concatenate(([0], behind))).cumsum()
+        run_starts = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
+        cumulative = np.add.reduceat(self.tickets, np.concatenate(([0], run_starts))).cumsum()
         given = [0, *accumulate(self._shares)]
         entries = range(len(self.row))
         passed = bisect_right(entries, chosen, key=lambda i: self.weight * int(cumulative[i]) - given[i + 1])
@@ -146,7 +146,7 @@ def verify_block(
     branch: Callable[[int, Int64s, Row, Grid], Branch] = Branch,
     bonus: Callable[[Int64s, int, Grid], int] = pick,
 ) -> Verdict:
-    """Judge a proposal as a whole; arguments and result as ``verify.verify_ratio`` has them.
+    """Verify a proposal as a whole; arguments and result as ``verify.verify_ratio`` has them.
 
     ``branch`` and ``bonus`` are all that looks into a target row: ``target_shards`` passes those of a split one.
 
@@ -163,7 +163,7 @@ def verify_block(
         branches.append(branch(weight, tickets_at(index), row, grid))
         weight = branches[-1].extended(token)
         if weight == 0:
-            break  # nothing longer can be kept, so the rows behind it need not be made
+            break  # nothing longer can be kept, so the rows after it need not be made
     else:
         if _whole(weight, anchor_position + depth, keys, grid, depth):
             coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
@@ -174,7 +174,7 @@ def verify_block(
 
 
 def _whole(weight: int, last_position: int, keys: Draws, grid: Grid, depth: int) -> bool:
-    """Whether the whole proposal is kept, which has chance w / N; no drafts are always kept."""
+    """Whether the whole proposal is kept, which has probability w / N; no drafts are always kept."""
     return depth == 0 or keys.draw64(Domain.ACCEPTANCE, last_position) * grid.total < weight * grid.coin
 
 

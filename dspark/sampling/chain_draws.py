@@ -14,7 +14,7 @@ from dspark.sampling.dyadic import Int32s, PaddedRows
 
 
 class ChainDraws:
-    """For chains of up to `deepest` drafts. draft_ids: the target's id of each logit. Not thread-safe."""
+    """Samples chains of up to `deepest` drafts. `draft_ids` is the target's id of each logit. Not thread-safe."""
 
     def __init__(self, draft_ids: Int32s, deepest: int) -> None:
         size = len(draft_ids)
@@ -29,9 +29,10 @@ class ChainDraws:
     def draw(
         self, outlook: int, anchor: int, shape: tuple[int, int], temperature: float, inputs: Sequence[int]
     ) -> tuple[list[int], PaddedRows, list[int]] | None:
-        """Tokens, rows and confidences. None for dense and very wide rows, and where an outlook is no number.
+        """Return a chain's tokens, rows and confidences, or None for dense or very wide rows, or a NaN outlook.
 
-        outlook: the address of an `Outlook`. shape: depth and support. inputs: `Keys.inputs` of the first draft.
+        `outlook` is the address of an `Outlook`, `shape` is (depth, support), and `inputs` are the `Keys.inputs` of the
+        first draft.
         """
         library = native.choice().library
         depth, support = shape

@@ -20,12 +20,13 @@ from torch.nn import functional as F
 from dspark.sampling.exponential import EXPONENT_SHIFT, LOWEST, reduced
 from dspark.sampling.row import MASS
 
-_LEAF, _LANES = 128, 8
-"""numpy halves a sum until a part has at most so many values, and adds those in so many interleaved sums."""
+_LEAF = 128
+_LANES = 8
+"""The shape of numpy's sum, which halves an array down to `_LEAF` values and adds those in `_LANES` partial sums."""
 
 
 def define_rows(logits: Tensor) -> Tensor:
-    """For float32[rows, n], whether each row has a finite maximum and no NaN."""
+    """Return whether each row of float32[rows, n] has a finite maximum and no NaN."""
     return logits.amax(1).isfinite()
 
 
@@ -88,8 +89,8 @@ def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
         longest = longest // 2 + _LANES
     padded = F.pad(weights, (0, 1))
 
-    def taken(first: Tensor, count: Tensor, most: int) -> Tensor:
-        steps = torch.arange(most, device=weights.device)
+    def taken(first: Tensor, count: Tensor, max_count: int) -> Tensor:
+        steps = torch.arange(max_count, device=weights.device)
         places = torch.where(steps < count[..., None], first[..., None] + steps, weights.shape[1])
         return padded.gather(1, places.flatten(1)).view_as(places)
 

@@ -33,7 +33,8 @@ def merge_best(group: Group, shards: Shards, logits: Float32s, count: int, also:
     peak = logits.argmax(0, keepdims=True)
     places = peak if np.isnan(logits[peak[0]]) else top_indices(logits, count)
     mine = np.full((count + 1, 2), -1.0)
-    mine[: places.size, 0], mine[: places.size, 1] = places + held.start, logits[places]
+    mine[: places.size, 0] = places + held.start
+    mine[: places.size, 1] = logits[places]
     if also in held:
         mine[count] = also, logits[also - held.start]
     merged = group.all_gather(mine)

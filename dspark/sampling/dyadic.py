@@ -1,7 +1,7 @@
 """Proposal rows q: ``dyadic24-standard-v1``.
 
 Purpose: a drafted token is drawn from integer counts that sum to exactly 2**24, and those counts are what the
-wire carries. The receiver therefore holds the very law that the token was drawn from, bit for bit.
+wire carries. The receiver therefore holds the very distribution that the token was drawn from, bit for bit.
 
 Invariants:
 
@@ -186,7 +186,7 @@ def greedy_row(token: int) -> Row:
 
 @dataclass(frozen=True, slots=True)
 class CertainRows(Sequence[Row]):
-    """The ``greedy_row`` of each token, made when it is read: only the ratio lane reads rows."""
+    """The ``greedy_row`` of each token, made when it is read: only the ratio mode reads rows."""
 
     tokens: Sequence[int]
 
@@ -259,7 +259,9 @@ def pack_rows(rows: Sequence[Row], support: int, ids_out: Int32s, q_out: Float32
     if ids_out.shape != wanted or q_out.shape != wanted or entries_out.shape != wanted[:1]:
         raise RowError(RowFault.SHAPE, f"wire arrays must be [depth, support] = {list(wanted)}")
     if type(rows) is PaddedRows and rows.ids.shape == wanted:
-        ids_out[...], q_out[...], entries_out[:] = rows.ids, rows.counts, rows.entries
+        ids_out[...] = rows.ids
+        q_out[...] = rows.counts
+        entries_out[:] = rows.entries
         q_out *= _ONE_COUNT
         return
     ids_out.fill(0)

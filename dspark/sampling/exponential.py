@@ -40,7 +40,7 @@ EXPONENT_SHIFT = 52
 # Numbers that numpy works on at once: some twenty temporary arrays of them stay in the second-level cache.
 _BLOCK = 4096
 
-# Two terms of the Taylor series behind 1 + rest, from the power that is named.
+# Two terms of the Taylor series after 1 + rest, from the power that is named.
 _PAIRS = [(1.0 / factorial(power), 1.0 / factorial(power + 1)) for power in (2, 4, 6, 8, 10, 12)]
 
 

@@ -77,14 +77,16 @@ class CompiledGrammar(Grammar, Protocol):
 
     @property
     def unenforced(self) -> tuple[str, ...]:
-        """The keywords of its schemas that it does not hold a text to, each by its path behind the schema's name."""
+        """The schema keywords that the grammar does not enforce, each as the schema's name and a path."""
         ...
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class StandIn:
-    """The state behind a token in whose place the engine commits `token`. Drafts behind it are judged by `state`,
-    and dropped."""
+    """The state after a sampled token that the engine replaces with `token`.
+
+    Any later drafts of the round are verified against `state`, and then dropped.
+    """
 
     token: int
     state: Grammar
@@ -119,17 +121,14 @@ class TokenAutomaton:
     costly: bool = False
 
     def prepare(self) -> bool:
-        """See ``Grammar.prepare``."""
         return True
 
     def allowed(self) -> Mask:
-        """See ``Grammar.allowed``."""
         mask = np.zeros(self.vocab, dtype=np.bool_)
         mask[list(self.moves[self.state])] = True
         return mask
 
     def after(self, token: int) -> TokenAutomaton:
-        """See ``Grammar.after``."""
         following = self.moves[self.state].get(token)
         if following is None:
             raise GrammarError(f"token {token} is not allowed in state {self.state}")

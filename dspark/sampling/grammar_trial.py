@@ -26,24 +26,24 @@ import dspark_proto
 from dspark import system
 from dspark.sampling.schemas.rules import schema_rules
 from dspark.sampling.schemas.source import Schema
-from dspark.sampling.schemas.writer import MOST_PROPERTIES
+from dspark.sampling.schemas.writer import MAX_PROPERTIES
 
 CPU_SECONDS = 2.0
 _SCHEMAS_IN_A_SHARE = 200
-_MOST_SHARES = 32
+_MAX_SHARES = 32
 """Enough for the tools whose words the parser can number. Other grammars wait while one is compiled."""
 _STACK_BYTES = 1 << 20
 _WALKED_TOKENS = 8
 _LIMITS = LLParserLimits(verbose_errors=False)
 _WIDE_LIMITS = LLParserLimits(
     verbose_errors=False,
-    max_items_in_row=16 * MOST_PROPERTIES,
-    step_max_items=400 * MOST_PROPERTIES,
+    max_items_in_row=16 * MAX_PROPERTIES,
+    step_max_items=400 * MAX_PROPERTIES,
     initial_lexer_fuel=10_000_000,
     step_lexer_fuel=2_000_000,
     max_grammar_size=4_000_000,
 )
-"""For rules made from schemas. Where an object's next key may be any of thousands, the usual ones fail in mid-text."""
+"""The limits for rules from schemas. The defaults fail in mid-text if an object's next key may be any of thousands."""
 
 
 class Vocabulary:
@@ -64,8 +64,8 @@ class Vocabulary:
 
 
 def shares(schemas: Sequence[Schema]) -> int:
-    """How many times a grammar gets the limits of size and time: they must not limit the number of tools."""
-    return min(1 + len(schemas) // _SCHEMAS_IN_A_SHARE, _MOST_SHARES)
+    """Return the factor on a grammar's limits of size and time, so that they do not limit the number of tools."""
+    return min(1 + len(schemas) // _SCHEMAS_IN_A_SHARE, _MAX_SHARES)
 
 
 def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> LLMatcher:
@@ -86,14 +86,14 @@ class GrammarTrial:
         self._child: subprocess.Popen[str] | None = None
 
     def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
-        """As the function of this name. Raises ValueError also for a source that cannot be compiled."""
+        """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled."""
         seconds = CPU_SECONDS * shares(schemas)
         question = json.dumps([kind, source, list(map(astuple, schemas)), seconds]) + "\n"
         child = self._child
         if child is None or child.poll() is not None:
             # The child must find these very packages, however the server found them.
-            own = (Path(__file__).parents[2], Path(dspark_proto.__file__).parents[1])
-            roots = filter(None, [*map(str, own), os.environ.get("PYTHONPATH")])
+            package_roots = (Path(__file__).parents[2], Path(dspark_proto.__file__).parents[1])
+            roots = filter(None, [*map(str, package_roots), os.environ.get("PYTHONPATH")])
             # Ctrl-C in the server's terminal is not meant for it.
             child = self._child = system.Child(
                 [sys.executable, "-P", __file__],

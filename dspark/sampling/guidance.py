@@ -28,7 +28,7 @@ LONGEST_SOURCE = 1024 * 1024
 _CACHED_GRAMMARS = 32
 _LONGEST_MESSAGE = 400
 _ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
-"""1.7, which vLLM wants beside it, can give a wrong mask after a rollback. There the text is consumed again."""
+"""Whether rollback is safe. In 1.7, which vLLM requires, it can give a wrong mask, so the text is consumed again."""
 
 
 class TextTokenizer(Protocol):
@@ -51,7 +51,7 @@ class GrammarCompiler:
         vocabulary = _TargetVocabulary(tokenizer, vocab)
         self._tokenizer = LLTokenizer(TokenizerWrapper(vocabulary))
         self._trial = GrammarTrial(vocabulary)
-        self._results: dict[GrammarSpec, _First | str] = {}  # or why it was refused; least recently used first
+        self._results: dict[GrammarSpec, _InitialState | str] = {}  # or why it was refused; least recently used first
         self._lock = threading.Lock()
 
     def cached(self, spec: GrammarSpec) -> CompiledGrammar | None:
@@ -65,9 +65,9 @@ class GrammarCompiler:
 
     def compile(self, spec: GrammarSpec) -> CompiledGrammar:
         """The state before the first token, for one request. Raises GrammarError with what is wrong in the source."""
-        most = LONGEST_SOURCE * shares(spec.schemas)
-        if (size := len(spec.source) + sum(len(schema.source) for schema in spec.schemas)) > most:
-            raise GrammarError(f"it has {size} characters: at most {most} are compiled")
+        max_size = LONGEST_SOURCE * shares(spec.schemas)
+        if (size := len(spec.source) + sum(len(schema.source) for schema in spec.schemas)) > max_size:
+            raise GrammarError(f"it has {size} characters: at most {max_size} are compiled")
         if (grammar := self.cached(spec)) is not None:
             return grammar
         try:
@@ -78,13 +78,13 @@ class GrammarCompiler:
         self._keep(spec, first)
         return first.for_request()
 
-    def _keep(self, spec: GrammarSpec, result: _First | str) -> None:
+    def _keep(self, spec: GrammarSpec, result: _InitialState | str) -> None:
         with self._lock:
             self._results[spec] = result
             while len(self._results) > 1 and sum(shares(one.schemas) for one in self._results) > _CACHED_GRAMMARS:
                 del self._results[next(iter(self._results))]
 
-    def _compile(self, spec: GrammarSpec) -> _First:
+    def _compile(self, spec: GrammarSpec) -> _InitialState:
         try:
             kind, source, schemas = source_of(spec)
             definition, unenforced = self._trial.translated(kind, source, schemas)
@@ -93,7 +93,7 @@ class GrammarCompiler:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:
             raise GrammarError(_short(str(error))) from None
-        return _First(matcher, self._tokenizer, self._ends, tuple(unenforced))
+        return _InitialState(matcher, self._tokenizer, self._ends, tuple(unenforced))
 
 
 def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]]:
@@ -111,7 +111,7 @@ def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]
 
 
 def _short(message: str) -> str:
-    """llguidance's message in one line. It may quote the whole source, and gives the reason before or behind that."""
+    """llguidance's message in one line. It may quote the whole source, and gives the reason before or after that."""
     message = message.replace("<non-verbose/>", "").replace("NoExtensionBias", "no text matches it")
     line = " ".join(message.split())
     half = _LONGEST_MESSAGE // 2
@@ -129,7 +129,7 @@ class _TargetVocabulary(Vocabulary):
 
     def __call__(self, text: bytes) -> list[int]:
         """Ids of exactly these bytes, which a grammar forces in the middle of a text."""
-        # SentencePiece puts a space before a text, and none behind a line break.
+        # SentencePiece puts a space before a text, and none after a line break.
         for before, skipped in (("", 0), ("\n", self._line_break)):
             ids = self._tokenizer.encode(before + text.decode())[skipped:]
             if b"".join(self.pieces[i] for i in ids if i < len(self.pieces)) == text:
@@ -138,7 +138,7 @@ class _TargetVocabulary(Vocabulary):
         return super().__call__(text)
 
 
-class _First:
+class _InitialState:
     """The state before the first token. Its matcher is only ever copied."""
 
     def __init__(
@@ -154,11 +154,11 @@ class _First:
         self.only_ends[self._end_ids] = True
         self._mask = self.mask_of(matcher)
 
-    def for_request(self) -> _First:
-        """The same with an account of its own, so that one request's costly text slows no other with this grammar."""
-        own = copy.copy(self)
-        own.time = MaskTime()
-        return own
+    def for_request(self) -> _InitialState:
+        """Return a copy with its own time budget, so that one request's expensive masks do not slow down others."""
+        state = copy.copy(self)
+        state.time = MaskTime()
+        return state
 
     @property
     def costly(self) -> bool:
@@ -198,16 +198,17 @@ _NO_TOKENS = _Path(None, 0, 0)
 class _Cursor:
     """The matcher of one text, and the tokens that it has consumed."""
 
-    def __init__(self, first: _First) -> None:
+    def __init__(self, first: _InitialState) -> None:
         self.first = first
         self._matcher = first.matcher.deep_copy()
         self._at = _NO_TOKENS
 
     def mask_at(self, path: _Path) -> Mask:
-        back, tokens = _way(self._at, path)
+        back, tokens = _path_difference(self._at, path)
         # A matcher stays failed, also where only a rejected draft led it beyond its limits. Some cannot roll back.
         if self._matcher.is_error() or (back and not (_ROLLS_BACK and self._matcher.rollback(back))):
-            self._matcher, tokens = self.first.matcher.deep_copy(), _way(_NO_TOKENS, path)[1]
+            self._matcher = self.first.matcher.deep_copy()
+            _, tokens = _path_difference(_NO_TOKENS, path)
         self._matcher.consume_tokens(tokens)
         self._at = path
         try:
@@ -216,8 +217,8 @@ class _Cursor:
             raise GrammarError(f"the grammar cannot go on after {path.length} tokens; simplify it: {error}") from None
 
 
-def _way(start: _Path, end: _Path) -> tuple[int, list[int]]:
-    """From one path to another: how many tokens to take back, and which to add."""
+def _path_difference(start: _Path, end: _Path) -> tuple[int, list[int]]:
+    """Return how many tokens to roll back, and which to add, to get from `start` to `end`."""
     back = 0
     tokens = []
     while start is not end:
@@ -231,7 +232,7 @@ def _way(start: _Path, end: _Path) -> tuple[int, list[int]]:
 
 
 class _State:
-    """It remembers the states behind it, so a mask is computed once, whether drafts or commits lead there."""
+    """A grammar state that caches its successors, so a mask is computed once, whether drafts or commits lead there."""
 
     __slots__ = ("_cursor", "_following", "_job", "_mask", "_path")
 
@@ -249,26 +250,26 @@ class _State:
     def prepare(self) -> bool:
         if self._mask is None and self._job is None:
             if not self.costly:
-                self._settle()  # now, so that the request's next choice knows what it has cost
+                self._resolve_mask()  # now, so that the request's next choice knows what it has cost
                 return True
             self._job = self._cursor.first.time.aside(self._compute)
         return self._job is None or self._job.done()
 
     def allowed(self) -> Mask:
-        self._settle()
+        self._resolve_mask()
         if isinstance(self._mask, str):
             raise GrammarError(self._mask)
         assert self._mask is not None
         return self._mask
 
-    def _settle(self) -> None:
-        """Get the mask, or the reason why there is none: to reach a limit is the most that a mask can cost."""
+    def _resolve_mask(self) -> None:
+        """Compute the mask, or cache the error, since reaching a parser's limit is the most expensive outcome."""
         if self._mask is not None:
             return
         job = self._job
         self._job = None
         try:
-            # Who asks without waiting for `prepare` does not wait behind the masks of others.
+            # A caller that has not waited for `prepare` should not have to queue for the background thread.
             self._mask = self._cursor.first.time.now(self._compute) if job is None or job.cancel() else job.result()
         except GrammarError as error:
             self._mask = str(error)

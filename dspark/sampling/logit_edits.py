@@ -1,14 +1,14 @@
 """Edits of target logits that depend on the text so far: bias, penalties, bans and the grammar's mask.
 
-Purpose: the part of p that has a memory. Row i of a verify block stands behind the committed tokens and the drafts
+Purpose: the part of p that has a memory. Row i of a verify block comes after the committed tokens and the drafts
 before it, x_1 .. x_i, and is edited as if those drafts were committed.
 
 Invariants:
 
 - Order: logit_bias, then repetition, frequency and presence penalty, then everything that bans a token.
 - Arithmetic is FP64; a logit is stored back as FP32 after the bias and after the penalties.
-- A state is a value. ``EditState.after`` returns another one and judging a row changes none, so a rejected draft
-  leaves nothing behind: the next round starts from the state of the committed tokens, whatever was judged.
+- A state is a value. ``EditState.after`` returns another one and verifying a row changes none, so a rejected draft
+  leaves nothing behind: the next round starts from the state of the committed tokens, whatever was verified.
 - Only ids that have a bias, a count or a ban are touched; ids that nobody asked about keep their bits.
 
 It never knows a temperature.
@@ -128,7 +128,7 @@ class _Plan:
     lengths: tuple[int, ...]
 
     @property
-    def reach(self) -> int:
+    def lookback(self) -> int:
         """How many past tokens the longest of ``bad_words`` looks at."""
         return self.lengths[-1] if self.lengths else 0
 
@@ -157,7 +157,7 @@ class EditState:
             plan,
             self.generated + 1,
             self.counts.plus(token) if plan.edits.penalises else self.counts,
-            (*self.recent, token)[-plan.reach :] if plan.reach else (),
+            (*self.recent, token)[-plan.lookback :] if plan.lookback else (),
             None if self.grammar is None else self.grammar.after(token),
         )
 
@@ -173,7 +173,7 @@ class EditState:
         return outside or (forbidden is not None and bool(forbidden[token])) or token in self._banned()
 
     def forced(self, most: int) -> list[int]:
-        """The next tokens, as long as the grammar allows only one and nothing bans it; none behind an end."""
+        """The next tokens, as long as the grammar allows only one and nothing bans it; none after an end."""
         tokens: list[int] = []
         state = self
         with suppress(GrammarError):  # it comes again when that row is edited
@@ -218,7 +218,8 @@ class EditState:
         penalty = edits.repetition_penalty
         if penalty != 1:
             values = np.where(values > 0, values / penalty, values * penalty)
-        values -= edits.frequency_penalty * generated + edits.presence_penalty * (generated > 0)
+        presence_mask = generated > 0
+        values -= edits.frequency_penalty * generated + edits.presence_penalty * presence_mask
         return values
 
     def _banned(self) -> Iterator[int]:
@@ -292,12 +293,12 @@ def _forbidden(allowed: tuple[int, ...] | None, vocab: int) -> Mask | None:
 class BlockStates:
     """The state of every row of one verify block, made when it is asked for.
 
-    Row 0 stands behind the committed tokens, row i behind the first i drafts too. A draft behind a rejected one has
+    Row 0 comes after the committed tokens, row i after the first i drafts too. A draft after a rejected one has
     no state: nobody asks for it, and a grammar could not give one.
     """
 
     def __init__(self, committed: EditState | None, drafts: Sequence[int]) -> None:
-        """``committed``: state behind the committed tokens, None without edits; ``drafts``: x_1 .. x_depth."""
+        """``committed``: state after the committed tokens, None without edits; ``drafts``: x_1 .. x_depth."""
         self._states = [committed]
         self._drafts = drafts
 

@@ -1,6 +1,6 @@
 """Log probabilities as clients get them: of the target's own logits, before edits, temperature and truncation.
 
-They are read from the row that the token was judged on, so they do not depend on whether it was drafted.
+They are read from the row that the token was verified on, so they do not depend on whether it was drafted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ _GROUPS = 1024
 
 
 class TokenLogprob(NamedTuple):
-    """One position. rank: 1 for the likeliest token. top: (id, logprob), likeliest first, lowest id on ties."""
+    """The logprobs of one position.
+
+    `rank` is 1 for the likeliest token. `top` holds (id, logprob), with the likeliest first and the lowest id on ties.
+    """
 
     token_id: int
     logprob: float
@@ -37,18 +40,21 @@ class LogprobReader:
     def read(self, logits: Float32s, token: int, top: int) -> TokenLogprob:
         """The logprob of `token`, and of the `top` likeliest tokens. Raises LogitsError."""
         peak = float(logits.max())
-        own = logits.item(token)
+        logit = logits.item(token)
         if not math.isfinite(peak):
             raise LogitsError("the target's logits are not finite")
         weights = np.subtract(logits, peak, out=self._weights)
         total = peak + math.log(np.exp(weights, out=weights).sum())
-        rank = 1 if own == peak else 1 + int(np.count_nonzero(logits > own))
+        rank = 1 if logit == peak else 1 + int(np.count_nonzero(logits > logit))
         best = tuple((i, max(LOWEST, logits.item(i) - total)) for i in _likeliest(logits, top)) if top else ()
-        return TokenLogprob(token, max(LOWEST, own - total), rank, best)
+        return TokenLogprob(token, max(LOWEST, logit - total), rank, best)
 
 
 def _likeliest(logits: Float32s, count: int) -> list[int]:
-    """Of the maxima of groups, the count-th largest is a bound that few logits reach: only those are sorted."""
+    """Return the ids of the `count` largest logits, best first.
+
+    The `count`-th largest of the groups' maxima is a bound that few logits reach, and only those are sorted.
+    """
     bound = -math.inf
     if count <= _GROUPS <= logits.size:
         maxima = logits[: logits.size - logits.size % _GROUPS].reshape(-1, _GROUPS).max(axis=0)

@@ -12,7 +12,7 @@ EACH_S = 0.003
 """Processor time that a mask may take in the long run. Those of a JSON schema take a small part of it."""
 AT_ONCE_S = 0.04
 """What a request may take beyond that before it is costly: the first masks of a pattern build its automaton."""
-_MOST_OWED_S = 0.4
+_MAX_OWED_S = 0.4
 
 _ASIDE = ThreadPoolExecutor(1, "dspark-masks")
 """One thread: however many costly requests there are, they take one core at most. llguidance lets go of the GIL."""
@@ -33,7 +33,7 @@ class MaskTime:
         try:
             return compute()
         finally:
-            self._owed_s = min(max(self._owed_s + time.thread_time() - started - EACH_S, 0.0), _MOST_OWED_S)
+            self._owed_s = min(max(self._owed_s + time.thread_time() - started - EACH_S, 0.0), _MAX_OWED_S)
 
     def aside(self, compute: Callable[[], Mask]) -> Future[Mask]:
         return _ASIDE.submit(self.now, compute)

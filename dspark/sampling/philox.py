@@ -7,7 +7,7 @@ Invariants:
 
 - The fields are packed without hashing, so distinct keys have distinct Philox inputs.
 - The round is part of the key. Position-only keys bias any decision that looks at drafts of an earlier round.
-- The one exception is ``Keys.for_position_noise`` (the ``match`` lane): it stands on round 0, which no drafting
+- The one exception is ``Keys.for_position_noise`` (the ``match`` mode): it stands on round 0, which no drafting
   round has, so its numbers are shared with no other use.
 - No slot, batch index or clock enters a key, so batching cannot change a sample.
 - One owner per domain: the worker leader draws ``PROPOSAL``, the verifier draws all others.
@@ -111,7 +111,7 @@ class Keys:
 
     @classmethod
     def for_position_noise(cls, seed: int, choice: int = 0) -> Keys:
-        """Numbers that depend on seed, choice and position alone: the noise of the ``match`` lane.
+        """Numbers that depend on seed, choice and position alone: the noise of the ``match`` mode.
 
         Safe there because every committed token is one function of its prefix and of its own position's number,
         so no number is used for a second decision (see ``verify.verify_match``); biased everywhere else.

@@ -151,7 +151,7 @@ def peak_fills_nucleus(
 ) -> bool:
     """Whether the best token surely reaches top_p alone, as in most rows of a cold text; a few logits tell.
 
-    over_ranks: where the logits are a shard, sums a number over all shards.
+    If the logits are a shard, `over_ranks` sums a number over all shards.
     """
     if policy.top_p >= 1 or policy.temperature > _COLD:
         return False
@@ -219,7 +219,7 @@ def _keep(logits: Float64s, survivors: Indices) -> Float64s:
 
 
 def heavy_tokens(weights: Float64s, top_p: float, vocab: int) -> Indices:
-    """Those that a nucleus can need: the others are so light that all of them together could not matter."""
+    """Return the tokens that a nucleus can contain. The others are too unlikely to matter, even all together."""
     return np.flatnonzero(weights >= (1 - top_p - _ROUNDING) / (2 * vocab))
 
 

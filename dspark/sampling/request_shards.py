@@ -1,6 +1,6 @@
-"""Requests split over verifier ranks: each rank judges its own, and all ranks learn all verdicts.
+"""Requests split over verifier ranks: each rank verifies its own, and all ranks learn all verdicts.
 
-Purpose: where every rank holds whole target rows of some requests, judging is the unsplit code, run by the owner.
+Purpose: where every rank holds whole target rows of some requests, verifying is the unsplit code, run by the owner.
 
 Invariants:
 
@@ -8,7 +8,7 @@ Invariants:
 - One collective per step, in which a rank without requests takes part like any other.
 - A request whose rows define no distribution is refused alone: the others and the ranks go on.
 
-It does not know how a request is judged.
+It does not know how a request is verified.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _REFUSED = -1
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A request that its owner could not judge; ``reason`` is known to the owner only."""
+    """A request that its owner could not verify; ``reason`` is known to the owner only."""
 
     owner: int
     reason: Refusal | None
@@ -51,7 +51,7 @@ def judge(group: Group, slots: Sequence[int], judge_one: Callable[[int], Verdict
 
     Args:
         slots: the slot of every request of this step, equal on all ranks; may be empty.
-        judge_one: judges the request at an index of ``slots``; called for this rank's requests only, in order.
+        judge_one: verifies the request at an index of ``slots``; called for this rank's requests only, in order.
     """
     reasons: dict[int, Refusal] = {}
     mine = np.zeros((len(slots), 3), dtype=np.int64)

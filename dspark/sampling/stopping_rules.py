@@ -1,16 +1,16 @@
 """Admission: how many drafts of each request are verified in a round.
 
 Purpose: a longer round costs verify rows and may bring tokens; which drafts to verify may depend on what is known, and
-in the ``ratio`` lane only on what was fixed *before* the draft in question was drawn. That is built into the interface
+in the ``ratio`` mode only on what was fixed *before* the draft in question was drawn. That is built into the interface
 here: a stopping rule gets a value object without the draft.
 
 Invariants:
 
-- ``ratio`` lane: "draft k is verified" is decided from history, load and c_1 .. c_k (confidences of x_<k), for k = 1,
+- ``ratio`` mode: "draft k is verified" is decided from history, load and c_1 .. c_k (confidences of x_<k), for k = 1,
   2, ...; a refusal ends the request's round. No candidate is looked at before the one in front of it was admitted.
 - Candidates are tried by survival, ties by (position, request): an order that no drafted value can change.
 - Whatever depends on this round's draws otherwise (a budget, a step curve, a statistic) is fixed before them.
-- ``match`` and ``greedy`` lanes: any rule is exact, because drafts do not decide which tokens are committed.
+- ``match`` and ``greedy`` modes: any rule is exact, because drafts do not decide which tokens are committed.
 
 It never draws, never sees a row, and keeps no state.
 
@@ -35,8 +35,8 @@ Number: TypeAlias = float | Fraction
 class Load(NamedTuple):
     """The step that is being filled, before any draft.
 
-    requests: decoding requests; each brings one token whatever happens. rows: rows of the forward pass without drafts
-    (anchors and prefill), at least ``requests``.
+    `requests` counts the decoding requests, each of which gets one token whatever happens. `rows` counts the tokens of
+    the forward pass without drafts (anchors and prefill), so it is at least `requests`.
     """
 
     requests: int
@@ -54,9 +54,10 @@ class PastRound:
 class Visible(NamedTuple):
     """All that a stopping rule may look at when it decides on one draft.
 
-    request, position: which draft; positions count from 1. confidences: c_1 .. c_position of this request, each a
-    function of the drafts before it. survival: their product. history: earlier rounds of this request, oldest first.
-    load: the step without drafts. admitted: drafts taken so far, over all requests. expected: sum of their survivals.
+    `request` and `position` identify the draft, and positions count from 1. `confidences` are c_1 .. c_position of this
+    request, each a function of the drafts before it, and `survival` is their product. `history` holds the request's
+    earlier rounds, oldest first. `load` is the step without drafts. `admitted` counts the drafts taken so far, over all
+    requests, and `expected` is the sum of their survivals.
     """
 
     request: int
@@ -70,7 +71,7 @@ class Visible(NamedTuple):
 
 
 class StoppingRule(Protocol):
-    """A rule for the ``ratio`` lane. It must be a function of its argument and of what was fixed before the round."""
+    """A rule for the ``ratio`` mode. It must be a function of its argument and of what was fixed before the round."""
 
     def admits(self, visible: Visible) -> bool:
         """Whether this draft is verified; False ends the round of its request."""
@@ -147,7 +148,7 @@ class FixedBudget:
 class EarlyStop:
     """DSpark algorithm 1: admit while the expected throughput Theta = tokens * SPS(rows) improves.
 
-    The first draft that does not improve it ends everything: those behind it have lower survival at the same cost. A
+    The first draft that does not improve it ends everything: those after it have lower survival at the same cost. A
     search past that point for a better Theta looks at confidences that encode the draft it decides on (appendix A).
     """
 
@@ -192,7 +193,7 @@ def admit(
 
     Args:
         confidences: per request, c_1 .. c_k of its drafted positions, in [0, 1]; c_i computed from x_<i and nothing
-            later. Those behind a refused candidate are not read.
+            later. Those after a refused candidate are not read.
         histories: earlier rounds per request; none when empty.
 
     Raises:
@@ -229,7 +230,7 @@ def _candidate(
 
 
 def survivals(confidences: Iterable[Number]) -> list[Number]:
-    """a_k = c_1 * .. * c_k: the chance that draft k is accepted together with all before it."""
+    """a_k = c_1 * .. * c_k: the probability that draft k is accepted together with all before it."""
     return list(accumulate(confidences, mul))
 
 

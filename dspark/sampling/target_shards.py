@@ -345,7 +345,7 @@ class _SplitBranch(Branch):
     _gathered: list[tuple[int, int]] = field(default_factory=list)
 
     @cached_property
-    def _own(self) -> Branch:
+    def _local(self) -> Branch:
         held = self.shards.of(self.group.rank)
         inside = slice(*self.row.ids.searchsorted((held.start, held.stop)).tolist())
         row = Row(self.row.ids[inside] - held.start, self.row.counts[inside])
@@ -353,9 +353,9 @@ class _SplitBranch(Branch):
 
     @property
     def _sums(self) -> list[tuple[int, int]]:
-        """Of each rank its tickets, and what going on keeps there: up to 120 bits, which travel as two words."""
+        """Each rank's total of tickets and its `_going_on`, which has up to 120 bits and travels as two words."""
         if not self._gathered:  # no cached_property: in Python 3.11 its lock would stop ranks that are threads
-            going_on = self._own._going_on if len(self._own.row) else 0
+            going_on = self._local._going_on if len(self._local.row) else 0
             gathered = self.group.all_gather(np.array([self.tickets.sum(), *divmod(going_on, TOTAL)]))
             self._gathered.extend((tickets, high * TOTAL + low) for tickets, high, low in gathered.tolist())
         return self._gathered
@@ -373,7 +373,7 @@ class _SplitBranch(Branch):
 
     def _token_at(self, chosen: int) -> int:
         owner, rest = locate([self.weight * tickets - going_on for tickets, going_on in self._sums], chosen)
-        place = self._own._token_at(rest) if owner == self.group.rank else 0
+        place = self._local._token_at(rest) if owner == self.group.rank else 0
         return _from_owner(self.group, self.shards.of(owner).start + place, owner)
 
 

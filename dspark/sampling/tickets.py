@@ -11,7 +11,7 @@ Invariants:
 - The residual covers the whole vocabulary, also outside a sparse support, and its two sides agree exactly.
 - A token of mass zero cannot be picked.
 
-It never makes a random number and never knows a lane.
+It never makes a random number and never knows an acceptance mode.
 
 Sources: Leviathan et al. 2211.17192 and Chen et al. 2302.01318 for the rule.
 """

@@ -1,16 +1,16 @@
 """One verification round of one request: accept, correct or take the bonus.
 
 Purpose: given the rows a worker declared, the tokens it drew from them and the target's rows, decide what is
-committed. The committed tokens follow the target's law exactly.
+committed. The committed tokens follow the target's distribution exactly.
 
 Invariants:
 
-- Target row i is the law of the token at position ``anchor_position + 1 + i`` given the drafts before it; row
+- Target row i is the distribution of the token at position ``anchor_position + 1 + i`` given the drafts before it; row
   ``depth`` is the bonus row. In the verify forward over [anchor, x_1 .. x_depth], row i is logits row i.
 - A round commits ``tokens[:accepted]`` and one more token: a correction (residual) or the bonus (target row).
 - Acceptance, correction and bonus draws come from different domains, each asked at most once per position.
-- A request uses one lane for a whole round; the lane is chosen before anything is drawn.
-- In the ``match`` lane each token is the target's own sample: drafts decide how many tokens a round brings, never
+- A request uses one acceptance mode (``Lane``) for a whole round; the mode is chosen before anything is drawn.
+- In the ``match`` mode each token is the target's own sample: drafts decide how many tokens a round brings, never
   which ones.
 
 It never decides a depth, never looks at confidences, never changes a row.
@@ -72,7 +72,7 @@ def verify_ratio(
     keys: Draws,
     grid: Grid = STANDARD,
 ) -> Verdict:
-    """The ``ratio`` lane: accept with min(1, p/q), else draw from the residual max(p - q, 0).
+    """The ``ratio`` mode: accept with min(1, p/q), else draw from the residual max(p - q, 0).
 
     Args:
         tickets_at: gives target row i, int64[V]; asked in order and only as far as needed.
@@ -106,7 +106,7 @@ def _survives(tickets: Int64s, row: Row, token: int, u64: int, grid: Grid) -> bo
 
 
 def verify_greedy(target_argmax: Sequence[int], tokens: Sequence[int]) -> Verdict:
-    """The ``greedy`` lane: accept while the draft equals the target's maximum; no random number is used.
+    """The ``greedy`` mode: accept while the draft equals the target's maximum; no random number is used.
 
     Args:
         target_argmax: lowest-id maximum of target rows 0..depth, so one more than ``tokens``.
@@ -127,7 +127,7 @@ def verify_match(
     noise: Draws,
     grid: Grid = STANDARD,
 ) -> Verdict:
-    """The ``match`` lane: sample the target at every position, accept while the draft is that very sample.
+    """The ``match`` mode: sample the target at every position, accept while the draft is that very sample.
 
     Every committed token is ``F(p(. | committed prefix), U_position)`` with one fixed F (``sample_target_only``). So
     the text of a request is a function of its seed and of the bits of p: with ``Keys.for_position_noise`` it is the
@@ -138,7 +138,7 @@ def verify_match(
 
     Position-only numbers are safe here and only here. A position's number is asked once in a request, because sampling
     stops at the first difference and every sample taken is committed; nothing is drawn again under a condition. In
-    the ``ratio`` lane a rejected round leaves drafts behind that were never committed; their positions are drafted
+    the ``ratio`` mode a rejected round leaves drafts behind that were never committed; their positions are drafted
     again, and with the same numbers anything that had looked at the old drafts would know the new ones.
 
     Args:
@@ -159,6 +159,6 @@ def verify_match(
 def sample_target_only(tickets: Int64s, position: int, keys: Draws, grid: Grid = STANDARD) -> int:
     """The token at ``position`` when nothing was drafted or the whole proposal was discarded.
 
-    ``keys`` are those of the round, or the position noise of a request in the ``match`` lane.
+    ``keys`` are those of the round, or the position noise of a request in the ``match`` mode.
     """
     return pick(tickets, keys.draw64(Domain.TARGET_ONLY, position), grid)

@@ -224,7 +224,7 @@ def test_the_phase_moves_the_choice() -> None:
 
 
 def test_the_choice_does_not_depend_on_drafted_values() -> None:
-    """After a proposal that is wrong from its first audited row on, the plan goes on as after a sound one."""
+    """The plan continues after a proposal whose first audited row is wrong just as after a sound one."""
     rows, tokens = draft(logits_of(10), KEYS)
     following = []
     for sent in (tokens, [int(row.ids[0]) for row in rows]):

@@ -221,7 +221,8 @@ def test_sums_added_in_rank_order_would_round_otherwise() -> None:
     differing = 0
     for _ in range(40):
         values, cut = rng.random(700), int(rng.integers(1, 700))
-        differing += values[:cut].sum() + values[cut:].sum() != values.sum()
+        if values[:cut].sum() + values[cut:].sum() != values.sum():
+            differing += 1
         assert sum_of_parts(values, [cut]) == {float(values.sum())}
     assert differing > 10
 

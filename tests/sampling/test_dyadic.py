@@ -132,7 +132,8 @@ def test_fp32_weights_are_caught() -> None:
         try:
             allocate(weights.astype(np.float64))
         except RowError as error:
-            refused += error.code == RowFault.LEFTOVER
+            if error.code == RowFault.LEFTOVER:
+                refused += 1
     assert refused > 0
 
 

@@ -33,7 +33,7 @@ def exponentials(values: Float64s | list[float]) -> Float64s:
 
 
 def arguments() -> Float64s:
-    """Of every size; and around the multiples of ln(2) / 2, where the reduction is worst and where it changes."""
+    """Return values of every size, and near multiples of ln(2) / 2, where the reduction is worst or changes."""
     rng = np.random.default_rng(0)
     edges = np.arange(-2042, 0)[:, np.newaxis] * (LN2 / 2) * (1 + np.arange(-2, 3) * 2.0**-52)
     spread = [-rng.random(1500) * 708, -rng.random(1500) * 2, -(10.0 ** rng.uniform(-300, 0, 500))]

@@ -157,7 +157,8 @@ def second_token_is_zero(decide: Decide, *, position_only: bool) -> Fraction:
         for verdict, share in decide((first, second)).items():
             if verdict.accepted:
                 token = second if verdict.accepted == 2 else verdict.token
-                zero += quarter * share * (token == 0)
+                if token == 0:
+                    zero += quarter * share
                 continue
             for again in (second,) if position_only else (0, 1):
                 chance = share if position_only else share / 2

@@ -35,7 +35,7 @@ VALUES = {
     "allowed_token_ids": tuple(range(0, VOCAB, 5)),
     "grammar": TokenAutomaton([dict.fromkeys(range(4, 56), 0)], VOCAB),
 }
-"""For each parameter a value that bites on the row above."""
+"""A value for each parameter that changes the distribution of the logits above."""
 NEEDS = {"min_tokens": ["ending_ids"], "ending_ids": ["min_tokens"]}
 
 
@@ -59,7 +59,7 @@ def on_one_rank(names):
 
 
 def on_two_ranks(ranks, names):
-    """As a group does it: the policy travels in a plan, and only rank 0 has the edits."""
+    """Apply the parameters as a rank group does: the policy travels in a plan, and only rank 0 has the edits."""
     policy, state = asked(names)
     policy = msgspec.msgpack.decode(msgspec.msgpack.encode(policy), type=SamplingPolicy)
 

@@ -197,7 +197,7 @@ def test_min_p_is_a_share_of_the_largest_probability_after_temperature() -> None
 
 
 def test_top_p_sees_what_min_p_left() -> None:
-    """Of 30 equal small tokens and two large ones, the small ones hold half the mass until min_p removes them."""
+    """Thirty equal small tokens hold half the mass beside two large ones, until min_p removes them."""
     logits = np.array([5.0, 4.9, *[2.1] * 30], dtype=np.float32)
     assert len(survivors(logits, SamplingPolicy(1.0, 0, 0.8))) > 2
     assert survivors(logits, SamplingPolicy(1.0, 0, 0.8, min_p=0.5)) == [0, 1]

@@ -27,7 +27,7 @@ def whole_verdict(slot: int) -> Verdict:
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 @pytest.mark.parametrize("slots", [[], [0], [5, 2, 9, 4, 1], [0, 4, 8], list(range(7))])
 def test_split_requests_are_judged_as_if_they_were_not(size: int, slots: list[int]) -> None:
-    """Also with ranks that own nothing, and with no request at all."""
+    """This also holds with ranks that own nothing, and with no request at all."""
     verdicts = {slot: whole_verdict(slot) for slot in slots}
     judged: list[list[int]] = [[] for _ in range(size)]
 

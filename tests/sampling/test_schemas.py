@@ -20,7 +20,7 @@ from pydantic import BaseModel, Field, create_model
 from dspark.sampling.grammar import GrammarError, GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from dspark.sampling.schemas.source import Schema, schema_text
-from dspark.sampling.schemas.writer import MOST_PROPERTIES
+from dspark.sampling.schemas.writer import MAX_PROPERTIES
 
 END = 256
 
@@ -287,7 +287,7 @@ def test_branches_that_may_overlap_are_named():
     assert grammar_of({"oneOf": [WHOLE, {"type": "number"}]}, strict=True).unenforced == ("s.oneOf",)
 
 
-@pytest.mark.parametrize("count", [64, 65, 500, pytest.param(MOST_PROPERTIES, marks=pytest.mark.system)])
+@pytest.mark.parametrize("count", [64, 65, 500, pytest.param(MAX_PROPERTIES, marks=pytest.mark.system)])
 def test_a_wide_object_can_be_written_also_deep_in_a_text(count):
     names = [f"field_{index}" for index in range(count)]
     grammar = grammar_of(obj({"first": TEXT, "wide": obj(dict.fromkeys(names, FLAG), [])}))
@@ -308,7 +308,7 @@ def test_required_properties_of_a_wide_object_are_not_skipped():
 @pytest.mark.parametrize(
     ("schema", "reason"),
     [
-        (obj(dict.fromkeys(map(str, range(MOST_PROPERTIES + 1)), True), []), "4097 properties: at most 4096"),
+        (obj(dict.fromkeys(map(str, range(MAX_PROPERTIES + 1)), True), []), "4097 properties: at most 4096"),
         (obj({"next": {"$ref": "#"}}), "never end"),
         (obj({"a": FLAG}, minProperties=2, additionalProperties=False), "contradict"),
         (obj({"a": {"type": "integer", "exclusiveMinimum": 1, "exclusiveMaximum": 2}}), "contradict"),

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cache
+from itertools import product
 
 import numpy as np
 import pytest
@@ -114,7 +115,7 @@ def test_early_stop_at_depth_three() -> None:
 
 @pytest.mark.parametrize("head", HEADS, ids=_name)
 def test_a_stopped_round_is_the_oracles(head: Confidence) -> None:
-    """Not only the tokens: how long the round is, jointly with them. The oracle scores Theta by itself."""
+    """Compare the joint distribution of the round's length and its tokens. The oracle scores Theta by itself."""
     sps = [1 / CURVE.seconds(rows) for rows in (1, 2, 3)]
     for prefix in [(), (0,), (2, 1)]:
 
@@ -259,9 +260,8 @@ def pair_law(depths_of: Depths, head: Confidence, length: int) -> dict[Both, Fra
             else [((*prefix, *c.tokens[: v.accepted], v.token), p) for v, p in verdicts(c).items()]
             for c, prefix in zip(pair, state, strict=True)
         ]
-        for one, p in sides[0]:
-            for two, r in sides[1]:
-                yield (one, two), p * r
+        for (one, p), (two, r) in product(*sides):
+            yield (one, two), p * r
 
     return law(((), ()))
 

@@ -57,7 +57,8 @@ def test_the_leftover_is_signed() -> None:
     for _ in range(60):
         weights = softmax64(rng.standard_normal(20) * 2)
         leftover = TOTAL - sum(int(weight * Fraction(TOTAL)) for weight in map(Fraction, weights.tolist()))
-        negative += leftover < 0
+        if leftover < 0:
+            negative += 1
         tickets = tickets_from_weights(weights)
         assert int(tickets.sum()) == TOTAL
         assert tickets.min() >= 0

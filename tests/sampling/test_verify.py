@@ -112,7 +112,7 @@ def test_greedy_lane_needs_a_bonus_row() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_greedy_lane_is_the_ratio_lane_at_temperature_zero(seed: int) -> None:
-    """Also with drafts that were sampled: a one-hot p accepts its maximum always and nothing else ever."""
+    """This also holds for sampled drafts: a one-hot p always accepts its maximum, and never anything else."""
     rng = np.random.default_rng(seed)
     argmax = rng.integers(0, 3, 5).tolist()
     keys = Keys(seed, 0, 0)

@@ -1,9 +1,10 @@
-"""JSON schemas as rules of a Lark grammar.
+"""Compiles JSON schemas into the rules of a Lark grammar for llguidance.
 
-llguidance's own translation fixes the order of properties, lets numbers and unlisted keys go on for ever, and takes a
-schema whole or not at all. So objects, arrays, unions and numbers are translated here, and it keeps the strings.
+llguidance's own compiler fixes the order of properties, lets numbers and unlisted keys go on for ever, and takes a
+schema whole or not at all. So objects, arrays, unions and numbers are compiled here, and strings are left to it.
 
-`parts` reads keywords and references, `shapes` finds what values they leave, `writer` and `notations` write those
-down, and `rules` is the way in. Every text of the grammar fits the schema, but for the keywords that are reported as
-not enforced. The work on a client's schema has no bound of its own: it is done first in the child of `grammar_trial`.
+`rules` is the entry point. `parts` reads keywords and resolves references, `shapes` builds a graph of the allowed
+values, and `writer` and `notations` turn that graph into rules. Every text of the grammar satisfies the schema, except
+for the keywords that are reported as unenforced. Nothing here bounds the work on a client's schema, so it is first
+compiled in the child process of `grammar_trial`.
 """

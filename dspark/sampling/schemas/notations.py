@@ -1,4 +1,4 @@
-"""Rules for the arguments of models that do not write them as JSON. Their strings have no escapes."""
+"""Grammar rules for tool call arguments that a model does not write as JSON. Their strings have no escapes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark, until_token
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
-from dspark.sampling.schemas.writer import Book, JsonWriter
+from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
 from dspark.sampling.schemas.xml_values import ALL_KINDS, LOOKS, TAGS
 
 GEMMA_QUOTE = '<|"|>'
@@ -22,22 +22,22 @@ _ANY = "/(?s:.*)/"
 
 
 class _RawWriter(JsonWriter):
-    """What both notations share."""
+    """The base of the writers whose strings have no escapes."""
 
     def _raw_string(self, conditions: list[tuple[Path, dict[str, Any]]], end: str) -> list[str]:
-        """The terminals that a string must all match. end: what it cannot contain."""
+        """Return the terminals that a string must all match. The string cannot contain its delimiter `end`."""
         kept = [f"~({_ANY} {_text(end)} {_ANY})", _ANY]
         for path, condition in conditions:
             body = terminals.raw_condition(condition)
             if body is not None and not terminals.problem(f'({" & ".join([*kept, body])}) "\\""'):
                 kept.append(body)
             elif condition:
-                self.lost.append(path)
+                self.unenforced.append(path)
         return kept
 
     def _other_key(self, shape: Object, pattern: str) -> str:
-        """Any key that is not listed. The rules for keys are made for JSON's quotes and escapes."""
-        self.lost += shape.key_rules
+        """Return a terminal for any unlisted key. Rules on keys assume JSON's quoting, so they are not enforced."""
+        self.unenforced += shape.key_rules
         taken = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
         return f"(/{pattern}/{taken})"
 
@@ -46,9 +46,9 @@ class _RawWriter(JsonWriter):
 
 
 class GemmaWriter(_RawWriter):
-    """`{key:<|"|>text<|"|>,other:[1,true]}`, where the quote is a special token."""
+    """Writes Gemma's notation, `{key:<|"|>text<|"|>,other:[1,true]}`, where the quote is a special token."""
 
-    def _sign_bodies(self) -> dict[str, str]:
+    def _punctuation_bodies(self) -> dict[str, str]:
         return {sign: _text(sign) for sign in "{}[],:"}
 
     def _scalar(self, scalar: Scalar) -> list[str]:
@@ -59,17 +59,17 @@ class GemmaWriter(_RawWriter):
         strings = [_text(value) for value in scalar.values if isinstance(value, str)]
         words = [_text(word) for value in scalar.values if not isinstance(value, str) for word in _spellings(value)]
         texts = [self._quoted(" | ".join(strings))] if strings else []
-        return texts + ([self._book.terminal(" | ".join(words))] if words else [])
+        return texts + ([self._grammar.terminal(" | ".join(words))] if words else [])
 
     def _literal(self, value: object) -> str:
         return self._quoted(_text(value)) if isinstance(value, str) else super()._literal(value)
 
     def _quoted(self, body: str) -> str:
         quote = as_lark((GEMMA_QUOTE,), dict(self._schema.special))
-        return f"{quote} {self._book.terminal(body)} {quote}"
+        return f"{quote} {self._grammar.terminal(body)} {quote}"
 
     def _members(self, listed: dict[str, Node]) -> dict[str, str]:
-        """In the order in which the template shows them, which decides what may come first."""
+        """Return each property's rule, sorted as the template shows them, which decides what may come first."""
         keys = {
             name: _text(f"{name}:") if re.fullmatch(GEMMA_WORD, name) else f'{self._literal(name)} ":"'
             for name in sorted(listed, key=str.lower)
@@ -78,32 +78,32 @@ class GemmaWriter(_RawWriter):
 
     def _others(self, shape: Object) -> list[str]:
         def key() -> str:
-            return self._book.terminal(f'{self._other_key(shape, GEMMA_WORD)} ":"')
+            return self._grammar.terminal(f'{self._other_key(shape, GEMMA_WORD)} ":"')
 
         return [f"{key()} {self._name(value)}" for value in self._other_values(shape)]
 
 
 class XmlWriter(_RawWriter):
-    """Each key and its value between the `Tags` of the notation.
+    """Writes each key and its value between the `Tags` of the notation.
 
     An array or object as a value is JSON. The end of any other value is part of its terminal: the lexer never goes back
     from a longer match, and a string would always offer one.
     """
 
-    def __init__(self, book: Book, schema: Schema, shapes: Shapes, lost: list[Path]) -> None:
-        super().__init__(book, schema, shapes, lost)
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
+        super().__init__(grammar, schema, shapes, unenforced)
         self._tags = TAGS[schema.notation]
         self._special = dict(schema.special)
-        self._signs = {"{": "", ",": "", "}": self._frame((BREAKS, self._tags.end))}
+        self._punctuation = {"{": "", ",": "", "}": self._frame((BREAKS, self._tags.end))}
         self._key_start = self._frame((BREAKS, self._tags.key_start))
-        self._json = JsonWriter(book, schema, shapes, lost)
+        self._json = JsonWriter(grammar, schema, shapes, unenforced)
         self._kinds = xml_values.kinds_in(shapes)
 
     def _frame(self, pieces: Pieces) -> str:
-        return self._book.rule([as_lark(pieces, self._special)]) if pieces else ""
+        return self._grammar.rule([as_lark(pieces, self._special)]) if pieces else ""
 
     def _empty_object(self) -> str:
-        return self._signs["}"]
+        return self._punctuation["}"]
 
     def _members(self, listed: dict[str, Node]) -> dict[str, str]:
         keys = {name: as_lark((name + self._tags.key_end,), self._special) for name in listed}
@@ -114,37 +114,40 @@ class XmlWriter(_RawWriter):
 
     def _others(self, shape: Object) -> list[str]:
         def key() -> str:
-            name = self._ended(self._other_key(shape, rf"[^{tags.key_end[0]}\n]+"), tags.key_end)
+            name = self._with_end(self._other_key(shape, rf"[^{tags.key_end[0]}\n]+"), tags.key_end)
             return f"{self._key_start} {name}"
 
         tags = self._tags
         return [f"{key()} {self._value(value, self._kinds.others)}" for value in self._other_values(shape)]
 
-    def _ended(self, body: str, end: str) -> str:
+    def _with_end(self, body: str, end: str) -> str:
         letters, rest = until_token(end, self._special)
-        return f"{self._book.terminal(f'({body}) {as_lark((letters,), {})}')} {as_lark((rest,), self._special)}"
+        return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {as_lark((rest,), self._special)}"
 
     def _value(self, node: Node, kinds: frozenset[str]) -> str:
         texts = []
         for one in self._shapes.unions(node, self._options):
-            self.lost += one.lost
+            self.unenforced += one.unenforced
             for option, (start, read_as) in product(self._options(one), self._tags.starts(kinds)):
-                if not isinstance(option, Node) and (text := self._of_option(option, read_as)):
+                if not isinstance(option, Node) and (text := self._option_rule(option, read_as)):
                     texts.append(f"{self._frame(start)} {text}")
-        return self._book.rule(texts)
+        return self._grammar.rule(texts)
 
-    def _of_option(self, option: Scalar | Array | Object, kinds: frozenset[str]) -> str:
-        """With its end. Empty if none of its texts would be read as what it is."""
+    def _option_rule(self, option: Scalar | Array | Object, kinds: frozenset[str]) -> str:
+        """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""
         end = self._tags.value_end
         if kinds.isdisjoint(xml_values.kinds_of(option)):
             return ""
         if isinstance(option, Scalar) and not _is_multiple(option):
-            body = self._bare(option, kinds)
-            return body and self._ended(body, end)
+            body = self._unquoted(option, kinds)
+            return body and self._with_end(body, end)
         return f"{self._json.rule(Node([option]))} {as_lark((end,), self._special)}"
 
-    def _bare(self, scalar: Scalar, kinds: frozenset[str]) -> str:
-        """Without the strings that would be read as another kind. A parameter of any kind takes any text."""
+    def _unquoted(self, scalar: Scalar, kinds: frozenset[str]) -> str:
+        """Return a scalar's terminal, without the strings that would be parsed as another type.
+
+        A parameter that allows all types takes any text.
+        """
         if scalar.conditions is not None:
             others = [] if kinds == ALL_KINDS else [f"~/{LOOKS[kind]}/" for kind in sorted(kinds - {"string"})]
             return " & ".join([*self._raw_string(scalar.conditions, self._tags.value_end), *others])
@@ -160,7 +163,7 @@ class XmlWriter(_RawWriter):
 
 
 def _is_multiple(scalar: Scalar) -> bool:
-    """Such a number is an inline schema, which cannot be part of a terminal."""
+    """Return whether this is a number with `multipleOf`. That is an inline schema, and cannot be part of a terminal."""
     return scalar.conditions is None and scalar.terminal.startswith("%json")
 
 
@@ -169,6 +172,6 @@ def _text(text: str) -> str:
 
 
 def _spellings(value: object) -> list[str]:
-    """Of a value that is no string: JSON's, and Python's."""
+    """Return the JSON and Python spellings of a value that is not a string."""
     text = json.dumps(value)
     return [text, *(word for word, meaning in xml_values.PYTHON_WORDS.items() if meaning == text)]

@@ -1,4 +1,7 @@
-"""A schema as the parts that a value must all fit: references and `allOf` are flattened, keywords are checked."""
+"""Flattens a schema into parts that a value must all satisfy.
+
+It resolves references and `allOf`, and checks keywords.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,15 @@ TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Part:
-    """Well-formed keywords, or a union of `branches`. lost: the keywords at this place that are not enforced."""
+    """One constraint: either well-formed `keywords` or a union of `branches`.
+
+    `path` is its place in the document, and `unenforced` lists the keywords there that the grammar will ignore.
+    """
 
     path: Path
     keywords: dict[str, Any] = field(default_factory=dict)
     branches: tuple[Parts, ...] | None = None
-    lost: tuple[Path, ...] = ()
+    unenforced: tuple[Path, ...] = ()
 
 
 Parts = tuple[Part, ...]
@@ -48,8 +54,11 @@ def _list_of(is_item: Callable[[Any], bool]) -> Callable[[Any], bool]:
 
 _COUNTS = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
 _NO_LIMIT = 2**24
-"""No answer is so long. Generators write the largest integer where they mean no limit, which llguidance would count."""
-_FORMS: dict[str, Callable[[Any], bool]] = {
+"""The size from which a maximum is ignored, because no answer is that long.
+
+Schema generators write the largest integer to mean no limit, and llguidance would count up to it.
+"""
+_KEYWORD_CHECKS: dict[str, Callable[[Any], bool]] = {
     "type": _list_of(lambda name: name in TYPES),
     "const": lambda _: True,
     "required": _list_of(lambda name: isinstance(name, str)),
@@ -67,7 +76,7 @@ _NOT_TRANSLATED = (
     *("not", "if", "contains", "dependencies", "dependentRequired", "dependentSchemas"),
     *("unevaluatedItems", "unevaluatedProperties", "$dynamicRef", "$recursiveRef"),
 )
-"""They restrict values too. Any other keyword is an annotation."""
+"""The keywords that restrict values but are not enforced. Any other unknown keyword is an annotation."""
 
 
 def dotted(path: Path) -> str:
@@ -75,7 +84,7 @@ def dotted(path: Path) -> str:
 
 
 class PartReader:
-    """Reads one document. forgiving: a malformed keyword is lost; otherwise it raises ValueError."""
+    """Reads one schema document. A malformed keyword is unenforced if `forgiving`, and otherwise raises ValueError."""
 
     def __init__(self, root: object, forgiving: bool) -> None:
         self._root = root
@@ -83,7 +92,7 @@ class PartReader:
         self._known: dict[Path, Parts] = {}
 
     def at(self, path: Path, schema: object) -> Parts:
-        """The same objects whenever the same place is asked for, so that a recursive schema comes to an end."""
+        """Return the parts of the subschema at `path`. They are memoized, so that a recursive schema terminates."""
         if path not in self._known:
             self._known[path] = (NOTHING,)  # for a reference that leads back here without a value in between
             self._known[path] = self._read(path, schema)
@@ -96,44 +105,46 @@ class PartReader:
         return self.at((*part.path, *steps), schema)
 
     def _read(self, path: Path, schema: object) -> Parts:
+        if isinstance(schema, bool):
+            return () if schema else (NOTHING,)
         if not isinstance(schema, dict):
-            return (self._malformed(path),) if not _is_schema(schema) else () if schema else (NOTHING,)
+            return (self._malformed(path),)
         if schema.get("not") in ({}, True):
             return (NOTHING,)
-        given = {name: value for name, value in _modern(schema).items() if name in _FORMS}
-        keywords = {name: value for name, value in given.items() if _FORMS[name](value)}
+        given = {name: value for name, value in _modernize(schema).items() if name in _KEYWORD_CHECKS}
+        keywords = {name: value for name, value in given.items() if _KEYWORD_CHECKS[name](value)}
         keywords |= {name: int(keywords[name]) for name in _COUNTS if name in keywords}
         keywords = {k: v for k, v in keywords.items() if not (k in _COUNTS and k.startswith("max") and v >= _NO_LIMIT)}
-        lost = tuple((*path, name) for name in _NOT_TRANSLATED if name in schema)
-        own = Part(path, keywords, lost=lost)
-        parts = [own, *(self._malformed((*path, name)) for name in given if not _FORMS[name](given[name]))]
+        unenforced = tuple((*path, name) for name in _NOT_TRANSLATED if name in schema)
+        parent = Part(path, keywords, unenforced=unenforced)
+        parts = [parent, *(self._malformed((*path, name)) for name in given if not _KEYWORD_CHECKS[name](given[name]))]
         if "$ref" in keywords:
-            target = self._target(keywords["$ref"])
+            target = self._resolve(keywords["$ref"])
             parts += self.at(*target) if target else (self._malformed((*path, "$ref"), "leads nowhere"),)
         for index in range(len(keywords.get("allOf", ()))):
-            parts += self.below(own, "allOf", index)
-        parts += [self._union(own, name, schema) for name in ("anyOf", "oneOf") if name in keywords]
-        if keywords.keys() <= {"$ref", "allOf", "anyOf", "oneOf"} and not lost:
-            parts.remove(own)  # so that all references to a definition share its rules
+            parts += self.below(parent, "allOf", index)
+        parts += [self._union(parent, name, schema) for name in ("anyOf", "oneOf") if name in keywords]
+        if keywords.keys() <= {"$ref", "allOf", "anyOf", "oneOf"} and not unenforced:
+            parts.remove(parent)  # so that all references to a definition share its rules
         found = tuple(dict.fromkeys(parts))
         return (Part(path, branches=(found, (_NULL,))),) if schema.get("nullable") is True else found
 
-    def _union(self, own: Part, keyword: str, schema: dict[str, Any]) -> Part:
-        branches = [self.below(own, keyword, index) for index in range(len(own.keywords[keyword]))]
+    def _union(self, parent: Part, keyword: str, schema: dict[str, Any]) -> Part:
+        branches = [self.below(parent, keyword, index) for index in range(len(parent.keywords[keyword]))]
         # Readers of a tagged union need the tag, also where its schema gives it a default.
         tag = schema["discriminator"].get("propertyName") if isinstance(schema.get("discriminator"), dict) else None
         if isinstance(tag, str):
-            tagged = Part(own.path, {"required": [tag]})
+            tagged = Part(parent.path, {"required": [tag]})
             branches = [(*branch, tagged) for branch in branches]
-        exact = keyword == "anyOf" or all(_exclusive(*pair) for pair in combinations(map(_marks, branches), 2))
-        return Part(own.path, branches=tuple(branches), lost=() if exact else ((*own.path, keyword),))
+        exact = keyword == "anyOf" or all(_exclusive(*pair) for pair in combinations(map(_discriminators, branches), 2))
+        return Part(parent.path, branches=tuple(branches), unenforced=() if exact else ((*parent.path, keyword),))
 
     def _malformed(self, path: Path, why: str = "has a value that JSON Schema does not allow") -> Part:
         if not self._forgiving:
             raise ValueError(f"{dotted(path).removeprefix('.')} {why}")
-        return Part(path, lost=(path,))
+        return Part(path, unenforced=(path,))
 
-    def _target(self, reference: str) -> tuple[Path, object] | None:
+    def _resolve(self, reference: str) -> tuple[Path, object] | None:
         base, _, fragment = reference.partition("#")
         if fragment and not fragment.startswith("/"):
             return self._named.get(f"#{fragment}")
@@ -172,8 +183,8 @@ def _objects(path: Path, value: object) -> Iterator[tuple[Path, dict[str, Any]]]
             yield from _objects((*path, step), inner)
 
 
-def _modern(schema: dict[str, Any]) -> dict[str, Any]:
-    """In the spelling of draft 2020-12, with a list of types."""
+def _modernize(schema: dict[str, Any]) -> dict[str, Any]:
+    """Rewrite older keywords in the spelling of draft 2020-12, and make `type` a list."""
     modern = dict(schema)
     if isinstance(schema.get("type"), str):
         modern["type"] = [schema["type"]]
@@ -190,13 +201,13 @@ def values_of(parts: Iterable[Part], keyword: str) -> list[Any]:
 
 
 def types_of(parts: Parts) -> set[str]:
-    """Those that `type` allows; an integer is a number too."""
+    """Return the types that all parts allow. Allowing "number" also allows "integer"."""
     allowed = ({*names, *(["integer"] if "number" in names else [])} for names in values_of(parts, "type"))
     return set(TYPES).intersection(*allowed)
 
 
 def listed_values(schemas: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
-    """What `enum` and `const` leave, by a text that equal values share; None where neither is there."""
+    """Return the values that every `enum` and `const` allows, keyed by their JSON, or None if there is neither."""
     found = None
     for schema in schemas:
         for values in (schema.get("enum"), [schema["const"]] if "const" in schema else None):
@@ -207,17 +218,20 @@ def listed_values(schemas: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
     return found
 
 
-def _marks(parts: Parts) -> dict[object, set[str]]:
-    """What tells a branch from others: its types, its values, and the values of the properties that it requires."""
-    marks: dict[object, set[str]] = {0: types_of(parts)}
+def _discriminators(parts: Parts) -> dict[object, set[str]]:
+    """Return the sets that tell a branch from others.
+
+    These are its types (under the key 0), its values (under 1), and the values of each required property.
+    """
+    discriminators: dict[object, set[str]] = {0: types_of(parts)}
     if (values := listed_values(part.keywords for part in parts)) is not None:
-        marks[1] = set(values)
+        discriminators[1] = set(values)
     for name in (name for names in values_of(parts, "required") for name in names):
         schemas = [one[name] for one in values_of(parts, "properties") if isinstance(one.get(name), dict)]
         if (values := listed_values(schemas)) is not None:
-            marks[name] = set(values)
-    return marks
+            discriminators[name] = set(values)
+    return discriminators
 
 
 def _exclusive(one: dict[object, set[str]], other: dict[object, set[str]]) -> bool:
-    return any(one[mark].isdisjoint(other[mark]) for mark in one.keys() & other.keys())
+    return any(one[key].isdisjoint(other[key]) for key in one.keys() & other.keys())

@@ -1,4 +1,4 @@
-"""The frame around calls and their arguments, described once for the grammar and for the parser."""
+"""The markup around tool calls and their arguments, described once for the grammar and for the parser."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ Pieces = tuple[str | re.Pattern[str], ...]
 """Literal texts and patterns, one after another. Each is a lexeme, and the lexer never goes back from a longer one."""
 
 GAP = re.compile(r"(?:[ \t]|\n{1,2}[ \t]{0,32})?")
-"""Within the brackets and behind the commas of a call's JSON. A model that is free to write spaces may not stop."""
+"""The white space inside brackets and after commas. It is bounded, or a model might never stop writing it."""
 COLON = re.compile(": ?")
 BREAKS = re.compile(r"\n{0,2}")
-"""Between tags."""
+"""The line breaks that are allowed between tags."""
 
 
 def as_regex(pieces: Pieces) -> str:
@@ -21,7 +21,7 @@ def as_regex(pieces: Pieces) -> str:
 
 
 def as_lark(pieces: Pieces, special: Mapping[str, int]) -> str:
-    """special: the ids of the special tokens that the texts may have, which no letters can stand for."""
+    """Write pieces in Lark's syntax. The tokens in `special` are written by id, since no literal text matches them."""
     words = []
     for piece in pieces:
         if isinstance(piece, str):
@@ -33,12 +33,12 @@ def as_lark(pieces: Pieces, special: Mapping[str, int]) -> str:
 
 
 def until_token(text: str, special: Collection[str]) -> tuple[str, str]:
-    """The letters before the first special token, and the rest."""
+    """Split `text` before its first special token."""
     letters = _parts(text, special)[0]
     return letters, text[len(letters) :]
 
 
 def _parts(text: str, special: Collection[str]) -> list[str]:
-    """Letters and special tokens by turns."""
+    """Split `text` into alternating plain text and special tokens."""
     tokens = sorted((token for token in special if token in text), key=len, reverse=True)
     return re.split(f"({'|'.join(map(re.escape, tokens))})", text) if tokens else [text]

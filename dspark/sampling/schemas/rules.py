@@ -8,27 +8,27 @@ from dspark.sampling.schemas.notations import GemmaWriter, XmlWriter
 from dspark.sampling.schemas.parts import dotted
 from dspark.sampling.schemas.shapes import read_shapes
 from dspark.sampling.schemas.source import Schema
-from dspark.sampling.schemas.writer import Book, JsonWriter, refused
+from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter, refused
 from dspark.sampling.schemas.xml_values import TAGS
 
 _WRITERS = {"json": JsonWriter, "gemma": GemmaWriter, **dict.fromkeys(TAGS, XmlWriter)}
 
 
 def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
-    """Rules in which `schema_0`, `schema_1`, .. are the texts of the schemas; and the keywords that are not enforced.
+    """Return the rules that define `schema_0`, `schema_1` and so on, and the keywords that are not enforced.
 
-    Raises ValueError, which begins with the schema's name and a colon where it has one.
+    Raises ValueError, whose message begins with the schema's name and a colon if it has a name.
     """
-    book = Book()
+    grammar = GrammarBuilder()
     unenforced = []
     for index, schema in enumerate(schemas):
         try:
-            shapes, lost = read_shapes(schema)
-            start = _WRITERS[schema.notation](book, schema, shapes, lost).rule(shapes.root)
-            if schema.strict and (paths := refused(lost)):
+            shapes, unenforced_paths = read_shapes(schema)
+            start = _WRITERS[schema.notation](grammar, schema, shapes, unenforced_paths).rule(shapes.root)
+            if schema.strict and (paths := refused(unenforced_paths)):
                 raise ValueError(f"no grammar can hold {dotted(paths[0])[1:]}; remove it, or send strict: false")
         except ValueError as error:
             raise ValueError(f"{schema.name}: {error}" if schema.name else str(error)) from None
-        book.lines.append(f"schema_{index}: {start}")
-        unenforced += [schema.name + dotted(path) for path in lost]
-    return "\n".join(book.lines), list(dict.fromkeys(unenforced))
+        grammar.lines.append(f"schema_{index}: {start}")
+        unenforced += [schema.name + dotted(path) for path in unenforced_paths]
+    return "\n".join(grammar.lines), list(dict.fromkeys(unenforced))

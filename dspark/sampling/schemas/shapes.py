@@ -1,4 +1,4 @@
-"""The values that fit some parts of a schema, as a graph of unions, objects, arrays and terminals."""
+"""Turns the parts of a schema into a graph of the values that it allows: unions, objects, arrays and scalars."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _BOUNDS = {
     "exclusiveMinimum": operator.gt,
     "exclusiveMaximum": operator.lt,
 }
-_OF_TYPE = {
+_KEYWORDS_BY_TYPE = {
     "number": (*_BOUNDS, "multipleOf"),
     "string": ("minLength", "maxLength", "format", "pattern"),
     "array": ("items", "prefixItems", "minItems", "maxItems", "uniqueItems"),
@@ -43,20 +43,23 @@ _STRING = Part((), {"type": ["string"]})
 
 @dataclass(slots=True, eq=False)
 class Node:
-    """A value is one of its `options`.
+    """A union of `options`.
 
-    values: all that it allows, where these are listed and no containers. lost: its keywords that are not enforced.
+    `values` lists all allowed values if the node is an enum of scalars. `unenforced` lists the paths of its keywords
+    that the grammar ignores.
     """
 
     options: list[Option] = field(default_factory=list)
     values: list[Any] | None = None
-    lost: list[Path] = field(default_factory=list)
+    unenforced: list[Path] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Scalar:
-    """terminal: of its JSON text, or an inline schema. Other notations need what that was made of: the listed `values`,
-    or a string's `conditions`, each with its place. A number has neither.
+    """A string, number, boolean or null. `terminal` matches its JSON text, and may be an inline schema.
+
+    Other notations need what the terminal was made from: an enum's `values`, or a string's `conditions` with their
+    paths. A number has neither.
     """
 
     terminal: str
@@ -66,27 +69,28 @@ class Scalar:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Array:
-    """unique: where `uniqueItems` stands, if it does."""
+    """An array whose leading items match `first`, and all others `rest`. `unique` is the path of any `uniqueItems`."""
 
     first: list[Node]
     rest: Node
-    least: int
-    most: int | None
+    min_count: int
+    max_count: int | None
     unique: Path | None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Object:
-    """others: the keys that are not listed, each kind with its value. counts: where `least` and `most` come from.
+    """An object with `listed` properties. `others` holds a key and a value for each class of unlisted properties.
 
-    key_rules: where `patternProperties` and `propertyNames` stand.
+    `counts` holds the paths of `minProperties` and `maxProperties`, and `key_rules` those of `patternProperties` and
+    `propertyNames`, so that a writer can report them as unenforced.
     """
 
     listed: dict[str, Node]
     required: set[str]
     others: list[tuple[Node, Node]]
-    least: int
-    most: int | None
+    min_count: int
+    max_count: int | None
     counts: list[Path]
     key_rules: list[Path]
 
@@ -95,7 +99,10 @@ Option = Scalar | Node | Array | Object
 
 
 def read_shapes(schema: Schema) -> tuple[Shapes, list[Path]]:
-    """With the empty path where all of the schema is given up. Raises ValueError."""
+    """Return a schema's graph and the paths that are unenforced so far. Raises ValueError.
+
+    An unsatisfiable schema of a non-strict tool allows any object instead, and is reported as the empty path.
+    """
     document = json.loads(schema.source)
     forgiving = schema.arguments and not schema.strict
     if not isinstance(document, dict) and document is not True:
@@ -109,39 +116,39 @@ def read_shapes(schema: Schema) -> tuple[Shapes, list[Path]]:
 
 
 class Shapes:
-    """The graph of one schema. possible: the nodes that a finite text fits."""
+    """The graph of one schema. `possible` holds the nodes that some finite text satisfies."""
 
     def __init__(self, schema: object, forgiving: bool) -> None:
         self._reader = PartReader(schema, forgiving)
         self._nodes: dict[Parts, Node] = {}
-        self._open: list[tuple[Parts, Node]] = []
+        self._pending: list[tuple[Parts, Node]] = []
         self._keys: list[Node] = []
         self.root = self._node(self._reader.at((), schema))
-        while self._open:
-            self._fill(*self._open.pop())
+        while self._pending:
+            self._fill(*self._pending.pop())
         self.possible = set(self._keys)
         left = list(reversed(self._nodes.values()))  # children first, so that few passes are needed
         before = None
         while before != len(left):
             before = len(left)
-            left = [node for node in left if not self._settle(node)]
+            left = [node for node in left if not self._mark_if_possible(node)]
 
     def is_possible(self, option: Option) -> bool:
         possible = self.possible
         if isinstance(option, Array):
-            needed = [*option.first, option.rest][: option.least]
-            return (option.most is None or option.least <= option.most) and possible.issuperset(needed)
+            needed = [*option.first, option.rest][: option.min_count]
+            return (option.max_count is None or option.min_count <= option.max_count) and possible.issuperset(needed)
         if isinstance(option, Object):
-            least = max(option.least, len(option.required))
-            if option.most is not None and least > option.most:
+            min_count = max(option.min_count, len(option.required))
+            if option.max_count is not None and min_count > option.max_count:
                 return False
             is_open = any(possible.issuperset(pair) for pair in option.others)
-            enough = is_open or sum(node in possible for node in option.listed.values()) >= least
+            enough = is_open or sum(node in possible for node in option.listed.values()) >= min_count
             return enough and all(option.listed[name] in possible for name in option.required)
         return isinstance(option, Scalar) or option in possible
 
     def leaves(self, node: Node) -> Iterator[Scalar | Array | Object]:
-        """The possible options of a node, with its unions opened."""
+        """Yield a node's satisfiable options, with nested unions flattened."""
         for one in self.unions(node):
             yield from (option for option in filter(self.is_possible, one.options) if not isinstance(option, Node))
 
@@ -155,7 +162,7 @@ class Shapes:
             seen.update(new)
         return found
 
-    def _settle(self, node: Node) -> bool:
+    def _mark_if_possible(self, node: Node) -> bool:
         if found := any(map(self.is_possible, node.options)):
             self.possible.add(node)
         return found
@@ -164,31 +171,33 @@ class Shapes:
         parts = tuple(dict.fromkeys(parts))
         if parts not in self._nodes:
             self._nodes[parts] = Node()
-            self._open.append((parts, self._nodes[parts]))
+            self._pending.append((parts, self._nodes[parts]))
         return self._nodes[parts]
 
     def _fill(self, parts: Parts, node: Node) -> None:
         for index, part in enumerate(parts):
             if part.branches is not None:
-                node.lost += part.lost
+                node.unenforced += part.unenforced
                 node.options += [self._node((*parts[:index], *one, *parts[index + 1 :])) for one in part.branches]
                 return
-        node.lost += [path for part in parts for path in part.lost]
+        node.unenforced += [path for part in parts for path in part.unenforced]
         types = types_of(parts)
         if (values := listed_values(part.keywords for part in parts)) is not None:
-            self._listed(parts, [one for one in values.values() if _fits(one, types, parts)], node)
+            self._fill_enum(parts, [one for one in values.values() if _fits(one, types, parts)], node)
             return
         if not values_of(parts, "type"):  # a schema with properties means an object
-            types = {kind for kind, names in _OF_TYPE.items() if any(values_of(parts, one) for one in names)} or types
+            types = {
+                kind for kind, names in _KEYWORDS_BY_TYPE.items() if any(values_of(parts, one) for one in names)
+            } or types
         for kind in filter(types.__contains__, TYPES):
             if kind == "object":
-                node.options.append(self._object(parts, node.lost))
+                node.options.append(self._object(parts, node.unenforced))
             elif kind == "array":
                 node.options.append(self._array(parts))
             elif kind != "integer" or "number" not in types:
-                node.options += _scalar(kind, parts, node.lost)
+                node.options += _scalar(kind, parts, node.unenforced)
 
-    def _listed(self, parts: Parts, values: list[Any], node: Node) -> None:
+    def _fill_enum(self, parts: Parts, values: list[Any], node: Node) -> None:
         scalars = [one for one in values if not isinstance(one, list | dict)]
         node.options += [Scalar(terminals.one_of(scalars), scalars)] if scalars else []
         node.values = scalars if len(scalars) == len(values) else None
@@ -196,8 +205,8 @@ class Shapes:
         for value in values:
             # As a schema of its own: one terminal for it would swallow the bracket that other options begin with.
             if isinstance(value, list | dict):
-                only = self._reader.at((*place, "const", repr(value)), _only(value))
-                node.options.append(self._node((*only, *map(_unlisted, parts))))
+                only = self._reader.at((*place, "const", repr(value)), _schema_of_constant(value))
+                node.options.append(self._node((*only, *map(_without_enum, parts))))
 
     def _array(self, parts: Parts) -> Array:
         def item(index: int) -> Node:
@@ -213,20 +222,20 @@ class Shapes:
         unique = next(((*part.path, "uniqueItems") for part in parts if part.keywords.get("uniqueItems")), None)
         return Array(list(map(item, range(count))), item(count), *_counts(parts, "Items"), unique)
 
-    def _object(self, parts: Parts, lost: list[Path]) -> Object:
+    def _object(self, parts: Parts, unenforced: list[Path]) -> Object:
         required = [name for names in values_of(parts, "required") for name in names]
         names = [*(name for one in values_of(parts, "properties") for name in one), *required]
-        least, most = _counts(parts, "Properties")
+        min_count, max_count = _counts(parts, "Properties")
         # Whoever lists properties expects no others, unless the schema speaks of them.
-        asked = values_of(parts, "additionalProperties") or least > len(set(names))
+        asked = values_of(parts, "additionalProperties") or min_count > len(set(names))
         is_open = bool(asked) or not any(values_of(parts, "properties") + values_of(parts, "patternProperties"))
         named = [part for part in parts if "propertyNames" in part.keywords]
         keys = tuple(one for part in named for one in self._reader.below(part, "propertyNames"))
         if (allowed := listed_values(key.keywords for key in keys)) is not None:
             names += [name for name in allowed.values() if isinstance(name, str)]
-        patterns = self._patterns(parts, lost)
+        patterns = self._patterns(parts, unenforced)
         listed = {
-            name: self._value(parts, name, {one for one in patterns if _found(one, name)})
+            name: self._value(parts, name, {one for one in patterns if _matches(one, name)})
             for name in names
             if name in required
             or (_fits(name, types_of(keys), keys) and (allowed is None or json.dumps(name) in allowed))
@@ -238,14 +247,14 @@ class Shapes:
         else:
             others = list(self._others(parts, list(listed), patterns, is_open))
             if others and any(key.keywords.keys() - {"type"} for key in keys):
-                lost += [(*part.path, "propertyNames") for part in named]
-        if (listed or patterns) and any(key.branches is not None or key.lost for key in keys):
-            lost += [(*part.path, "propertyNames") for part in named]
+                unenforced += [(*part.path, "propertyNames") for part in named]
+        if (listed or patterns) and any(key.branches is not None or key.unenforced for key in keys):
+            unenforced += [(*part.path, "propertyNames") for part in named]
         counts = _places(parts, "minProperties", "maxProperties")
         key_rules = _places(parts, "patternProperties", "propertyNames")
-        return Object(listed, set(required), others, least, most, counts, key_rules)
+        return Object(listed, set(required), others, min_count, max_count, counts, key_rules)
 
-    def _patterns(self, parts: Parts, lost: list[Path]) -> dict[str, str | None]:
+    def _patterns(self, parts: Parts, unenforced: list[Path]) -> dict[str, str | None]:
         """Each of `patternProperties`, with its terminal if it can have one."""
         patterns: dict[str, str | None] = {}
         for part in parts:
@@ -253,7 +262,7 @@ class Shapes:
                 key = terminals.key_with(pattern)
                 patterns[pattern] = key if problem(key) in ("", IMPOSSIBLE) else None
                 if patterns[pattern] is None:
-                    lost.append((*part.path, "patternProperties"))
+                    unenforced.append((*part.path, "patternProperties"))
         return patterns
 
     def _others(
@@ -261,16 +270,21 @@ class Shapes:
     ) -> Iterator[tuple[Node, Node]]:
         """Keys that match one pattern and no other, and those that match none. A kind without any key is left out."""
         for pattern in (*patterns, *([None] if is_open else [])):
-            own = None if pattern is None else patterns[pattern]
-            taken = [key for key in patterns.values() if key and key != own] + list(map(terminals.literal, listed))
-            conditions = [terminals.PLAIN_KEY if patterns else terminals.ANY_KEY, *([own] if own else [])]
+            pattern_key = None if pattern is None else patterns[pattern]
+            taken = [key for key in patterns.values() if key and key != pattern_key] + list(
+                map(terminals.literal, listed)
+            )
+            conditions = [
+                terminals.PLAIN_KEY if patterns else terminals.ANY_KEY,
+                *([pattern_key] if pattern_key else []),
+            ]
             key = " & ".join(conditions + ([f"~({' | '.join(taken)})"] if taken else []))
             if not patterns or not problem(key):
                 self._keys.append(Node([Scalar(key)]))
                 yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})
 
     def _value(self, parts: Parts, name: str | None, matched: set[str]) -> Node:
-        """Of the property with this name, or of an unlisted one, whose key matches these patterns."""
+        """Return the node for the property `name`, or for an unlisted one, whose key matches the patterns `matched`."""
         found: list[Part] = []
         for part in parts:
             given = part.keywords
@@ -291,11 +305,11 @@ def _counts(parts: Parts, of: str) -> tuple[int, int | None]:
     return max(values_of(parts, f"min{of}"), default=0), min(values_of(parts, f"max{of}"), default=None)
 
 
-def _unlisted(part: Part) -> Part:
+def _without_enum(part: Part) -> Part:
     return Part(part.path, {name: value for name, value in part.keywords.items() if name not in ("enum", "const")})
 
 
-def _only(value: list[Any] | dict[str, Any]) -> dict[str, Any]:
+def _schema_of_constant(value: list[Any] | dict[str, Any]) -> dict[str, Any]:
     if isinstance(value, list):
         items = [{"const": item} for item in value]
         return {"type": "array", "prefixItems": items, "minItems": len(items), "maxItems": len(items)}
@@ -303,7 +317,7 @@ def _only(value: list[Any] | dict[str, Any]) -> dict[str, Any]:
     return {"type": "object", "properties": properties, "required": list(value), "additionalProperties": False}
 
 
-def _found(pattern: str, text: str) -> bool:
+def _matches(pattern: str, text: str) -> bool:
     try:
         return re.search(pattern, text) is not None
     except re.error:  # such as \p{L}, which llguidance knows
@@ -315,47 +329,47 @@ def _fits(value: Any, types: set[str], parts: Parts) -> bool:
     if _PYTHON_TYPES.get(type(value), "object") not in types:
         return False
     if isinstance(value, str):
-        least, most = _counts(parts, "Length")
-        fitting = least <= len(value) and (most is None or len(value) <= most)
-        return fitting and all(_found(pattern, value) for pattern in values_of(parts, "pattern"))
+        min_count, max_count = _counts(parts, "Length")
+        fitting = min_count <= len(value) and (max_count is None or len(value) <= max_count)
+        return fitting and all(_matches(pattern, value) for pattern in values_of(parts, "pattern"))
     if is_number(value):
         within = all(holds(value, bound) for name, holds in _BOUNDS.items() for bound in values_of(parts, name))
         return within and all(round(value / step, 9) % 1 == 0 for step in values_of(parts, "multipleOf"))
     return True
 
 
-def _scalar(kind: str, parts: Parts, lost: list[Path]) -> list[Scalar]:
-    """Empty where no value fits."""
+def _scalar(kind: str, parts: Parts, unenforced: list[Path]) -> list[Scalar]:
+    """Return a list with the scalar of this type, or an empty list if no value satisfies the parts."""
     if kind in ("null", "boolean"):
         values: list[Any] = [None] if kind == "null" else [True, False]
         return [Scalar(terminals.one_of(values), values)]
     conditions = None
     if kind == "string":
-        given = [(p, name) for name in _OF_TYPE[kind] for p in parts if name in p.keywords]
+        given = [(p, name) for name in _KEYWORDS_BY_TYPE[kind] for p in parts if name in p.keywords]
         conditions = [((*p.path, name), terminals.string_keyword(name, p.keywords[name])) for p, name in given]
-        body = _enforceable(kind, [], conditions, lost)
+        body = _enforceable(kind, [], conditions, unenforced)
     else:
         bounds = [(name, bound) for name in _BOUNDS for bound in values_of(parts, name)]
         body = terminals.number(kind == "integer", bounds)
         steps = [((*p.path, "multipleOf"), {"multipleOf": one}) for p in parts for one in values_of([p], "multipleOf")]
         if any(abs(at) > _LARGEST_MULTIPLE and not _BOUNDS[name](0, at) for name, at in bounds):
-            lost += [path for path, _ in steps]
+            unenforced += [path for path, _ in steps]
         elif steps:
             # llguidance knows multiples, and only bounds that a double holds exactly.
             near = [{name: max(-_LARGEST_MULTIPLE, min(bound, _LARGEST_MULTIPLE))} for name, bound in bounds]
             ends = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
-            multiples = _enforceable(kind, [ends, *near], steps, lost)
+            multiples = _enforceable(kind, [ends, *near], steps, unenforced)
             body = multiples if "multipleOf" in multiples else body
     return [] if problem(body) == IMPOSSIBLE else [Scalar(body, conditions=conditions)]
 
 
 def _enforceable(
-    kind: str, kept: list[dict[str, Any]], conditions: list[tuple[Path, dict[str, Any]]], lost: list[Path]
+    kind: str, kept: list[dict[str, Any]], conditions: list[tuple[Path, dict[str, Any]]], unenforced: list[Path]
 ) -> str:
-    """An inline schema with each condition that llguidance can follow together with those before it."""
+    """Return an inline schema with each condition that llguidance can enforce together with those before it."""
     for path, condition in conditions:
         if problem(terminals.inline_schema(kind, [*kept, condition])) in ("", IMPOSSIBLE):
             kept = [*kept, condition]
         else:
-            lost.append(path)
+            unenforced.append(path)
     return terminals.inline_schema(kind, kept)

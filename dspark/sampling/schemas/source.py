@@ -18,38 +18,41 @@ _NESTED = {
 
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """Fields:
-    name: what errors and reports call it.
-    source: its JSON text.
-    strict: a keyword that cannot be enforced is an error.
-    arguments: it describes a call. Properties come in any order, and unless it is strict a mistake in it is no error.
-    whitespace: a regular expression for what may stand between an answer's tokens; None is as in ``json.dumps``.
-    notation: how a call's arguments are written. special: the special tokens in it, each with its id.
-    """
+    """A JSON schema, and how it is to be enforced."""
 
     name: str
+    """The name that errors and reports use."""
     source: str
+    """The schema as JSON text."""
     strict: bool = False
+    """Whether a keyword that cannot be enforced is an error."""
     arguments: bool = False
+    """Whether it describes a tool call.
+
+    Properties then come in any order, and mistakes are tolerated unless `strict`.
+    """
     whitespace: str | None = None
+    """A regular expression for the white space in an answer, or None for the style of `json.dumps`."""
     notation: Notation = "json"
+    """The notation in which the model writes a call's arguments."""
     special: tuple[tuple[str, int], ...] = ()
+    """The special tokens of that notation, each with its id."""
 
 
 def schema_text(schema: object) -> str:
-    """Without the words for readers, which are most of a tool's schema and change no grammar."""
-    return json.dumps(_bare(schema), ensure_ascii=False, separators=(",", ":"))
+    """Serialize a schema without its annotations, which are most of a tool's schema and do not change the grammar."""
+    return json.dumps(_strip_annotations(schema), ensure_ascii=False, separators=(",", ":"))
 
 
-def _bare(schema: object) -> object:
+def _strip_annotations(schema: object) -> object:
     if isinstance(schema, list):
-        return [_bare(item) for item in schema]
+        return [_strip_annotations(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
     bare = {}
     for keyword, value in schema.items():
         if keyword in _NAMED and isinstance(value, dict):
-            bare[keyword] = {name: _bare(inner) for name, inner in value.items()}
+            bare[keyword] = {name: _strip_annotations(inner) for name, inner in value.items()}
         elif keyword not in _ANNOTATIONS:
-            bare[keyword] = _bare(value) if keyword in _NESTED else value  # type: ignore[assignment]
+            bare[keyword] = _strip_annotations(value) if keyword in _NESTED else value  # type: ignore[assignment]
     return bare

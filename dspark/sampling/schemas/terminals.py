@@ -11,17 +11,20 @@ from typing import Any
 
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer, regex_to_lark
 
-MOST_DIGITS = 20
-"""Before a number's point, and behind it: as many as a 64-bit integer has. A model that may go on may never stop."""
+MAX_DIGITS = 20
+"""The maximum number of digits on each side of the decimal point, which is enough for a 64-bit integer.
+
+Without a limit, a model might never stop writing digits.
+"""
 IMPOSSIBLE = "no text matches it"
 ANY_KEY = r'/"([^"\\\x00-\x1F\x7F]|\\["\\bfnrt])*"/'
 ANY_STRING = (
     r'/"([^"\\\x00-\x1F\x7F]|\\(["\\\/bfnrt]|u([0-9a-cA-CefEF][0-9a-fA-F]|[dD][0-7])[0-9a-fA-F]{2}'
     r'|u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}))*"/'
 )
-"""With each escape of a whole character. llguidance's own strings have `\\u` only for control characters."""
+"""A JSON string that may escape any whole character. llguidance's strings allow `\\u` only for control characters."""
 PLAIN_KEY = r'/"[^"\\\x00-\x1F\x7F]*"/'
-"""Without escapes, so that a pattern sees the key itself."""
+"""A key without escapes, so that a pattern sees the key itself."""
 
 _EXACT_DIGITS = 15  # of a double: with more, a number below an exclusive bound could be read as the bound
 _FORMATS: dict[str, dict[str, Any]] = {
@@ -45,7 +48,7 @@ def regex(pattern: str) -> str:
 
 
 def string_keyword(keyword: str, value: Any) -> dict[str, Any]:
-    """As llguidance takes it. A format that it does not know is an annotation, as JSON Schema has it."""
+    """Convert a string keyword for llguidance. An unknown format is only an annotation, as JSON Schema specifies."""
     return _FORMATS.get(value, {}) if keyword == "format" else {keyword: value}
 
 
@@ -61,7 +64,7 @@ def _bytes() -> LLTokenizer:
 
 @lru_cache(maxsize=4096)
 def problem(body: str) -> str:
-    """Why a terminal or an inline schema cannot be followed: IMPOSSIBLE, llguidance's words, or "" if it can."""
+    """Return why a terminal or inline schema is unusable: `IMPOSSIBLE` or llguidance's error. Return "" if it works."""
     source = f"start: {body}" if body.startswith("%json") else f"start: T\nT: {body}"
     matcher = LLMatcher(_bytes(), source, log_level=0, limits=LLParserLimits(verbose_errors=False))
     for _ in range(3):  # past the opening quote
@@ -73,12 +76,15 @@ def problem(body: str) -> str:
 
 
 def key_with(pattern: str) -> str:
-    """Keys in which the pattern is found."""
+    """Return a terminal for the keys that contain a match of `pattern`."""
     return regex(f'"{_containing(pattern, ".*")}"')
 
 
 def raw_condition(condition: Mapping[str, Any]) -> str | None:
-    """A `string_keyword` for a string without quotes and escapes. None for a format: llguidance has them for JSON."""
+    """Return the terminal of a `string_keyword` for a string without quotes and escapes.
+
+    Return None for a format, because llguidance has formats only for JSON strings.
+    """
     if not condition or "format" in condition:
         return None
     if "pattern" in condition:
@@ -87,7 +93,10 @@ def raw_condition(condition: Mapping[str, Any]) -> str | None:
 
 
 def _containing(pattern: str, anything: str) -> str:
-    """Of whole texts in which the pattern is found. An anchor that is not at an end of it is left to be refused."""
+    """Return a regular expression for the whole texts that contain a match of `pattern`.
+
+    An anchor in the middle of the pattern stays there, and llguidance then refuses it.
+    """
     options = []
     depth = 0
     start = 0
@@ -105,19 +114,21 @@ def _containing(pattern: str, anything: str) -> str:
 
 
 def number(integer: bool, bounds: Iterable[tuple[str, float]]) -> str:
-    """bounds: keywords such as `minimum`, with their values."""
+    """Return the terminal of a number within `bounds`, which pairs keywords such as `minimum` with their values."""
     limits = [(keyword, Decimal(repr(value))) for keyword, value in bounds]
     # The largest double, which generators give as a bound, says nothing about numbers of this length.
-    limits = [(name, at) for name, at in limits if at.adjusted() < MOST_DIGITS or (at < 0) != _is_lower(name)]
-    digits = max([MOST_DIGITS, *(at.adjusted() + 2 for _, at in limits if at.adjusted() >= MOST_DIGITS)])
+    limits = [
+        (name, bound) for name, bound in limits if bound.adjusted() < MAX_DIGITS or (bound < 0) != _is_lower(name)
+    ]
+    digits = max([MAX_DIGITS, *(bound.adjusted() + 2 for _, bound in limits if bound.adjusted() >= MAX_DIGITS)])
     shape = f"-?(0|[1-9][0-9]{{0,{digits - 1}}})"
     if not integer and limits:
-        shape += rf"(\.[0-9]{{1,{max([_EXACT_DIGITS, *(2 - at.adjusted() for _, at in limits)])}}})?"
+        shape += rf"(\.[0-9]{{1,{max([_EXACT_DIGITS, *(2 - bound.adjusted() for _, bound in limits)])}}})?"
     elif not integer:
-        shape += rf"(\.[0-9]{{1,{MOST_DIGITS}}})?([eE](-[0-9]{{1,3}}|\+?(1[0-9]|2[0-7]|[0-9])?[0-9]))?"
+        shape += rf"(\.[0-9]{{1,{MAX_DIGITS}}})?([eE](-[0-9]{{1,3}}|\+?(1[0-9]|2[0-7]|[0-9])?[0-9]))?"
     if not limits:
         return f"/{shape}/"
-    return " & ".join([f"/{shape}/", r"~/-0(\.0*)?/", *(_within(keyword, at) for keyword, at in limits)])
+    return " & ".join([f"/{shape}/", r"~/-0(\.0*)?/", *(_within(keyword, bound) for keyword, bound in limits)])
 
 
 def _is_lower(keyword: str) -> bool:

@@ -17,23 +17,28 @@ from dspark.sampling.schemas.pieces import COLON, GAP, as_lark
 from dspark.sampling.schemas.shapes import Array, Node, Object, Option, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
 
-MOST_PROPERTIES = 4096
-"""Of one object: the parser's limits for schemas, in `grammar_trial`, hold so many."""
+MAX_PROPERTIES = 4096
+"""The maximum number of properties in one object, which the parser's limits in `grammar_trial` are sized for."""
 
 _BITS = 64
-_CALL_SIGNS = {
+_CALL_PUNCTUATION = {
     **{sign: as_lark((sign, GAP), {}) for sign in "{[,"},
     **{sign: as_lark((GAP, sign), {}) for sign in "}]"},
     ":": as_lark((COLON,), {}),
 }
-"""Each model has learned to lay out its calls in its own way, and a mask that forbade it would change what it says."""
+"""The punctuation of tool calls. It is lenient, because forbidding a model's learned layout changes what it says."""
 _TOLERATED = ("uniqueItems", "oneOf")
-"""Also in a strict schema: generators write them for sets and unions, whose readers take repeats and overlaps."""
+"""The keywords that may stay unenforced even in a strict schema.
+
+Generators write them for sets and unions, whose readers accept repeats and overlaps.
+"""
 
 
-class Book:
-    """The lines of the grammar. Equal terminals are written once, whichever schema needs them: llguidance has 16 bits
-    for the symbols of a grammar."""
+class GrammarBuilder:
+    """Collects the lines of a grammar.
+
+    Equal terminals are written once for all schemas, because llguidance has only 16 bits for a grammar's symbols.
+    """
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -61,58 +66,62 @@ class Book:
 
 
 class JsonWriter:
-    """Adds one schema to the book. lost: gets its keywords that are not enforced."""
+    """Adds the rules of one schema to a grammar, and appends the keywords that it cannot enforce to `unenforced`."""
 
-    def __init__(self, book: Book, schema: Schema, shapes: Shapes, lost: list[Path]) -> None:
-        self._book = book
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
+        self._grammar = grammar
         self._schema = schema
         self._shapes = shapes
-        self.lost = lost
-        self._signs = {sign: body and book.terminal(body) for sign, body in self._sign_bodies().items()}
+        self.unenforced = unenforced
+        self._punctuation = {sign: body and grammar.terminal(body) for sign, body in self._punctuation_bodies().items()}
         self._names: dict[Node, str] = {}
-        self._open: list[Node] = []
+        self._pending: list[Node] = []
 
     def rule(self, root: Node) -> str:
-        """Writes all that the node needs, and returns what stands for it in another rule."""
+        """Write all rules that `root` needs, and return the expression that refers to it."""
         start = self._name(root)
-        while self._open:
-            node = self._open.pop()
-            self._book.add(self._names[node], [text for option in self._options(node) for text in self._texts(option)])
+        while self._pending:
+            node = self._pending.pop()
+            self._grammar.add(
+                self._names[node], [text for option in self._options(node) for text in self._texts(option)]
+            )
         return start
 
-    def _sign_bodies(self) -> dict[str, str]:
-        return _CALL_SIGNS if self._schema.arguments else _signs(self._schema.whitespace)
+    def _punctuation_bodies(self) -> dict[str, str]:
+        return _CALL_PUNCTUATION if self._schema.arguments else _punctuation(self._schema.whitespace)
 
     def _scalar(self, scalar: Scalar) -> list[str]:
         is_free = self._schema.arguments and scalar.conditions == []
-        return [self._book.terminal(terminals.ANY_STRING if is_free else scalar.terminal)]
+        return [self._grammar.terminal(terminals.ANY_STRING if is_free else scalar.terminal)]
 
     def _literal(self, value: object) -> str:
         return terminals.literal(value)
 
     def _members(self, listed: dict[str, Node]) -> dict[str, str]:
-        return {name: f"{self._literal(name)} {self._signs[':']} {self._name(node)}" for name, node in listed.items()}
+        return {
+            name: f"{self._literal(name)} {self._punctuation[':']} {self._name(node)}" for name, node in listed.items()
+        }
 
     def _others(self, shape: Object) -> list[str]:
         pairs = (pair for pair in shape.others if self._shapes.possible.issuperset(pair))
-        return [f"{self._name(key)} {self._signs[':']} {self._name(value)}" for key, value in pairs]
+        return [f"{self._name(key)} {self._punctuation[':']} {self._name(value)}" for key, value in pairs]
 
     def _empty_object(self) -> str:
-        return f'{self._signs["{"]} "}}"'
+        return f'{self._punctuation["{"]} "}}"'
 
     def _name(self, node: Node) -> str:
         if node not in self._names:
-            self.lost += node.lost
+            self.unenforced += node.unenforced
             only = node.options[0] if len(node.options) == 1 else None
             if isinstance(only, Scalar) and len(texts := self._scalar(only)) == 1:
                 self._names[node] = texts[0]
             elif (
                 isinstance(only, Array) and not only.first and all(isinstance(one, Scalar) for one in only.rest.options)
             ):
-                self._names[node] = self._book.rule(self._array(only))
+                self._names[node] = self._grammar.rule(self._array(only))
             else:
-                self._names[node] = self._book.new_name()
-                self._open.append(node)
+                self._names[node] = self._grammar.new_name()
+                self._pending.append(node)
         return self._names[node]
 
     def _options(self, node: Node) -> list[Option]:
@@ -120,7 +129,7 @@ class JsonWriter:
         if not self._schema.strict:
             return options
         # A decimal is a number, or a string with a look-ahead: the number alone keeps the promise.
-        exact = [one for one in options if not (isinstance(one, Node) and refused(one.lost))]
+        exact = [one for one in options if not (isinstance(one, Node) and refused(one.unenforced))]
         is_enough = any(isinstance(one, Node) and _has_terminal(one) for one in exact)
         return exact if is_enough else options
 
@@ -133,78 +142,86 @@ class JsonWriter:
 
     def _array(self, array: Array) -> list[str]:
         possible = self._shapes.possible
-        signs = self._signs
-        first = list(takewhile(possible.__contains__, array.first))[: array.most]
-        most = array.most if len(first) == len(array.first) and array.rest in possible else len(first)
-        empty = [f'{signs["["]} "]"'] if not array.least else []
-        if most == 0:
+        punctuation = self._punctuation
+        first = list(takewhile(possible.__contains__, array.first))[: array.max_count]
+        max_count = array.max_count if len(first) == len(array.first) and array.rest in possible else len(first)
+        empty = [f'{punctuation["["]} "]"'] if not array.min_count else []
+        if max_count == 0:
             return empty
-        if array.unique is not None and most != 1:
+        if array.unique is not None and max_count != 1:
             values = array.rest.values
-            if not first and values is not None and array.least <= len(values) <= _BITS:
+            if not first and values is not None and array.min_count <= len(values) <= _BITS:
                 items: list[tuple[str, list[str]]] = [(self._literal(value), []) for value in values]
-                return [*empty, f"{signs['[']} {self._selection(items, 0, [], array.least, most, ']')}"]
-            self.lost.append(array.unique)
+                return [*empty, f"{punctuation['[']} {self._selection(items, 0, [], array.min_count, max_count, ']')}"]
+            self.unenforced.append(array.unique)
         names = [self._name(node) for node in first or [array.rest]]
         tail = ""
-        if most is None or most > len(names):
-            tail = self._repeated(self._name(array.rest), array.least - len(names), most and most - len(names))
+        if max_count is None or max_count > len(names):
+            tail = self._repeated(
+                self._name(array.rest), array.min_count - len(names), max_count and max_count - len(names)
+            )
         for index in range(len(names) - 1, 0, -1):
-            rule = self._book.rule([f"{signs[',']} {names[index]} {tail}"])
-            tail = rule if index < array.least else f"{rule}?"
-        return [*empty, f"{signs['[']} {names[0]} {tail} {signs[']']}"]
+            rule = self._grammar.rule([f"{punctuation[',']} {names[index]} {tail}"])
+            tail = rule if index < array.min_count else f"{rule}?"
+        return [*empty, f"{punctuation['[']} {names[0]} {tail} {punctuation[']']}"]
 
-    def _repeated(self, item: str, least: int, most: int | None) -> str:
-        """Further items, each behind a comma."""
-        return "" if most == 0 else self._book.rule([f"({self._signs[',']} {item}){{{max(least, 0)},{most or ''}}}"])
+    def _repeated(self, item: str, min_count: int, max_count: int | None) -> str:
+        """Return a rule for further items, each after a comma."""
+        return (
+            ""
+            if max_count == 0
+            else self._grammar.rule([f"({self._punctuation[',']} {item}){{{max(min_count, 0)},{max_count or ''}}}"])
+        )
 
     def _object(self, shape: Object) -> list[str]:
         possible = self._shapes.possible
-        signs = self._signs
+        punctuation = self._punctuation
         listed = {name: node for name, node in shape.listed.items() if node in possible}
-        if len(listed) > MOST_PROPERTIES:
-            raise ValueError(f"an object has {len(listed)} properties: at most {MOST_PROPERTIES} can be enforced")
-        empty = [self._empty_object()] if not shape.least and not shape.required else []
+        if len(listed) > MAX_PROPERTIES:
+            raise ValueError(f"an object has {len(listed)} properties: at most {MAX_PROPERTIES} can be enforced")
+        empty = [self._empty_object()] if not shape.min_count and not shape.required else []
         others = self._others(shape)
-        if shape.most == 0 or not (listed or others):
+        if shape.max_count == 0 or not (listed or others):
             return empty
         members = self._members(listed)
         in_order = len(shape.required) == len(listed) and (not self._schema.arguments or len(listed) < 2)
-        if in_order or shape.least > len(listed):
+        if in_order or shape.min_count > len(listed):
             other = f"({' | '.join(others)})"
             fixed = list(members.values()) or [other]
-            tail = self._repeated(other, shape.least - len(fixed), shape.most and shape.most - len(fixed))
-            inner = f" {signs[',']} ".join(fixed)
-            return [*empty, f"{signs['{']} {inner} {tail if others else ''} {signs['}']}"]
-        return [*empty, f"{signs['{']} {self._any_order(shape, members, [] if shape.most else others)}"]
+            tail = self._repeated(other, shape.min_count - len(fixed), shape.max_count and shape.max_count - len(fixed))
+            inner = f" {punctuation[',']} ".join(fixed)
+            return [*empty, f"{punctuation['{']} {inner} {tail if others else ''} {punctuation['}']}"]
+        return [*empty, f"{punctuation['{']} {self._any_order(shape, members, [] if shape.max_count else others)}"]
 
     def _any_order(self, shape: Object, members: dict[str, str], others: list[str]) -> str:
-        """None is lost by the order. In an answer a property waits for the required ones before it, since a schema may
-        put reasons before a result. An optional argument waits for one of them, so that a call begins with one.
+        """Return a rule for an object's members in a free order, so that skipping one does not rule it out.
+
+        In an answer, a property must follow the required ones that the schema lists before it, since a schema may put
+        reasons before a result. In a tool call, an optional argument must follow at least one required argument.
         """
         names = list(members)
-        least = shape.least
-        most = shape.most
+        min_count = shape.min_count
+        max_count = shape.max_count
         if self._schema.arguments and len(names) > _BITS:
             names.sort(key=lambda name: name not in shape.required)
         if len(names) > _BITS:
-            counted = least > max(1, len(shape.required)) or (most is not None and most < len(names))
-            self.lost += shape.counts if counted else []
-            least = 0
-            most = None
+            counted = min_count > max(1, len(shape.required)) or (max_count is not None and max_count < len(names))
+            self.unenforced += shape.counts if counted else []
+            min_count = 0
+            max_count = None
         later = None
         may_end = True
         for start in reversed(range(0, len(names), _BITS)):
             required: list[tuple[str, list[str]]] = []
             optional: list[tuple[str, list[str]]] = []
             for name in names[start : start + _BITS]:
-                waits = _has(len(required))
-                if self._schema.arguments and waits:
+                conditions = _first_bits_set(len(required))
+                if self._schema.arguments and conditions:
                     count = sum(one in shape.required for one in names[start : start + _BITS])
-                    waits = [] if name in shape.required else [f"ne([0:{count}], 0)"]
-                (required if name in shape.required else optional).append((members[name], waits))
+                    conditions = [] if name in shape.required else [f"ne([0:{count}], 0)"]
+                (required if name in shape.required else optional).append((members[name], conditions))
             items = required + optional
-            later = self._selection(items, len(required), others, least, most, "}" if may_end else None, later)
+            later = self._selection(items, len(required), others, min_count, max_count, "}" if may_end else None, later)
             may_end = may_end and not required
         assert later is not None
         return later
@@ -214,36 +231,44 @@ class JsonWriter:
         items: list[tuple[str, list[str]]],
         required: int,
         others: list[str],
-        least: int,
-        most: int | None,
+        min_count: int,
+        max_count: int | None,
         end: str | None,
         later: str | None = None,
     ) -> str:
-        """A rule for one or more of the items, each once at most, with the closing bracket.
+        """Return a rule for one or more of `items`, each at most once, followed by the closing bracket `end`.
 
-        items: each with the conditions that it waits for; the first `required` must all come. others:
-        may come any number of times. end: None where it cannot end before `later`, the rule of the next run.
+        Each item comes with the conditions under which it may appear, and the first `required` items must all appear.
+        `others` may appear any number of times. `later` is the rule of the next run of 64 properties, and `end` is None
+        if the object cannot end before that run.
         """
-        pick = self._book.new_name()
-        more = self._book.new_name()
+        pick = self._grammar.new_name()
+        more = self._grammar.new_name()
         size = len(items)
-        most = size if most is None else min(most, size)
+        max_count = size if max_count is None else min(max_count, size)
         options = []
-        for bit, (item, waits) in enumerate(items):
-            room = [f"bit_count_lt([{required}:{size}], {most - required})"] if required <= bit and most < size else []
-            options.append(f"{item} {more}::set_bit({bit}){_when([f'bit_clear({bit})', *waits, *room])}")
+        for bit, (item, conditions) in enumerate(items):
+            below_max = (
+                [f"bit_count_lt([{required}:{size}], {max_count - required})"]
+                if required <= bit and max_count < size
+                else []
+            )
+            options.append(f"{item} {more}::set_bit({bit}){_when([f'bit_clear({bit})', *conditions, *below_max])}")
         options += [f"{other} {more}::_" for other in others]
-        options += [f"{later}{_when(_has(required))}"] if later else []
-        self._book.add(f"{pick}::_", options)
+        options += [f"{later}{_when(_first_bits_set(required))}"] if later else []
+        self._grammar.add(f"{pick}::_", options)
         # A count in a condition is below 64.
-        has_room = f"bit_count_lt(_, {most})" if most < size else f"not(is_ones([0:{size}]))"
-        goes_on = f"{self._signs[',']} {pick}::_{_when([] if others or later else [has_room])}"
-        enough = [*_has(required), *([f"bit_count_gt(_, {least - 1})"] if least > max(1, required) else [])]
-        self._book.add(f"{more}::_", [goes_on, *([f"{self._signs[end]}{_when(enough)}"] if end else [])])
+        may_add = f"bit_count_lt(_, {max_count})" if max_count < size else f"not(is_ones([0:{size}]))"
+        goes_on = f"{self._punctuation[',']} {pick}::_{_when([] if others or later else [may_add])}"
+        enough = [
+            *_first_bits_set(required),
+            *([f"bit_count_gt(_, {min_count - 1})"] if min_count > max(1, required) else []),
+        ]
+        self._grammar.add(f"{more}::_", [goes_on, *([f"{self._punctuation[end]}{_when(enough)}"] if end else [])])
         return f"{pick}::0"
 
 
-def _has(count: int) -> list[str]:
+def _first_bits_set(count: int) -> list[str]:
     return [f"is_ones([0:{count}])"] if count else []
 
 
@@ -251,15 +276,16 @@ def _when(conditions: list[str]) -> str:
     return f" %if {reduce(lambda one, other: f'and({one}, {other})', conditions)}" if conditions else ""
 
 
-def refused(lost: list[Path]) -> list[Path]:
-    return [path for path in lost if not path or path[-1] not in _TOLERATED]
+def refused(unenforced: list[Path]) -> list[Path]:
+    """Return the unenforced keywords that make a strict schema an error."""
+    return [path for path in unenforced if not path or path[-1] not in _TOLERATED]
 
 
 def _has_terminal(node: Node) -> bool:
     return any(isinstance(option, Scalar) and option.values != [None] for option in node.options)
 
 
-def _signs(whitespace: str | None) -> dict[str, str]:
+def _punctuation(whitespace: str | None) -> dict[str, str]:
     """JSON's punctuation. By default as ``json.dumps`` writes it: a model that is free to write spaces may not stop."""
     if whitespace is None:
         return {sign: json.dumps(f"{sign} " if sign in ",:" else sign) for sign in "{}[],:"}

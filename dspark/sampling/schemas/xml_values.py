@@ -13,7 +13,7 @@ from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, 
 from dspark.sampling.schemas.source import Schema
 
 DSML = "\uff5cDSML\uff5c"
-"""In each of DeepSeek's tags. The bars are full-width ones."""
+"""The marker in each of DeepSeek's tags. Its bars are full-width characters."""
 PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
 """Templates print the values of earlier calls as Python does, and models follow them."""
 LOOKS = {
@@ -23,7 +23,7 @@ LOOKS = {
     "array": r"\[(?s:.*)",
     "object": r"\{(?s:.*)",
 }
-"""Where a parameter may be of one of these kinds, such a text is no string."""
+"""The pattern of each JSON type. If a parameter allows the type, a matching text is not read as a string."""
 ALL_KINDS = frozenset({"string", *LOOKS})
 _FIRST_CHARACTERS = {"null": "nN", "boolean": "tfTF", "number": "-0123456789", "array": "[", "object": "{"}
 _KINDS = {type(None): "null", bool: "boolean", str: "string"}
@@ -31,9 +31,10 @@ _KINDS = {type(None): "null", bool: "boolean", str: "string"}
 
 @dataclass(frozen=True, slots=True)
 class Tags:
-    """`(key_start KEY key_end value_start VALUE value_end)* end`, with `BREAKS` before `key_start` and `end`.
+    """The tags of one XML-like notation.
 
-    string_start: stands for `value_start` before a string, where the notation says which values are strings.
+    Arguments have the form `(key_start KEY key_end value_start VALUE value_end)* end`, with `BREAKS` before `key_start`
+    and `end`. If the notation says which values are strings, `string_start` replaces `value_start` before those.
     """
 
     key_start: str
@@ -62,7 +63,7 @@ TAGS = {
 
 @dataclass(frozen=True, slots=True)
 class ParameterKinds:
-    """The kinds of JSON value that each parameter of a function may have. others: those of unlisted ones."""
+    """The JSON types that each parameter of a function may have. `others` applies to unlisted parameters."""
 
     listed: Mapping[str, frozenset[str]]
     others: frozenset[str] = ALL_KINDS
@@ -73,7 +74,7 @@ class ParameterKinds:
 
 @lru_cache(maxsize=256)
 def parameter_kinds(schema: Schema) -> ParameterKinds:
-    """Only for a schema that has been compiled, which bounds this work."""
+    """Return the types of a tool's parameters. The schema must have been compiled already, which bounds this work."""
     return kinds_in(read_shapes(schema)[0])
 
 
