@@ -1,1 +1,4 @@
-"""The drafters that run in a worker, each in a folder with its reader, network and kind. `kind` says what all offer."""
+"""The drafters that run in a worker.
+
+Each kind of drafter has a folder with its checkpoint reader and its network. `kind` defines their common interface.
+"""

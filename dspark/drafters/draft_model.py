@@ -1,4 +1,4 @@
-"""The kind `draft_model`: any model that dspark can serve, drafting for a target with the same tokens or others."""
+"""The drafter kind `draft_model`: any model that dspark can serve, with the target's tokenizer or another one."""
 
 from __future__ import annotations
 
@@ -44,18 +44,22 @@ if TYPE_CHECKING:
 METHOD = "draft_model"
 MAX_DEPTH = 16
 REACH = 768
-"""More adds few accepted drafts. And what a move leaves of this is within `ROUND_BACKLOG`, so no round goes without."""
+"""The default size of the draft context window.
+
+A larger one adds few accepted drafts. The tokens to recompute after this window slides fit into `ROUND_BACKLOG`, so no
+round goes without drafts.
+"""
 STOP_BELOW = 0.4
 """A further draft takes a pass, which pays only while the chain so far is likely to be accepted."""
 TRANSLATED_STOP_BELOW = 0.55
-"""With another tokenizer a draft takes more passes, and is less often accepted."""
+"""The value of `STOP_BELOW` for another tokenizer, where a draft takes more passes and is accepted less often."""
 _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
 """How converters spell the ids that pad a vocabulary; control tokens have no bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
-    """A `DrafterSpec`. drafted: how many of the first ids both models have."""
+    """The `DrafterSpec` of a draft model. `drafted` is the number of leading token ids that both models have."""
 
     location: Path
     located: LocatedTarget
@@ -75,10 +79,10 @@ class ModelSpec:
         return self.located.source
 
     def footprint(self, options: Options) -> Footprint:
-        own = self.engine(options).footprint()
-        states = own.states_per_slot + LINE_STATES
-        pools = own.pools and options.ranks == 1
-        return within_reach(self, replace(own, states_per_slot=states, pools=pools))
+        footprint = self.engine(options).footprint()
+        states = footprint.states_per_slot + LINE_STATES
+        pools = footprint.pools and options.ranks == 1
+        return within_reach(self, replace(footprint, states_per_slot=states, pools=pools))
 
     def download(self) -> None:
         with _as_drafter(self.location):
@@ -90,10 +94,15 @@ class ModelSpec:
         return Needs(self.source.path, lambda name: not name.startswith((DRAFTER_PREFIX, TOWER_PREFIX)), turns=turns)
 
     def has_tokens_of(self, target: TargetOutline, tokenizer_hash: bytes) -> bool:
-        """Otherwise its drafts are translated. Raises ModelConfigError where they cannot be."""
+        """Return whether the drafter has the target's vocabulary, so that its drafts need no translation.
+
+        Raises ModelConfigError if they need one and it is impossible.
+        """
         with _as_drafter(self.location), self.located.files.named():
-            own = register.read_tokenizer(self.source)
-        return identity.tokenizer_hash(own) == tokenizer_hash or not _other_tokens(self.location, own, target)
+            tokenizer = register.read_tokenizer(self.source)
+        return identity.tokenizer_hash(tokenizer) == tokenizer_hash or not _differing_tokenizer(
+            self.location, tokenizer, target
+        )
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         is_same = self.has_tokens_of(target, tokenizer_hash)
@@ -111,13 +120,15 @@ class ModelSpec:
         )
 
     def engine(self, options: Options) -> ModelEngine:
-        """The one that a worker with these options takes. Raises ModelConfigError."""
+        """Return the engine that a worker with these options would choose. Raises ModelConfigError."""
         with self.located.files.named():
             return _engine(self.source, options)
 
 
 def names_gguf(where: str) -> bool:
-    if is_gguf(path) if (path := hub.on_disk(where)) else where.endswith(".gguf") or ":" in where:
+    path = hub.on_disk(where)
+    looks_like_gguf = is_gguf(path) if path else (where.endswith(".gguf") or ":" in where)
+    if looks_like_gguf:
         return True
     try:
         described(where)
@@ -145,50 +156,54 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
     with _as_drafter(where):
         located = locate(where)
         with located.files.named():
-            own = register.choose(located.source, Options()).description
+            description = register.choose(located.source, Options()).description
             if not located.files.is_whole:
                 register.read_tokenizer(located.source)
-    return ModelSpec(Path(where), located, target.vocab_size, own.max_context, min(own.vocab_size, target.vocab_size))
+    return ModelSpec(
+        Path(where), located, target.vocab_size, description.max_context, min(description.vocab_size, target.vocab_size)
+    )
 
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     engine = _engine(open_target(str(location)), loading.options)
-    own = engine.description
-    room = _room(engine, loading)
+    description = engine.description
+    capacity = _slot_capacity(engine, loading)
     with _as_drafter(location):
         tokenizer = register.read_tokenizer(engine.source)
     translator = _translator(location, engine, tokenizer, target, loading.turns)
-    usual = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
-    stop_below = usual if loading.stop_below is None else loading.stop_below
+    default_stop_below = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
+    stop_below = default_stop_below if loading.stop_below is None else loading.stop_below
     model = _model(engine, loading)
-    drafted = min(own.vocab_size, target.config.vocab_size)
-    # Whether it keeps only windows depends on the room. But a rank's description has only its part of the vocabulary.
-    own = replace(cast(Target, model).description, vocab_size=own.vocab_size)
+    drafted = min(description.vocab_size, target.config.vocab_size)
+    # Whether the model keeps only sliding windows depends on the capacity, so take the loaded model's description.
+    # On a rank, however, that describes only a shard of the vocabulary.
+    description = replace(cast(Target, model).description, vocab_size=description.vocab_size)
     is_on_gpu = engine.name == "torch" and loading.device != "cpu"
     if loading.group is not None:
-        model = ShardedModel(loading.group, model, own.vocab_size)
-    elif is_on_gpu and not (loading.work_ahead or translator or own.saves_states):  # these need the host at each pass
+        model = ShardedModel(loading.group, model, description.vocab_size)
+    elif is_on_gpu and not (loading.work_ahead or translator or description.saves_states):
+        # Each of those three would need the host at every pass.
         from dspark.drafters.small_model.on_device import DeviceModelDrafter
 
-        return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, room, stop_below, MAX_DEPTH)
-    eos_ids = (*own.eos_ids, *tokenizer.eos_ids) if own.saves_states else None
+        return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, capacity, stop_below, MAX_DEPTH)
+    eos_ids = (*description.eos_ids, *tokenizer.eos_ids) if description.saves_states else None
     contexts = ModelContexts(
         model,
         loading.slots,
-        room,
-        rollback=own.rollback,
-        window=own.window,
-        copies_prefixes=own.copies_prefixes,
+        capacity,
+        rollback=description.rollback,
+        window=description.window,
+        copies_prefixes=description.copies_prefixes,
         eos_ids=eos_ids,
         pool=loading.pool,
     )
     drafter = (
         TranslatingDrafter(contexts, translator, stop_below)
         if translator
-        else ModelDrafter(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
+        else ModelDrafter(contexts, description.vocab_size, drafted, stop_below, even_passes=description.even_passes)
     )
-    # A wrong guess is taken back together with the round before it, which a recurrent state has already taken in.
-    drafter.works_ahead = own.rollback is None or own.window > 0
+    # A wrong guess is rolled back together with the previous round, which a recurrent state has already absorbed.
+    drafter.works_ahead = description.rollback is None or description.window > 0
     if is_on_gpu:
         drafter.slice_tokens = GPU_SLICE
     return drafter
@@ -205,30 +220,40 @@ def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
 
 
 def _translator(
-    location: Path, engine: ModelEngine, own: ChatTokenizer, target: TargetOutline, turns: tuple[str, ...] | None
+    location: Path,
+    engine: ModelEngine,
+    draft_tokenizer: ChatTokenizer,
+    target: TargetOutline,
+    turns: tuple[str, ...] | None,
 ) -> Translator | None:
-    """None where both have the same tokens."""
-    if (theirs := _other_tokens(location, own, target)) is None:
+    """Return a translator between the two vocabularies, or None if they are the same."""
+    if (target_tokenizer := _differing_tokenizer(location, draft_tokenizer, target)) is None:
         return None
     return Translator(
-        Vocabulary(theirs, target.config.vocab_size), Vocabulary(own, engine.description.vocab_size), turns
+        Vocabulary(target_tokenizer, target.config.vocab_size),
+        Vocabulary(draft_tokenizer, engine.description.vocab_size),
+        turns,
     )
 
 
-def _other_tokens(location: Path, own: ChatTokenizer, target: TargetOutline) -> ChatTokenizer | None:
-    """The target's tokenizer, unless the drafter has the same. Raises ModelConfigError.
+def _differing_tokenizer(location: Path, draft_tokenizer: ChatTokenizer, target: TargetOutline) -> ChatTokenizer | None:
+    """Return the target's tokenizer, or None if the drafter has the same. Raises ModelConfigError.
 
     Sizes of one family pad their vocabularies differently, and later releases add a few tokens at the end.
     """
-    theirs = target.tokenizer()
-    if identity.tokenizer_hash(own) == identity.tokenizer_hash(theirs):
+    target_tokenizer = target.tokenizer()
+    if identity.tokenizer_hash(draft_tokenizer) == identity.tokenizer_hash(target_tokenizer):
         return None
-    if not isinstance(theirs, bytes):
-        differing = ((mine, other) for mine, other in zip(own.pieces, theirs.pieces, strict=False) if mine != other)
+    if not isinstance(target_tokenizer, bytes):
+        differing = (
+            (mine, other)
+            for mine, other in zip(draft_tokenizer.pieces, target_tokenizer.pieces, strict=False)
+            if mine != other
+        )
         if all(_FILLER_PIECE.fullmatch(mine) or _FILLER_PIECE.fullmatch(other) for mine, other in differing):
             return None
-        if theirs.file_digest is None:  # else a worker would know that digest only
-            return theirs
+        if target_tokenizer.file_digest is None:  # else a worker would know that digest only
+            return target_tokenizer
     raise ModelConfigError(
         f"the draft model {location} has another tokenizer than the target {target.name}, which has no tokenizer.json "
         'to translate its drafts with: name a model of the target\'s family, or use {"method": "suffix"}'
@@ -236,24 +261,26 @@ def _other_tokens(location: Path, own: ChatTokenizer, target: TargetOutline) -> 
 
 
 def _engine(source: TargetSource, options: Options) -> ModelEngine:
-    """`--quantization` and `--kv-cache-dtype` are the target's."""
+    """Choose the draft model's engine. `--quantization` and `--kv-cache-dtype` apply to the target only."""
     with _as_drafter(source.path):
         return register.choose(source, replace(options, quantization="none", kv_cache_dtype="auto", role="draft model"))
 
 
-def _room(engine: ModelEngine, loading: Loading) -> int:
-    """Positions of a slot: its context, a round, and the round after a guess at the outcome."""
+def _slot_capacity(engine: ModelEngine, loading: Loading) -> int:
+    """Return the positions that a slot needs: its context, one round, and a second round for working ahead."""
     return min(loading.length + 2 * (MAX_DEPTH + 1), engine.description.max_context)
 
 
 def _model(engine: ModelEngine, loading: Loading) -> Model:
-    """This rank's part."""
-    return engine.load(_room(engine, loading), Share.of(engine.source.config, loading.group) if loading.group else None)
+    """Load this rank's shard of the model."""
+    return engine.load(
+        _slot_capacity(engine, loading), Share.of(engine.source.config, loading.group) if loading.group else None
+    )
 
 
 @contextmanager
 def _as_drafter(where: object) -> Iterator[None]:
-    """Loaders speak of `--target`."""
+    """Reword the loaders' errors, which speak of `--target`, so that they name the draft model."""
     try:
         yield
     except ModelConfigError as error:

@@ -1,4 +1,4 @@
-"""A drafter of another make, which the verifier knows from a facts file instead of a checkpoint.
+"""A third-party drafter, which the verifier knows from a facts file instead of a checkpoint.
 
 The file says who the drafter is and which taps it wants. What it says about the target is compared with the real
 target, so that the verifier never claims in HELLO to be a model that it is not.
@@ -26,8 +26,10 @@ METHOD = None
 
 @dataclass(frozen=True, slots=True)
 class ForeignSpec:
-    """A `DrafterSpec`. The drafter tells its limits in ACCEPT, and rows wider than it offers get no drafts: so the
-    usual depth and support are modest.
+    """The `DrafterSpec` of a third-party drafter.
+
+    The drafter states its limits only in ACCEPT, and a request for wider draft distributions than it offers gets no
+    drafts. The default depth and support are therefore modest.
     """
 
     location: Path
@@ -52,28 +54,28 @@ class ForeignSpec:
         return len(self.declared.tap_layers) * self.declared.tap_width
 
     def check_target(self, target: DecoderConfig | TargetSizes) -> None:
-        """Raises ModelConfigError for a vocabulary or taps that this verifier cannot give."""
+        """Raise ModelConfigError if the drafter wants a vocabulary or taps that this verifier cannot provide."""
         taps = list(self.target_layer_ids)
         width = target.hidden_size if taps else 0
         self._expect(vocab_size=target.vocab_size, tap_width=width, tap_dtype=Dtype.BF16, wire_major=MAJOR)
         if taps != sorted(set(taps)) or any(target.layers <= layer != FINAL_NORM for layer in taps):
             raise ModelConfigError(
                 f"{self.location}: tap_layers {taps}: give ascending layer numbers from 0 to {target.layers - 1}, "
-                f"or {FINAL_NORM} for the tap behind the final norm"
+                f"or {FINAL_NORM} for the tap after the final norm"
             )
 
     def footprint(self, options: Options) -> Footprint:
         return Footprint(max_context=self.max_context)
 
     def download(self) -> None:
-        """It has no files here but its facts."""
+        """Do nothing, because the verifier needs only the facts file."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self._expect(target_identity=target.identity(), tokenizer_hash=tokenizer_hash)
         return self.declared
 
-    def _expect(self, **own: object) -> None:
-        for name, value in own.items():
+    def _expect(self, **expected: object) -> None:
+        for name, value in expected.items():
             declared = getattr(self.declared, name)
             if declared != value:
                 theirs, ours = (one.hex() if isinstance(one, bytes) else one for one in (declared, value))

@@ -1,7 +1,11 @@
-"""What a kind of drafter offers: a `DrafterSpec` to the verifier, and a `Drafter` to the worker.
+"""The interfaces that every kind of drafter implements.
 
-A kind gives logits and a guess at their acceptance, and nothing more. It never sees a random number: rows, draws, the
-wire and the audit are the same for all kinds, so no kind can make the output inexact.
+A `Kind` recognizes and loads one type of drafter, such as draft models or MTP heads. It gives the verifier a
+`DrafterSpec`, which describes the drafter without loading it, and gives the worker a `Drafter`, which computes. In a
+round, the worker grows a `Chain` of drafts for each request, and asks for an `Outlook` on each next token.
+
+A drafter returns logits and an estimate of acceptance, and nothing more. It never sees a random number. Draft
+distributions, sampling, the wire and the audit are the same for all kinds, so no kind can make the output inexact.
 """
 
 from __future__ import annotations
@@ -27,13 +31,13 @@ if TYPE_CHECKING:
     from dspark.parallel.group import RankGroup
 
 COLD = 0.5
-"""Below this temperature a text mostly takes the likeliest token."""
+"""The temperature below which sampling mostly picks the likeliest token."""
 MATCH_SUPPORT = 64
-"""Entries of the row behind an ids-only draft; it does not travel."""
+"""The size of the draft distribution when only the drafted ids are sent to the verifier."""
 
 
 class ContextError(RuntimeError):
-    """A slot cannot take these rows. Its steps are refused until the verifier begins its context anew."""
+    """A slot cannot accept these taps. Its steps are refused until the verifier sends its context again."""
 
 
 class DrafterSpec(Protocol):
@@ -41,11 +45,11 @@ class DrafterSpec(Protocol):
 
     @property
     def location(self) -> Path:
-        """What a worker's `--drafter` calls it."""
+        """The value of `--drafter` that makes a worker load it."""
 
     @property
     def vocab_size(self) -> int:
-        """The target's."""
+        """The size of the target's vocabulary."""
 
     @property
     def target_layer_ids(self) -> tuple[int, ...]:
@@ -53,66 +57,70 @@ class DrafterSpec(Protocol):
 
     @property
     def tap_width(self) -> int:
-        """Features of one row of concatenated taps."""
+        """The number of features in one token's concatenated taps."""
 
     @property
     def max_depth(self) -> int: ...
 
     @property
     def usual_depth(self) -> int:
-        """The depth of a config that names none."""
+        """The default number of drafts in a round."""
 
     @property
     def usual_support(self) -> int | None:
-        """Entries of a sampled row where the config names none; None for as many as the temperature needs."""
+        """The default size of a draft distribution, or None for as many entries as the temperature needs."""
 
     @property
     def tail(self) -> int | None:
-        """How many of the last positions its network attends to; None for all that it is given."""
+        """The sliding window of the network's attention, or None if it attends to its whole context."""
 
     @property
     def reach(self) -> int | None:
-        """The size of the `Window` that it is given of a longer text; None for as much as a worker has room for."""
+        """The size of the draft context `Window`, or None for the whole capacity of a worker's slot."""
 
     @property
     def max_context(self) -> int: ...
 
     def footprint(self, options: Options) -> Footprint:
-        """What one worker with these options takes for it, `within_reach`. Raises ModelConfigError."""
+        """Return the memory that one worker needs, given the draft context window. Raises ModelConfigError."""
 
     def download(self) -> None:
         """Fetch those of its files that a verifier needs too, for `compatibility`. Raises ModelConfigError."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
-        """Its identity: what both sides say in HELLO. Raises ModelConfigError."""
+        """Return the identity that verifier and worker compare in HELLO. Raises ModelConfigError."""
 
 
 class Needs(NamedTuple):
-    """The tensors that a worker reads for a drafter, by their names in the files. Headers and tokenizers come anyway.
-
-    own: the drafter's folder or GGUF on this disk, which may be the target's. is_head: a worker calls it `mtp:OWN`.
-    turns: what a draft model's chat template writes, so that the other machine need not run it.
-    """
+    """The tensors that a paired machine must fetch to run a drafter. Headers and tokenizers are always sent."""
 
     own: Path
+    """The drafter's folder or GGUF on this disk, which may also be the target's."""
     of_own: Callable[[str], bool]
+    """A predicate on the names of tensors in the drafter's files."""
     of_target: Callable[[str], bool] = lambda name: False
+    """A predicate on the names of tensors in the target's files."""
     is_head: bool = False
+    """Whether the drafter is an MTP head, which a worker loads as `mtp:PATH`."""
     turns: tuple[str, ...] = ()
+    """The separators that a draft model's chat template writes, so that the other machine need not run the template."""
 
 
 @runtime_checkable
 class Portable(Protocol):
-    """A `DrafterSpec` that a machine which has joined can run."""
+    """A `DrafterSpec` whose drafter can run on a paired machine."""
 
     def needs(self, target: TargetOutline) -> Needs:
-        """Downloads what this disk lacks of them. Raises ModelConfigError, also to say why it cannot run elsewhere."""
+        """Return the tensors that the other machine needs, and download any that this disk lacks.
+
+        Raises ModelConfigError, also to say why the drafter cannot run elsewhere.
+        """
 
 
 def drafts_in_passes(spec: DrafterSpec) -> bool:
-    """Whether each draft takes a pass of its own, as with a draft model or an MTP head; else a pass gives a block.
+    """Return whether each draft takes its own forward pass, as with a draft model or an MTP head.
 
-    A spec whose taps do not tell says `in_passes`.
+    Otherwise one pass gives a whole block. A spec can set `in_passes` if its taps do not imply the answer.
     """
     return not spec.tap_width or FINAL_NORM in spec.target_layer_ids or getattr(spec, "in_passes", False)
 
@@ -121,8 +129,8 @@ def drafts_in_passes(spec: DrafterSpec) -> bool:
 class DraftPolicy:
     """How one request drafts, fixed when its slot is opened.
 
-    temperature: 0 is greedy (one-entry rows). support: entries of a row at most; 0 for rows over the whole draft
-    vocabulary. lane: what the rows are for.
+    A `temperature` of 0 is greedy, and gives draft distributions with one entry. `support` is the maximum number of
+    entries, or 0 for the whole draft vocabulary. `lane` is the verifier's acceptance mode.
     """
 
     temperature: float
@@ -131,105 +139,109 @@ class DraftPolicy:
 
     @property
     def ids_only(self) -> bool:
-        """One-entry rows of tokens that are drawn: only the ratio lane looks at rows."""
+        """Whether only the drafted ids are sent. Only the `ratio` acceptance mode reads the distributions."""
         return self.lane is not Lane.RATIO
 
     @property
     def certain(self) -> bool:
-        """Whether each row that travels holds its drafted token alone."""
+        """Whether each distribution that is sent puts all its mass on the drafted token."""
         return self.ids_only or self.temperature == 0
 
     @property
     def cold(self) -> bool:
-        """The match lane drafts coldly for texts of any temperature."""
+        """Whether the request is nearly greedy. In `match` mode, a low draft temperature does not imply that."""
         return self.temperature < COLD and self.lane is not Lane.MATCH
 
     @property
     def entries(self) -> int:
-        """How many of the best logits a row is made of; 0 for all."""
-        return 1 if self.temperature == 0 else MATCH_SUPPORT if self.ids_only else self.support
+        """The number of top logits that form a draft distribution, or 0 for all."""
+        if self.temperature == 0:
+            return 1
+        return MATCH_SUPPORT if self.ids_only else self.support
 
 
 @dataclass(slots=True)
 class Chain:
-    """One request's round. tokens: what follows the context of its slot: the anchor, then the drafts so far.
-
-    remember: the worker works ahead for this request, and may ask for the same text again. settled: the ratio lane has
-    begun to draw, so each further outlook must take the same work, whatever the tokens are and whatever is remembered.
-    ends_below: the next draft is the last if its confidence is less.
-    """
+    """The drafts of one request in the current round."""
 
     slot: int
     depth: int
     policy: DraftPolicy
     tokens: list[int]
+    """The tokens after the slot's context: the anchor, then the drafts so far."""
     remember: bool = False
+    """Whether to cache outlooks, because the worker works ahead for this request and may ask for them again."""
     settled: bool = False
+    """Whether sampling has begun in `ratio` mode.
+
+    From then on, every outlook must take the same work, whatever the tokens are and whatever is cached. Otherwise some
+    drafts would miss the deadline more often than others.
+    """
     ends_below: float = 0.0
+    """The confidence below which the next draft ends the chain."""
 
 
 class Outlook(NamedTuple):
-    """What may follow a chain.
-
-    logits: by draft id, before the temperature; None drafts `token` outright. belief: logit of the chance that the
-    draft is accepted if those before it are; None is no opinion. ids: the target's id of each logit, ascending, where
-    those are only some of the `draft_ids`.
-    """
+    """A drafter's prediction of the token after a chain."""
 
     logits: Logits | None
+    """The logits by draft id, before the temperature is applied. If this is None, `token` is drafted outright."""
     belief: float | None
+    """The log-odds that the draft is accepted if those before it are, or None if the drafter has no estimate."""
     token: int = -1
     ids: NDArray[np.int32] | None = None
+    """The target's token id of each logit, in ascending order, if the logits cover only some of the `draft_ids`."""
 
 
 class DrafterSlots(Protocol):
-    """A loaded drafter with the memory of all its slots. Positions count from the start of a slot's context.
-
-    draft_ids: the target's id of each logit, ascending. stop_below: a chain ends once the chance that all of it is
-    accepted is below this; 0 where a further draft costs nothing. works_ahead: it needs no taps, so it gives the logits
-    after any tokens, also between rounds, and remembers them where a chain asks for that. even_passes: the outlook
-    after a draft takes the same time whatever token that is; not so where the token chooses experts, or has to be
-    spelled in other tokens.
-    """
+    """A loaded drafter with the memory of all its slots. Positions count from the start of a slot's context."""
 
     draft_ids: NDArray[np.int32]
+    """The target's token id of each logit, in ascending order."""
     stop_below: float
+    """A chain ends once the probability that all of it is accepted falls below this. It is 0 if drafts cost nothing."""
     works_ahead: bool
+    """Whether it can draft between rounds. It then needs no taps, and caches outlooks if `Chain.remember` is set."""
     even_passes: bool
+    """Whether a pass takes the same time for every token, which is not so with MoE routing or another tokenizer."""
 
     def open(self, slot: int, scope: Hashable) -> None:
-        """The slot has a new, empty context. Only contexts of one scope may share what was computed for them."""
+        """Give the slot a new, empty context. Only contexts of the same `scope` may share cached prefixes."""
 
     def close(self, slot: int) -> None:
-        """Nobody holds the slot any more."""
+        """Release the slot."""
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
-        """Committed tokens; some may be known already. A drafter that reads taps may miss some."""
+        """Add committed tokens from position `first` on.
+
+        Some may be known already. A drafter that reads taps is not guaranteed to get every token.
+        """
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
-        """The next rows of the context [rows, tap width]. A drafter that reads tokens may get rows of no width.
+        """Append taps of the shape [tokens, tap width] to the context. Raises ContextError.
 
-        Raises ContextError.
+        A drafter that reads only tokens may get taps of width 0.
         """
 
     def move(self, slot: int, start: int) -> None:
-        """Make room for `start` positions, counted since `open`: by forgetting the first so many, as a rule.
+        """Slide the context window, so that it has dropped `start` positions since `open`, usually the first ones.
 
-        It has been told the tokens up to there. The taps from there on come again, and positions count as before.
+        The drafter has received the tokens up to `start`. The taps from there on are added again, and positions keep
+        their numbers.
         """
 
     def catch_up(self) -> bool:
-        """Do a short slice of the work on contexts that it has put off; False when there was none."""
+        """Run one short chunk of deferred prefill. Return False if there was none."""
 
 
 class HostDrafter(DrafterSlots, Protocol):
     """A drafter that gives its logits to the host, position by position."""
 
     def begin(self, chains: Sequence[Chain]) -> None:
-        """A round of these requests starts; each chain holds its anchor."""
+        """Start a round for these requests. Each chain holds only its anchor."""
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
-        """The outlook of each of these chains, or None to end it. Each is valid until the next is taken."""
+        """Yield each chain's outlook, or None to end that chain. Each is valid until the next is taken."""
 
 
 @runtime_checkable
@@ -237,12 +249,14 @@ class CompiledDrafter(HostDrafter, Protocol):
     """A `HostDrafter` that never ends a chain early, and gives the same outlooks in C too."""
 
     def compiled_outlook(self, chain: Chain) -> int:
-        """The address of an `Outlook` of native/rows.h for a chain that has begun. Valid until the next call."""
+        """Return the address of an `Outlook` of native/rows.h for a started chain. It is valid until the next call."""
 
 
 class Shape(NamedTuple):
-    """The static sizes of a round on a device. batch: requests, with padding. span: no context is longer. width: no row
-    has more entries.
+    """The static sizes of a round on a GPU.
+
+    `batch` is the number of requests, including padding. `span` bounds the length of their contexts, and `width` bounds
+    the entries of a draft distribution.
     """
 
     batch: int
@@ -252,7 +266,7 @@ class Shape(NamedTuple):
 
 @runtime_checkable
 class DeviceDrafter(DrafterSlots, Protocol):
-    """A drafter whose logits stay on a GPU, in `buffers`. spans: all that `stage` may answer.
+    """A drafter whose logits stay on a GPU, in `buffers`. `spans` lists the values that `stage` can return.
 
     `first` and `next` may be captured as CUDA graphs: they depend on nothing but device memory, batch and span.
     """
@@ -265,16 +279,16 @@ class DeviceDrafter(DrafterSlots, Protocol):
 
     @property
     def eager_because(self) -> str | None:
-        """Why its steps must not be captured, if so."""
+        """The reason why its steps cannot be captured as CUDA graphs, or None if they can."""
 
     def ready(self, chains: Sequence[Chain]) -> list[bool]:
-        """A round of these requests starts: which of them can have drafts."""
+        """Start a round for these requests, and return which of them can get drafts."""
 
     def stage(self, chains: Sequence[Chain], batch: int) -> int:
         """Write its part of `batch` records, for these chains and padding. Returns the span."""
 
     def rehearse(self, shape: Shape, random: np.random.Generator) -> None:
-        """`stage` made-up requests. No slot is open yet."""
+        """Stage dummy requests for warm-up and graph capture. This is called before any slot is open."""
 
     def upload(self, batch: int) -> None: ...
 
@@ -285,16 +299,20 @@ class DeviceDrafter(DrafterSlots, Protocol):
         """Compute the outlooks after the tokens that were just drawn."""
 
     def took(self, chain: Chain, drafts: Sequence[int]) -> int:
-        """The device has drawn these tokens, as many as the batch's longest chain has. Returns how many count."""
+        """Record the tokens that the GPU drew, and return how many of them are valid.
+
+        `drafts` is padded to the length of the batch's longest chain.
+        """
 
 
 Drafter: TypeAlias = HostDrafter | DeviceDrafter
 
 
 class Beside(NamedTuple):
-    """The target in whose process and thread a drafter runs, and the cache of its requests.
+    """The target and its KV cache, for a drafter that runs in the target's process and thread.
 
-    place: for a slot of the drafter's whose request waits for drafts, its slot of that cache and its committed rows.
+    `place` takes a drafter slot whose request is waiting for drafts. It returns that request's slot in the target's KV
+    cache, and its number of committed tokens.
     """
 
     target: Target
@@ -304,36 +322,37 @@ class Beside(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Loading:
-    """How a worker wants its drafter. length: of a context. copy: favour what a text has said before.
-
-    stop_below: see `DrafterSlots`; None for the kind's own. block_size: drafts of a block, from the spec's
-    `usual_depth` to its `max_depth`; None for the usual. work_ahead: the operator insists on it. shortlist: how many of
-    the first ids an MTP head always has; 0 for all, None for the usual.
-    """
+    """The settings with which a worker loads its drafter."""
 
     device: str
     dtype: str
     slots: int
     length: int
+    """The maximum length of a slot's context, in tokens."""
     threads: int | None = None
     copy: bool = True
+    """Whether to favour tokens that repeat an earlier part of the text."""
     group: RankGroup | None = None
     stop_below: float | None = None
+    """An override of `DrafterSlots.stop_below`."""
     block_size: int | None = None
+    """The number of drafts in a block, from the spec's `usual_depth`, which is the default, to its `max_depth`."""
     work_ahead: bool = False
+    """Whether the operator explicitly asked for drafting between rounds."""
     engine: str = AUTO
     engine_options: Options = field(default_factory=Options)
-    """Those that have no field above."""
+    """The engine options that have no field above."""
     shortlist: int | None = None
+    """The number of leading token ids for which an MTP head always computes logits: 0 for all, None for the default."""
     pool: int | None = None
-    """For a drafter whose footprint `pools`: the contexts of all slots together have no more positions."""
+    """The size of the KV pool that all slots share, in tokens. It applies only if the drafter's footprint `pools`."""
     beside: Beside | None = None
     turns: tuple[str, ...] | None = None
-    """`Needs.turns`, on a joined machine. It runs no template then, even if there are none."""
+    """The value of `Needs.turns` on a paired machine, which runs no chat template even if this is empty."""
 
     @property
     def options(self) -> Options:
-        """For the engine of a draft model."""
+        """The options for a draft model's engine."""
         ranks = self.group.size if self.group else 1
         rest = self.engine_options
         return replace(
@@ -342,25 +361,26 @@ class Loading:
 
 
 class Kind(Protocol):
-    """A module of the register. All its functions raise ModelConfigError for what cannot be used.
+    """A module that implements one kind of drafter, and is listed in `register.KINDS`.
 
-    METHOD: its name in `--speculative-config`; None for a kind that goes with any.
+    `METHOD` is its name in `--speculative-config`, or None if it is tried for every method. All its functions raise
+    ModelConfigError for a drafter that cannot be used.
     """
 
     @property
     def METHOD(self) -> str | None: ...
 
     def claims(self, where: str) -> bool:
-        """Whether this is one of its drafters, by a look that downloads no weights."""
+        """Return whether `where` names a drafter of this kind, without downloading weights."""
 
     def read(self, where: str, target: DecoderConfig | TargetSizes) -> DrafterSpec:
-        """The drafter, checked against the target. Its weights may still be on the hub."""
+        """Describe the drafter, and check it against the target. Its weights may still be on the hub."""
 
     def load(self, location: Path, target: TargetOutline, loading: Loading) -> Drafter:
-        """On a worker's only rank, or its leader."""
+        """Load the drafter on a worker's only rank, or on the leader of its ranks."""
 
     def sizes(self, location: Path) -> Shareable:
-        """Of the network that a worker's ranks share out."""
+        """Return the dimensions of the network that a worker's ranks shard."""
 
     def follow(self, location: Path, target: TargetOutline, loading: Loading) -> None:
         """Compute for the leader of `loading.group` until it stops."""

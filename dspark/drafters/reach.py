@@ -1,8 +1,8 @@
-"""Which part of a long text a drafter reads.
+"""The draft context window: the part of a long text that a drafter reads (`--draft-reach`).
 
-A window moves in steps, because what is left in it has to be computed again after each. Where it begins is a function
-of the text's length alone. So verifier and worker agree on it without a message, and a request gets the same drafts
-however its text came there: after a hit in a cache as after a miss, and at a worker that has taken over.
+The window slides in large steps, because the tokens that remain in it must be recomputed after each step. Its start is
+a function of the text's length alone. Verifier and worker therefore agree on it without a message, and a request gets
+the same drafts after a prefix cache hit, after a miss, and after a failover to another worker.
 """
 
 from __future__ import annotations
@@ -14,15 +14,18 @@ from dspark.drafters.kind import DrafterSpec, drafts_in_passes
 from dspark.models.engines.footprint import Footprint
 
 LEAST_REACH = 64
-_GRAIN = 16
+_TAP_BLOCK_TOKENS = 16
 """A verifier keeps taps in blocks of this size."""
-_LEAST_TAPS = 256
-_OPENING = 32
-"""Every text that a block drafter was trained on had a beginning, and it drafts worse without one."""
+_MIN_KEPT_TAPS = 256
+_OPENING_TOKENS = 32
+"""The number of leading tokens that stay in a block drafter's window.
+
+Every text that it was trained on had a beginning, and it drafts worse without one.
+"""
 
 
 class Window(NamedTuple):
-    """It holds at most `size` positions, and moves on by `step` of them. The taps of the `opening` stay in it."""
+    """A window of at most `size` positions that slides by `step`. The first `opening` positions always stay in it."""
 
     size: int
     step: int
@@ -30,59 +33,65 @@ class Window(NamedTuple):
 
     @staticmethod
     def halving(size: int) -> Window:
-        return Window(size, size // 2 // _GRAIN * _GRAIN or max(1, size // 2))
+        """Return a window that slides by about half its size, in whole blocks of taps if possible."""
+        return Window(size, size // 2 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS or max(1, size // 2))
 
     @property
     def kept(self) -> int:
-        """The positions that a move leaves in it."""
+        """The number of positions that remain in a full window when it slides."""
         return self.size - self.step
 
     def start(self, end: int) -> int:
-        """How many positions it leaves out of a context that ends here."""
+        """Return how many positions the window drops from a context of length `end`."""
         return max(0, -((self.size - end) // self.step) * self.step)
 
     def first(self, end: int) -> int:
-        """From where on it leaves out none."""
-        return (start := self.start(end)) and start + self.opening
+        """Return the first position after the dropped ones, or 0 if none are dropped."""
+        dropped = self.start(end)
+        return dropped + self.opening if dropped else 0
 
 
 def with_reach(spec: DrafterSpec, wanted: int | None) -> DrafterSpec:
-    """wanted: 0 for the whole text, None for the drafter's own."""
+    """Return the spec with a window of `wanted` tokens. 0 means the whole text, and None keeps the default."""
     return spec if wanted is None else cast(DrafterSpec, replace(cast(Any, spec), reach=wanted or None))
 
 
 def positions_read(spec: DrafterSpec) -> int | None:
-    """The most positions that matter to a draft; None for all."""
+    """Return the maximum number of positions that affect a draft, or None if all do."""
     return min(filter(None, (spec.tail, spec.reach)), default=None)
 
 
 def held_taps(spec: DrafterSpec, context: int) -> int:
-    """The most positions whose taps a verifier holds for a running request of at most `context` tokens."""
-    return min(context, spec.reach + 2 * _GRAIN) if spec.reach else context
+    """Return the maximum number of tokens whose taps a verifier holds for a running request of length `context`."""
+    return min(context, spec.reach + 2 * _TAP_BLOCK_TOKENS) if spec.reach else context
 
 
 def cached_taps(spec: DrafterSpec, context: int, recurrent: bool) -> int:
-    """The same for a cached text: the windows of a chat's last turns. A recurrent target's may be needed anywhere."""
+    """Return the maximum number of tokens whose taps stay with a text in the prefix cache.
+
+    That covers the windows of a chat's last turns. A recurrent target may need taps anywhere, so it keeps them all.
+    """
     return min(context, 4 * spec.reach) if spec.reach and not recurrent else context
 
 
 def window_of(spec: DrafterSpec, length: int) -> Window:
-    """Of a worker's slot with room for `length` positions.
+    """Return the window of a worker's slot with a capacity of `length` positions.
 
-    A worker keeps the taps that a move needs. Without a reach few requests ever move, so it keeps few for them.
+    A worker keeps the taps that it needs to recompute the window after a slide. If the spec sets no window size, few
+    requests ever fill their slot, so the step is large and few taps are kept.
     """
     window = Window.halving(length)
     if not spec.tap_width or (spec.reach and (spec.tail or drafts_in_passes(spec))):
         return window
     if spec.reach:
-        return window._replace(opening=min(_OPENING, length // 8 // _GRAIN * _GRAIN))
-    return Window(length, max(window.step, length - (spec.tail or _LEAST_TAPS)))
+        return window._replace(opening=min(_OPENING_TOKENS, length // 8 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS))
+    return Window(length, max(window.step, length - (spec.tail or _MIN_KEPT_TAPS)))
 
 
 def within_reach(spec: DrafterSpec, whole: Footprint) -> Footprint:
-    """whole: what the drafter would take to read any text."""
+    """Limit `whole`, the footprint for a context of any length, to the draft context window."""
     if spec.reach is None:
         return whole
-    longest = min(whole.max_context, spec.reach)
-    taps = 2 * spec.tap_width * Window.halving(longest).kept
-    return replace(whole, max_context=longest, slot_bytes=whole.slot_bytes + taps)
+    max_context = min(whole.max_context, spec.reach)
+    tap_bytes = 2 * spec.tap_width * Window.halving(max_context).kept
+    return replace(whole, max_context=max_context, slot_bytes=whole.slot_bytes + tap_bytes)

@@ -20,11 +20,11 @@ KINDS: tuple[Kind, ...] = (
     dflash,
     dspark_checkpoint,
 )
-"""In the order in which they are asked."""
+"""All kinds, in the order in which they are asked whether they claim a drafter."""
 METHODS = tuple(sorted({kind.METHOD for kind in KINDS if kind.METHOD}))
 
 
 def kind_of(where: str, method: str | None = None) -> Kind:
-    """The first kind of that method that claims the drafter. The last takes the rest, and says what is wrong."""
+    """Return the first kind of `method` that claims the drafter, or else the last, whose reader says what is wrong."""
     *others, last = (kind for kind in KINDS if method is None or kind.METHOD in (method, None))
     return next((kind for kind in others if kind.claims(where)), last)

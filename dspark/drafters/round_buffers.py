@@ -7,13 +7,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-MOST_REQUESTS = 32
-"""Of one pass. A larger batch takes several: with so many rows the products no longer wait for the weights."""
+MAX_REQUESTS = 32
+"""The maximum batch size of one pass. A larger batch is split, since the products are compute-bound by then."""
 SHORTEST_SPAN = 1024
 
 
 def doublings(first: int, last: int) -> list[int]:
-    """The static sizes up to `last`: a size is rounded up to the next of them."""
+    """Return the static sizes to which a size is rounded up: `first`, its doublings, and finally `last`."""
     return [*(first << n for n in range(last.bit_length()) if first << n < last), last]
 
 
@@ -28,8 +28,9 @@ class RoundBuffers:
     sampler's and whose `request_words` are the drafter's, and up to `rows` context rows. A batch takes the last records
     and the first rows, which follow them, so that one copy carries all that is in use.
 
-    position: of the chains, from 0. previous: each request's last token. logits, beliefs: as in an `Outlook`, with
-    +inf for no opinion. outright: the token that is drafted whatever the logits say, or -1.
+    `position` is the index within the chains, from 0, and `previous` is each request's last token. `logits` and
+    `beliefs` are as in an `Outlook`, with +inf for no estimate. `outright` is the token that is drafted whatever the
+    logits say, or -1.
     """
 
     def __init__(
@@ -44,43 +45,44 @@ class RoundBuffers:
     ) -> None:
         self.device = device
         self.depth = depth
-        self.batches = doublings(1, min(slots, MOST_REQUESTS))
-        most = self.batches[-1]
-        self._own = 2 + depth  # the sampler's temperature, entries and words
-        self._record = self._own + request_words
+        self.batches = doublings(1, min(slots, MAX_REQUESTS))
+        max_batch = self.batches[-1]
+        self._sampler_words = 2 + depth  # the sampler's temperature, entries and words
+        self._record_words = self._sampler_words + request_words
         self._row_words = row_words
-        self._border = most * self._record
-        self._pinned = torch.zeros(self._border + rows * row_words, dtype=torch.int64, pin_memory=True)
-        self._host, self._arrived = self._pinned.numpy(), torch.zeros_like(self._pinned, device=device)
-        self.host_rows = self._host[self._border :].reshape(rows, row_words)
-        self.rows = self._arrived[self._border :].view(rows, row_words)
+        self._rows_offset = max_batch * self._record_words
+        self._pinned = torch.zeros(self._rows_offset + rows * row_words, dtype=torch.int64, pin_memory=True)
+        self._host = self._pinned.numpy()
+        self._on_device = torch.zeros_like(self._pinned, device=device)
+        self.host_rows = self._host[self._rows_offset :].reshape(rows, row_words)
+        self.rows = self._on_device[self._rows_offset :].view(rows, row_words)
         self.position = torch.zeros(1, dtype=torch.int64, device=device)
-        self.previous = torch.zeros(most, dtype=torch.int64, device=device)
-        self.outright = torch.full((most,), -1, device=device)
-        self.beliefs = torch.full((most,), torch.inf, device=device)
-        self.logits = torch.zeros(most, vocab_size, device=device)
+        self.previous = torch.zeros(max_batch, dtype=torch.int64, device=device)
+        self.outright = torch.full((max_batch,), -1, device=device)
+        self.beliefs = torch.full((max_batch,), torch.inf, device=device)
+        self.logits = torch.zeros(max_batch, vocab_size, device=device)
 
     def host_records(self, batch: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """The sampler's and the drafter's part of each request's record."""
         records = self._host[self._span(batch, 0)].reshape(batch, -1)
-        return records[:, : self._own], records[:, self._own :]
+        return records[:, : self._sampler_words], records[:, self._sampler_words :]
 
     def records(self, batch: int) -> tuple[Tensor, Tensor]:
         """`host_records` on the device."""
-        records = self._arrived[self._span(batch, 0)].view(batch, -1)
-        return records[:, : self._own], records[:, self._own :]
+        records = self._on_device[self._span(batch, 0)].view(batch, -1)
+        return records[:, : self._sampler_words], records[:, self._sampler_words :]
 
     def sent(self, batch: int, rows: int) -> NDArray[np.int64]:
         """The words that `upload` carries."""
         return self._host[self._span(batch, rows)]
 
     def upload(self, batch: int, rows: int = 0) -> None:
-        """The host must not write again before a `wait`, or a download."""
+        """Start the transfer to the device. The host must not write again before a `wait` or a download."""
         span = self._span(batch, rows)
-        self._arrived[span].copy_(self._pinned[span], non_blocking=True)
+        self._on_device[span].copy_(self._pinned[span], non_blocking=True)
 
     def wait(self) -> None:
         torch.cuda.current_stream(self.device).synchronize()
 
     def _span(self, batch: int, rows: int) -> slice:
-        return slice(self._border - batch * self._record, self._border + rows * self._row_words)
+        return slice(self._rows_offset - batch * self._record_words, self._rows_offset + rows * self._row_words)

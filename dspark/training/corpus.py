@@ -29,9 +29,9 @@ from dspark.training.shards import Answered, Best, likeliest, shard_path, write_
 from dspark.training.whole_files import replace_text
 from dspark.training.writing_targets import PackedWriting, TorchWriting
 
-_MARK = "\u2603mark\u2603"
-_FRUITLESS = 1000
-"""So many scripts in a row without an answer, beyond those of a file, mean that none will have one."""
+_PLACEHOLDER = "\u2603mark\u2603"
+_MAX_UNANSWERED_SCRIPTS = 1000
+"""The number of consecutive scripts without an answer, beyond those of a prompt file, after which writing gives up."""
 SAVE_EVERY_S = 60.0
 """Finished work reaches the disk at least this often."""
 
@@ -40,7 +40,8 @@ SAVE_EVERY_S = 60.0
 class CorpusSettings:
     """How the corpus is written. Lengths and counts in tokens; `answer_temperatures` are (temperature, weight).
 
-    max_instruction: of what the target adds to an instruction. max_prompt: of all that comes before an answer.
+    `rows` is the batch size. `max_instruction` limits what the target adds to an instruction, and `max_prompt` limits
+    everything before an answer.
     """
 
     tap_layers: tuple[int, ...]
@@ -54,21 +55,21 @@ class CorpusSettings:
     seed: int = 1
 
     def longest_prompt(self, target: DecoderConfig) -> int:
-        """Raises UserError where the target's context leaves no room for one."""
-        room = target.max_context - self.max_answer
-        if room < self.max_instruction + 32:
+        """Return the maximum length of a prompt. Raises UserError if the target's context is too short for one."""
+        available = target.max_context - self.max_answer
+        if available < self.max_instruction + 32:
             raise UserError(
                 f"a prompt and an answer of {self.max_answer} tokens do not fit the target's context of "
                 f"{target.max_context}: use a target with a longer one"
             )
-        return min(self.max_prompt, room)
+        return min(self.max_prompt, available)
 
 
 @dataclass
 class CorpusProgress:
     """What has been written so far; `answer_tokens` are the ones that train, and a sequence is one answer.
 
-    begun: scripts, of which those in `under_way` are not finished. too_long, excluded: scripts that ended early.
+    `begun` counts scripts, and `under_way` lists the unfinished ones. `too_long` and `excluded` count early ends.
     """
 
     tokens: int = 0
@@ -94,7 +95,7 @@ class _Job:
 
 
 @dataclass(slots=True)
-class _Row:
+class _Sequence:
     """A request in a slot of the batch. The last of `tokens` is fed next; the others have their `taps`."""
 
     job: _Job
@@ -110,8 +111,8 @@ def template_parts(tokenizer: ChatTokenizer) -> tuple[list[int], list[int]]:
 
     Raises UserError when there are none: the target could neither begin nor end an instruction.
     """
-    text = tokenizer.apply_chat_template([{"role": "user", "content": _MARK}], add_generation_prompt=True)
-    before, mark, after = text.partition(_MARK)
+    text = tokenizer.apply_chat_template([{"role": "user", "content": _PLACEHOLDER}], add_generation_prompt=True)
+    before, mark, after = text.partition(_PLACEHOLDER)
     prefix = tokenizer.encode(before)
     turn = tokenizer.encode(after)
     if not (mark and prefix and turn):
@@ -146,12 +147,12 @@ class CorpusWriter:
         self._hidden_size = model.config.hidden_size
         self._ends = {template_parts(tokenizer)[1][0], *tokenizer.eos_ids}
         self._longest = settings.longest_prompt(model.config)
-        room = (settings.rows, self._longest + settings.max_answer, settings.tap_layers)
-        self._target = PackedWriting(model, *room) if isinstance(model, PackedTarget) else TorchWriting(model, *room)
+        sizes = (settings.rows, self._longest + settings.max_answer, settings.tap_layers)
+        self._target = PackedWriting(model, *sizes) if isinstance(model, PackedTarget) else TorchWriting(model, *sizes)
         self._recurrent = model.config.delta_net is not None
         self.progress = read_progress(directory)
-        self._again = list(self.progress.under_way)
-        self._rows: dict[int, _Row] = {}
+        self._interrupted = list(self.progress.under_way)
+        self._sequences: dict[int, _Sequence] = {}
         self._finished: list[Answered] = []
 
     def run(self, answer_tokens: int, report: Callable[[CorpusProgress], None]) -> None:
@@ -181,9 +182,9 @@ class CorpusWriter:
     @torch.inference_mode()
     def _step(self) -> None:
         """One more token in every slot."""
-        for slot in range(len(self._rows), self._settings.rows):
+        for slot in range(len(self._sequences), self._settings.rows):
             self._begin_script(slot)
-        rows = list(self._rows.values())
+        rows = list(self._sequences.values())
         s = self._settings
         taps, logits = self._target.step([row.tokens[-1] for row in rows], [len(row.taps) for row in rows])
         best = likeliest(torch.softmax(logits, dim=-1))
@@ -196,7 +197,7 @@ class CorpusWriter:
             if token in self._ends or len(row.best) > (s.max_answer if row.is_answer else s.max_instruction):
                 self._end_request(slot, row)
 
-    def _end_request(self, slot: int, row: _Row) -> None:
+    def _end_request(self, slot: int, row: _Sequence) -> None:
         job = row.job
         if row.is_answer:
             best = Best(*(torch.stack(part) for part in zip(*row.best, strict=True)))
@@ -211,9 +212,9 @@ class CorpusWriter:
 
     def _begin_script(self, slot: int) -> None:
         temperatures, weights = zip(*self._settings.answer_temperatures, strict=True)
-        for _ in range(_FRUITLESS + (self._scripts.distinct or 0)):
-            if self._again:
-                number = self._again.pop(0)
+        for _ in range(_MAX_UNANSWERED_SCRIPTS + (self._scripts.distinct or 0)):
+            if self._interrupted:
+                number = self._interrupted.pop(0)
             else:
                 number = self.progress.begun
                 self.progress.begun += 1
@@ -236,8 +237,8 @@ class CorpusWriter:
             pass
         else:
             if prompt := self._prompt(request, counted=not self._is_repeat(job.number)):
-                self._rows[slot] = _Row(
-                    job, not request.finish_instruction, prompt, self._read(slot, prompt), len(prompt)
+                self._sequences[slot] = _Sequence(
+                    job, not request.finish_instruction, prompt, self._prefill(slot, prompt), len(prompt)
                 )
                 return True
         self._finished += job.answers
@@ -248,27 +249,31 @@ class CorpusWriter:
         return False
 
     def _prompt(self, request: Request, *, counted: bool) -> list[int] | None:
-        """None for a request that is not to be answered."""
+        """Encode a request, or return None to skip it. A skip shows in the progress only if it is `counted`."""
         unfinished = request.finish_instruction
         try:
             more: dict[str, Any] = {"continue_final_message": True} if unfinished else {}
             prompt = self._tokenizer.encode_chat(request.messages, **more)
         except ChatTemplateError:  # some know no system message, or no second turn
             return None
-        if len(prompt) + unfinished * self._settings.max_instruction > self._longest:
-            self.progress.too_long += counted
+        reserved = self._settings.max_instruction if unfinished else 0
+        if len(prompt) + reserved > self._longest:
+            if counted:
+                self.progress.too_long += 1
         elif not unfinished and request.messages[-1]["content"] in self._excluded:
-            self.progress.excluded += counted
+            if counted:
+                self.progress.excluded += 1
         else:
             return prompt
         return None
 
-    def _read(self, slot: int, prompt: list[int]) -> list[Tensor]:
-        """Taps of all but the prompt's last token. What it shares with the slot's last text is not read again,
-        unless a recurrent state has gone beyond it.
+    def _prefill(self, slot: int, prompt: list[int]) -> list[Tensor]:
+        """Prefill all but the prompt's last token, and return their taps.
+
+        A prefix that it shares with the slot's last text is reused, unless the model has a recurrent state.
         """
         taps: list[Tensor] = []
-        if (last := self._rows.get(slot)) and not self._recurrent:
+        if (last := self._sequences.get(slot)) and not self._recurrent:
             for new, old, row in zip(prompt[:-1], last.tokens, last.taps, strict=False):
                 if new != old:
                     break
@@ -295,7 +300,7 @@ def stored_taps(directory: Path) -> tuple[int, ...] | None:
 
 
 def check_prompts(directory: Path, scripts: Scripts) -> None:
-    """Raises UserError when the corpus in `directory` was begun with other prompts."""
+    """Raise UserError if the corpus in `directory` was begun with other prompts."""
     stored = _stored(directory)
     if stored and (digest := stored.get("prompts", "")) != scripts.digest:
         changed = "other prompts (the file, --max-prompt or --seed has changed)"

@@ -20,7 +20,7 @@ from dspark.training.corpus import read_progress, stored_taps
 from dspark.training.shards import Conversation, read_shard, shard_path
 
 UNMARKED_HOLD_EVERY = 50
-"""In shards of version 0.1.0, which do not say what is held out."""
+"""The interval of held-out sequences in shards of version 0.1.0, which do not say what is held out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Batch:
 
 
 class Corpus:
-    """All sequences of a corpus directory. head: gives the target's, which only shards of version 0.1.0 need."""
+    """All sequences of a corpus directory. `head` loads the target's LM head, which only shards of 0.1.0 need."""
 
     def __init__(self, directory: Path, tap_layers: Sequence[int], head: Callable[[], Tensor]) -> None:
         self.progress = read_progress(directory)
@@ -72,7 +72,7 @@ class Corpus:
             raise UserError(f"{directory} holds {len(sequences)} sequence(s), none to train on: write a larger corpus")
 
     def usual_length(self) -> int:
-        """Three quarters of the conversations are no longer: a multiple of 128, from 256 on."""
+        """Return the 75th percentile of the conversations' lengths, rounded up to a multiple of 128, at least 256."""
         lengths = sorted(len(sequence.tokens) for sequence in self.training)
         return max(256, -(-lengths[3 * len(lengths) // 4] // 128) * 128)
 
@@ -118,7 +118,7 @@ def make_batch(
 ) -> Batch:
     """Sample `anchors` anchor positions per sequence among the answer's rows (with the row just before it).
 
-    device: of the taps, which are nearly all of a batch; the rest is on the host.
+    The taps, which are nearly all of a batch, go to `device`. The rest stays on the host.
     """
     picked = []
     valid = []

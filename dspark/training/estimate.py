@@ -1,6 +1,7 @@
-"""What a training will take, said before it starts: bytes and operations from the shapes, over the device's rates.
+"""Estimates a training run's time, memory and disk space from the models' shapes and the device's measured rates.
 
-A GPU's memory is tested against the peak on the stand-in for CUDA. Its times have not been compared with a card's.
+The VRAM estimate is tested against the peak on the mock CUDA device. The times have not been compared with a real
+GPU's.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ TOKENS_PER_PROMPT = 80
 STEP_TRAFFIC = 80
 """Bytes that a step reads and writes for each weight: bf16 copy, gradient, clipping, Adam and the average."""
 HOST_BYTES_PER_S = 3e9
-"""At which the host moves taps between the corpus and the device."""
+"""The rate at which the host moves taps between the corpus and the device."""
 CUDA_PROCESS_BYTES = 2e9
 
 
@@ -62,7 +63,7 @@ def duration(seconds: float) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Speed:
-    """Of products, in fp32 on a CPU and in bf16 on a GPU, and of a GPU's memory."""
+    """A device's rate for matrix products, in fp32 on a CPU and bf16 on a GPU, and a GPU's memory bandwidth."""
 
     operations_per_s: float
     bytes_per_s: float = math.inf
@@ -87,7 +88,7 @@ def measured_speed(target: DecoderConfig, device: str) -> Speed:
 
 
 def _mlp_width(target: DecoderConfig) -> int:
-    """Of all that one row goes through in a layer."""
+    """Return the MLP width that one token passes through in a layer, including its active experts."""
     return target.intermediate_size + (target.experts.active * target.experts.width if target.experts else 0)
 
 
@@ -96,19 +97,21 @@ def _count(shapes: Mapping[str, tuple[int, ...]]) -> int:
 
 
 def _state_bytes(target: DecoderConfig) -> int:
-    """Of one sequence's recurrent state."""
+    """Return the size of one sequence's recurrent state."""
     return 4 * target.delta_net.slot_numbers if target.delta_net else 0
 
 
-def _loaded(target: DecoderConfig, positions: int) -> int:
+def _loaded_bytes(target: DecoderConfig, positions: int) -> int:
     """Bytes of a target in bf16, with the keys and values of so many positions."""
     return 2 * _count(target_shapes(target)) + 4 * positions * target.position_numbers
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """tokens, blocks: still to do. length: of the longest conversation. in_turns: the target stays loaded while the
-    drafter trains. old: the target of a drafter that is moved, which reads the corpus once.
+    """The work that a run has left: `tokens` to write in batches of `rows`, and `blocks` to train on.
+
+    `length` is that of the longest conversation. With `in_turns`, the target stays loaded while the drafter trains.
+    `old` is the previous target of a transferred drafter, which reads the corpus once.
     """
 
     target: DecoderConfig
@@ -121,30 +124,33 @@ class Job:
     old: DecoderConfig | None = None
 
     def gpu_memory(self, *, surely: bool = False) -> int:
-        """The peak in bytes if conversations are as long as they may be. surely: without any activations."""
+        """Return the peak VRAM in bytes for the longest conversations, or with `surely` without any activations."""
         d = self.drafter
-        passing = not surely
         writing = self.gpu_writing_memory(surely=surely)
         # A trained weight has a gradient, two moments and an average.
         frozen = (d.vocab_size + d.draft_vocab_size) * d.hidden_size
-        training = 4 * (5 * self._trained() + frozen) + passing * self._step_bytes()
+        training = 4 * (5 * self._trained_parameters() + frozen)
+        if not surely:
+            training += self._step_bytes()
         fitting = 0
         if self.old is not None:
             sums = 4 * d.tap_width * (d.tap_width + 2 * d.hidden_size + 2 * self.length)
-            fitting = _loaded(self.old, self.length) + passing * (sums + self._prompt_bytes(self.old))
+            fitting = _loaded_bytes(self.old, self.length)
+            if not surely:
+                fitting += sums + self._prompt_bytes(self.old)
         return max(writing + training, writing + fitting) if self.in_turns else max(writing, training, fitting)
 
     def gpu_writing_memory(self, *, surely: bool = False) -> int:
-        passing = 0 if surely else max(self._prompt_bytes(self.target), 18 * self.rows * self.target.vocab_size)
+        activations = 0 if surely else max(self._prompt_bytes(self.target), 18 * self.rows * self.target.vocab_size)
         tables = 0 if surely else 8 * self.target.head_dim * min(self.target.max_context, 4096)  # of the rotation
         states = self.rows * _state_bytes(self.target)
-        return _loaded(self.target, self.rows * self.length) + states + passing + tables if self.tokens else 0
+        return _loaded_bytes(self.target, self.rows * self.length) + states + activations + tables if self.tokens else 0
 
-    def _trained(self) -> int:
+    def _trained_parameters(self) -> int:
         return _count({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
 
     def _prompt_bytes(self, t: DecoderConfig) -> int:
-        """Of the pass over the longest prompt: MLP, stream and taps, and the mask."""
+        """Return the activation memory of the longest prefill: the MLP, the residual stream, the taps and the mask."""
         row = 10 * _mlp_width(t) + 16 * t.hidden_size + 4 * self.drafter.tap_width
         return self.length * (row + self.length * (4 + 2 * t.heads // t.kv_heads))
 
@@ -160,7 +166,10 @@ class Job:
         return STEP_BLOCKS * d.block_size * row + STEP_SEQUENCES * self.length * context + 2 * _count(drafter_shapes(d))
 
     def _arithmetic_s(self, speed: Speed, context_rows: int) -> tuple[float, float]:
-        """Of writing and of training. context_rows: of a step; with 0 they count as rows of the blocks."""
+        """Return the compute time of writing and of training.
+
+        `context_rows` is the number of context tokens in a step. With 0, their cost is counted with the blocks.
+        """
         d = self.drafter
         rate = speed.operations_per_s * SHARE_OF_PEAK
         # A step looks rows of W1 up, and needs only the shortlist's rows of the heads.
@@ -177,7 +186,7 @@ class Job:
         return self.tokens * kept + (34 * _count(drafter_shapes(self.drafter)) if self.blocks else 0)
 
     def on_cpu(self, speed: Speed, target_bytes: int) -> Estimate:
-        """target_bytes: of the loaded target."""
+        """Estimate a run on a CPU, where the loaded target takes `target_bytes`."""
         t = self.target
         d = self.drafter
         position = 4 * t.position_numbers + 2 * d.tap_width
@@ -195,12 +204,17 @@ class Job:
         writing_s, training_s = self._arithmetic_s(speed, context_rows)
         # With few rows a pass waits for the weights or for the host, whichever is slower, and not for arithmetic.
         passes = self.tokens * (FED / self.rows + 1 / TOKENS_PER_PROMPT)
-        pass_s = max(_loaded(t, self.rows * CONVERSATION) / speed.bytes_per_s, t.layers * LAYER_S)
-        traffic_s = STEP_TRAFFIC * self._trained() / speed.bytes_per_s + context_rows * d.tap_width / HOST_BYTES_PER_S
+        pass_s = max(_loaded_bytes(t, self.rows * CONVERSATION) / speed.bytes_per_s, t.layers * LAYER_S)
+        traffic_s = (
+            STEP_TRAFFIC * self._trained_parameters() / speed.bytes_per_s
+            + context_rows * d.tap_width / HOST_BYTES_PER_S
+        )
         shards_s = self.tokens * FED * 10 * d.tap_width / HOST_BYTES_PER_S  # the host rounds the taps to 8 bits
         # The first weights are made on the host, and the state and the taps of a shard pass through it to the disk.
         shard = 4 * (self.rows + CorpusSettings(()).sequences_per_shard) * CONVERSATION * d.tap_width
-        on_host = max(8 * self._trained() + 12 * d.vocab_size * d.hidden_size, 16 * self._trained(), shard)
+        on_host = max(
+            8 * self._trained_parameters() + 12 * d.vocab_size * d.hidden_size, 16 * self._trained_parameters(), shard
+        )
         return Estimate(
             writing_s=max(passes * pass_s, writing_s) + shards_s,
             training_s=training_s + self.blocks / STEP_BLOCKS * traffic_s,

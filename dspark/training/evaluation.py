@@ -17,7 +17,7 @@ from dspark.training.dataset import Batch, make_batch
 from dspark.training.losses import Teaching, block_losses
 from dspark.training.shards import Conversation
 
-MOST_SEQUENCES = 144
+MAX_SEQUENCES = 144
 AT_ONCE = 12
 ANCHORS = 32
 
@@ -29,11 +29,14 @@ def evaluate(
     drafted: Callable[[Batch], tuple[Tensor, Tensor | None, Teaching]],
     device: torch.device | str = "cpu",
 ) -> dict[str, Any]:
-    """drafted: logits [N, B, Vd] and confidence logits [N, B] of a batch, and what they should be."""
+    """Return the held-out figures.
+
+    `drafted` gives a batch's logits [N, B, Vd], its confidence logits [N, B], and the training targets.
+    """
     generator = torch.Generator().manual_seed(1234)
     tallies = {"t1": torch.zeros(2, block), "t0": torch.zeros(2, block)}
     bins = torch.zeros(3, 10)
-    for start in range(0, min(len(held_out), MOST_SEQUENCES), AT_ONCE):
+    for start in range(0, min(len(held_out), MAX_SEQUENCES), AT_ONCE):
         batch = make_batch(held_out[start : start + AT_ONCE], ANCHORS, block, generator, device)
         logits, confidence, teaching = drafted(batch)
         acceptance = block_losses(logits, confidence, teaching).acceptance.cpu()
@@ -43,18 +46,18 @@ def evaluate(
         tallies["t1"] += _reached_and_accepted(acceptance[~greedy], valid[~greedy])
         tallies["t0"] += _reached_and_accepted(hits[greedy], valid[greedy])
         if confidence is not None:
-            chances = confidence.sigmoid().cpu()[valid]
-            figures = torch.stack([torch.ones_like(chances), chances, acceptance[valid]])
-            bins.index_add_(1, (chances * 10).long().clamp(max=9), figures)
+            confidences = confidence.sigmoid().cpu()[valid]
+            figures = torch.stack([torch.ones_like(confidences), confidences, acceptance[valid]])
+            bins.index_add_(1, (confidences * 10).long().clamp(max=9), figures)
     result: dict[str, Any] = {"calibration": (bins[1:] / bins[0].clamp(min=1)).tolist(), "counts": bins[0].tolist()}
-    for lane, (reached, accepted) in tallies.items():
+    for mode, (reached, accepted) in tallies.items():
         conditional = accepted / reached.clamp(min=1e-9)
-        result[f"accept_{lane}"] = [round(float(x), 4) for x in conditional]
-        result[f"tokens_per_step_{lane}"] = round(1 + float(conditional.cumprod(0).sum()), 4)
+        result[f"accept_{mode}"] = [round(float(x), 4) for x in conditional]
+        result[f"tokens_per_step_{mode}"] = round(1 + float(conditional.cumprod(0).sum()), 4)
     return result
 
 
-def _reached_and_accepted(chance: Tensor, valid: Tensor) -> Tensor:
-    kept = chance * valid
+def _reached_and_accepted(probability: Tensor, valid: Tensor) -> Tensor:
+    kept = probability * valid
     survival = torch.cat([torch.ones(len(kept), 1), kept.cumprod(1)[:, :-1]], dim=1) * valid
     return torch.stack([survival.sum(0), (survival * kept).sum(0)])

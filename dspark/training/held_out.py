@@ -138,7 +138,7 @@ THOUGHTS = (
     "Which is larger, 2 to the power of 30 or 3 to the power of 20?",
     "Would a bridge of steel or of concrete be better for a short span over a salty bay?",
 )
-"""Only these are asked with thinking on, where a model's template has that switch."""
+"""The only prompts that are asked with reasoning on, if a model's template has that switch."""
 
 PROMPT_SETS = {
     "self": SELF_WRITTEN,
@@ -149,7 +149,7 @@ PROMPT_SETS = {
     "thoughts": THOUGHTS,
 }
 PREDICTIONS = {edit.prompt: edit.file for edit in EDITS}
-"""For the prompts that have one: the text that a client expects the answer to keep most of."""
+"""The `prediction` of each editing prompt: the text that a client expects the answer to mostly keep."""
 
 
 def chat(question: str) -> dict[str, object]:

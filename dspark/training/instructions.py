@@ -18,15 +18,16 @@ SEEDS: dict[str, list[str]] = tomllib.loads((resources.files(__package__) / "see
 KINDS = {"question": 42, "advice": 18, "writing": 21, "reasoning": 3, "code": 7, "given_text": 6, "given_code": 3}
 """Percent of the scripts. Prose takes far longer to learn than code does. A given text is read once more for nothing,
 so it costs twice what it teaches."""
-FOLLOW_UP, SYSTEM = 0.12, 0.06
-"""Chances of one more turn, and of a system message."""
+FOLLOW_UP = 0.12
+SYSTEM = 0.06
+"""The probabilities of one more turn, and of a system message."""
 OPEN = "..."
 _FIELD = re.compile(r"\{(\w+)\}")
 _CODE = re.compile(r"```.*?(?:```|\Z)", re.DOTALL)
 
 
 class ModelWritten:
-    """See `scripts.Scripts`. topics: subjects beside those of `SEEDS`."""
+    """The default `Scripts`. `topics` adds subjects to those of `SEEDS`."""
 
     digest = ""
     distinct: int | None = None

@@ -25,8 +25,8 @@ from torch.nn import functional as F
 
 CE_WEIGHT_GREEDY = 0.3
 LK_DECAY = 3.0
-LEAST_PASSED = 0.15
-"""What a miss leaves of the weight of the rows behind it: a better drafter will reach some of them."""
+MIN_PASSED = 0.15
+"""The share of their weight that positions keep after a rejected draft, since a better drafter will reach some."""
 DESCRIPTION = (
     f"LK (no KL at the end), with {CE_WEIGHT_GREEDY:g} CE on greedy answers; BCE(confidence); rows weighted by survival"
 )
@@ -55,21 +55,26 @@ class BlockLosses:
 
 
 def position_weights(valid: Tensor, accepted: Tensor) -> Tensor:
-    """Of valid [N, B] rows whose drafts are accepted with these chances; they sum to one."""
-    passed = LEAST_PASSED + (1 - LEAST_PASSED) * accepted[:, :-1]
+    """Return loss weights [N, B] that sum to one, given each `valid` draft's probability of being `accepted`."""
+    passed = MIN_PASSED + (1 - MIN_PASSED) * accepted[:, :-1]
     weights = valid * F.pad(passed.cumprod(dim=1), (1, 0), value=1.0)
     return weights / weights.sum().clamp(min=1e-9)
 
 
 def block_losses(logits: Tensor, confidence: Tensor | None, teaching: Teaching, kl: float = 1.0) -> BlockLosses:
-    """logits [N, B, Vd] after the Markov bias; confidence logits [N, B]. kl: a factor on the share l."""
+    """Return the losses for `logits` [N, B, Vd], after the Markov bias, and `confidence` logits [N, B].
+
+    `kl` is a factor on the share l of the module's formula.
+    """
     t = teaching
     # One gather for both: each costs a gradient as large as the logits.
     wanted = torch.cat([t.ids, t.labels[..., None]], dim=-1).clamp(min=0)
     gathered = torch.log_softmax(logits, dim=-1).gather(-1, wanted)
     log_q = gathered[..., :-1]
-    cross_entropy = -gathered[..., -1] * (t.labels >= 0)
-    p = t.probabilities * (t.ids >= 0)
+    label_mask = t.labels >= 0
+    vocabulary_mask = t.ids >= 0
+    cross_entropy = -gathered[..., -1] * label_mask
+    p = t.probabilities * vocabulary_mask
     known = p.sum(dim=-1, keepdim=True).clamp(min=1e-9)
     divergence = (torch.xlogy(p, p / known) - p * log_q).sum(dim=-1)
     overlap = torch.minimum(p, log_q.exp()).sum(dim=-1)

@@ -17,13 +17,13 @@ from dspark.training.trainer import Trainer
 
 CURVE_POINTS = 8
 _LINE = 110
-_LANES = (("T = 0", "t0"), ("T = 1", "t1"))
+_MODES = (("T = 0", "t0"), ("T = 1", "t1"))
 
 
 def model_card(
     options: TrainOptions, target: str, trainer: Trainer, scripts: Scripts, fitted: Fitted | None = None
 ) -> str:
-    """target: its name."""
+    """Return the model card in Markdown. `target` is the target's name."""
     config = trainer.config
     log = trainer.state.log
     parts = [
@@ -45,7 +45,7 @@ def model_card(
 
 
 def origin(options: TrainOptions) -> str:
-    """Of the first step's weights."""
+    """Describe where the initial weights came from."""
     if options.initial_target is not None:
         return f"the drafter of the target {_public(options.initial_target)}, fitted to the new taps"
     return "the target's last layers" if options.initial is None else "an earlier checkpoint of this drafter"
@@ -54,8 +54,8 @@ def origin(options: TrainOptions) -> str:
 def _held_out(entry: Mapping[str, Any]) -> list[str]:
     positions = [f"draft {number}" for number in range(1, len(entry["accept_t0"]) + 1)]
     rows = [
-        (name, *(f"{rate:.1%}" for rate in entry[f"accept_{lane}"]), f"{entry[f'tokens_per_step_{lane}']:.2f}")
-        for name, lane in _LANES
+        (name, *(f"{rate:.1%}" for rate in entry[f"accept_{mode}"]), f"{entry[f'tokens_per_step_{mode}']:.2f}")
+        for name, mode in _MODES
     ]
     answers = f"{entry['held_out']:,} answers" if "held_out" in entry else "answers"
     return [
@@ -87,7 +87,7 @@ def _facts(options: TrainOptions, trainer: Trainer, scripts: Scripts) -> list[tu
         ("prompts", scripts.origin),
         ("answer temperatures", ", ".join(f"{t:g} ({w:.0%})" for t, w in trainer.corpus.answer_temperatures())),
         ("training", f"{state.step:,} steps, {blocks:,} blocks"),
-        ("compute", hours + ", on the host of a GPU" * (options.device != "cpu")),
+        ("compute", hours if options.device == "cpu" else f"{hours}, on the host of a GPU"),
         ("learning rate", f"{options.learning_rate:g}, with a warm-up and a linear decay; the weights are averaged"),
         ("started from", origin(options)),
         ("losses", losses.DESCRIPTION),
@@ -101,12 +101,12 @@ def curve(log: Sequence[Mapping[str, Any]]) -> list[str]:
         (
             f"{entry['core_hours']:.2f}" if "core_hours" in entry else "",
             f"{entry['step']:,}",
-            *(f"{entry[f'accept_{lane}'][0]:.1%}" for _, lane in _LANES),
-            *(f"{entry[f'tokens_per_step_{lane}']:.2f}" for _, lane in _LANES),
+            *(f"{entry[f'accept_{mode}'][0]:.1%}" for _, mode in _MODES),
+            *(f"{entry[f'tokens_per_step_{mode}']:.2f}" for _, mode in _MODES),
         )
         for entry in (log[index] for index in chosen)
     ]
-    figures = [f"{figure}, {name}" for figure in ("first draft", "tokens per step") for name, _ in _LANES]
+    figures = [f"{figure}, {name}" for figure in ("first draft", "tokens per step") for name, _ in _MODES]
     return [
         "These are the held-out figures along the run. Core-hours count both writing and training.",
         _table(("core-hours", "step", *figures), rows),
@@ -114,7 +114,10 @@ def curve(log: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def command(options: TrainOptions) -> str:
-    """As an indented block, with every option that decides the result: a later release may have other defaults."""
+    """Return the run's command as an indented block.
+
+    It lists every option that affects the result, because a later release may have other defaults.
+    """
     names = ["target", "device", "quantization", "initial", "initial_target", "renew_vocab", "prompts", "max_prompt"]
     names += ["tokens", "rows", "greedy_share", "blocks", "rounds", "learning_rate", "seed", "compact", "phrases"]
     if options.initial is None and options.initial_target is None:
@@ -138,7 +141,7 @@ def command(options: TrainOptions) -> str:
 
 
 def _public(value: object) -> str:
-    """A card is published, and a path may name its user."""
+    """Cut a path outside the working directory to its last part, since it could publish a user's name."""
     text = str(value)
     return Path(text).name if text.startswith(("/", "~", "../")) else text
 

@@ -33,6 +33,6 @@ class NearCopies:
 
 
 def _telling_words(text: str) -> frozenset[str]:
-    """Cut short, so that most forms and spellings of a word count as one."""
+    """Return the stems of a text's content words, so that most forms and spellings of a word count as one."""
     words = set(re.findall(r"\w+", text.lower())) - _FILLERS
     return frozenset(word.replace("our", "or").removesuffix("s")[:6] for word in words)

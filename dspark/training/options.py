@@ -10,14 +10,7 @@ from dspark.models.engines.packed import quantize
 
 @dataclass(frozen=True, slots=True)
 class TrainOptions:
-    """What the command line asked for; `taps` is a comma-separated list, empty for the default spread.
-
-    greedy_share: part of the answers written at temperature 0, the others at 1. initial: checkpoint to go on from;
-    its shape, taps and draft vocabulary then hold, whatever the other options say. initial_target: the target of that
-    checkpoint, where it is another one (see `transfer`). renew_vocab: see `vocabulary`. rounds: turns
-    of writing and training. excluded: prompts of which no near copy may be answered. phrases: None for
-    only where the prompts are the target's own, and so nobody's secret.
-    """
+    """What the command line asked for. `taps` is a comma-separated list, or empty for the default spread."""
 
     output: Path
     target: str
@@ -32,15 +25,22 @@ class TrainOptions:
     rows: int
     seed: int
     greedy_share: float = 0.6
+    """The share of answers that are written at temperature 0. The others have temperature 1."""
     initial: Path | None = None
+    """The checkpoint to continue from. Its shape, taps and draft vocabulary override the other options."""
     quantization: str = quantize.NONE
     initial_target: str | None = None
+    """The target of that checkpoint, if it is another one (see `transfer`)."""
     compact: bool = False
     export: Path | None = None
     prompts: Path | None = None
     max_prompt: int = 1024
     rounds: int = 1
+    """The number of times that writing and training alternate."""
     renew_vocab: bool = False
+    """Whether to choose a new draft vocabulary for `initial` (see `vocabulary`)."""
     excluded: tuple[str, ...] = ()
+    """The prompts whose near-duplicates must not be answered."""
     device: str = "cpu"
     phrases: bool | None = None
+    """Whether to store phrases. None stores them only for model-written prompts, which are nobody's secret."""

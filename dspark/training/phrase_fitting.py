@@ -1,6 +1,8 @@
 """Make a trained drafter's phrases: the text from the training answers, the perceptron from the held-out ones.
 
 On answers that are in the text, looking up would always be right, and the perceptron would learn to trust it blindly.
+
+The perceptron is fitted for two modes: 0 is greedy ("cold") decoding, and 1 is sampling.
 """
 
 from __future__ import annotations
@@ -27,28 +29,34 @@ Drafted = Callable[[Batch], tuple[Tensor, Tensor | None, Teaching]]
 
 REPEAT = 8
 """What follows so many tokens that a conversation has had before is a loop or a quotation, and is left out."""
-MOST_ANSWERS = 400
+MAX_ANSWERS = 400
 ANCHORS = 96
 PAST_A_MISS = 0.25
-"""The chance that a row counts though the network misses the one before: corrected, it may not."""
-LEAST_ROWS, JUDGE_EVERY = 1000, 5
-"""A lane needs so many rows to fit on. One of so many of its answers is not fitted on, and judges the fit."""
+"""The probability that a position counts although the network missed the previous one, which phrases may fix."""
+MIN_ROWS = 1000
+"""The minimum number of positions that each mode needs for a fit."""
+VALIDATE_EVERY = 5
+"""The interval of the answers that are left out of the fit, to validate it."""
 OTHERS = 8
 """The target's likeliest tokens that count in a row's acceptance though they are no candidates."""
 STEPS = 800
 STEP_ROWS = 256
 LEARNING_RATE = 0.01
-COLD_SHARPNESS, COLD_POWER = 1.5, 0.6
+COLD_SHARPNESS = 1.5
+COLD_POWER = 0.6
 """A cold draft counts only if it is the argmax. The loss nears that by a sharper softmax, and by a power of the label's
-chance in place of its logarithm, which would be ruled by hopeless rows."""
-_MATCH, _IS_REPEATED, _IS_UNDRAFTED = 3, 4, 2
-"""Places among the features."""
+probability in place of its logarithm, which would be ruled by hopeless rows."""
+# These are indices into a candidate's features.
+_IS_UNDRAFTED = 2
+_MATCH = 3
+_IS_REPEATED = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """before, after: the share of drafts that are accepted, on answers that neither text nor fit has seen, in a cold
-    and in a sampled text; before is with the copy bias alone.
+    """Fitted phrases, with the acceptance rate in each mode on answers that neither the text nor the fit has seen.
+
+    `before` is measured with the repetition bonus alone, and `after` with the phrases.
     """
 
     phrases: Phrases
@@ -67,14 +75,15 @@ class Fitted:
 class _Rows(NamedTuple):
     """Positions of blocks. Columns are the candidates, then OTHERS; logits are relative to the network's best.
 
-    features [N, CANDIDATES, FEATURES]; logits, the target's chances and is_label [N, columns], with -inf for no token;
-    rest [N, 2]: log-sum-exp of all other logits, sharpened and not; greedy [N]; answer [N]: its number.
+    `features` is [N, CANDIDATES, FEATURES]. `logits`, the target's `probabilities` and `label_mask` are [N, columns],
+    and an empty column has the logit -inf. `rest` [N, 2] is the log-sum-exp of all other logits, sharpened and not.
+    `greedy` [N] and `answer` [N] are the mode and the number of each position's answer.
     """
 
     features: Tensor
     logits: Tensor
-    chances: Tensor
-    is_label: Tensor
+    probabilities: Tensor
+    label_mask: Tensor
     rest: Tensor
     greedy: Tensor
     answer: Tensor
@@ -83,7 +92,7 @@ class _Rows(NamedTuple):
         return _Rows(*(part[rows] for part in self))
 
 
-def corpus_text(answers: Sequence[Conversation], most: int = served.MOST_TOKENS) -> NDArray[np.int32]:
+def corpus_text(answers: Sequence[Conversation], most: int = served.MAX_TOKENS) -> NDArray[np.int32]:
     """The answers' tokens without their repeats, `most` at most. Prompts are not in it."""
     text = array("i")
     for answer in answers:
@@ -108,26 +117,26 @@ def fit(
     draft_ids: Tensor,
     config: BlockSizes,
 ) -> Fitted | None:
-    """None if too little is held out."""
+    """Fit the perceptron for `text`, or return None if too few answers are held out."""
     generator = torch.Generator().manual_seed(1)
     first = torch.randn(FEATURES, HIDDEN, generator=generator) / FEATURES**0.5
     weights = [first, torch.zeros(OUTPUTS, HIDDEN), torch.zeros(2)]
     index = PhraseIndex(_phrases(text, weights), draft_ids.numpy(), config.vocab_size)
-    parts = _all_rows(index, held_out[:MOST_ANSWERS], drafted, draft_ids, config.block_size, generator)
+    parts = _all_rows(index, held_out[:MAX_ANSWERS], drafted, draft_ids, config.block_size, generator)
     rows = _Rows(*map(torch.cat, zip(*parts, strict=True)))
     fitting = []
-    judging = []
-    for lane in (rows.greedy, ~rows.greedy):
-        numbers = (lane if lane.any() else ~lane).nonzero()[:, 0]  # answers of one lane only serve the other too
-        judges = torch.unique(rows.answer[numbers], return_inverse=True)[1] % JUDGE_EVERY == 0
-        fitting.append(numbers[~judges])
-        judging.append(rows.at(numbers[judges]))
-    if min(map(len, fitting)) < LEAST_ROWS:
+    validation = []
+    for mode in (rows.greedy, ~rows.greedy):
+        numbers = (mode if mode.any() else ~mode).nonzero()[:, 0]  # answers of one mode only serve the other too
+        validation_mask = torch.unique(rows.answer[numbers], return_inverse=True)[1] % VALIDATE_EVERY == 0
+        fitting.append(numbers[~validation_mask])
+        validation.append(rows.at(numbers[validation_mask]))
+    if min(map(len, fitting)) < MIN_ROWS:
         return None
     weights = _trained(rows, fitting, weights, generator)
-    before = [_mean_accepted(judged, _copy_biases(judged, lane), lane) for lane, judged in enumerate(judging)]
+    before = [_mean_accepted(part, _repetition_biases(part, mode), mode) for mode, part in enumerate(validation)]
     after = [
-        _mean_accepted(judged, _perceived(judged, *weights[:2])[..., lane], lane) for lane, judged in enumerate(judging)
+        _mean_accepted(part, _perceptron(part, *weights[:2])[..., mode], mode) for mode, part in enumerate(validation)
     ]
     return Fitted(_phrases(text, weights), before, after)
 
@@ -148,7 +157,8 @@ def _all_rows(
         batch = make_batch([answer], min(ANCHORS, answer.positions - answer.answer_start + 1), block, generator)
         with torch.no_grad():
             logits, heads, teaching = drafted(batch)
-        logits, heads = logits.float().cpu(), torch.zeros(logits.shape[:2]) if heads is None else heads.cpu()
+        logits = logits.float().cpu()
+        heads = torch.zeros(logits.shape[:2]) if heads is None else heads.cpu()
         passed = logits.argmax(-1) == teaching.labels.cpu()
         passed |= torch.rand(passed.shape, generator=generator) < PAST_A_MISS
         counts = batch.valid[0] & F.pad(passed.cummin(1).values[:, :-1], (1, 0), value=True)
@@ -160,33 +170,33 @@ def _all_rows(
             for a, row in counts.nonzero().tolist()
         ]
         teacher = batch.teacher_ids[0][counts], batch.teacher_probabilities[0][counts]
-        marks = torch.full((len(found),), answer.temperature == 0), torch.full((len(found),), number)
-        yield _Rows(*_columns(found, logits[counts], *teacher, draft_ids), *marks)
+        origin = torch.full((len(found),), answer.temperature == 0), torch.full((len(found),), number)
+        yield _Rows(*_columns(found, logits[counts], *teacher, draft_ids), *origin)
 
 
 def _columns(
-    found: Sequence[served.Candidates], logits: Tensor, best: Tensor, chances: Tensor, draft_ids: Tensor
+    found: Sequence[served.Candidates], logits: Tensor, best: Tensor, probabilities: Tensor, draft_ids: Tensor
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
-    """The first fields of `_Rows`. best, chances: the target's likeliest tokens, descending."""
+    """Return the first five fields of `_Rows`. `best` holds the target's likeliest tokens, in descending order."""
     tokens = np.full((len(found), CANDIDATES), -1)
     features = np.zeros((len(found), CANDIDATES, FEATURES), np.float16)
     for row, candidates in enumerate(found):
         tokens[row, : len(candidates.tokens)], features[row, : len(candidates.tokens)] = candidates[:2]
-    own = torch.from_numpy(tokens)
+    candidate_ids = torch.from_numpy(tokens)
     others = best[:, :OTHERS]
-    is_other = torch.isin(others, draft_ids) & (others[:, :, None] != own[:, None]).all(-1)
-    columns = torch.cat([own, others.where(is_other, -1)], dim=1)
+    is_other = torch.isin(others, draft_ids) & (others[:, :, None] != candidate_ids[:, None]).all(-1)
+    columns = torch.cat([candidate_ids, others.where(is_other, -1)], dim=1)
     places = torch.searchsorted(draft_ids, columns).clamp(max=len(draft_ids) - 1)
     is_drafted = draft_ids[places] == columns
     relative = logits - logits.amax(1, keepdim=True)
     shown = relative.gather(1, places).where(is_drafted, served.UNDRAFTED).where(columns >= 0, -torch.inf)
     relative.scatter_add_(1, places, torch.zeros(places.shape).masked_fill(is_drafted, -torch.inf))
     rest = torch.stack([(COLD_SHARPNESS * relative).logsumexp(1), relative.logsumexp(1)], dim=1)
-    is_best = columns[:, :, None] == best[:, None]
-    return torch.from_numpy(features), shown, (is_best * chances[:, None]).sum(-1), is_best[..., 0], rest
+    match_mask = columns[:, :, None] == best[:, None]
+    return torch.from_numpy(features), shown, (match_mask * probabilities[:, None]).sum(-1), match_mask[..., 0], rest
 
 
-def _perceived(rows: _Rows, first: Tensor, second: Tensor) -> Tensor:
+def _perceptron(rows: _Rows, first: Tensor, second: Tensor) -> Tensor:
     return (rows.features.float() @ first).relu() @ second.T
 
 
@@ -194,10 +204,10 @@ def _corrected(rows: _Rows, changes: Tensor) -> Tensor:
     return rows.logits + F.pad(changes, (0, rows.logits.shape[1] - CANDIDATES))
 
 
-def _copy_biases(rows: _Rows, lane: int) -> Tensor:
+def _repetition_biases(rows: _Rows, mode: int) -> Tensor:
     """What `BlockDrafter` does without phrases, as changes of the candidates' logits."""
     features = rows.features.float()
-    bias = (served.COLD_COPY_BIAS, served.SAMPLED_COPY_BIAS)[lane]
+    bias = (served.COLD_REPETITION_BIAS, served.SAMPLED_REPETITION_BIAS)[mode]
     longest = max(bias)
     matched = (features[..., _MATCH].expm1().round() * features[..., _IS_REPEATED]).long().clamp(max=longest)
     biases = torch.tensor([bias.get(length, 0.0) for length in range(longest + 1)])[matched]
@@ -212,47 +222,47 @@ def _leads(logits: Tensor) -> tuple[Tensor, Tensor]:
 
 def _overlap(rows: _Rows, logits: Tensor) -> Tensor:
     drafts = torch.cat([logits, rows.rest[:, 1:]], dim=1).softmax(1)[:, :-1]
-    return torch.minimum(drafts, rows.chances).sum(1)
+    return torch.minimum(drafts, rows.probabilities).sum(1)
 
 
-def _accepted(rows: _Rows, logits: Tensor, lane: int) -> Tensor:
-    """The chance of each row's draft, as a worker would make it of these corrected logits."""
+def _accepted(rows: _Rows, logits: Tensor, mode: int) -> Tensor:
+    """Return each draft's probability of acceptance, if a worker drafts from these corrected logits."""
     winners, leads = _leads(logits)
     each = torch.arange(len(logits))
-    if lane == 0:
-        return rows.is_label[each, logits.argmax(1)].float()
+    if mode == 0:
+        return rows.label_mask[each, logits.argmax(1)].float()
     undrafted = F.pad(rows.features[..., _IS_UNDRAFTED] > 0, (0, logits.shape[1] - CANDIDATES))
-    outright = undrafted[each, winners] & (leads > served.MARGINS[lane])
-    return rows.chances[each, winners].where(outright, _overlap(rows, logits.masked_fill(undrafted, -torch.inf)))
+    outright = undrafted[each, winners] & (leads > served.MARGINS[mode])
+    return rows.probabilities[each, winners].where(outright, _overlap(rows, logits.masked_fill(undrafted, -torch.inf)))
 
 
-def _mean_accepted(rows: _Rows, changes: Tensor, lane: int) -> float:
-    return float(_accepted(rows, _corrected(rows, changes), lane).mean())
+def _mean_accepted(rows: _Rows, changes: Tensor, mode: int) -> float:
+    return float(_accepted(rows, _corrected(rows, changes), mode).mean())
 
 
-def _loss(rows: _Rows, lane: int, first: Tensor, second: Tensor, leads: Tensor) -> Tensor:
-    outputs = _perceived(rows, first, second)
-    logits = _corrected(rows, outputs[..., lane])
-    if lane == 0:
+def _loss(rows: _Rows, mode: int, first: Tensor, second: Tensor, leads: Tensor) -> Tensor:
+    outputs = _perceptron(rows, first, second)
+    logits = _corrected(rows, outputs[..., mode])
+    if mode == 0:
         drafts = torch.cat([COLD_SHARPNESS * logits, rows.rest[:, :1]], dim=1).softmax(1)[:, :-1]
-        missed = -((drafts * rows.is_label).sum(1) + 1e-6).pow(COLD_POWER) / COLD_POWER
+        missed = -((drafts * rows.label_mask).sum(1) + 1e-6).pow(COLD_POWER) / COLD_POWER
     else:
         missed = -_overlap(rows, logits)
     winners, lead = _leads(logits.detach())
-    beliefs = outputs[torch.arange(len(logits)), winners, 2 + lane] + leads[lane] * lead.log1p()
-    accepted = _accepted(rows, logits.detach(), lane).clamp(max=1)
+    beliefs = outputs[torch.arange(len(logits)), winners, 2 + mode] + leads[mode] * lead.log1p()
+    accepted = _accepted(rows, logits.detach(), mode).clamp(max=1)
     return missed.mean() + 0.2 * F.binary_cross_entropy_with_logits(beliefs, accepted)
 
 
-def _trained(rows: _Rows, lanes: Sequence[Tensor], weights: list[Tensor], generator: torch.Generator) -> list[Tensor]:
-    """lanes: the numbers of the cold and of the sampled rows."""
+def _trained(rows: _Rows, modes: Sequence[Tensor], weights: list[Tensor], generator: torch.Generator) -> list[Tensor]:
+    """Train the perceptron. `modes` holds the indices of the greedy rows and those of the sampled rows."""
     weights = [weight.clone().requires_grad_() for weight in weights]
     optimiser = torch.optim.AdamW(weights, LEARNING_RATE, weight_decay=0.05)
     for step in range(STEPS):
         optimiser.param_groups[0]["lr"] = LEARNING_RATE * (1 - step / STEPS)
         optimiser.zero_grad()
-        for lane, numbers in enumerate(lanes):
+        for mode, numbers in enumerate(modes):
             picked = numbers[torch.randint(len(numbers), (STEP_ROWS,), generator=generator)]
-            _loss(rows.at(picked), lane, *weights).backward()  # type: ignore[no-untyped-call]
+            _loss(rows.at(picked), mode, *weights).backward()  # type: ignore[no-untyped-call]
         optimiser.step()
     return [weight.detach() for weight in weights]

@@ -38,30 +38,32 @@ def export(checkpoint: Path, source: TargetOutline, output: Path) -> int:
     """Write the portable form of a checkpoint into a new directory; returns the bytes of its weights."""
     check_output(output)
     stored = StoredDrafter(checkpoint)
-    own = stored.config
+    original = stored.config
     ids = torch.from_numpy(stored.draft_ids)
-    own.check_plain("the export")
-    own.check_target(source.config)
-    share = own.hidden_size / own.tap_size
-    reduced = own.draft_vocab_size < own.vocab_size
+    original.check_plain("the export")
+    original.check_target(source.config)
+    share = original.hidden_size / original.tap_size
+    reduced = original.draft_vocab_size < original.vocab_size
     if share > 1:
-        raise UserError(f"hidden_size {own.hidden_size}: other engines load no drafter that is wider than its target")
+        raise UserError(
+            f"hidden_size {original.hidden_size}: other engines load no drafter that is wider than its target"
+        )
     config = replace(
-        own,
-        hidden_size=own.tap_size,
+        original,
+        hidden_size=original.tap_size,
         target_hidden_size=None,
-        draft_vocab_size=own.vocab_size,
-        rms_eps=own.rms_eps * share,
-        markov_rank=padded(own.markov_rank + 1) if reduced else own.markov_rank,
+        draft_vocab_size=original.vocab_size,
+        rms_eps=original.rms_eps * share,
+        markov_rank=padded(original.markov_rank + 1) if reduced else original.markov_rank,
         num_target_layers=source.config.layers,
     )
     weights = {name: as_tensor(tensor) for name, tensor in stored.with_embedding(source).items()}
-    check_drafter(own, weights, embedding=True)
+    check_drafter(original, weights, embedding=True)
     for name in (HEAD, _MARKOV_OUT):
         rows = weights[name]
-        weights[name] = rows.new_zeros(own.vocab_size, rows.shape[1]).index_copy_(0, ids, rows)
-    if own.confidence_head:
-        of_hidden, of_markov = weights[_CONFIDENCE].tensor_split([own.hidden_size], dim=1)
+        weights[name] = rows.new_zeros(original.vocab_size, rows.shape[1]).index_copy_(0, ids, rows)
+    if original.confidence_head:
+        of_hidden, of_markov = weights[_CONFIDENCE].tensor_split([original.hidden_size], dim=1)
         weights[_CONFIDENCE] = torch.cat([_grown(of_hidden, (1, config.hidden_size)), of_markov], dim=1)
     for name, shape in (drafter_shapes(config) | {EMBED: (config.vocab_size, config.hidden_size)}).items():
         weights[name] = _grown(weights[name], shape)
@@ -69,9 +71,9 @@ def export(checkpoint: Path, source: TargetOutline, output: Path) -> int:
             weights[name] *= math.sqrt(share)
     if reduced:
         weights[_MARKOV_IN][:, -1] = 1
-        weights[_MARKOV_OUT][:, -1] = torch.full((own.vocab_size,), NEVER).index_fill(0, ids, 0)
+        weights[_MARKOV_OUT][:, -1] = torch.full((original.vocab_size,), NEVER).index_fill(0, ids, 0)
     card = f"# DSpark drafter for {source.name}\n\nWritten by `dspark export` for vLLM and DeepSpec.\n"
-    return write_checkpoint(output, config, weights, torch.arange(own.vocab_size), card, own_embedding=True)
+    return write_checkpoint(output, config, weights, torch.arange(original.vocab_size), card, own_embedding=True)
 
 
 def _grown(tensor: Tensor, shape: tuple[int, ...]) -> Tensor:

@@ -45,9 +45,9 @@ class Prompt:
 
 
 class PromptFile:
-    """See `scripts.Scripts`. The prompts come in a shuffled order, since files are often sorted by subject.
+    """The `Scripts` of a file's prompts. They are shuffled, since files are often sorted by subject.
 
-    longest: tokens that a first turn may have. Raises UserError that names the file and the line.
+    `longest` is the maximum number of tokens in a first turn. Raises UserError, which names the file and the line.
     """
 
     def __init__(self, path: Path, tokenizer: ChatTokenizer, longest: int, seed: int) -> None:
@@ -136,7 +136,7 @@ def _records(text: str) -> Iterator[tuple[int, Any]]:
                 yield at, record
                 if not text.startswith((",", "]"), after):
                     raise json.JSONDecodeError("Expecting ',' or ']'", text, after)
-                at = _skip(text, after + (text[after] == ","))
+                at = _skip(text, after + 1 if text[after] == "," else after)
             at = _skip(text, at + 1)
         else:
             record, after = _value(text, at)
@@ -169,25 +169,31 @@ def _is_message(value: Any) -> bool:
     return isinstance(value, dict) and ("role" in value or "from" in value)
 
 
-def _prompt(record: Any, line: int) -> Prompt:
-    """Raises ValueError."""
+def _conversation(record: Any) -> tuple[str, list[Any]]:
+    """Return a record's top-level system prompt and its list of messages. Raises ValueError."""
     system = ""
-    said = record
+    messages = record
     if isinstance(record, dict):
         name = next((name for name in _CONVERSATION_FIELDS if record.get(name) is not None), None)
         if name is None:
             raise ValueError(f'it has the fields {list(record)[:8]}: give "messages", "conversations" or "prompt"')
         system = _text(record.get("system"))
-        said = record[name]
+        messages = record[name]
         if name == "instruction":
-            said = f"{_text(said)}\n\n{_text(record.get('input'))}"
-    if isinstance(said, str):
-        said = [message("user", said)]
-    if not isinstance(said, list):
-        raise ValueError(f"{json.dumps(said)[:40]} is no conversation: give a text or a list of messages")
+            messages = f"{_text(messages)}\n\n{_text(record.get('input'))}"
+    if isinstance(messages, str):
+        messages = [message("user", messages)]
+    if not isinstance(messages, list):
+        raise ValueError(f"{json.dumps(messages)[:40]} is no conversation: give a text or a list of messages")
+    return system, messages
+
+
+def _prompt(record: Any, line: int) -> Prompt:
+    """Extract the system prompt and the user's turns from one record. Raises ValueError."""
+    system, messages = _conversation(record)
     turns: list[str] = []
     answered = True
-    for item in said:
+    for item in messages:
         role = _role(item)
         if role == "tool":
             break  # what follows rests on a call that the target has not made
@@ -215,7 +221,7 @@ def _role(item: Any) -> str:
 
 
 def _text(content: Any) -> str:
-    """Of a content in parts, the texts."""
+    """Return a message's content as plain text. If it has parts, join those that are text."""
     if isinstance(content, list):
         parts = (part.get("text") if isinstance(part, dict) else part for part in content)
         content = "\n".join(part for part in parts if isinstance(part, str))

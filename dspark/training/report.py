@@ -17,7 +17,7 @@ from dspark.training.whole_files import replace_text
 _OPENING = """<p>Held-out figures under teacher forcing: acceptance at T = 1 is the mean overlap with the target's
 likeliest tokens, given that all earlier positions were accepted; at T = 0 the share of drafts that equal the target's
 greedy token.</p>"""
-_LANES = {"T = 1": "t1", "T = 0": "t0"}
+_MODES = {"T = 1": "t1", "T = 0": "t0"}
 _SPENT = ("step", "core_hours", "answer_tokens", "held_out")
 
 
@@ -36,7 +36,7 @@ def write_report(path: Path, log: Sequence[dict[str, Any]], config: DrafterConfi
     """Write the page. `log` entries are those of `Trainer`; needs matplotlib (the `train` extra)."""
     plots.require("the training report")
     last = log[-1]
-    per_step = {name: f"tokens_per_step_{lane}" for name, lane in _LANES.items()}
+    per_step = {name: f"tokens_per_step_{mode}" for name, mode in _MODES.items()}
     figures = {
         "Loss": _lines([e for e in log if "loss" in e], {"training loss": "loss"}, "loss"),
         "Tokens per step, held out": _lines(log, per_step, "tokens per step"),
@@ -45,7 +45,7 @@ def write_report(path: Path, log: Sequence[dict[str, Any]], config: DrafterConfi
     }
     sections = [(title, plots.inline(axes.figure, title)) for title, axes in figures.items()]
     sections.append(("Configuration", f"<pre>{html.escape(json.dumps(config.to_json(), indent=1))}</pre>"))
-    rows = [[name, *(f"{v:.3f}" for v in (*last[f"accept_{t}"], last[per_step[name]]))] for name, t in _LANES.items()]
+    rows = [[name, *(f"{v:.3f}" for v in (*last[f"accept_{t}"], last[per_step[name]]))] for name, t in _MODES.items()]
     table = tables.as_html([["position", *range(1, len(last["accept_t1"]) + 1), "tokens per step"], *rows])
     replace_text(path, tables.html_page("DSpark drafter: training report", _OPENING + table, sections))
     return path
@@ -64,8 +64,8 @@ def _lines(log: Sequence[dict[str, Any]], series: dict[str, str], label: str) ->
 
 def _positions(entry: dict[str, Any]) -> Any:
     axes = plots.new_figure(8, 3.2).subplots()
-    for offset, (name, lane) in enumerate(_LANES.items()):
-        values = entry[f"accept_{lane}"]
+    for offset, (name, mode) in enumerate(_MODES.items()):
+        values = entry[f"accept_{mode}"]
         axes.bar([i + 1 + 0.38 * offset for i in range(len(values))], values, width=0.36, label=name)
     axes.set(xlabel="position in the block", ylabel="acceptance, given the earlier ones", ylim=(0, 1))
     axes.legend()

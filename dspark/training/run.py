@@ -100,7 +100,7 @@ def _stop_signals(received: list[int]) -> Iterator[None]:
 
 
 class _Run:
-    """Refuses impossible options when it is made: before hours of writing, not after."""
+    """One training run. It refuses impossible options when it is created, and not after hours of writing."""
 
     def __init__(self, options: TrainOptions) -> None:
         self._options = options
@@ -235,7 +235,7 @@ class _Run:
         trainer.run(report, until)
 
     def _phrases(self, trainer: Trainer) -> Fitted | None:
-        """Those that the checkpoint shall have; says why there are none."""
+        """Fit the checkpoint's phrases, or tell the user why it gets none."""
         options = self._options
         corpus = trainer.corpus
 
@@ -268,7 +268,7 @@ class _Run:
         write_curve(options.output / "curve.csv", trainer.state.log)
         return write_checkpoint(
             options.output / "checkpoint",
-            replace(trainer.config, reach=_reach(trainer.corpus, initial)),
+            replace(trainer.config, reach=_draft_window(trainer.corpus, initial)),
             trainer.average,
             trainer.draft_ids,
             model_card(options, self._source.name, trainer, self._scripts, fitted),
@@ -278,8 +278,8 @@ class _Run:
         )
 
 
-def _reach(corpus: Corpus, initial: DrafterCheckpoint | None) -> int | None:
-    """What an earlier training has taught it counts too. A drafter that states no reach may have seen any length."""
+def _draft_window(corpus: Corpus, initial: DrafterCheckpoint | None) -> int | None:
+    """Return the context length that this and earlier training cover, or None if `initial` may have seen any length."""
     if initial is None:
         return corpus.usual_length()
     return initial.config.reach and max(initial.config.reach, corpus.usual_length())
@@ -301,7 +301,7 @@ def _say_estimate(
     writing: CorpusSettings,
     say: Callable[[str], None],
 ) -> None:
-    """Of what is left to do. Raises UserError when the disk or the GPU cannot hold it."""
+    """Print an estimate of the remaining work. Raises UserError if the disk or the GPU cannot hold it."""
     state = options.output / "training"
     steps = read_state(state)["step"] if (state / STATE_FILE).is_file() else 0
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
@@ -313,7 +313,8 @@ def _say_estimate(
     if options.device == "cpu":
         on_torch = obstacle(source.config) is not None
         target_bytes = sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored())
-        say(str(left := job.on_cpu(measured_speed(job.target, "cpu"), target_bytes)))
+        left = job.on_cpu(measured_speed(job.target, "cpu"), target_bytes)
+        say(str(left))
     else:
         left = _say_gpu_estimate(job, options.device, say)
     output = options.output.absolute()
@@ -323,11 +324,14 @@ def _say_estimate(
 
 
 def _say_gpu_estimate(job: Job, device: str, say: Callable[[str], None]) -> Estimate:
-    """Only what can never fit is refused: the estimate is for the longest texts, and caches may count as used."""
+    """Print the estimate for a GPU, and refuse only a run that can never fit.
+
+    Otherwise it warns, because the estimate assumes the longest texts, and cached VRAM may count as used.
+    """
     free, total = torch.cuda.mem_get_info(device)
-    if (least := job.gpu_memory(surely=True)) > total:
+    if (min_bytes := job.gpu_memory(surely=True)) > total:
         raise UserError(
-            f"--device {device} has {total / 1e9:.1f} GB, and the run needs over {least / 1e9:.1f}: {REMEDY}"
+            f"--device {device} has {total / 1e9:.1f} GB, and the run needs over {min_bytes / 1e9:.1f}: {REMEDY}"
         )
     left = job.on_gpu(measured_speed(job.target, device))
     say(str(left))
@@ -469,7 +473,7 @@ def drafter_config(
 
 
 class _Ticker:
-    """True at most every few seconds."""
+    """A timer that limits progress lines to one every `REPORT_EVERY_S`."""
 
     def __init__(self) -> None:
         self._start = self._last = time.monotonic()

@@ -27,10 +27,10 @@ Script: TypeAlias = Generator[Request, str, None]
 
 
 class Scripts(Protocol):
-    """Scripts by number, without end.
+    """An endless, numbered sequence of scripts.
 
-    digest: the same for the same scripts; empty for the model-written ones. distinct: the number from which prompts
-    come again, if they do. origin: for the model card.
+    `digest` identifies them, and is empty for the model-written ones. `distinct` is the number from which prompts
+    repeat, if they do. `origin` describes them for the model card.
     """
 
     digest: str
@@ -41,7 +41,7 @@ class Scripts(Protocol):
 
 
 def is_held_out(number: int) -> bool:
-    """Early scripts only: the held-out part is soon complete, and figures along a run can be compared."""
+    """Hold out only early scripts, so that the held-out set is soon fixed and a run's figures can be compared."""
     return number < HOLD_BELOW and number % HOLD_EVERY == 0
 
 

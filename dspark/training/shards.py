@@ -108,12 +108,15 @@ def write_shard(path: Path, answers: Sequence[Answered], hidden_size: int) -> No
 def read_shard(
     path: Path, stored: Sequence[int], wanted: Sequence[int], head: Callable[[], Tensor]
 ) -> Iterator[Conversation]:
-    """Conversations with the taps of the `wanted` layers. The file is mapped, not read. head: the target's."""
+    """Yield a shard's conversations with the taps of the `wanted` layers.
+
+    The file is memory-mapped. `head` loads the target's LM head, which only shards of version 0.1.0 need.
+    """
     with safe_open(str(path), framework="pt") as opened:
         tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118 (no dict)
 
     def taps(places: slice, device: torch.device | str = "cpu") -> Tensor:
-        """They travel as they are stored, in a quarter of the bytes, and become floats on the device."""
+        """Read taps in fp32. They are dequantised on the device, so only a quarter of the bytes are transferred."""
         if "taps" in tensors:
             values: Tensor = tensors["taps"][places].to(device).float()
         else:

@@ -1,8 +1,8 @@
-"""The draft tokens whose logits a training step computes: those that its answers make likely, and a sample of the rest.
+"""Chooses the tokens whose logits a training step computes: the likely ones, and a sample of the rest.
 
-With the whole draft vocabulary, the head and its softmax are half of a step, nearly all of it for tokens without a
-chance. The list is a priority sample (Duffield, Lund and Thorup, 2007): a token that is on it with the chance c stands
-for 1 / c tokens, in the draft's row and in the target's, so sums over the list estimate sums over the vocabulary.
+With the whole draft vocabulary, the head and its softmax are half of a step, nearly all of it for very unlikely tokens.
+The list is a priority sample (Duffield, Lund and Thorup, 2007). A token that is included with probability c stands for
+1 / c tokens in both distributions, so sums over the list estimate sums over the vocabulary.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from dspark.training.losses import Teaching
 
 SIZE = 2048
 EVEN_SHARE = 0.25
-"""Of the target's mass, spread over all tokens: the drafter must also unlearn those that the target never names."""
+"""The share of the target's mass that is spread evenly, since the drafter must also unlearn tokens that never occur."""
 
 
 class Shortlist(NamedTuple):
-    """ids: draft ids. offsets: to be added to their logits. teaching: with places on the list in place of draft ids."""
+    """The chosen draft `ids` and the `offsets` to add to their logits. `teaching` uses indices into `ids`."""
 
     ids: Tensor
     offsets: Tensor
@@ -29,7 +29,7 @@ class Shortlist(NamedTuple):
 
 
 def shortlist(teaching: Teaching, vocabulary: int, generator: torch.Generator, size: int) -> Shortlist:
-    """`size` of `vocabulary` draft tokens, which must be more."""
+    """Sample `size` of the `vocabulary` draft tokens, where `size` must be the smaller number."""
     t = teaching
     # The last entry takes what is outside the draft vocabulary, -1.
     mass = t.probabilities.new_full((vocabulary + 1,), EVEN_SHARE * t.labels.numel() / vocabulary)
@@ -38,7 +38,7 @@ def shortlist(teaching: Teaching, vocabulary: int, generator: torch.Generator, s
     uniform = 1 - torch.rand(vocabulary, generator=generator).to(mass.device)
     priorities, ranked = (mass[:-1] / uniform).topk(size + 1)
     ids = ranked[:-1]
-    chances = (mass / priorities[-1]).clamp(max=1)
+    inclusion = (mass / priorities[-1]).clamp(max=1)
     places = ids.new_full((len(mass),), -1).index_put_((ids,), torch.arange(size, device=ids.device))
-    listed = replace(t, ids=places[t.ids], probabilities=t.probabilities / chances[t.ids], labels=places[t.labels])
-    return Shortlist(ids, -chances[ids].log(), listed)
+    listed = replace(t, ids=places[t.ids], probabilities=t.probabilities / inclusion[t.ids], labels=places[t.labels])
+    return Shortlist(ids, -inclusion[ids].log(), listed)

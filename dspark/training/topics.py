@@ -23,7 +23,7 @@ def nouns(pieces: Iterable[str]) -> list[str]:
 
 
 def _is_plural(word: str, words: set[str]) -> bool:
-    """It has a singular, and that has no forms of a verb."""
+    """Return whether `words` has a singular of `word`, and no verb forms of that singular."""
     if not _PLURAL.fullmatch(word):
         return False
     stems = {word[:-1], word.removesuffix("es"), re.sub("ies$", "y", word)} - {word} & words

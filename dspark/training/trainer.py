@@ -43,17 +43,24 @@ STEP_ANCHORS = 40
 STEP_BLOCKS = STEP_SEQUENCES * STEP_ANCHORS
 FROZEN = (EMBED, HEAD)
 BETAS = (0.9, 0.95)
-LONGEST_WARMUP, LONGEST_AVERAGE = 100, 300
-"""In steps."""
-WHITEN_EVERY, WHITEN_BATCHES, WHITEN_ROWS = 1000, 8, 512
-"""Every so many steps the inputs of the matrices are measured: on so many batches, and rows of each."""
+LONGEST_WARMUP = 100
+"""The maximum number of steps of the learning rate's warm-up."""
+LONGEST_AVERAGE = 300
+"""The maximum horizon of the weights' running average, in steps."""
+WHITEN_EVERY = 1000
+"""The number of steps between measurements of the matrices' inputs, on `WHITEN_BATCHES` batches of `WHITEN_ROWS`."""
+WHITEN_BATCHES = 8
+WHITEN_ROWS = 512
 SAVING_SHARE = 0.1
-"""Of the time on a GPU, at most: it trains a hundred steps in less time than a disk takes for their state."""
+"""The maximum share of a GPU run's time that saving may take. A hundred steps there are faster than one save."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainSettings:
-    """Optimisation settings. A step trains `sequences * anchors` blocks. warmup, decay: shares of the steps."""
+    """The optimisation settings.
+
+    A step trains `sequences * anchors` blocks. `warmup` and `decay` are shares of the steps.
+    """
 
     steps: int
     sequences: int = STEP_SEQUENCES
@@ -71,7 +78,10 @@ class TrainSettings:
         return self.learning_rate * min(1, (step + 1) / warm, (self.steps - step) / max(1, self.decay * self.steps))
 
     def kl(self, step: int) -> float:
-        """KL teaches faster than acceptance, but its best drafts are accepted less often: it fades out near the end."""
+        """Return the weight of the KL loss, which fades out near the end.
+
+        KL teaches faster than the acceptance loss, but its best drafts are accepted less often.
+        """
         return min(1, max(0, (self.steps - step) / (self.decay / 2 * self.steps) - 1))
 
     def rows(self, step: int, block: int) -> int:
@@ -216,13 +226,13 @@ class Trainer:
     def _next_pass(self) -> list[int]:
         """The sequences that have had the fewest passes, and half as many of the others, shuffled.
 
-        Even chances would have a growing corpus's first sequences learnt by heart, and its last ones hardly seen.
+        Uniform sampling would have a growing corpus's first sequences learnt by heart, and its last ones hardly seen.
         """
         self._passes = F.pad(self._passes, (0, len(self.corpus.training) - len(self._passes)))
-        behind = self._passes == self._passes.min()
-        self._passes += behind
-        due = behind.nonzero()[:, 0]
-        others = (~behind).nonzero()[:, 0]
+        due_mask = self._passes == self._passes.min()
+        self._passes += due_mask
+        due = due_mask.nonzero()[:, 0]
+        others = (~due_mask).nonzero()[:, 0]
         replayed = others[torch.randperm(len(others), generator=self._generator)[: len(due) // 2]]
         chosen = torch.cat([due, replayed])
         return chosen[torch.randperm(len(chosen), generator=self._generator)].tolist()
@@ -307,7 +317,7 @@ class Trainer:
         """Hidden rows [S*A, B, d], the token before each one's draft, and what they should draft."""
         c = self.config
         device = self.device
-        # No block sees the padding, or what lies behind a sequence's last anchor.
+        # No block sees the padding, or what lies after a sequence's last anchor.
         seen = (torch.arange(batch.taps.shape[1]) < batch.anchors.amax(dim=1, keepdim=True)).nonzero().to(device)
         batch = batch.to(device)
         sequence, place = seen.unbind(dim=1)
@@ -351,10 +361,10 @@ class Trainer:
         tensors["order"] = torch.tensor(self._order, dtype=torch.int64)
         tensors["passes"] = self._passes
         tensors["draft_ids"] = self.draft_ids
-        told = {"settings": json.dumps(asdict(self.settings)), "state": json.dumps(asdict(self.state))}
+        metadata = {"settings": json.dumps(asdict(self.settings)), "state": json.dumps(asdict(self.state))}
         self.directory.mkdir(parents=True, exist_ok=True)
         with replacing(self.directory / STATE_FILE) as beside:
-            save_file({name: tensor.cpu() for name, tensor in tensors.items()}, str(beside), metadata=told)
+            save_file({name: tensor.cpu() for name, tensor in tensors.items()}, str(beside), metadata=metadata)
 
     def _resume(self) -> None:
         file = self.directory / STATE_FILE

@@ -25,11 +25,11 @@ from dspark.training.shards import Conversation
 
 ROWS_PER_FEATURE = 12
 RIDGE = 0.01
-"""Of the median energy of a feature."""
+"""The ridge penalty, as a share of the median energy of a feature."""
 
 
 def check_tokenizers(old: TargetSource, new: TargetSource) -> None:
-    """Raises UserError unless token ids mean the same to both targets."""
+    """Raise UserError unless token ids mean the same to both targets."""
     one = old.tokenizer()
     other = new.tokenizer()
     ids = list(range(min(one.vocab_size, other.vocab_size)))

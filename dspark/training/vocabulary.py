@@ -15,7 +15,7 @@ _BY_DRAFT_ID = (HEAD, "markov_head.markov_w2.weight")
 
 
 def renewed_ids(old_ids: Tensor, counts: Tensor, always: Sequence[int]) -> Tensor:
-    """counts: `Corpus.expected_counts`."""
+    """Choose a new draft vocabulary of the same size by `Corpus.expected_counts`. It includes the ids `always`."""
     ranked = counts.clone()
     ranked[old_ids] += KEPT_COUNT
     ranked[list(always)] = torch.inf

@@ -15,15 +15,18 @@ from torch import Tensor
 
 DIRECTIONS = 128
 PACE = 10.0
-"""A step is so many times the learning rate of the size that the matrix's weights have."""
-_SMALLEST_FEATURE, _LARGEST_ROW = 0.3, 2.0
-"""Times the median. A rare feature may be missing from a sample, and a text's first taps are huge."""
+"""The size of a step, as a multiple of the learning rate times the typical size of the matrix's weights."""
+_SMALLEST_FEATURE = 0.3
+_LARGEST_ROW = 2.0
+"""Two bounds, as multiples of the median. A sample may miss a rare feature, and a text's first taps are huge."""
 
 
 class Whitening(NamedTuple):
-    """Of one matrix. sizes [inputs]; directions [inputs, r], orthonormal; removed [r]: the part of each that goes.
+    """The whitening of one matrix's inputs.
 
-    paces [inputs]: how far a column moves for a unit of Adam's step.
+    `sizes` [inputs] is the RMS of each feature. `directions` [inputs, r] are the dominant ones, orthonormal, and
+    `removed` [r] is the share of each that is taken out. `paces` [inputs] is how far a column moves for a unit of
+    Adam's step.
     """
 
     sizes: Tensor
@@ -35,7 +38,7 @@ class Whitening(NamedTuple):
         self._damp(gradient.div_(self.sizes))
 
     def move(self, weight: Tensor, step: Tensor, rate: float) -> None:
-        """step: Adam's for whitened gradients, which is overwritten."""
+        """Update `weight` by Adam's `step` for whitened gradients. This overwrites `step`."""
         weight.addcmul_(self._damp(step), self.paces, value=-rate)
 
     def _damp(self, rows: Tensor) -> Tensor:
@@ -43,7 +46,7 @@ class Whitening(NamedTuple):
 
 
 def measured(weight: Tensor, inputs: Tensor) -> Whitening:
-    """inputs: a sample of the rows that `weight` multiplies, on the host."""
+    """Estimate the whitening from `inputs`, a sample on the host of the rows that `weight` multiplies."""
     lengths = inputs.norm(dim=1, keepdim=True).clamp(min=1e-20)
     inputs = inputs * (_LARGEST_ROW * lengths.median() / lengths).clamp(max=1)
     sizes = inputs.square().mean(dim=0).sqrt()

@@ -15,7 +15,7 @@ from dspark.models.segments import Segment
 
 
 class Rows(NamedTuple):
-    """Of each token that was fed: taps in bf16, and logits."""
+    """The taps in bf16 and the logits of each token that was fed."""
 
     taps: Tensor
     logits: Tensor
@@ -27,7 +27,7 @@ def _steps(tokens: Sequence[int], positions: Sequence[int]) -> list[Segment]:
 
 
 class PackedWriting:
-    """In native passes."""
+    """Runs the target for the corpus writer in the compiled pass."""
 
     def __init__(self, model: PackedTarget, sequences: int, length: int, tap_layers: Sequence[int]) -> None:
         self._model = model
@@ -48,7 +48,7 @@ class PackedWriting:
 
 
 class TorchWriting:
-    """The same on torch's network, with one attention for all slots. Logits stay on its device."""
+    """Runs the target on torch, with one attention call for all slots. The logits stay on its device."""
 
     def __init__(self, model: TargetModel, sequences: int, length: int, tap_layers: Sequence[int]) -> None:
         self._model = model

@@ -46,7 +46,7 @@ class BigramSpec:
         return Footprint(max_context=self.max_context, weight_bytes=4 * self.vocab_size**2)
 
     def download(self) -> None:
-        """It lies on this disk."""
+        """Do nothing, because its files are already on this disk."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         return Compatibility(

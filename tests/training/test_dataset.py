@@ -125,7 +125,7 @@ def test_the_draft_vocabulary_is_the_most_frequent(corpus: Corpus) -> None:
 
 
 def test_the_end_of_text_is_always_drafted(corpus: Corpus) -> None:
-    """Also where it is above every token of the corpus and above the size asked for."""
+    """This also holds if its id is above every token of the corpus, and above the requested size."""
     ids = corpus.draft_vocabulary(10, always=(257, 287))
     assert {257, 287} <= set(ids.tolist())
     assert len(ids) == 10

@@ -15,7 +15,7 @@ BLOCKS, ROWS, VOCAB, KNOWN = 4, 3, 9, 6
 
 
 def problem():
-    """In float64, with teacher mass and labels outside the draft vocabulary, and rows that do not count.
+    """Build a float64 batch with teacher mass and labels outside the draft vocabulary, and rows that do not count.
 
     Returns logits, confidence logits, the teaching, and its probabilities as whole rows.
     """

@@ -42,10 +42,10 @@ def test_sums_over_a_list_are_those_over_the_vocabulary_in_the_mean():
     logits, teaching = problem()
     drawn = lists(teaching)
     drafts = torch.stack([(logits.softmax(-1)[..., ids] * offsets.exp()).sum(-1) for ids, offsets, _ in drawn])
-    targets = torch.stack([(t.probabilities * (t.ids >= 0)).sum(-1) for _, _, t in drawn])
+    targets = torch.stack([t.probabilities.where(t.ids >= 0, 0).sum(-1) for _, _, t in drawn])
     torch.testing.assert_close(drafts.mean(0), torch.ones(BLOCKS, ROWS), rtol=0.015, atol=0)
     torch.testing.assert_close(
-        targets.mean(0), (teaching.probabilities * (teaching.ids >= 0)).sum(-1), rtol=0.015, atol=0
+        targets.mean(0), teaching.probabilities.where(teaching.ids >= 0, 0).sum(-1), rtol=0.015, atol=0
     )
 
 

@@ -33,7 +33,7 @@ def batch_of(trainer: Trainer, count: int = 4, anchors: int = 5, seed: int = 0) 
 def teacher_of(trainer: Trainer, batch: Batch) -> Tensor:
     """[S*A*B, Vd]."""
     teaching = trainer.drafted(trainer.network, batch)[2]
-    known = (teaching.probabilities * (teaching.ids >= 0)).flatten(0, 1)
+    known = teaching.probabilities.where(teaching.ids >= 0, 0).flatten(0, 1)
     return torch.zeros(len(known), len(trainer.draft_ids)).scatter_add(
         1, teaching.ids.clamp(min=0).flatten(0, 1), known
     )
@@ -126,7 +126,7 @@ def test_the_teacher_is_the_targets_own_law(make_trainer: MakeTrainer, written: 
         fed = s.tokens[:-1].tolist()
         logits = written.model.forward(written.model.new_cache(1, len(fed)), [Segment(0, 0, fed)]).logits
         law = torch.softmax(logits, -1)
-        law = (law * (law >= law.topk(BEST).values[:, -1:]))[:, trainer.draft_ids]
+        law = law.where(law >= law.topk(BEST).values[:, -1:], 0)[:, trainer.draft_ids]
         for a, j in batch.valid[i].nonzero().tolist():
             row = int(batch.anchors[i, a]) + j
             torch.testing.assert_close(teacher[i, a, j], law[row], rtol=0.02, atol=1e-4)

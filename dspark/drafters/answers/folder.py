@@ -1,8 +1,8 @@
-"""Keeps a memory of answers in a file, across restarts.
+"""Persists an `AnswerMemory` in a file, so that it survives a restart.
 
-A file is `_MAGIC`, a secret, then for each scope its number, its length and its tokens, and a checksum that also covers
-the target's identity. A verifier derives its scopes under that secret. So its file is its identity: with it, the
-verifier finds its scopes again, also in its workers' files, and no other verifier does.
+The file holds `_MAGIC`, a secret, the number, length and tokens of each scope, and a checksum that also covers the
+target's identity. A verifier derives its scope numbers from that secret. With its file, a restarted verifier therefore
+finds its scopes again, also in its workers' files, and no other verifier can find them.
 """
 
 from __future__ import annotations
@@ -28,46 +28,46 @@ from dspark.errors import UserError
 logger = logging.getLogger(__name__)
 
 SAVE_AFTER_S = 30.0
-"""From a new answer to the writing of the file: a crash loses no more."""
-MOST_WORKERS = 64
+"""The delay between a new answer and the next write of the file, which bounds what a crash can lose."""
+MAX_WORKERS = 64
 _MAGIC = b"dspark answers 1"
 _SECRET_BYTES = 16
 _CHECKSUM_BYTES = 32
 _SCOPE = struct.Struct("<QI")
-_MOST_BYTES = len(_MAGIC) + _SECRET_BYTES + SCOPES * (_SCOPE.size + 4 * SCOPE_TOKENS) + _CHECKSUM_BYTES
+_MAX_FILE_BYTES = len(_MAGIC) + _SECRET_BYTES + SCOPES * (_SCOPE.size + 4 * SCOPE_TOKENS) + _CHECKSUM_BYTES
 
 
 class AnswerFile:
-    """Fills the memory from this process's file in the folder, and writes it back in a thread. Raises UserError.
+    """This process's file of answers, which is loaded into `memory` and written back in a background thread.
 
-    target: its identity. memory: None for a verifier that keeps only its `secret`. Workers may share a folder, and each
-    takes the first file that no other holds.
+    `target` is the target's identity. `memory` is None for a verifier that only stores its `secret`. Workers may share
+    a folder, and each takes the first file that no other has locked. Raises UserError if the folder cannot be used.
     """
 
     def __init__(
         self, folder: Path, role: Literal["verifier", "worker"], target: str, memory: AnswerMemory | None
     ) -> None:
-        self._target = hashlib.sha256(target.encode()).digest()
+        self._target_digest = hashlib.sha256(target.encode()).digest()
         self._memory = memory
         self.secret = secrets.token_bytes(_SECRET_BYTES)
         self._timer: threading.Timer | None = None
         self._writing = threading.Lock()
-        names = [role] if role == "verifier" else [f"{role}-{number}" for number in range(1, MOST_WORKERS + 1)]
+        names = [role] if role == "verifier" else [f"{role}-{number}" for number in range(1, MAX_WORKERS + 1)]
         try:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            paths = (folder / f"{self._target.hex()[:16]}-{name}.answers" for name in names)
+            paths = (folder / f"{self._target_digest.hex()[:16]}-{name}.answers" for name in names)
             if (claimed := next(filter(None, map(_claim, paths)), None)) is None:
                 raise UserError(f"--answers-folder {folder}: another {role} is using it: give each a folder of its own")
             self.path, self._lock = claimed
             if not self._read():
-                self._write()  # the secret must outlast a crash, and a folder that takes no file must show now
+                self._write()  # the secret must outlast a crash, and an unwritable folder must be reported now
         except OSError as error:
             raise UserError(f"--answers-folder {folder}: {error.strerror}: name a folder that you can write") from None
         if memory is not None:
             memory.on_change = self._save_soon
 
     def close(self) -> None:
-        """Write what is new, and leave the file to others."""
+        """Write any unsaved answers, and release the file's lock."""
         if (timer := self._timer) is not None:
             timer.cancel()
         self._save()
@@ -91,9 +91,12 @@ class AnswerFile:
                 logger.warning("%s cannot be written (%s): a restart will forget answers", self.path, error.strerror)
 
     def _write(self) -> None:
-        """Under a fixed name, which the lock allows: so a crash leaves no further copies of the answers behind."""
+        """Replace the file atomically.
+
+        The temporary file has a fixed name, so that crashes leave no pile of copies. The lock makes that safe.
+        """
         new = self.path.with_suffix(".new")
-        checksum = hashlib.sha256(self._target)
+        checksum = hashlib.sha256(self._target_digest)
         scopes = self._memory.contents() if self._memory else ()
         parts = (_SCOPE.pack(scope, len(tokens)) + tokens.astype("<i4").tobytes() for scope, tokens in scopes)
         new.unlink(missing_ok=True)
@@ -107,8 +110,9 @@ class AnswerFile:
         new.replace(self.path)
 
     def _read(self) -> bool:
+        """Load the secret and the answers. Return False if the file is missing or unusable."""
         try:
-            secret, scopes = self._parsed(_own_content(self.path))
+            secret, scopes = self._parse(_read_private_file(self.path))
         except FileNotFoundError:
             return False
         except (OSError, ValueError, struct.error) as error:
@@ -120,33 +124,33 @@ class AnswerFile:
                 self._memory.add(scope, tokens)
         return True
 
-    def _parsed(self, content: bytes) -> tuple[bytes, list[tuple[int, Tokens]]]:
+    def _parse(self, content: bytes) -> tuple[bytes, list[tuple[int, Tokens]]]:
         body = content[:-_CHECKSUM_BYTES]
         head = len(_MAGIC) + _SECRET_BYTES
         if not body.startswith(_MAGIC) or len(body) < head:
             raise ValueError("it is no file of answers that this release writes")
-        if hashlib.sha256(self._target + body).digest() != content[-_CHECKSUM_BYTES:]:
+        if hashlib.sha256(self._target_digest + body).digest() != content[-_CHECKSUM_BYTES:]:
             raise ValueError("it is damaged, or of another target")
-        return body[len(_MAGIC) : head], list(_scopes(body, head))
+        return body[len(_MAGIC) : head], list(_parse_scopes(body, head))
 
 
-def _scopes(body: bytes, at: int) -> Iterator[tuple[int, Tokens]]:
-    while at < len(body):
-        scope, length = _SCOPE.unpack_from(body, at)
-        yield scope, np.frombuffer(body, "<i4", length, at + _SCOPE.size)
-        at += _SCOPE.size + 4 * length
+def _parse_scopes(body: bytes, offset: int) -> Iterator[tuple[int, Tokens]]:
+    while offset < len(body):
+        scope, length = _SCOPE.unpack_from(body, offset)
+        yield scope, np.frombuffer(body, "<i4", length, offset + _SCOPE.size)
+        offset += _SCOPE.size + 4 * length
 
 
-def _own_content(path: Path) -> bytes:
+def _read_private_file(path: Path) -> bytes:
     with open(path, "rb", opener=system.open_private) as file:
         facts = os.fstat(file.fileno())
         if not stat.S_ISREG(facts.st_mode) or not system.is_owned_by_user(path, facts):
             raise ValueError("it is no file of this user")
-        return file.read(min(facts.st_size, _MOST_BYTES))
+        return file.read(min(facts.st_size, _MAX_FILE_BYTES))
 
 
 def _claim(path: Path) -> tuple[Path, BinaryIO] | None:
-    """The path and its lock, unless another process has that."""
+    """Lock a file of answers. Return its path and the lock, or None if another process holds it."""
     lock = open(path.with_suffix(".lock"), "ab", opener=system.open_private)  # noqa: SIM115 (it is held until `close`)
     if not system.try_lock(lock.fileno()):
         lock.close()

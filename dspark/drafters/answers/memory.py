@@ -1,7 +1,7 @@
 """The latest answers of each scope, in memory of a fixed size.
 
-A scope is a number that a verifier derives from API key and `cache_salt` under a secret of its own. Nothing here lets
-one scope's tokens reach another; all that scopes share is the number of rows.
+A scope is a number that a verifier derives from the API key and `cache_salt`, under a secret. Each scope has one row of
+a preallocated matrix. One scope's tokens are never visible to another: scopes only compete for the rows.
 """
 
 from __future__ import annotations
@@ -15,12 +15,15 @@ from numpy.typing import NDArray
 
 Tokens = NDArray[np.int32]
 
-SCOPES, SCOPE_TOKENS = 128, 65_536
-"""32 MiB in all. A look-up reads a whole scope, so its tokens also bound the time of a draft."""
-START, GAP = -1, -2
-"""Stand before each answer, and for tokens that were never told."""
+SCOPES = 128
+SCOPE_TOKENS = 65_536
+"""The capacity of a scope, which makes 32 MiB in all. A lookup scans a whole scope, so this also bounds its time."""
+START = -1
+"""The marker before each answer."""
+GAP = -2
+"""The marker for tokens that this process never received."""
 MARGIN = 128
-"""Of `GAP` before each row: `native/answers.c` reads so far back."""
+"""The number of `GAP` markers before each row, because `native/answers.c` reads that far back."""
 
 
 @dataclass(slots=True)
@@ -32,34 +35,41 @@ class Row:
 
 
 class AnswerMemory:
-    """most_answers: of a scope; None for as many as fit. on_change: is called after each answer.
+    """A store of answers by scope, which evicts the oldest first.
 
-    One thread adds and looks up; `contents` may be read by another.
+    `max_answers` limits the answers of a scope, and None keeps as many as fit. `on_change` is called after each
+    addition. One thread adds and looks up, while another may read `contents`.
     """
 
-    def __init__(self, most_answers: int | None = None, scopes: int = SCOPES, tokens: int = SCOPE_TOKENS) -> None:
+    def __init__(self, max_answers: int | None = None, scopes: int = SCOPES, tokens: int = SCOPE_TOKENS) -> None:
         self.room = tokens
-        self._most_answers = most_answers or tokens
+        self._max_answers = max_answers or tokens
         self.on_change: Callable[[], None] = lambda: None
         # Filled, and so resident from the start: what is remembered later takes no further memory.
         self._free = [Row(row[MARGIN:]) for row in np.full((scopes, MARGIN + tokens), GAP, np.int32)]
         self.rows: dict[int, Row] = {}
-        """By scope; the one that has been added to last comes last."""
+        """The row of each scope, with the most recently updated one last."""
         self._lock = threading.Lock()
 
     def add(self, scope: int, answers: Tokens) -> None:
-        """Answers that each begin with `START`. The scope's oldest make room, or the scope that has rested longest."""
+        """Append `answers`, each of which begins with `START`.
+
+        A full scope evicts its oldest answers. If no row is free, a new scope evicts the least recently updated one.
+        """
         with self._lock:
-            row = self.rows[scope] = self.rows.pop(scope) if scope in self.rows else self._empty_row()
+            row = self.rows[scope] = self.rows.pop(scope) if scope in self.rows else self._allocate_row()
             both = np.concatenate([row.tokens[: row.length], answers])
-            starts = np.flatnonzero(both == START)[-self._most_answers :]
+            starts = np.flatnonzero(both == START)[-self._max_answers :]
             first = starts[starts >= len(both) - self.room].min(initial=len(both))
             row.length = len(both) - int(first)
             row.tokens[: row.length] = both[first:]
         self.on_change()
 
     def contents(self) -> Iterator[tuple[int, Tokens]]:
-        """Copies, in the order of `rows`. `add` waits for one of them at most."""
+        """Yield each scope with a copy of its tokens, in the order of `rows`.
+
+        The lock is released between scopes, so that `add` waits for at most one copy.
+        """
         with self._lock:
             scopes = list(self.rows)
         for scope in scopes:
@@ -69,7 +79,7 @@ class AnswerMemory:
             if tokens is not None:
                 yield scope, tokens
 
-    def _empty_row(self) -> Row:
+    def _allocate_row(self) -> Row:
         row = self._free.pop() if self._free else self.rows.pop(next(iter(self.rows)))
         row.length = 0
         return row

@@ -1,11 +1,11 @@
-"""How OPEN names a request's scope of answers: in three fields that every wire version has, and that only inform."""
+"""Encodes a request's answer scope in the OPEN message, in three informational fields that every wire version has."""
 
 from __future__ import annotations
 
 from dspark_proto import SlotOpened
 
 MARK = 0x73636F70
-"""As `processor_version`, it says that the two other versions are the halves of a scope."""
+"""The value of `processor_version` which says that the other two version fields hold the halves of a scope."""
 
 
 def fields_of(scope: int | None) -> dict[str, int]:
@@ -15,5 +15,8 @@ def fields_of(scope: int | None) -> dict[str, int]:
 
 
 def scope_of(opened: SlotOpened) -> int | None:
-    """None for a verifier that names none. The start digest will not do: it need not keep clients apart for long."""
+    """Return the scope that OPEN names, or None if it names none.
+
+    The start digest cannot serve as a scope, because it need not keep clients apart for long.
+    """
     return opened.grammar_version << 32 | opened.stop_version if opened.processor_version == MARK else None

@@ -1,8 +1,9 @@
-"""What the earlier answers of a request's scope say about its next tokens.
+"""Predicts a request's next tokens from the earlier answers of its scope.
 
-People ask the same kind of thing all day, and the target answers in the same words. `native/answers.c` counts what
-followed the last tokens before. A worker mixes that into the logits of any drafter before it forms the row that it
-draws from and sends, so exactness is not touched. A verifier copies the likeliest tokens.
+People ask the same kind of thing all day, and the target answers in the same words. `native/answers.c` counts which
+tokens followed the current suffix before. A worker mixes those counts into its drafter's logits before it forms the
+draft distribution that it draws from and sends, so the output stays exact. A verifier uses the likeliest tokens as
+lookup drafts.
 
 An answer joins the memory when its request ends, which is never during a round. Prompts are not remembered.
 """
@@ -34,7 +35,7 @@ FOUND = np.dtype(
     ]
 )
 LEAST_SURVIVAL = 0.1
-"""A path ends where the chance of all its tokens is less."""
+"""The joint probability of a path's tokens below which the path ends."""
 
 
 class _Native(ctypes.Structure):
@@ -49,7 +50,7 @@ class _Native(ctypes.Structure):
 class Answer:
     """One request's answer as far as it is known, after `START`. Its last token is the anchor of a round.
 
-    longest: so many of its first tokens are remembered, so that one answer does not push out all others.
+    Only the first `longest` tokens are remembered, so that one answer cannot evict all others.
     """
 
     def __init__(self, scope: int, longest: int) -> None:
@@ -59,12 +60,12 @@ class Answer:
         self._end: int | None = None
 
     def begins_at(self, position: int) -> None:
-        """Only the first call counts. Before it, all tokens are the prompt's."""
+        """Set the position where the prompt ends. Earlier calls of `record` and later calls of this are ignored."""
         if self._end is None:
             self._end = position
 
     def record(self, position: int, tokens: Sequence[int]) -> None:
-        """Committed tokens from this position on; some may be known already."""
+        """Append committed tokens that start at `position`, skipping those that are already known."""
         if self._end is None or not tokens or position + len(tokens) <= self._end:
             return
         if position > self._end:
@@ -75,9 +76,10 @@ class Answer:
 
 
 class Recall:
-    """Looks answers up in a memory. Not thread-safe; what a method returns is valid until the next call.
+    """Looks up continuations in an `AnswerMemory`.
 
-    vocab: the target's size. Raises UserError.
+    It is not thread-safe, and a method's result is valid only until the next call. `vocab` is the size of the target's
+    vocabulary. Raises UserError if the compiled library is missing.
     """
 
     def __init__(self, memory: AnswerMemory, vocab: int) -> None:
@@ -96,19 +98,23 @@ class Recall:
         return Answer(scope, self.memory.room // 4)
 
     def learn(self, answer: Answer) -> bool:
-        """The answer's request has ended. False if too little of it is known to follow anything."""
-        if is_worth := len(answer.tokens) > 2:
-            self.memory.add(answer.scope, np.array(answer.tokens[: answer.longest], np.int32))
-        return is_worth
+        """Remember the answer of a finished request. Return False if it is too short to predict anything."""
+        if len(answer.tokens) <= 2:
+            return False
+        self.memory.add(answer.scope, np.array(answer.tokens[: answer.longest], np.int32))
+        return True
 
     def path(self, answer: Answer, depth: int, *, cold: bool = True) -> NDArray[np.void]:
-        """A `FOUND` for each position along the likeliest tokens after the answer's last one, up to `depth`."""
+        """Follow the likeliest continuation for up to `depth` tokens, and return a `FOUND` record for each."""
         if not self._point_at(answer, cold):
             return self._found[:0]
         return self._found[: self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, LEAST_SURVIVAL)]
 
     def mixed(self, answer: Answer, chain: Chain, outlook: Outlook, ids: NDArray[np.int32]) -> Outlook:
-        """A drafter's outlook after the chain, with what is remembered. ids: the target's of its logits, ascending."""
+        """Return the drafter's `outlook` with the remembered continuations of `chain` mixed in.
+
+        `ids` holds the target's token id of each logit, in ascending order.
+        """
         if outlook.logits is None or not self._point_at(answer, chain.policy.cold, ids):
             return outlook
         logits = np.ascontiguousarray(outlook.logits, np.float32)
@@ -121,24 +127,28 @@ class Recall:
         return Outlook(self._mixed[: len(ids)] if token < 0 else None, belief, token, outlook.ids)
 
     def compiled(self, answer: Answer, chain: Chain, outlook: int, ids: NDArray[np.int32]) -> int:
-        """`mixed` for the address of an `Outlook` of native/rows.h."""
+        """Wrap an `Outlook` of native/rows.h so that it mixes as `mixed` does. Both are passed by address."""
         if not self._point_at(answer, chain.policy.cold, ids):
             return outlook
         self._native.inner = outlook
         return self._address
 
     def _point_at(self, answer: Answer, cold: bool, ids: NDArray[np.int32] | None = None) -> bool:
-        """False where the scope has no answers. Its row is looked up each time, since it can pass to another scope."""
+        """Point the C structure at the answer and its scope. Return False if the scope has no answers.
+
+        The scope's row is looked up on every call, because an eviction can hand it to another scope.
+        """
         if (row := self.memory.rows.get(answer.scope)) is None:
             return False
-        own = self._native
-        own.answers = address_of(row.tokens)
-        own.length = row.length
-        own.sampled = not cold
-        own.text, known = answer.tokens.buffer_info()
-        own.known = known - 1
+        state = self._native
+        state.answers = address_of(row.tokens)
+        state.length = row.length
+        state.sampled = not cold
+        state.text, known = answer.tokens.buffer_info()
+        state.known = known - 1
         if ids is not None:
             if ids.dtype != np.int32 or len(ids) > len(self._mixed) or not ids.flags.c_contiguous:
                 raise ValueError(f"the ids of logits must be at most {len(self._mixed)} in int32")
-            own.ids, own.size = address_of(ids), len(ids)
+            state.ids = address_of(ids)
+            state.size = len(ids)
         return True

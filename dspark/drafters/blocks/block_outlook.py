@@ -37,7 +37,10 @@ class BlockOutlook:
     def of(self, block: tuple[np.ndarray, np.ndarray], text: array[int], end: int, *, cold: bool) -> int:
         """Point it at one of the network's `blocks`, and at the text before `end`. Returns its address."""
         outlook = self._native
-        outlook.base, outlook.hidden = address_of(block[0]), address_of(block[1])
+        outlook.base = address_of(block[0])
+        outlook.hidden = address_of(block[1])
         outlook.text, known = text.buffer_info()
-        outlook.length, outlook.sampled, outlook.margin = min(known, end), not cold, MARGINS[not cold]
+        outlook.length = min(known, end)
+        outlook.sampled = not cold
+        outlook.margin = MARGINS[not cold]
         return ctypes.addressof(outlook)

@@ -8,19 +8,19 @@ from typing import Protocol
 class BlockSizes(Protocol):
     @property
     def vocab_size(self) -> int:
-        """The target's."""
+        """The size of the target's vocabulary."""
 
     @property
     def draft_vocab_size(self) -> int: ...
 
     @property
     def tap_width(self) -> int:
-        """Features of one row of concatenated taps."""
+        """The number of features in one token's concatenated taps."""
 
     @property
     def block_size(self) -> int:
-        """Drafts of a block."""
+        """The number of drafts in a block."""
 
     @property
     def tail(self) -> int | None:
-        """How many of the last context rows matter to a draft; None for all."""
+        """The sliding window of the network's attention, or None if it attends to its whole context."""

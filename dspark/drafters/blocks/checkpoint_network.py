@@ -27,8 +27,9 @@ def load_drafter(
     max_positions: int | None = None,
     share: Share | None = None,
 ) -> DrafterNetwork | PackedDrafter:
-    """The drafter of a worker, with the target's embedding. share: load only this rank's part."""
-    DecoderEngine.check_options(options := Options(device=device, dtype=dtype))
+    """Load a worker's drafter with the target's embedding. If `share` is given, load only this rank's shard."""
+    options = Options(device=device, dtype=dtype)
+    DecoderEngine.check_options(options)
     config = checkpoint.config_beside(source)
     stored = checkpoint.with_embedding(source)
     with naming(checkpoint.directory):

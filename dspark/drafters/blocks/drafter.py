@@ -2,13 +2,13 @@
 
 The Markov head makes position j depend on the token drawn at j - 1, so the logits are finished left to right.
 
-Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`): a large
-one in a cold text, a small one in a sampled text, which repeats itself less. Where the draft vocabulary lacks that
-token, as it does most names, a long match drafts it outright. For a checkpoint that has `phrases`, those take the place
-of these rules.
+Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`). The
+bonus is large for a nearly greedy ("cold") request, and small for a sampled one, which repeats itself less. Where the
+draft vocabulary lacks that token, as it does most names, a long match drafts it outright. If the checkpoint has
+`phrases`, those replace these rules.
 
-Rollback is rewriting: what a block leaves after the context end is overwritten by the next context rows before it can
-be read.
+There is no explicit rollback. The KV entries that a block leaves after the end of the context are overwritten by the
+next committed tokens before they can be read.
 """
 
 from __future__ import annotations
@@ -23,21 +23,26 @@ from numpy.typing import ArrayLike
 from dspark.drafters.blocks.history import LONGEST, TokenHistory
 from dspark.drafters.blocks.network import Block, BlockNetwork
 from dspark.drafters.blocks.packed_drafter import PackedContexts
-from dspark.drafters.blocks.phrases import COLD_COPY_BIAS, SAMPLED_COPY_BIAS, PhraseIndex
+from dspark.drafters.blocks.phrases import COLD_REPETITION_BIAS, SAMPLED_REPETITION_BIAS, PhraseIndex
 from dspark.drafters.kind import Chain, Outlook
 from dspark.models.segments import Logits, Taps
 
-COLD_OFFSET, COLD_HEAD, COLD_LEAD = -1.4, 0.55, 1.5
-"""The confidence head is trained for temperature 1 and knows nothing of repetitions. In a cold text the lead of the
-best logit over the second says more: a logistic fit of both, on texts that the shipped drafter was not trained on."""
+COLD_OFFSET = -1.4
+COLD_HEAD = 0.55
+COLD_LEAD = 1.5
+"""The coefficients of a logistic fit of acceptance for nearly greedy requests, on held-out texts.
+
+The confidence head is trained for temperature 1 and knows nothing of repetitions. The lead of the best logit over the
+second says more here, so the fit uses both.
+"""
 OUTRIGHT_LOGIT = 1.0
-"""Of the confidence in a repetition that is drafted outright: three of four are accepted."""
+"""The log-odds of acceptance for a repetition that is drafted outright. Three of four are accepted."""
 
 
 class BlockTexts:
     """What the host knows of each slot: where its window begins and ends, and its whole text.
 
-    copy: continue what that text has said.
+    The text is kept only if `copy` is set, which turns on the bonus for repetitions.
     """
 
     stop_below = 0.0
@@ -68,10 +73,10 @@ class BlockTexts:
 
 
 class BlockDrafter(BlockTexts):
-    """A `HostDrafter` with `slots` contexts of at most `length` rows."""
+    """A `HostDrafter` with `slots` contexts of at most `length` tokens."""
 
     pools = False
-    """A slot of its packed network gives its memory back, though taking it again costs time."""
+    """Whether a closed slot of the packed network frees its memory, although allocating it again costs time."""
 
     def __init__(
         self,
@@ -87,18 +92,18 @@ class BlockDrafter(BlockTexts):
         self._phrases = phrases
         self._network = network
         self._contexts = network.new_contexts(slots, length)
-        self._places = {token: place for place, token in enumerate(self.draft_ids.tolist())}
+        self._draft_id_of = {token: place for place, token in enumerate(self.draft_ids.tolist())}
         self._blocks: dict[int, Block] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
-        self._give_back(slot)
+        self._free_memory(slot)
 
     def close(self, slot: int) -> None:
         super().close(slot)
-        self._give_back(slot)
+        self._free_memory(slot)
 
-    def _give_back(self, slot: int) -> None:
+    def _free_memory(self, slot: int) -> None:
         if self.pools:
             cast(PackedContexts, self._contexts).free(slot)
 
@@ -109,7 +114,7 @@ class BlockDrafter(BlockTexts):
     def catch_up(self) -> bool:
         self._contexts.catch_up()
         for history in self._histories.values() if self._phrases is None else ():
-            history.index()  # a prompt's runs now, and not in its first round
+            history.index()  # index a prompt's n-grams now, and not in its first round
         return False
 
     def begin(self, chains: Sequence[Chain]) -> None:
@@ -132,13 +137,14 @@ class BlockDrafter(BlockTexts):
             end = self._ends[chain.slot]
             return Outlook(*self._phrases.outlook(logits, history.tokens, end, tokens, head or 0.0, cold=policy.cold))
         repeated, matched = self._repetition(chain)
-        place = self._places.get(repeated, -1)
+        place = self._draft_id_of.get(repeated, -1)
         if matched == LONGEST and place < 0 and 0 <= repeated < self._network.config.vocab_size:
             return Outlook(None, None if head is None else OUTRIGHT_LOGIT, repeated)
-        # `_cold_belief` reads the second best too.
-        logits = self._network.draft_logits(block, tokens, policy.entries + (policy.entries == 1), place)
+        entries = policy.entries
+        top_k = 2 if entries == 1 else entries  # `_cold_belief` reads the second best too
+        logits = self._network.draft_logits(block, tokens, top_k, place)
         if place >= 0:
-            logits[place] += (COLD_COPY_BIAS if policy.cold else SAMPLED_COPY_BIAS)[matched]
+            logits[place] += (COLD_REPETITION_BIAS if policy.cold else SAMPLED_REPETITION_BIAS)[matched]
         return Outlook(logits, _cold_belief(head, logits) if policy.cold and head is not None else head)
 
     def _repetition(self, chain: Chain) -> tuple[int, int]:

@@ -35,14 +35,14 @@ MAX_BLOCK = 32
 
 
 class Convolution(NamedTuple):
-    """DFlash 2's, along a block: how many rows it mixes, and how many features share the part that depends on a row."""
+    """The sizes of DFlash 2's convolution. It mixes `rows` positions, and `group` features share a dynamic weight."""
 
     rows: int
     group: int
 
 
 class Selector(NamedTuple):
-    """DFlash 2's: only a row's best `candidates` can be drafted, and the token before scores them at this rank."""
+    """The sizes of DFlash 2's selector, which rescores a position's best `candidates` by a product of this `rank`."""
 
     rank: int
     candidates: int
@@ -50,12 +50,14 @@ class Selector(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DrafterConfig:
-    """Sizes and conventions of a drafter.
+    """The sizes and conventions of a drafter.
 
-    target_layer_ids: zero-based indices of the target layers whose outputs are the taps, strictly increasing.
-    num_target_layers: 0 where the checkpoint does not say. block_size: drafts per block, the largest depth.
-    draft_vocab_size: rows of lm_head and of Markov W2; `vocab_size` is the target's and indexes W1 and the embedding.
-    markov_rank: 0 without a Markov head, as in DFlash.
+    `target_layer_ids` are the zero-based, increasing indices of the target layers whose outputs are the taps.
+    `num_target_layers` is 0 if the checkpoint does not say. `block_size` is the number of drafts in a block, and so the
+    largest depth.
+
+    `draft_vocab_size` is the number of rows of lm_head and of the Markov head's W2. `vocab_size` is the target's, and
+    indexes W1 and the embedding. `markov_rank` is 0 without a Markov head, as in DFlash.
     """
 
     hidden_size: int
@@ -77,17 +79,17 @@ class DrafterConfig:
     confidence_head: bool
     confidence_with_markov: bool
     target_hidden_size: int | None = None
-    """Where it is not the drafter's own, which then brings its embedding and head."""
+    """The target's hidden size if it differs from the drafter's, which then brings its own embedding and LM head."""
     markov_head: str = "vanilla"
     first_row: int = 0
-    """The row of a block that makes the first draft: the anchor's, or in "1+N" blocks the one behind it."""
+    """The position in a block that makes the first draft: the anchor's, or in "1+N" blocks the next one."""
     windows: tuple[int, ...] = ()
-    """For each layer the context rows before the anchor that a block sees, or 0 for all. Empty where all are 0."""
+    """The sliding window of each layer, in tokens before the anchor, or 0 for full attention. Empty if all are 0."""
     causal: tuple[int, ...] = ()
-    """Layers in which a row of a block does not see the rows behind it."""
+    """The layers whose attention is causal within a block."""
     rope_scaling: RopeScaling | None = None
     window_slides: bool = False
-    """A row sees only what is less than the window away from itself, instead of the window before the anchor."""
+    """Whether the window is measured from each position of a block, instead of from the anchor."""
     embedding_scale: float = 1.0
     scales_like_target: bool = False
     """No `embedding_scale` is stated, and the trainer calls the target's embedding module, which may have one."""
@@ -96,13 +98,20 @@ class DrafterConfig:
     convolution: Convolution | None = None
     selector: Selector | None = None
     gemma: bool = False
-    """Gemma 4's layer: norms behind attention and MLP too, normed values, unscaled scores, GELU, and a last factor."""
+    """Gemma 4's layer: norms after attention and MLP too, normed values, unscaled scores, GELU, and a last factor."""
     values_from_keys: bool = False
     reach: int | None = None
     """The longest context that its training has made it good at. Only `dspark train` states one."""
 
     def __post_init__(self) -> None:
-        check_sizes(num_hidden_layers=self.layers)  # the others with the `DecoderConfig` of its rotation
+        check_sizes(num_hidden_layers=self.layers)  # the other sizes are checked by the `DecoderConfig` for RoPE
+        self._check_taps()
+        self._check_attention()
+        self._check_markov_head()
+        self._check_vocabulary()
+        self._check_dflash2()
+
+    def _check_taps(self) -> None:
         taps = self.target_layer_ids
         if not taps or list(taps) != sorted(set(taps)):
             raise ModelConfigError(f"target_layer_ids {list(taps)} must be a non-empty strictly increasing list")
@@ -113,6 +122,8 @@ class DrafterConfig:
                 f"target_layer_ids {list(taps)} must lie in [0, {self.num_target_layers - 2}]: "
                 "the last layer's output is normed in some loaders and is refused"
             )
+
+    def _check_attention(self) -> None:
         if self.kv_heads < 1 or self.heads % self.kv_heads:
             raise ModelConfigError(
                 f"num_attention_heads {self.heads} is not a multiple of num_key_value_heads {self.kv_heads}"
@@ -121,7 +132,10 @@ class DrafterConfig:
             raise ModelConfigError(f"block_size {self.block_size} must lie in [1, {MAX_BLOCK}]")
         if self.reach is not None and self.reach < LEAST_REACH:
             raise ModelConfigError(f"reach {self.reach} must be at least {LEAST_REACH}, or left out")
-        if self.markov_rank < (self.confidence_head and self.confidence_with_markov):
+
+    def _check_markov_head(self) -> None:
+        min_rank = 1 if self.confidence_head and self.confidence_with_markov else 0
+        if self.markov_rank < min_rank:
             raise ModelConfigError(
                 f"markov_rank {self.markov_rank} must be positive, or 0 without confidence_head_with_markov"
             )
@@ -129,10 +143,14 @@ class DrafterConfig:
             raise ModelConfigError(f"markov_head_type {self.markov_head!r} is none of {', '.join(MARKOV_HEADS)}")
         if self.markov_head == "rnn" and self.first_row:
             raise ModelConfigError("markov_head_type 'rnn' is supported only with sample_from_anchor true")
+
+    def _check_vocabulary(self) -> None:
         if not 0 <= self.mask_token_id < self.vocab_size:
             raise ModelConfigError(f"mask_token_id {self.mask_token_id} is outside the vocabulary {self.vocab_size}")
         if not 1 <= self.draft_vocab_size <= self.vocab_size:
             raise ModelConfigError(f"draft_vocab_size {self.draft_vocab_size} must lie in [1, {self.vocab_size}]")
+
+    def _check_dflash2(self) -> None:
         if self.convolution and self.hidden_size % self.convolution.group:
             raise ModelConfigError(f"conv_group_size {self.convolution.group} must divide {self.hidden_size}")
         if self.selector and self.draft_vocab_size != self.vocab_size:
@@ -142,7 +160,7 @@ class DrafterConfig:
 
     @property
     def tap_width(self) -> int:
-        """Features of one row of concatenated taps."""
+        """The number of features in one token's concatenated taps."""
         return len(self.target_layer_ids) * self.tap_size
 
     @property
@@ -152,12 +170,12 @@ class DrafterConfig:
 
     @property
     def block_rows(self) -> int:
-        """The anchor and the masks behind it."""
+        """The number of input positions of a block: the anchor and the mask tokens after it."""
         return self.first_row + self.block_size
 
     @property
     def tail(self) -> int | None:
-        """How many of the last context rows matter to a draft; None for all."""
+        """The largest sliding window, or None if any layer attends to the whole context."""
         return max(self.windows) if self.windows and all(self.windows) else None
 
     @property
@@ -237,7 +255,7 @@ class DrafterConfig:
         replace(self, num_target_layers=target.layers)  # checks the taps
 
 
-_ONLY = {
+_SUPPORTED = {
     "attention_bias": False,
     "mlp_bias": False,
     "hidden_act": "silu",
@@ -257,7 +275,7 @@ _ONLY = {
     "use_aux_hidden_state": True,
 }
 """Fields that change the arithmetic, and the one value of each that is computed."""
-_ONLY_IN_GEMMA = {
+_SUPPORTED_IN_GEMMA = {
     "hidden_activation": "gelu_pytorch_tanh",
     "enable_moe_block": False,
     "hidden_size_per_layer_input": 0,
@@ -274,12 +292,12 @@ def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
         fields = native_fields(raw)
         architecture = (fields.get("architectures") or [""])[0]
         obeyed = _SCALES if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
-        for name, value in (_ONLY | _ONLY_IN_GEMMA if architecture == GEMMA4 else _ONLY).items():
+        for name, value in (_SUPPORTED | _SUPPORTED_IN_GEMMA if architecture == GEMMA4 else _SUPPORTED).items():
             if name not in obeyed and fields.get(name) not in (None, value):
                 remedy = "use one without it" if value is None else f"only {value!r} is"
                 raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
         config = _with_additions(_sizes(fields), fields, architecture)
-        return _with_rotation(_with_attention(config, fields), fields)
+        return _with_rope(_with_attention(config, fields), fields)
 
 
 def _sizes(raw: Mapping[str, Any]) -> DrafterConfig:
@@ -337,7 +355,10 @@ def _with_additions(config: DrafterConfig, raw: Mapping[str, Any], architecture:
 
 
 def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
-    """Without `is_causal`, layers with a window are causal and the others are not, as in vLLM and Speculators."""
+    """Add the sliding windows and the causal layers.
+
+    Without `is_causal`, layers with a window are causal and the others are not, as in vLLM and Speculators.
+    """
     kinds = raw.get("layer_types") or []
     sliding = tuple(layer for layer, kind in enumerate(kinds) if kind == "sliding_attention")
     if set(kinds) - {"full_attention", "sliding_attention"} or (sliding and len(kinds) != config.layers):
@@ -351,8 +372,11 @@ def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterCon
     return replace(config, causal=tuple(range(config.layers)) if raw["is_causal"] else ())
 
 
-def _with_rotation(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
-    """Scalings are a target's. `partial_rotary_factor` is left over from one: trainers rotate whole heads."""
+def _with_rope(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
+    """Add RoPE scaling, which is read as for a target.
+
+    `partial_rotary_factor` is ignored. It is left over from the target's config, and trainers rotate whole heads.
+    """
     proportional = c.gemma and raw["rope_parameters"].get("rope_type") == "proportional"
     whole_heads = {**(raw.get("rope_scaling") or {}), "partial_rotary_factor": 1.0}
     rotated = rotary.configured(c.decoder, {**raw, "rope_scaling": None if proportional else whole_heads})

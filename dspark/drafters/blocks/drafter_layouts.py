@@ -23,9 +23,12 @@ Fields = Mapping[str, Any]
 
 
 def native_fields(raw: Fields) -> Fields:
-    """Raises ModelConfigError for a layout that is not read, and KeyError for a missing field."""
-    for mark, translate in LAYOUTS.items():
-        if mark in raw:
+    """Convert a config to the native layout.
+
+    Raises ModelConfigError for an unknown layout, and KeyError for a missing field.
+    """
+    for marker, translate in LAYOUTS.items():
+        if marker in raw:
             return translate(raw)
     return _ARCHITECTURES[_check_architecture(raw, tuple(_ARCHITECTURES))](raw)
 
@@ -92,7 +95,7 @@ def _flat(raw: Fields) -> Fields:
 
 
 def _dflash(raw: Fields) -> Fields:
-    """Z Lab's. What `dflash_config` says goes before the fields beside it, which are mostly a copy of the target's."""
+    """Convert Z Lab's layout. `dflash_config` overrides the top-level fields, which are mostly the target's."""
     nested = raw.get("dflash_config") or {}
     fields = {**_UNSTATED, **_NO_HEADS, "block_size": 16, **raw, **nested, "window_slides": True}
     for name, wanted in (("markov_rank", 0), ("projector_type", None)):
@@ -118,19 +121,19 @@ def _spread_taps(target_layers: int, taps: int) -> list[int]:
 
 
 def _gemma4(raw: Fields) -> Fields:
-    """DeepSpec's. Every layer is one of the target's layers of full attention, whose sizes have fields of their own."""
+    """Convert DeepSpec's Gemma 4 layout. All layers have full attention, whose sizes are in separate fields."""
     if set(raw.get("layer_types") or ()) - {"full_attention"}:
         raise ModelConfigError(f"layer_types must all be full_attention in a {GEMMA4}")
     if "global_head_dim" in raw:
-        own = {"head_dim": raw["global_head_dim"]}
+        sizes = {"head_dim": raw["global_head_dim"]}
         if raw.get("attention_k_eq_v"):
-            own["num_key_value_heads"] = raw["num_global_key_value_heads"]
+            sizes["num_key_value_heads"] = raw["num_global_key_value_heads"]
     else:  # as later releases of transformers write it
-        own, *others = raw["per_layer_config"].values() or [{}]
-        if any(other != own for other in others):
+        sizes, *others = raw["per_layer_config"].values() or [{}]
+        if any(other != sizes for other in others):
             raise ModelConfigError("per_layer_config must give all layers the same sizes")
     rope = raw["rope_parameters"]["full_attention"]
-    return {**raw, **own, "rope_parameters": rope, "input_embedding_scale": integer(raw, "hidden_size") ** 0.5}
+    return {**raw, **sizes, "rope_parameters": rope, "input_embedding_scale": integer(raw, "hidden_size") ** 0.5}
 
 
 def _deepseek_v4(_: Fields) -> NoReturn:
@@ -163,4 +166,4 @@ LAYOUTS: dict[str, Callable[[Fields], Fields]] = {
     "dflash_config": _specforge,
     "dspark_target_layer_ids": _deepseek_v4,
 }
-"""By the field that marks each."""
+"""The converter of each layout, by the field of config.json that identifies it."""

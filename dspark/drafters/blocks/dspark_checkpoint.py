@@ -31,7 +31,7 @@ METHOD = "dspark"
 
 @dataclass(frozen=True, slots=True)
 class CheckpointSpec:
-    """A `DrafterSpec`. network: what the checkpoint's config.json says. files: where they may be on the hub."""
+    """The `DrafterSpec` of a checkpoint. `network` is its config, and `files` can download it from the hub."""
 
     location: Path
     network: DrafterConfig
@@ -40,7 +40,7 @@ class CheckpointSpec:
 
     @property
     def usual_support(self) -> int | None:
-        """The narrowest row that holds all of a selector's candidates."""
+        """The smallest draft distribution that holds all of a selector's candidates."""
         selector = self.network.selector
         return next((width for width in (16, 32, 64, 256) if selector and selector.candidates <= width), None)
 
@@ -73,19 +73,19 @@ class CheckpointSpec:
         return self.network.max_context
 
     def footprint(self, options: Options) -> Footprint:
-        """Packed weights are taken to have 16 bits, which a compact checkpoint's are below."""
-        own = self.network
-        width = 4 if options.dtype == "fp32" else 2
-        numbers = sum(map(math.prod, drafter_shapes(own).values())) + own.vocab_size * own.hidden_size
-        position_bytes = 2 * own.layers * own.kv_heads * own.head_dim * width
+        """Return a worker's memory. Packed weights are assumed to have 16 bits, although compact ones have fewer."""
+        config = self.network
+        value_bytes = 4 if options.dtype == "fp32" else 2
+        parameters = sum(map(math.prod, drafter_shapes(config).values())) + config.vocab_size * config.hidden_size
+        position_bytes = 2 * config.layers * config.kv_heads * config.head_dim * value_bytes
         whole = Footprint(
-            max_context=own.max_context,
-            weight_bytes=width * numbers,
-            position_bytes=position_bytes if own.tail is None else 0,
-            slot_bytes=position_bytes * (own.tail or 0),
-            table_bytes=0 if own.tail is None else 8 * own.head_dim,
+            max_context=config.max_context,
+            weight_bytes=value_bytes * parameters,
+            position_bytes=position_bytes if config.tail is None else 0,
+            slot_bytes=position_bytes * (config.tail or 0),
+            table_bytes=0 if config.tail is None else 8 * config.head_dim,
             cache_grows=options.packed,
-            pools=options.packed and options.ranks == 1 and packed_drafter.is_supported(own, None),
+            pools=options.packed and options.ranks == 1 and packed_drafter.is_supported(config, None),
             on_gpu=options.device != "cpu",
         )
         return within_reach(self, whole)
@@ -97,11 +97,11 @@ class CheckpointSpec:
     def needs(self, target: TargetOutline) -> Needs:
         self.download()
         stored = StoredDrafter(self.location)
-        own = {name for file in stored.files for name in safetensors_file.names(file)}
-        return Needs(self.location, own.__contains__, is_among(target, stored.borrowed(target).values()))
+        names = {name for file in stored.files for name in safetensors_file.names(file)}
+        return Needs(self.location, names.__contains__, is_among(target, stored.borrowed(target).values()))
 
     def weights_digest(self, whole_files: bool) -> str:
-        """What ranks must agree on. Two checkpoints may have one name in HELLO, but their parts do not mix."""
+        """Return the digest that ranks compare. Two checkpoints may share a name in HELLO, but not their shards."""
         self.download()
         return file_digest(StoredDrafter(self.location).files, whole_files)
 
@@ -127,8 +127,9 @@ def claims(where: str) -> bool:
 def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) -> CheckpointSpec:
     files = locate_drafter(where, drafter_config.from_json)
     network = drafter_config.read(files.path)
-    if (own := METHOD if network.markov_rank else "dflash") != method:
-        raise ModelConfigError(f'the method of the drafter {where} is {own}, not {method}: leave "method" out')
+    actual = METHOD if network.markov_rank else "dflash"
+    if actual != method:
+        raise ModelConfigError(f'the method of the drafter {where} is {actual}, not {method}: leave "method" out')
     with naming(files.path):
         network.check_target(target)
     return CheckpointSpec(files.path, network, files, network.reach)
@@ -149,7 +150,7 @@ def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
 
 
 def _network(stored: StoredDrafter, target: TargetOutline, loading: Loading) -> BlockNetwork:
-    """This rank's part of it."""
+    """Load this rank's shard of the network."""
     share = Share.of(stored.config, loading.group) if loading.group else None
     return load_drafter(
         stored, target, device=loading.device, dtype=loading.dtype, max_positions=loading.length, share=share

@@ -23,7 +23,7 @@ _HASH = re.compile("[0-9a-f]{64}"), "64 hex digits"
 
 _SHIPPED = Path(__file__).parents[2] / "checkpoints" / "smollm2-360m-instruct"
 _SHIPPED_WITHOUT_FIELD = "da344beba312f72aaff268c88f156c6fc9a1f27ff8895c74a8302a3ab0679279"
-"""Release 0.3.0 had that folder's name in its code, so copies from it lack the field. No later release needs this."""
+"""The digest of the drafter that shipped in release 0.3.0, whose name stood in the code instead of in the field."""
 
 
 class HandshakeName(NamedTuple):
@@ -34,9 +34,10 @@ class HandshakeName(NamedTuple):
 
 
 def handshake_name(stored: StoredDrafter, whole_files: bool) -> HandshakeName:
-    """Raises ModelConfigError naming the file and the field.
+    """Return the checkpoint's name in HELLO. Raises ModelConfigError, which names the file and the field.
 
-    whole_files: the operator asks for the same bytes, so a name holds only for weights whose digest stands beside it.
+    With `whole_files`, the operator asks for identical bytes. A declared name then applies only to the weights whose
+    digest is listed with it.
     """
     digest = file_digest(stored.files, whole_files)
     declared = _declared(stored.directory)

@@ -18,13 +18,13 @@ UNKNOWN = -1
 LONGEST = 3
 """Tokens of the longest match; the shortest has two: after a single token almost anything may follow."""
 INDEXED = 32768
-"""The last tokens of a text, in which runs are sought. A whole text may come at once, and must not hold up a round."""
+"""The number of last tokens whose n-grams are indexed. A whole text may come at once, and must not delay a round."""
 
 
 class TokenHistory:
-    """The committed tokens, and the latest continuation of every run of two and of three.
+    """The committed tokens, and the latest continuation of every 2-gram and 3-gram.
 
-    Runs are indexed on demand: a drafter that searches `tokens` itself never pays for it.
+    N-grams are indexed on demand: a drafter that searches `tokens` itself never pays for it.
     """
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class TokenHistory:
             self.tokens.extend(tokens[len(self.tokens) - position :])
 
     def index(self) -> None:
-        """Take in the runs of what has been recorded since."""
+        """Index the n-grams that have been recorded since the last call."""
         tokens = self.tokens
         for position in range(max(self._indexed, len(tokens) - INDEXED), len(tokens)):
             for length in range(2, min(LONGEST, position) + 1):

@@ -1,4 +1,4 @@
-"""From a loaded block network to what a worker's ranks run."""
+"""Wraps a loaded block network in the drafter that suits a worker's device and ranks."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ def lead(
     loading: Loading,
     directory: Path | None = None,
 ) -> Drafter:
-    """The drafter of a worker's only rank, or of its leader. network: this rank's part of one of the sizes `whole`.
+    """Build the drafter of a worker's only rank, or of its leader.
 
-    directory: where it may have phrases.
+    `network` is this rank's shard, and `whole` has the sizes before sharding. `directory` is searched for phrases.
     """
     index = _phrases(directory, draft_ids, whole.vocab_size, loading) if directory and loading.copy else None
     if loading.device != "cpu":
@@ -73,7 +73,7 @@ def _phrases(directory: Path, draft_ids: NDArray[np.int32], vocab: int, loading:
 
 
 def _on_device(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> BlockSteps:
-    """Imported late: a worker on a CPU does without torch."""
+    """Build the steps for a GPU. The imports are local so that a worker on a CPU does not load torch."""
     from dspark.drafters.blocks.on_device.block_steps import SEARCHED, BlockSteps
     from dspark.drafters.blocks.on_device.sharded_steps import ShardedSteps
     from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork

@@ -1,7 +1,7 @@
 """What a `BlockDrafter` needs of its network, whoever computes it.
 
-Context rows go in, and one block a request comes out. Base logits and hidden rows are arrays of the network's own kind:
-they are only handed back to it.
+The taps of committed tokens go in, and one block for each request comes out. Base logits and hidden states may be
+arrays of any type, because they are only handed back to the network.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Contexts(Protocol):
     """Memory for the contexts of all slots."""
 
     def extend(self, slot: int, first: int, taps: Taps) -> None:
-        """The target's taps [rows, taps * d] of positions first, first + 1, ..."""
+        """Add the target's taps [tokens, taps * d] of positions first, first + 1, ..."""
 
     def catch_up(self) -> None:
         """Do what `extend` has put off until `blocks`, if anything."""
@@ -41,7 +41,7 @@ class BlockNetwork(Protocol):
     def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> Logits:
         """Logits of the draft after `previous`, the anchor and the drafts so far; the caller may change them.
 
-        best, also: the caller reads only so many of the largest (0: all) and this one; the others may be -inf.
+        The caller reads only the `best` largest logits (0 for all) and that of the id `also`. Others may be -inf.
         """
         ...
 

@@ -34,19 +34,21 @@ _MARKOV_OUT = "markov_head.markov_w2.weight"
 _CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
 _NARROW = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
 WAITING_PROMPT_ROWS = 256
-"""Room for one chunk of a prompt, beside a round's rows of every request."""
+"""The capacity for one chunk of a prompt's taps, in addition to a round's taps of every request."""
 
 
 def is_supported(config: DrafterConfig, max_positions: int | None = None) -> bool:
     """Whether the native passes have code for this drafter, and this machine has the library."""
     positions = max_positions or config.max_context
+    if config.window_slides:
+        positions += config.block_rows
     return (
         packed_network.is_supported(config.decoder)
         and not (config.markov_rank % BLOCK or config.tap_width % BLOCK)
         and config.qwen_arithmetic
         and config.markov_head == "vanilla"
         and len(config.causal) in (0, config.layers)
-        and all(window >= positions + config.window_slides * config.block_rows for window in config.windows if window)
+        and all(window >= positions for window in config.windows if window)
     )
 
 
@@ -62,8 +64,8 @@ class NativeHeads(ctypes.Structure):
 class PackedDrafter:
     """A loaded drafter. Not thread-safe. Arrays that methods return are valid until the next call.
 
-    stored: the checkpoint's tensors, and `EMBED`, the target's embedding. native_heads: None unless it has both
-    a Markov and a confidence head.
+    `stored` holds the checkpoint's tensors and the target's embedding `EMBED`. `native_heads` is None unless the
+    drafter has both a Markov head and a confidence head.
     """
 
     def __init__(
@@ -101,7 +103,7 @@ class PackedDrafter:
         self._network.forget_file()
 
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
-        """Room for the keys and values of `slots` requests with contexts of `length` tokens."""
+        """Allocate the KV cache for `slots` contexts of `length` tokens."""
         columns = PANEL_COLUMNS[self._network.panels.code]
         cache = PackedCache(self.config.decoder, slots, length + self.config.block_rows, columns=columns)
         return PackedContexts(self, cache, min(length, self._network.positions))
@@ -131,9 +133,9 @@ class PackedDrafter:
     ) -> np.ndarray:
         """Logits of the draft after the anchor and drafts `previous`: its base logits with the Markov head's bias."""
         base: np.ndarray = block[0][len(previous) - 1]
-        return (
-            base.copy() if self._markov is None else self._markov.logits(base, previous[-1])
-        )  # the caller writes to it
+        if self._markov is None:
+            return base.copy()  # the caller writes to it
+        return self._markov.logits(base, previous[-1])
 
     def confidence_logit(self, hidden: np.ndarray, previous: int) -> float | None:
         """Logit of the confidence that the draft at this hidden row is accepted; None without a confidence head."""
@@ -149,7 +151,8 @@ class _MarkovHead:
     def __init__(self, network: PackedNetwork) -> None:
         self._panels = network.panels
         self._threads = network.threads
-        self._table, weight = self._panels.matrix(_MARKOV_IN), self._panels.matrix(_MARKOV_OUT, narrow=True)
+        self._table = self._panels.matrix(_MARKOV_IN)
+        weight = self._panels.matrix(_MARKOV_OUT, narrow=True)
         self._row = Buffer(np.float32)
         self._scratch = Buffer(np.uint8)
         out = Buffer(np.float32)
@@ -162,10 +165,11 @@ class _MarkovHead:
         if not 0 <= previous < self._table.outputs:
             raise ValueError("a token id is outside the vocabulary")
         if base.shape == self._whole_panels and base.dtype == np.float32 and base.flags.carray:
-            base_at = address_of(base)  # a copy would draw every member's share to this core
+            base_at = address_of(base)  # a copy would draw every thread's share to this core
         else:
-            self._logits[:], base_at = base, self._work.y
-        # The team is still awake from the call before, and each member finds its share of W2 in its own cache.
+            self._logits[:] = base
+            base_at = self._work.y
+        # The threads are still awake from the previous call, and each finds its share of W2 in its core's cache.
         markov = self._panels.native.dspark_step_markov
         code = self._panels.code
         while needed := markov(code, self._table, previous, base_at, self._work, self._threads):
@@ -173,12 +177,12 @@ class _MarkovHead:
         return self._logits
 
     def with_confidence(self, of_hidden: np.ndarray, by_token: np.ndarray) -> NativeHeads:
-        """Valid as long as this head and the arrays."""
+        """Return both heads for C. The result is valid as long as this object and the two arrays live."""
         self.logits(np.zeros_like(self._logits), 0)  # the first call gives the product its scratch
         markov = ctypes.cast(self._panels.native.dspark_step_markov, ctypes.c_void_p)
-        own = ctypes.addressof(self._table), ctypes.addressof(self._work), self._work.y
+        addresses = ctypes.addressof(self._table), ctypes.addressof(self._work), self._work.y
         sizes = self._panels.code, self._threads, len(of_hidden), *self._whole_panels
-        return NativeHeads(markov, *own, address_of(of_hidden), address_of(by_token), *sizes)
+        return NativeHeads(markov, *addresses, address_of(of_hidden), address_of(by_token), *sizes)
 
 
 def _confidence_parts(
@@ -196,7 +200,7 @@ def _confidence_parts(
 class PackedContexts:
     """The drafter with the memory of its contexts, of `length` positions each.
 
-    New rows wait for the next blocks or for `catch_up`, as far as there is room: the weights that turn taps into keys
+    New taps wait in a buffer for `blocks` or `catch_up`, as far as they fit. The weights that turn taps into keys
     and values are then read once for all requests.
     """
 
@@ -214,18 +218,19 @@ class PackedContexts:
         count = len(taps)
         if slot in self._waiting or self._rows + count > len(self._taps):
             self.catch_up()
-        room = self._taps[self._rows : self._rows + count]
+        buffer = self._taps[self._rows : self._rows + count]
         inside = 0 <= slot < self._cache.slots and 0 <= first < first + count <= self._length
-        if inside and (taps.shape, taps.dtype) == (room.shape, room.dtype):
-            room[:] = taps
-            self._waiting[slot], self._rows = (slot, first, count), self._rows + count
+        if inside and (taps.shape, taps.dtype) == (buffer.shape, buffer.dtype):
+            buffer[:] = taps
+            self._waiting[slot] = (slot, first, count)
+            self._rows += count
         else:  # a long prompt; or rows that are refused, which must not fail those of other requests
             self._drafter.extend(self._cache, [(slot, first, count)], taps)
 
     def blocks(
         self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
     ) -> list[tuple[np.ndarray, np.ndarray]]:
-        """See `PackedDrafter.blocks`."""
+        """Compute the waiting KV entries, and then the blocks as in `PackedDrafter.blocks`."""
         self.catch_up()
         return self._drafter.blocks(self._cache, places, depths)
 
@@ -235,7 +240,7 @@ class PackedContexts:
         self._cache.free_slot(slot)
 
     def catch_up(self) -> None:
-        """Take in the rows that wait."""
+        """Compute the KV entries of the buffered taps."""
         if self._waiting:
             self._drafter.extend(self._cache, list(self._waiting.values()), self._taps[: self._rows])
             self._waiting = {}

@@ -1,11 +1,11 @@
-"""A drafter's phrases: the target's answers of its corpus, and a perceptron that says how far to trust them.
+"""A drafter's phrases: an n-gram index of the target's training answers, and a perceptron that weighs its matches.
 
-A block's rows are computed before its drafts are drawn, so a draft knows of those before it only the last, through the
-Markov head. And a small network keeps little of what it has seen once. Counting mends both: `native/phrases.c` looks up
-what followed the last tokens, in these answers and in the request's own text, and corrects the logits by it. The row
-that is drawn from and sent is formed after that, so exactness is not touched.
+A block is computed before its drafts are drawn, so a draft sees only the one just before it, through the Markov head. A
+small network also retains little of what it has seen once. Counting fixes both: `native/phrases.c` looks up what
+followed the last tokens, in these answers and in the request's own text, and corrects the logits. The draft
+distribution that is sampled and sent is formed after that, so the output stays exact.
 
-The file is no part of a drafter's identity: a worker that does not read it drafts for the same verifiers.
+The file is not part of a drafter's identity: a worker that does not read it drafts for the same verifiers.
 """
 
 from __future__ import annotations
@@ -43,24 +43,28 @@ LOWEST = -16.0
 
 BREAK = -1
 """Stands between two stretches of text."""
-MOST_TOKENS = 1 << 23
+MAX_TOKENS = 1 << 23
 _DECODER_BYTES = 1 << 27
 """Twice what `xz -9` needs. A header can ask for 4 GiB."""
 _ARRAYS_IN_FILE = {
     "corpus": ("I32", np.int32),
     **dict.fromkeys(("first", "second", "leads"), ("F32", np.float32)),
 }
-COLD_COPY_BIAS = {2: 4.0, 3: 10.0}
-SAMPLED_COPY_BIAS = {2: 1.0, 3: 3.0}
+COLD_REPETITION_BIAS = {2: 4.0, 3: 10.0}
+SAMPLED_REPETITION_BIAS = {2: 1.0, 3: 3.0}
 """What a drafter without phrases adds to the logit of a repetition's next token, by the length of the match, before the
 draft temperature (chosen on held-out texts)."""
 MARGINS = (0.0, 1.0)
-"""By how much a token outside the draft vocabulary must lead in a cold and in a sampled text to be drafted outright."""
+"""The lead that a token outside the draft vocabulary needs to be drafted outright: (nearly greedy, sampled)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Phrases:
-    """corpus: token ids and `BREAK`. first [FEATURES, HIDDEN], second [OUTPUTS, HIDDEN] and leads [2]: the weights."""
+    """The contents of a phrases file, whose tensors are named after these fields.
+
+    `corpus` holds token ids and `BREAK`. The perceptron's weights are `first` [FEATURES, HIDDEN], `second` [OUTPUTS,
+    HIDDEN] and `leads` [2].
+    """
 
     corpus: NDArray[np.int32]
     first: Floats
@@ -79,7 +83,7 @@ def obstacle() -> str | None:
 
 
 def read(directory: Path, vocab_size: int) -> Phrases | None:
-    """Those of a checkpoint, if it has any. Raises ModelConfigError."""
+    """Read a checkpoint's phrases, or return None if it has none. Raises ModelConfigError."""
     if not (file := directory / PHRASES).is_file():
         return None
     try:
@@ -92,11 +96,11 @@ def read(directory: Path, vocab_size: int) -> Phrases | None:
 
 def _unpacked(file: Path) -> bytes:
     decoder = lzma.LZMADecompressor(memlimit=_DECODER_BYTES)
-    most = 4 * MOST_TOKENS + (1 << 16)
+    max_bytes = 4 * MAX_TOKENS + (1 << 16)
     with file.open("rb") as opened:
-        content = decoder.decompress(opened.read(most), most)
+        content = decoder.decompress(opened.read(max_bytes), max_bytes)
     if not decoder.eof:
-        raise ValueError(f"it is cut off, or has more than {MOST_TOKENS:,} tokens")
+        raise ValueError(f"it is cut off, or has more than {MAX_TOKENS:,} tokens")
     return content
 
 
@@ -123,7 +127,7 @@ def _check(found: Phrases, vocab_size: int) -> None:
 
 
 class Candidates(NamedTuple):
-    """tokens [n] and their features [n, FEATURES]. peak: the network's best logit."""
+    """The candidate `tokens` [n] with their `features` [n, FEATURES]. `peak` is the network's largest logit."""
 
     tokens: NDArray[np.int32]
     features: Floats
@@ -173,7 +177,7 @@ class PhraseIndex:
         self._shape = (len(draft_ids),)
 
     def addresses(self) -> tuple[int, int]:
-        """Of its `Phrases` in C, and of the belief in that."""
+        """Return the addresses of the C structure `Phrases` and of its field `belief`."""
         return self._address, self._address + _Native.belief.offset
 
     def candidates(self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float) -> Candidates:

@@ -12,7 +12,7 @@ from dspark.models.shapes import EMBED, REMEDY, Shaped
 
 MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
 _COMPUTED = ("layers.", "markov_head.", "fc.", "candidate_selector.")
-"""A drafter's tensors that begin so would be left out of the arithmetic without a sign."""
+"""The prefixes under which an unexpected tensor is an error, because the network would silently ignore it."""
 
 
 def _draft_layer_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:

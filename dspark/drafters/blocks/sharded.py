@@ -51,9 +51,10 @@ _AnyPlan: TypeAlias = _NewContexts | _Extend | _Blocks | _Step
 
 
 class ShardedNetwork:
-    """On the leader a `BlockNetwork` and its `Contexts`; a peer calls `follow`. share: this rank's part of the network.
+    """A tensor-parallel `BlockNetwork` and its `Contexts`, where `share` is this rank's shard.
 
-    An exception within a plan ends the group, so what a verifier has sent is checked before.
+    The leader calls the network's methods, and every other rank calls `follow`. An exception within a plan ends the
+    group, so a verifier's input is checked beforehand.
     """
 
     def __init__(self, group: RankGroup, share: BlockNetwork, config: BlockSizes) -> None:
@@ -82,7 +83,7 @@ class ShardedNetwork:
         self._lead(_Extend(slot, first, np.ascontiguousarray(taps).data.cast("B")))
 
     def catch_up(self) -> None:
-        """No plan is spent on it: a chunk of a prompt waits for the next one at most."""
+        """Do nothing, which saves a broadcast. A prompt's chunk is computed when the next arrives, at the latest."""
 
     def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[Block]:
         """The base logits stay on the ranks: the number of a block stands for them."""
@@ -92,7 +93,7 @@ class ShardedNetwork:
         return [(number, hidden) for number, (_, hidden) in enumerate(self._blocks)]
 
     def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> np.ndarray:
-        """See `draft_shards.merge_best`."""
+        """Return the best logits of all ranks, merged by `draft_shards.merge_best`."""
         self._lead(_Step(block[0], list(previous), best, also))
         return self._logits
 
@@ -113,5 +114,5 @@ class ShardedNetwork:
             case _Blocks(places, depths):
                 self._blocks = self._contexts.blocks(places, depths)
             case _Step(block, previous, count, also):
-                own = self._share.draft_logits(self._blocks[block], previous)
-                merge_best(self._group, self._shards, own, count, also, self._logits)
+                shard = self._share.draft_logits(self._blocks[block], previous)
+                merge_best(self._group, self._shards, shard, count, also, self._logits)

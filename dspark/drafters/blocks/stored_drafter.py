@@ -20,9 +20,9 @@ _TOKEN_MAPS = frozenset({"d2t", "t2d"})
 
 
 class StoredDrafter:
-    """`draft_ids`: int64 [draft vocab], strictly increasing target ids (on disk: `d2t`, the offset to a draft id).
+    """A drafter's checkpoint on disk. Raises ModelConfigError if the directory holds no drafter.
 
-    Raises ModelConfigError for a directory that is no drafter.
+    `draft_ids` maps each draft id to a target id, in increasing order. The file stores it as the offsets `d2t`.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -55,16 +55,20 @@ class StoredDrafter:
 
     def with_embedding(self, source: TargetOutline) -> dict[str, StoredTensor]:
         """All weights: embedding and head are the target's, unless the checkpoint brings its own."""
-        return self.tensors() | {own: _of_target(source, name) for own, name in self.borrowed(source).items()}
+        return self.tensors() | {
+            draft_name: _of_target(source, name) for draft_name, name in self.borrowed(source).items()
+        }
 
     def borrowed(self, source: TargetOutline) -> dict[str, str]:
         """The target's tensor for each that the checkpoint lacks."""
         lacking = {EMBED, *([HEAD] if self.config.draft_vocab_size == self.config.vocab_size else [])}
-        return {own: name_in_target(own, source) for own in sorted(lacking - self.tensors().keys())}
+        return {
+            draft_name: name_in_target(draft_name, source) for draft_name in sorted(lacking - self.tensors().keys())
+        }
 
 
-def name_in_target(own: str, source: TargetOutline) -> str:
-    return HEAD if own == HEAD and not is_tied(source) else _TARGET_EMBEDDING
+def name_in_target(draft_name: str, source: TargetOutline) -> str:
+    return HEAD if draft_name == HEAD and not is_tied(source) else _TARGET_EMBEDDING
 
 
 def target_embedding(source: TargetOutline) -> StoredTensor:

@@ -27,14 +27,16 @@ _FOR_IMAGES = ".ffn.gate.bias_vl"
 
 
 class V4Checkpoint:
-    """Raises ModelConfigError for a config of no use, and for a tensor that the list of tensors lacks."""
+    """The drafter in a DeepSeek-V4 checkpoint. Raises ModelConfigError for a bad config or a missing tensor."""
 
     def __init__(self, files: ModelFiles) -> None:
         self.files = files
         self._name = files.repository or files.directory
         places = files.tensors()
-        with naming(file := files.directory / "config.json"):
-            self.config = config.from_json(stated := read_json(file), tensors.stage_count(places))
+        file = files.directory / "config.json"
+        with naming(file):
+            stated = read_json(file)
+            self.config = config.from_json(stated, tensors.stage_count(places))
         self._remedy = _REMEDY
         coding = stated.get("quantization_config")
         if isinstance(coding, dict) and coding.get("quant_method") not in (None, "fp8"):

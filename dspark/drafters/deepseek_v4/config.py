@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, check_sizes, fields_of, integer, positive
 from dspark.models.files.weight_files import V4_DRAFTER_MARK
 
-LEAST_PEAK = 1e-4
+MIN_PEAK = 1e-4
 """When keys are rounded, a run of smaller values gets the scale of this one."""
 _LONGEST_BLOCK = 32
-_ONLY = {
+_SUPPORTED = {
     "scoring_func": "sqrtsoftplus",
     "topk_method": "noaux_tc",
     "norm_topk_prob": True,
@@ -54,28 +54,29 @@ _NUMBERS = {
     "routed_scale": "routed_scaling_factor",
     "swiglu_limit": "swiglu_limit",
 }
-"""Both: by our name, the field of config.json."""
+"""The field of config.json for each field of `V4Config`. `_COUNTS` has the integers, and `_NUMBERS` the floats."""
 _COUNTS_OF_V41 = _COUNTS | {"experts": "dspark_n_routed_experts", "chosen_experts": "dspark_num_experts_per_tok"}
-"""There the fields without the prefix are the target's."""
+"""The same for V4.1, where the MoE fields without the prefix `dspark_` describe the target."""
 
 
 class Design(NamedTuple):
-    """What a generation of the drafter does in its own way, and no field of config.json says.
-
-    tile: rows and columns of an FP8 matrix that share a scale. rounded_run: values of a key that share one when it is
-    rounded. rounds_rotated: the values that carry the position are rounded too. norms_heads: each query head is normed.
-    reads_late: a sublayer weighs its input streams as the sublayer before it says, and so do the heads.
-    taps_inputs: config.json names the layers that the taps enter. markov: the names of that head's two tables.
-    """
+    """The differences between generations of the drafter that config.json does not state."""
 
     name: str
     tile: int
+    """The number of rows and columns of an FP8 matrix that share a scale."""
     rounded_run: int
+    """The number of a key's values that share a scale when it is rounded to FP8."""
     rounds_rotated: bool
+    """Whether the values that RoPE rotates are rounded too."""
     norms_heads: bool
+    """Whether each query head is normalised."""
     reads_late: bool
+    """Whether each sublayer, and the heads, weigh their input streams by the previous sublayer's coefficients."""
     taps_inputs: bool
+    """Whether config.json names the layers that the taps enter, instead of those that they leave."""
     markov: tuple[str, str]
+    """The names of the Markov head's two tables."""
 
 
 V4 = Design(
@@ -102,10 +103,11 @@ V41 = Design(
 
 @dataclass(frozen=True, slots=True)
 class V4Config:
-    """target_layer_ids: zero-based layers, the mean of whose output streams is a tap; the last layer may be one.
+    """The sizes and conventions of the drafter.
 
-    draft_vocab_size: the whole vocabulary, or a rank's part. tail: the context rows that a block sees. rotated: the
-    last values of a head, which carry its position. rounds_keys: keys pass through FP8, as they did in training.
+    A tap is the mean of the output streams of one of the zero-based `target_layer_ids`, which may include the last
+    layer. `draft_vocab_size` is the whole vocabulary, or a rank's shard. `tail` is the sliding window. RoPE applies to
+    the last `rotated` values of a head. With `rounds_keys`, keys are rounded to FP8, as they were in training.
     """
 
     design: Design
@@ -174,7 +176,7 @@ class V4Config:
 
     @property
     def tap_width(self) -> int:
-        """Features of one row of concatenated taps."""
+        """The number of features in one token's concatenated taps."""
         return len(self.target_layer_ids) * self.hidden_size
 
     def check_target(self, target: DecoderConfig | TargetSizes) -> None:
@@ -192,7 +194,10 @@ class V4Config:
 
 
 def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
-    """stages: how many `mtp.N.` the checkpoint has. Raises ModelConfigError naming the missing or refused field."""
+    """Parse the config.json of a checkpoint with `stages` groups of tensors `mtp.N.*`.
+
+    Raises ModelConfigError, which names the missing or unsupported field.
+    """
     with fields_of("config.json"):
         kind = raw.get("model_type")
         raw = {**raw, **(raw.get("text_config") or {})}
@@ -207,7 +212,8 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
         if not isinstance(raw[V4_DRAFTER_MARK], list):
             raise ModelConfigError(f"{V4_DRAFTER_MARK} must be a list of layer numbers, it is {raw[V4_DRAFTER_MARK]!r}")
         taps = tuple(integer({V4_DRAFTER_MARK: layer}, V4_DRAFTER_MARK) for layer in raw[V4_DRAFTER_MARK])
-        taps = tuple(layer - design.taps_inputs for layer in taps)
+        if design.taps_inputs:
+            taps = tuple(layer - 1 for layer in taps)
         return V4Config(design, stages, taps, integer(raw, "dspark_noise_token_id"), rounds_keys, **sizes)
 
 
@@ -225,7 +231,7 @@ def _check_arithmetic(raw: Mapping[str, Any], stages: int, design: Design) -> No
             "its drafter, so name the original as the drafter"
         )
     fields = {**raw, **(raw.get("quantization_config") or {})}
-    for name, value in (_ONLY | {"weight_block_size": [design.tile] * 2}).items():
+    for name, value in (_SUPPORTED | {"weight_block_size": [design.tile] * 2}).items():
         if fields.get(name) not in (None, value):
             raise ModelConfigError(f"{name} {fields[name]!r} is not supported in this drafter: only {value!r} is")
     if any((raw.get("compress_ratios") or [])[-stages:]):

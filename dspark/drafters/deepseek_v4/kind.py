@@ -57,7 +57,10 @@ class V4Spec:
     reach: int | None = None
 
     def footprint(self, options: Options) -> Footprint:
-        """Its cache is a small window. Its weights keep their published formats, but a GPU holds FP8 in bf16."""
+        """Return a worker's memory, without the KV cache, which is only a small window.
+
+        The weights keep their published formats, except that a GPU holds FP8 in bf16.
+        """
         on_gpu = options.device != "cpu"
         entries = tensors.table(self.checkpoint.config).values()
         sizes = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}
@@ -65,7 +68,7 @@ class V4Spec:
         return within_reach(self, Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu))
 
     def download(self) -> None:
-        """Only a worker needs its shards, and `sizes` fetches them."""
+        """Do nothing. Only a worker needs the weights, and `sizes` fetches them."""
 
     def needs(self, target: TargetOutline) -> Needs:
         return self.checkpoint.needs(target)
@@ -84,9 +87,9 @@ class V4Spec:
 
 
 def inside(target_name: str, revision: str | None = None, outline: TargetOutline | None = None) -> str | None:
-    """What to call the drafter that a target brings; None where it brings none.
+    """Return the name of a target's built-in drafter, or None if it has none.
 
-    revision: of a model on the hub. outline: the target's, where the caller has opened it.
+    `revision` applies to a model on the hub. `outline` is the target's model stub, if the caller has opened it.
     """
     where = f"{target_name}@{revision}" if revision and not Path(target_name).expanduser().exists() else target_name
     files = str(outline.path) if isinstance(outline, SourceOutline) else where

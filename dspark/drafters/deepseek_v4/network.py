@@ -32,9 +32,10 @@ from dspark.models.files.safetensors_file import RawTensor
 
 
 class V4Network(TorchBlockNetwork[Tensor]):
-    """Its memory is a ring of keys [stages, slots, tail, head_dim]: they carry their position, so any order will do.
+    """The network of `stored`, which holds the tensors of `tensors.table`. With `ranks`, it is one rank's shard.
 
-    stored: the tensors of `tensors.table`. ranks: where given, this is one rank's part. narrow: see `Experts`.
+    Its KV cache is a ring buffer of keys [stages, slots, tail, head_dim]. They carry their position, so their order
+    does not matter. `narrow` is passed to `Experts`.
     """
 
     config: V4Config
@@ -70,7 +71,8 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self._norm = weights.floats(f"{last}norm.weight")
         self._head = weights.matrix(HEAD, self._tokens)
         looked_up, multiplied = markov(c)
-        self._markov_w1, self._markov_w2 = weights.table(looked_up), weights.matrix(multiplied, self._tokens)
+        self._markov_w1 = weights.table(looked_up)
+        self._markov_w2 = weights.matrix(multiplied, self._tokens)
         self._confidence = weights.floats(f"{last}confidence_head.proj.weight")
         turning = c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)
         signed = torch.stack((-turning, turning), -1).flatten()
@@ -119,8 +121,8 @@ class V4Network(TorchBlockNetwork[Tensor]):
         if len(self._tokens) == self.config.vocab_size:
             return self._embedding[tokens].float()
         places = tokens - self._tokens.start
-        own = places.clamp(0, len(self._tokens) - 1)
-        return self._summed(self._embedding[own].float() * (own == places)[:, None])
+        local = places.clamp(0, len(self._tokens) - 1)
+        return self._summed(self._embedding[local].float() * (local == places)[:, None])
 
     def _rotation(self, positions: Tensor) -> Rotation:
         angles = positions[..., None, None] * self._frequencies

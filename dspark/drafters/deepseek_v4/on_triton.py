@@ -7,7 +7,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from dspark.drafters.deepseek_v4.config import LEAST_PEAK, V4Config
+from dspark.drafters.deepseek_v4.config import MIN_PEAK, V4Config
 from dspark.models.engines.on_torch.coded.on_triton import OPTIONS
 
 AT_ONCE = 16
@@ -37,7 +37,7 @@ def sinkhorn(logits, out, rows, eps, STREAMS: tl.constexpr, STEPS: tl.constexpr,
 def through_fp8(
     keys, out, rows, least_peak, WIDTH: tl.constexpr, ROUNDED: tl.constexpr, RUN: tl.constexpr, AT_ONCE: tl.constexpr
 ):
-    """Powers of two are read from the bits of floats, because a card's logarithm and division are not exact."""
+    """Powers of two are read from the bits of floats, because a GPU's logarithm and division are not exact."""
     row = tl.program_id(0) * AT_ONCE + tl.arange(0, AT_ONCE)
     place = tl.program_id(1) * RUN + tl.arange(0, RUN)
     at = row[:, None] * WIDTH + place[None, :]
@@ -77,5 +77,5 @@ def rounded(c: V4Config, keys: Tensor) -> Tensor:
     rows = keys.shape[:-1].numel()
     grid = triton.cdiv(rows, AT_ONCE), triton.cdiv(c.head_dim, c.design.rounded_run)
     with torch.cuda.device(keys.device):
-        through_fp8[grid](keys, out, rows, LEAST_PEAK, **rounding_sizes(c), **OPTIONS)
+        through_fp8[grid](keys, out, rows, MIN_PEAK, **rounding_sizes(c), **OPTIONS)
     return out

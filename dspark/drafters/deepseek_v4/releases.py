@@ -15,13 +15,15 @@ RELEASES = {
     "9a6b39fb88a2510487a8efaef77aa7864e8061f6b62c95a0f010e9dd538f3b05": "deepseek-ai/DeepSeek-V4.1-Flash",
     "3e8ac315c2bcca3e83c5e6e25c5758a75c03732063a6ff0c1b0e24b9ff49f6e6": "deepseek-ai/DeepSeek-V4.1-Flash-1017",
 }
-"""By the SHA-256 of that shard, which has the first stage, at the commits dba1be0a and 1bae0e10. They are taken from
-the lists that users of each release have published, such as github.com/ProprietaryLegal/dsv41-native-1017-drafter-sm86.
+"""The releases by the SHA-256 of `SHARD`, which holds the first stage, at the commits dba1be0a and 1bae0e10.
+
+The digests come from lists that users of each release have published, such as
+github.com/ProprietaryLegal/dsv41-native-1017-drafter-sm86.
 """
 
 
 def described(paths: Sequence[Path]) -> str:
-    """A line for the log. paths: the files of a V4.1 drafter."""
+    """Return a log line that says which release the files of a V4.1 drafter belong to."""
     shard = next((path for path in paths if path.name == SHARD), None)
     if shard is None:
         found = "of an unknown release, since it does not lie in DeepSeek's own shards"
@@ -33,7 +35,7 @@ def described(paths: Sequence[Path]) -> str:
 
 
 def _sha256(file: Path) -> str:
-    """The hub's cache names a file by it. Any other is read, which loading is about to do anyway."""
+    """Return a file's SHA-256, from its name in the hub's cache or else by reading it, as loading will do anyway."""
     if (name := file.resolve().name) in RELEASES:
         return name
     with file.open("rb") as opened:

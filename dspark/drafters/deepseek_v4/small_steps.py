@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dspark.drafters.deepseek_v4.config import LEAST_PEAK, V4Config
+from dspark.drafters.deepseek_v4.config import MIN_PEAK, V4Config
 from dspark.models.engines.on_torch.triton_trial import objection
 
 _FP8_LARGEST = 448.0
@@ -32,7 +32,7 @@ def rounded(c: V4Config, keys: Tensor) -> Tensor:
     """What is left of keys in E4M3, with a power of two as the scale of each run. Not every device has that type."""
     runs = torch.unflatten(keys[..., : c.rounded], -1, (-1, c.design.rounded_run))
     sizes = runs.abs()
-    scale = (sizes.amax(-1, keepdim=True).clamp(min=LEAST_PEAK) / _FP8_LARGEST).log2().ceil()
+    scale = (sizes.amax(-1, keepdim=True).clamp(min=MIN_PEAK) / _FP8_LARGEST).log2().ceil()
     step = torch.maximum(sizes.log2().floor() - _FP8_MANTISSA_BITS, scale + _FP8_LOWEST_POWER).exp2()
     return torch.cat((((runs / step).round() * step).flatten(-2), keys[..., c.rounded :]), -1)
 

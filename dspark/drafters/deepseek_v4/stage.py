@@ -1,4 +1,4 @@
-"""One stage of the drafter: latent attention, then experts, each inside a hyper-connection.
+"""One stage of the drafter: latent attention, then MoE, each inside a hyper-connection.
 
 A row is several residual streams [..., streams, d]. Everything between two large matrices is computed in fp32.
 """
@@ -24,8 +24,9 @@ def normed(x: Tensor, c: V4Config, weight: Tensor | None = None) -> Tensor:
 
 
 class Rotation(NamedTuple):
-    """Of the rows at some positions: [..., 1, head_dim] each, to meet [..., heads, head_dim]. Values turn in pairs of
-    neighbours. The first of a pair has the negative angle, and values that do not turn have none.
+    """The RoPE tables for some positions, each [..., 1, head_dim] to broadcast over heads.
+
+    Neighbouring values rotate in pairs. The first of a pair has the negative angle, and unrotated values have 0.
     """
 
     cos: Tensor
@@ -88,7 +89,10 @@ class LatentAttention:
         return self._rounded(rotation(normed(self._kv(x), self._c, self._kv_norm)[..., None, :])[..., 0, :])
 
     def __call__(self, x: Tensor, rotation: Rotation, context: Tensor, unseen: Tensor) -> Tensor:
-        """x [requests, block, d]. context: its keys [requests, window, head_dim]. unseen: a mask of all keys."""
+        """Attend from `x` [requests, block, d] to itself and to the keys `context` [requests, window, head_dim].
+
+        `unseen` masks keys of both.
+        """
         c = self._c
         q = torch.unflatten(self._q_up(normed(self._q_down(x), c, self._q_norm)), -1, (c.heads, c.head_dim))
         q = rotation(normed(q, c) if c.design.norms_heads else q)
@@ -102,7 +106,7 @@ class LatentAttention:
 
 
 class ExpertMixture:
-    """held: the routed experts of this rank. summed: adds the parts of all ranks, each of which has the shared one."""
+    """The MoE sublayer. This rank has the routed experts `held` and the shared one, and `summed` is the all-reduce."""
 
     def __init__(
         self, c: V4Config, weights: Weights, prefix: str, held: range, summed: Callable[[Tensor], Tensor]

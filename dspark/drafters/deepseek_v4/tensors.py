@@ -15,8 +15,9 @@ from typing import Literal, NamedTuple
 from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.models.files.weight_files import DRAFTER_PREFIX
 
-EMBEDDING, HEAD = "embed.weight", "head.weight"
-"""The target's, which the drafter shares."""
+# The drafter shares these two with the target.
+EMBEDDING = "embed.weight"
+HEAD = "head.weight"
 FP4_RUN = 32
 EXPERT_MATRICES = ("w1", "w3", "w2")
 """Gate, up and down."""
@@ -25,7 +26,7 @@ Shape = tuple[int, ...]
 
 
 class Entry(NamedTuple):
-    """shape: of the values, a matrix as [out, in]. tile: of FP8."""
+    """One expected tensor. `shape` counts values, as [out, in] for a matrix. `tile` is the size of FP8's tiles."""
 
     shape: Shape
     format: Literal["F32", "BF16", "FP8", "FP4"]
@@ -33,7 +34,7 @@ class Entry(NamedTuple):
 
 
 def stage_count(names: Iterable[str]) -> int:
-    """Of a checkpoint with these tensors."""
+    """Count the stages of a checkpoint with these tensor names."""
     numbers = {name.split(".")[1] for name in names if name.startswith(DRAFTER_PREFIX)}
     return sum(number.isdecimal() for number in numbers)
 

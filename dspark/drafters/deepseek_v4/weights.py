@@ -1,4 +1,4 @@
-"""From the tensors in the files to what a device computes with. On a CPU nothing large is widened."""
+"""Turns stored tensors into the operators that a device computes with. A CPU dequantises nothing large."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
 class Weights:
-    """stored: as `V4Checkpoint` has checked them. dtype: of the activations that meet large matrices. tile: of FP8.
+    """Loads the tensors `stored`, which `V4Checkpoint` has checked, onto a device.
 
-    narrow: see `Experts`.
+    `dtype` is the type of the activations that large matrices multiply. `tile` is the size of FP8's tiles, and `narrow`
+    is passed to `Experts`.
     """
 
     def __init__(
@@ -50,13 +51,13 @@ class Weights:
         return product if dtype is torch.float32 else lambda x: product(x.to(dtype)).float()
 
     def in_groups(self, name: str, groups: int) -> Product:
-        """As `matrix`, where each of so many equal parts of the inputs meets its own part of the rows."""
+        """Return a grouped `matrix` product, where each of `groups` equal parts of the input has its own rows."""
         size = self._stored[name].shape[0] // groups
         parts = [self._product(name, range(at, at + size)) for at in range(0, groups * size, size)]
 
         def product(x: Tensor) -> Tensor:
             apart = torch.unflatten(x, -1, (groups, -1)).movedim(-2, 0).to(self.dtype).contiguous().unbind()
-            return torch.cat([part(own) for part, own in zip(parts, apart, strict=True)], -1).float()
+            return torch.cat([part(inputs) for part, inputs in zip(parts, apart, strict=True)], -1).float()
 
         return product
 

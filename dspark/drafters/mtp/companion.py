@@ -1,7 +1,7 @@
-"""The file that holds the MTP head of a GGUF which has none: what llama.cpp's converter writes with `--mtp`.
+"""Finds the companion file with a GGUF model's MTP head, which llama.cpp's converter writes with `--mtp`.
 
-On the hub it is found by llama.cpp's rule, and in a folder `MTP/`. A folder on disk holds many models, so there it must
-also have the model's last norm, which the converter copies and no quantiser changes.
+On the hub it is found by llama.cpp's naming rule, or in a folder `MTP/`. A folder on disk can hold many models, so
+there the file must also have the model's final norm, which the converter copies and no quantiser changes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _TAG = re.compile(r"[-.]([A-Z0-9_]+)(-MTP)?\.GGUF$")
 
 
 def has_head(file: GgufFile) -> bool:
-    """In any layout."""
+    """Return whether a GGUF has the tensors of an MTP head, in any layout."""
     return any(".nextn." in name for name in file.container.tensors)
 
 
@@ -39,9 +39,10 @@ def is_one(file: GgufFile) -> bool:
 
 
 def of(model: SourceOutline, method: str = _MTP, belongs: Callable[[GgufFile], bool] | None = None) -> GgufFile | None:
-    """It is downloaded if the model is. Raises ModelConfigError.
+    """Find the model's companion file, and download it if the model has been downloaded. Raises ModelConfigError.
 
-    method: with which its name begins. belongs: whether a file on disk is this model's, if that is not `is_head_of`.
+    `method` is the prefix of the file's name. `belongs` replaces `is_head_of` as the test of whether a file on disk
+    belongs to this model.
     """
     if model.awaited and (listed := model.awaited.listed):
         headers = (model.awaited.headers(name) for name in ranked(listed.files, model.awaited.weights[0], method))
@@ -60,47 +61,55 @@ def of(model: SourceOutline, method: str = _MTP, belongs: Callable[[GgufFile], b
 
 
 def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
-    """Those in the model's folder or above it, or in an `MTP/` there: the nearest first, then by how like the model's
-    their format is."""
-    folders: list[PurePosixPath | None] = list(PurePosixPath(model).parents)
-    tag, bits = _format(model)
+    """Return the names that could be the model's companion, best first.
 
-    def place(name: str) -> PurePosixPath | None:
+    A candidate lies in the model's folder or above it, or in an `MTP/` there. The nearest comes first, and ties go to
+    the quantisation that is most like the model's.
+    """
+    folders: list[PurePosixPath | None] = list(PurePosixPath(model).parents)
+    tag, bits = _quantization_of(model)
+
+    def folder_of(name: str) -> PurePosixPath | None:
         path = PurePosixPath(name)
         if method == _MTP and gguf_names.in_head_folder(name):
             return path.parent.parent
         return path.parent if f"{method}-" in path.name else None
 
     def rank(name: str) -> tuple[int, bool, int, str]:
-        own_tag, own_bits = _format(name)
-        return folders.index(place(name)), own_tag != tag, abs(own_bits - bits), name
+        candidate_tag, candidate_bits = _quantization_of(name)
+        return folders.index(folder_of(name)), candidate_tag != tag, abs(candidate_bits - bits), name
 
-    firsts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name != model)
-    return sorted((name for name in firsts if place(name) in folders), key=rank)
+    first_parts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name != model)
+    return sorted((name for name in first_parts if folder_of(name) in folders), key=rank)
 
 
-def _format(name: str) -> tuple[str, int]:
-    """Q4_K_M and 4, for example."""
-    tag = found[1] if (found := _TAG.search(GGUF_PART.sub("", name).upper())) else ""
-    return tag, int(bits[0]) if (bits := re.search(r"\d{1,4}", tag)) else 0
+def _quantization_of(name: str) -> tuple[str, int]:
+    """Return the quantisation tag in a file name and its number of bits, such as ("Q4_K_M", 4)."""
+    found = _TAG.search(GGUF_PART.sub("", name).upper())
+    tag = found[1] if found else ""
+    bits = re.search(r"\d{1,4}", tag)
+    return tag, int(bits[0]) if bits else 0
 
 
 def stem(name: str) -> str:
-    """Of a file, in lower case and without its format."""
+    """Return a file's name in lower case, without its quantisation tag and extension."""
     return _TAG.sub("", GGUF_PART.sub("", name).upper()).lower().removesuffix(".gguf").removesuffix("-ud")
 
 
 def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
-    own, wanted = (
+    head_norm, model_norm = (
         [as_floats(norm) for _, norm in found] for found in (file.outside_layers(_NORM), model.stored(_NORM))
     )
-    if not (own and wanted):  # such a model has no last norm, or keeps it from its head's file
+    if not (head_norm and model_norm):  # such a model has no last norm, or keeps it from its head's file
         return has_head(file) and stem(file.path.name) == f"{_MTP}-{stem(model.path.name)}"
-    return has_head(file) and np.array_equal(own, wanted)
+    return has_head(file) and np.array_equal(head_norm, model_norm)
 
 
 def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
-    """model: within a folder that is named after its commit. Once it is known, the hub is not asked again."""
+    """Find and download the companion of `model`, which lies in a snapshot folder that is named after its commit.
+
+    The choice is noted on disk, so that the hub is asked only once.
+    """
     at = len(model.parts) - model.parts[::-1].index("snapshots")
     commit = model.parts[at]
     name = "/".join(model.parts[at + 1 :])
@@ -127,7 +136,11 @@ def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
 
 
 def _listing(repository: str, commit: str, silence: Path) -> hub_api.Listing | None:
-    """None when offline. The silence of a firewall is remembered for a day, or every start would wait for it."""
+    """List the repository's files, or return None when offline.
+
+    A timeout is remembered for a day in the file `silence`. Otherwise a firewall that drops packets would delay every
+    start.
+    """
     with suppress(OSError):
         if 0 <= time.time() - silence.stat().st_mtime < hub.REMEMBERED_S:
             return None

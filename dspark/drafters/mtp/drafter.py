@@ -1,14 +1,15 @@
-"""A `HostDrafter` that is an MTP head: row p joins the target's tap at p with the token at p + 1, and predicts p + 2.
+"""Drafts with an MTP head, whose input at position p is the target's tap at p and the token at p + 1.
 
-So the last tap of a context waits for the next token. A round's first pass takes in all rows that wait, the last of
-them with the anchor, and gives the first draft. Each further pass is one row, of a draft and the head's own last hidden
-state.
+That input predicts the token at p + 2, so the last tap of a context has to wait for the next token. A round's first
+pass computes all waiting positions, the last of them with the anchor, and gives the first draft. Each further pass
+computes one position, from the previous draft and the head's own last hidden state.
 
-Taps are a function of the text, so the rows are kept and shared by their tokens, as those of a draft model are. The
-text of such a context lacks its first token, which joins the scope. A row that was made from the head's own state goes
-by the complement of its token, so it never passes for a true one, also where its draft is accepted.
+Taps are a function of the text, so KV entries are cached and shared by their tokens, like those of a draft model. A
+context's text lacks the first token, which becomes part of the scope instead. An entry that was computed from the
+head's own hidden state is keyed by `~token`. It is therefore never mistaken for one from the target's tap, even if its
+draft is accepted.
 
-Rows that come without taps are those that the verifier expects it to have kept from an earlier request.
+Positions that arrive without taps are those that the verifier expects to be cached from an earlier request.
 """
 
 from __future__ import annotations
@@ -31,32 +32,38 @@ if TYPE_CHECKING:
     from dspark.drafters.mtp.packed import PackedMtp
 
 ROWS_PER_TOKEN = 4
-"""A row of context is only one layer's keys and values: so many cost what a token costs a small draft model."""
+"""The number of positions that cost the head, with its single layer, as much as one costs a small draft model."""
 _NO_TAPS = np.empty((0, 0), np.uint16)
 _NO_LOGITS = np.empty((0, 0), np.float32)
 
 
 @dataclass(slots=True)
 class _Request:
-    """start: of its window, behind tokens of the `digest`. told: the window's tokens so far, of which `token` is the
-    first. taps: the bytes of those from row `first` on. owed: the rows before that are yet to be found in a line.
-    hidden: of its last pass.
-    """
+    """The state of one slot. All positions except `start` count from the start of its context window."""
 
     scope: Hashable
     shortlist: Shortlist
     start: int = 0
+    """The position in the text where the window starts."""
     digest: bytes = EMPTY_DIGEST
-    token: int = 0
+    """The digest of the tokens before the window."""
+    first_token: int = 0
     told: int = 0
-    owed: bool = False
+    """The number of tokens that the window has received."""
+    expects_cached_prefix: bool = False
+    """Whether the KV entries before `first` have yet to be found in the prefix cache."""
     taps: bytearray = field(default_factory=bytearray)
+    """The bf16 taps from position `first` on."""
     first: int = 0
     hidden: Hidden | None = None
+    """The head's output in its last pass."""
 
 
-class _Joined:
-    """The network as a `contexts.Model`. requests: those of the next pass's segments. ids: what it gives logits for."""
+class _NetworkAdapter:
+    """Presents an `MtpNetwork` as a `contexts.Model`.
+
+    Before a pass, the caller sets `requests` to the request of each segment, and `ids` to the tokens that need logits.
+    """
 
     def __init__(self, network: MtpNetwork, width: int) -> None:
         self._network = network
@@ -68,7 +75,7 @@ class _Joined:
         return self._network.new_cache(slots, length)
 
     def free_slot(self, cache: Any, slot: int, keep: int = 0) -> None:
-        """The network on torch is given no pool."""
+        """Free a slot's KV entries. Only the packed network has a KV pool, so this is never called on torch."""
         cast("PackedMtp", self._network).free_slot(cache, slot, keep)
 
     def copy_rows(self, cache: Any, source: int, slot: int, count: int) -> None:
@@ -78,8 +85,8 @@ class _Joined:
         self, cache: Any, segments: Sequence[Segment], *, logit_rows: Sequence[int] | None = None
     ) -> ForwardResult:
         pairs = list(zip(self.requests, segments, strict=True))
-        before = np.concatenate([self._before(*pair) for pair in pairs])
-        hidden = self._network.forward(cache, [_plain(*pair) for pair in pairs], before, logit_rows or ())
+        before = np.concatenate([self._input_hidden(*pair) for pair in pairs])
+        hidden = self._network.forward(cache, [_head_input(*pair) for pair in pairs], before, logit_rows or ())
         for index, (request, segment) in enumerate(pairs):
             request.hidden = hidden[index : index + 1].copy()
             # The last row is computed again if its round is asked for twice.
@@ -88,7 +95,7 @@ class _Joined:
             request.first = first
         return ForwardResult(self._network.logits(self.ids) if logit_rows else _NO_LOGITS, _NO_TAPS)
 
-    def _before(self, request: _Request, segment: Segment) -> Hidden:
+    def _input_hidden(self, request: _Request, segment: Segment) -> Hidden:
         if segment.tokens[0] < 0:
             assert request.hidden is not None
             return request.hidden
@@ -98,31 +105,37 @@ class _Joined:
         return widened(np.frombuffer(request.taps[start : start + rows * size], np.uint16).reshape(rows, self._width))
 
 
-def _plain(request: _Request, segment: Segment) -> HeadRows:
+def _head_input(request: _Request, segment: Segment) -> HeadRows:
     is_draft = segment.tokens[0] < 0
-    tokens, draft = ([~segment.tokens[0]], segment.start - request.told + 1) if is_draft else (segment.tokens, 0)
-    return HeadRows(segment.slot, segment.start, tokens, segment.firm, draft, request.token)
+    tokens = [~segment.tokens[0]] if is_draft else segment.tokens
+    draft = segment.start - request.told + 1 if is_draft else 0
+    return HeadRows(segment.slot, segment.start, tokens, segment.firm, draft, request.first_token)
 
 
 class _Contexts(ModelContexts):
-    """Tells the network whose rows it computes."""
+    """Contexts that tell the adapter which requests each pass is for."""
 
-    def __init__(self, joined: _Joined, requests: dict[int, _Request], slots: int, room: int, pool: int | None) -> None:
-        super().__init__(joined, slots, room, pool=pool)
-        self._joined = joined
+    def __init__(
+        self, adapter: _NetworkAdapter, requests: dict[int, _Request], slots: int, room: int, pool: int | None
+    ) -> None:
+        super().__init__(adapter, slots, room, pool=pool)
+        self._adapter = adapter
         self._requests = requests
 
     def compute(self, slot: int, count: int) -> None:
-        self._joined.requests = [self._requests[slot]]
+        self._adapter.requests = [self._requests[slot]]
         super().compute(slot, count)
 
     def logits(self, tails: Sequence[tuple[int, Sequence[int]]], counts: Sequence[int] = ()) -> ForwardResult:
-        self._joined.requests = [self._requests[slot] for slot, _ in tails]
+        self._adapter.requests = [self._requests[slot] for slot, _ in tails]
         return super().logits(tails, counts)
 
 
 class MtpDrafter(ModelSlots[None]):
-    """`slots` contexts; with its drafts each has at most `room` rows. shortlist: the `first` of `Shortlists`."""
+    """A `HostDrafter` with `slots` contexts, each of at most `room` positions including its drafts.
+
+    `shortlist` is the number of leading token ids that always get logits, as in `Shortlists`.
+    """
 
     works_ahead = False
     slice_tokens = ROWS_PER_TOKEN * ModelSlots.slice_tokens
@@ -139,14 +152,14 @@ class MtpDrafter(ModelSlots[None]):
     ) -> None:
         self._requests: dict[int, _Request] = {}
         self._width = config.hidden_size
-        self._joined = _Joined(network, config.hidden_size)
-        super().__init__(_Contexts(self._joined, self._requests, slots, room, pool))
+        self._adapter = _NetworkAdapter(network, config.hidden_size)
+        super().__init__(_Contexts(self._adapter, self._requests, slots, room, pool))
         self.draft_ids = np.arange(config.vocab_size, dtype=np.int32)
         self.stop_below = stop_below
         self.even_passes = config.experts is None
         self._shortlists = Shortlists(config.vocab_size, shortlist)
         self._scratch = np.empty(config.vocab_size, "f4")
-        self._shared = self._shortlists.least
+        self._batch_shortlist = self._shortlists.least
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
@@ -160,24 +173,25 @@ class MtpDrafter(ModelSlots[None]):
         request = self._requests[slot]
         if not taps.shape[1]:
             request.first = first + len(taps) - request.start
-            request.owed = True
+            request.expects_cached_prefix = True
             request.taps.clear()
-            self._behind.pop(slot, None)
+            self._prefill_queue.pop(slot, None)
             return
         if taps.shape[1] != self._width:
             raise ValueError(f"a row of taps has {taps.shape[1]} values, not {self._width}")
-        if request.owed and self._contexts.take_line(slot) < request.first:
+        if request.expects_cached_prefix and self._contexts.take_line(slot) < request.first:
             raise ContextError("the rows of a request's earlier turns are gone, so its verifier sends them again")
-        request.owed = False
+        request.expects_cached_prefix = False
         request.taps += taps.tobytes()
 
     def move(self, slot: int, start: int) -> None:
         old = self._requests[slot]
-        tokens = [old.token, *self._contexts.text(slot)]
+        tokens = [old.first_token, *self._contexts.text(slot)]
         count = start - old.start
         self.open(slot, old.scope)
         request = self._requests[slot]
-        request.start, request.digest = start, prefix_digest(tokens[:count], old.digest)  # its taps depend on those
+        request.start = start
+        request.digest = prefix_digest(tokens[:count], old.digest)  # the window's taps depend on the dropped tokens
         self.add_tokens(slot, start, tokens[count:])
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
@@ -187,11 +201,11 @@ class MtpDrafter(ModelSlots[None]):
             raise ValueError(f"an MTP head needs every token, and those from {request.told} to {first - 1} never came")
         if new := tokens[request.told - first :]:
             if not request.told:
-                request.token = new[0]
+                request.first_token = new[0]
                 self._contexts.open(slot, (request.scope, request.digest, new[0]))
             self._contexts.text(slot).extend(new if request.told else new[1:])
             request.told += len(new)
-            self._behind[slot] = None
+            self._prefill_queue[slot] = None
 
     def begin(self, chains: Sequence[Chain]) -> None:
         super().begin(chains)
@@ -199,9 +213,9 @@ class MtpDrafter(ModelSlots[None]):
             request = self._requests[chain.slot]
             recent = self._contexts.text(chain.slot)[-RECENT:] + chain.tokens
             request.shortlist = self._shortlists.after(recent, request.shortlist)
-        # For the whole round, or one request's passes would get shorter when another's chain ends.
-        self._shared = self._shortlists.union([self._requests[chain.slot].shortlist for chain in chains])
-        self._joined.ids = self._shared.runs
+        # This is fixed for the whole round. Otherwise one request's passes would get shorter when another's chain ends.
+        self._batch_shortlist = self._shortlists.union([self._requests[chain.slot].shortlist for chain in chains])
+        self._adapter.ids = self._batch_shortlist.runs
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
         tails = {one.slot: [one.tokens[0], *(~draft for draft in one.tokens[1:])] for one in chains if self._fits(one)}
@@ -214,10 +228,10 @@ class MtpDrafter(ModelSlots[None]):
 
     def _fits(self, chain: Chain) -> bool:
         request = self._requests[chain.slot]
-        is_ready = request.told > 0 and not request.owed and chain.slot not in self._unready
+        is_ready = request.told > 0 and not request.expects_cached_prefix and chain.slot not in self._unready
         return is_ready and request.told - 1 + len(chain.tokens) <= self._contexts.room
 
-    def _outlook(self, chain: Chain, shared: Logits) -> Outlook:
-        own = self._requests[chain.slot].shortlist
-        logits = shared[self._shortlists.columns(own, self._shared)]
-        return Outlook(logits, belief(logits, chain.policy, self._scratch[: len(logits)]), ids=own.ids)
+    def _outlook(self, chain: Chain, batch_logits: Logits) -> Outlook:
+        shortlist = self._requests[chain.slot].shortlist
+        logits = batch_logits[self._shortlists.columns(shortlist, self._batch_shortlist)]
+        return Outlook(logits, belief(logits, chain.policy, self._scratch[: len(logits)]), ids=shortlist.ids)

@@ -34,15 +34,16 @@ SPELLINGS = ("qwen3_5_mtp", "qwen3_next_mtp")
 OTHER_LAYOUT = f"{KNOWN}: for all of them use {METHOD}"
 MAX_DEPTH = 16
 STOP_BELOW = 0.3
-"""Less than a draft model's, since a pass of one layer costs less."""
+"""The default of `stop_below`. It is lower than a draft model's, since a pass of one layer costs less."""
 ONE_RANK = "an MTP head is one layer, and runs on one rank: give its worker --tensor-parallel-size 1"
 
 
 @dataclass(frozen=True, slots=True)
 class MtpSpec:
-    """A `DrafterSpec`. place: where in its model the head lies, in words. digest: of the ends of its files.
+    """The `DrafterSpec` of an MTP head.
 
-    sizes: of its layer, tied where the target is.
+    `place` tells the user where the head is stored. `digest` covers only the ends of its files. `sizes` describes its
+    one layer, with tied embeddings if the target has them.
     """
 
     location: Path
@@ -63,13 +64,13 @@ class MtpSpec:
         return within_reach(self, network.footprint(self.sizes, options))
 
     def download(self) -> None:
-        """A verifier needs only its digest."""
+        """Do nothing, because a verifier needs only the head's digest."""
 
     def needs(self, target: TargetOutline) -> Needs:
         return needs_of(_head(str(self.location), in_parts=not target.digest_whole_files), target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
-        """A shortlist is the worker's own affair, so the token map is that of the whole vocabulary."""
+        """Return the identity for HELLO. Shortlists are private to the worker, so the token map covers all tokens."""
         whole = target.digest_whole_files
         return Compatibility(
             vocab_size=self.vocab_size,
@@ -84,13 +85,13 @@ class MtpSpec:
 
 
 def name_of(target_name: str, revision: str | None = None) -> str:
-    """What to call the head of a target. revision: of a model on the hub."""
+    """Return the value of `--drafter` that names a target's head. `revision` applies to a model on the hub."""
     is_local = Path(target_name).expanduser().exists()
     return PREFIX + (f"{target_name}@{revision}" if revision and not is_local else target_name)
 
 
 def inside(target_name: str, target: TargetOutline, revision: str | None = None) -> MtpSpec:
-    """The head that a target brings. Raises NoHeadError, and ModelConfigError for one that cannot be used."""
+    """Describe the target's built-in head. Raises NoHeadError, or ModelConfigError if the head cannot be used."""
     return _spec(name_of(target_name, revision), head_of(target), target.config)
 
 
@@ -110,10 +111,10 @@ def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     if loading.group is not None:
         raise ModelConfigError(ONE_RANK)
     head = _head(str(location))
-    room = min(loading.length + MAX_DEPTH, head.config.max_context)
-    loaded = network.load(head.config, with_ends(head, target), loading.options, room)
+    capacity = min(loading.length + MAX_DEPTH, head.config.max_context)
+    loaded = network.load(head.config, with_ends(head, target), loading.options, capacity)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
-    return MtpDrafter(loaded, head.config, loading.slots, room, stop_below, loading.shortlist, loading.pool)
+    return MtpDrafter(loaded, head.config, loading.slots, capacity, stop_below, loading.shortlist, loading.pool)
 
 
 def sizes(location: Path) -> DecoderConfig:
@@ -135,13 +136,13 @@ def _head(where: str, *, in_parts: bool = True) -> StoredHead:
 
 
 def _spec(where: str, head: StoredHead, target: DecoderConfig | TargetSizes) -> MtpSpec:
-    own = head.config
+    config = head.config
     for field in ("hidden_size", "vocab_size"):
-        if getattr(own, field) != getattr(target, field):
+        if getattr(config, field) != getattr(target, field):
             raise ModelConfigError(
-                f"the MTP head of {head.model.name} has {field} {getattr(own, field)}, and the target "
+                f"the MTP head of {head.model.name} has {field} {getattr(config, field)}, and the target "
                 f"{getattr(target, field)}: a head drafts only for its own model and for fine-tunes of that"
             )
     digest = head.identity(False)
-    sizes = replace(own, tied_embeddings=target.tied_embeddings)
-    return MtpSpec(Path(where), head.place, own.vocab_size, own.hidden_size, own.max_context, digest, sizes)
+    sizes = replace(config, tied_embeddings=target.tied_embeddings)
+    return MtpSpec(Path(where), head.place, config.vocab_size, config.hidden_size, config.max_context, digest, sizes)

@@ -1,6 +1,7 @@
-"""The MTP head in the files of a family that has one, under the names of a decoder of one layer (`shapes.mtp_shapes`).
+"""Reads an MTP head's tensors, and names them like those of a one-layer decoder (`shapes.mtp_shapes`).
 
-Each reader gives nothing where there is no head, and raises ModelConfigError for one that does not fit its target.
+Each reader returns an empty dictionary if there is no head, and raises ModelConfigError for a head that does not fit
+its target.
 """
 
 from __future__ import annotations
@@ -36,37 +37,40 @@ _IN_GGUF = {
 
 
 def head_config(target: DecoderConfig) -> DecoderConfig:
-    """The head's layer is one of the target's layers with attention."""
+    """Return the head's configuration, which is that of one of the target's attention layers."""
     return replace(target, layers=1, delta_net=None)
 
 
 def in_checkpoint(stated: Fields, files: Iterable[Path]) -> dict[str, StoredTensor]:
-    """stated: the target's config.json. files: at least those that have tensors of the head."""
+    """Read the head from safetensors `files`, which must include all its tensors.
+
+    `stated` is the target's config.json.
+    """
     family = families.of_directory(stated)
     raw = {}
     for file in files if family.mtp else ():
         for name, tensor in safetensors_file.raw(file).items():
-            before, found, own = name.partition(DRAFTER_PREFIX)
+            before, found, suffix = name.partition(DRAFTER_PREFIX)
             if found and before in ("", "model."):
-                raw[_IN_CHECKPOINT.get(own, f"model.{own}")] = file, tensor
+                raw[_IN_CHECKPOINT.get(suffix, f"model.{suffix}")] = file, tensor
     config = head_config(families.from_hf(stated))
     return _checked(config, dict(checkpoint_tensors.converted(family, config, raw)))
 
 
 def in_gguf(file: GgufFile) -> dict[str, StoredTensor]:
-    """Of a whole model, or of a file with the head alone."""
+    """Read the head from the GGUF of a whole model, or from a companion file."""
     target = file.config()
     container = file.container
     found = {}
     config = head_config(target)
     prefix = f"blk.{target.layers}."
     for name in (name for name in container.tensors if name.startswith(prefix) and not file.is_scale(name)):
-        own = name.removeprefix(prefix)
+        suffix = name.removeprefix(prefix)
         whole = container.stored(name)
-        if own in _IN_GGUF:
-            found[_IN_GGUF[own]] = file.with_factors(name, whole)
+        if suffix in _IN_GGUF:
+            found[_IN_GGUF[suffix]] = file.with_factors(name, whole)
         else:
-            parts = gguf_parts(f"blk.0.{own}", config, file.family.gguf_renamed)
+            parts = gguf_parts(f"blk.0.{suffix}", config, file.family.gguf_renamed)
             found |= {new: file.with_factors(name, part(whole)) for new, part in parts.items()}
     # As in llama.cpp, a head without a last norm has the target's.
     return _checked(config, found and dict(file.outside_layers(frozenset({_NORM}))) | found)

@@ -1,7 +1,8 @@
-"""What an MTP head computes, whichever engine does it.
+"""The interface of an MTP head's network, and the choice of the engine that computes it.
 
-A row joins a token with the hidden state before it, passes one causal layer and a norm, and so becomes the hidden state
-that predicts the token after. In a context those that go in are the target's; along a chain of drafts they are its own.
+The head joins a token with the hidden state before it, and applies one causal layer and a norm. The result is the
+hidden state that predicts the next token. Within the context, the input hidden states are the target's. Along a chain
+of drafts they are the head's own.
 """
 
 from __future__ import annotations
@@ -23,20 +24,27 @@ from dspark.models.segments import Logits, Segment, Taps
 from dspark.models.shapes import HEAD, mtp_shapes
 
 Hidden = NDArray[np.float32]
-_CODE_BYTES = 34 / 32
-"""Of a weight in 8 bits, with its share of a scale."""
+_INT8_WEIGHT_BYTES = 34 / 32
+"""The size of an 8-bit weight, including its share of the block's scale."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeadRows(Segment):
-    """draft: how many drafts its chain has; with none its rows bring taps. opening: the token before row 0."""
+    """One request's input to a pass of the head.
+
+    `draft` is the number of drafts in its chain so far. If that is 0, the input hidden states are the target's taps.
+    `opening` is the token before position 0.
+    """
 
     draft: int = 0
     opening: int = 0
 
 
 class HeadSizes(Protocol):
-    """What a drafter knows of its network. hidden_size: of a row of taps. experts: None for a dense one."""
+    """The sizes that the drafter needs.
+
+    `hidden_size` is the width of the taps, and `experts` is None unless it is MoE.
+    """
 
     @property
     def hidden_size(self) -> int: ...
@@ -49,25 +57,29 @@ class HeadSizes(Protocol):
 
 
 def widened(taps: Taps) -> Hidden:
+    """Convert bf16 taps to float32."""
     return (taps.astype(np.uint32) << 16).view(np.float32)
 
 
 class MtpNetwork(Protocol):
-    """What its methods return is valid until the next call of the same method."""
+    """The network of an MTP head. A method's result is valid until the next call of the same method."""
 
     def new_cache(self, slots: int, length: int) -> Any: ...
 
     def copy_rows(self, cache: Any, source: int, slot: int, count: int) -> None: ...
 
     def forward(self, cache: Any, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
-        """One pass. before [all rows, d]: what goes with each token. Returns the hidden states of the wanted rows."""
+        """Run one pass, and return the hidden states at the indices `wanted`.
+
+        `before` holds the input hidden state of each token, in the shape [tokens, hidden size].
+        """
 
     def logits(self, ids: Sequence[range]) -> Logits:
-        """[wanted rows of the last pass, ids] for these runs of ids, which begin at multiples of 32."""
+        """Return the last pass's logits [wanted, ids] for these ranges of ids, which begin at multiples of 32."""
 
 
 def load(config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int) -> MtpNetwork:
-    """stored: with the embedding, and with a `HEAD` unless that is the same."""
+    """Build the network. `stored` must include the embedding, and `HEAD` unless the two are tied."""
     config = replace(config, tied_embeddings=HEAD not in stored)
     if _is_compiled(config, options):
         from dspark.drafters.mtp.packed import PackedMtp
@@ -79,18 +91,18 @@ def load(config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Opt
 
 
 def footprint(config: DecoderConfig, options: Options) -> Footprint:
-    """Of what `load` makes: each worker has its own copy of the embedding and the last matrix.
+    """Return the memory that `load` takes. Each worker has its own copy of the embedding and the LM head.
 
-    Packed weights are taken to have 8 bits, which a GGUF's may be below.
+    Packed weights are assumed to have 8 bits, although a GGUF's may have fewer.
     """
     is_packed = options.packed and _is_compiled(config, options)
-    width = 2 if is_packed or options.dtype == "bf16" else 4
-    numbers = sum(map(math.prod, mtp_shapes(config).values()))
-    numbers += (1 if config.tied_embeddings else 2) * config.vocab_size * config.hidden_size
+    value_bytes = 2 if is_packed or options.dtype == "bf16" else 4
+    parameters = sum(map(math.prod, mtp_shapes(config).values()))
+    parameters += (1 if config.tied_embeddings else 2) * config.vocab_size * config.hidden_size
     return Footprint(
         max_context=config.max_context,
-        weight_bytes=numbers * (_CODE_BYTES if is_packed else width),
-        position_bytes=2 * config.position_numbers * width,
+        weight_bytes=parameters * (_INT8_WEIGHT_BYTES if is_packed else value_bytes),
+        position_bytes=2 * config.position_numbers * value_bytes,
         cache_grows=options.packed,
         pools=_is_compiled(config, options),
         on_gpu=options.device != "cpu",

@@ -38,12 +38,12 @@ class TorchMtp:
         for name in (name for name in stored if name.startswith(_JOIN)):
             weights[name] = as_tensor(stored[name]).to(device=self._device, dtype=self._dtype)
         self._embedding = weights[EMBEDDING]
-        own = LayerWeights(weights, "model.", config.rms_eps)
+        outer_weights = LayerWeights(weights, "model.", config.rms_eps)
         self._head = weights.get(HEAD, self._embedding)
-        self._embedding_norm = own.norm("join_embedding_norm")
-        self._hidden_norm = own.norm("join_hidden_norm")
-        self._join = own.linear("join")
-        self._norm = own.norm("norm")
+        self._embedding_norm = outer_weights.norm("join_embedding_norm")
+        self._hidden_norm = outer_weights.norm("join_hidden_norm")
+        self._join = outer_weights.linear("join")
+        self._norm = outer_weights.norm("norm")
         self._layer = DecoderLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps), lambda x: x)
         self._rope = RopeTable(
             config.rotated_numbers, config.rope_theta, positions, self._device, self._dtype, config.rope_scaling

@@ -1,4 +1,4 @@
-"""An `MtpNetwork` in the compiled pass. Rows of a context cost only their keys and values there."""
+"""An `MtpNetwork` in the compiled pass, which computes only keys and values for the tokens of a context."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ _NARROW = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down
 
 
 class PackedMtp(PackedNetwork):
-    """Unless fp32 is asked for, floats become 8-bit codes: that halves a pass, and moves acceptance but no text."""
+    """A head whose float weights are quantised to 8 bits, unless fp32 is requested.
+
+    That halves the time of a pass. It can change the acceptance rate, but not the output.
+    """
 
     def __init__(
         self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int
@@ -42,7 +45,7 @@ class PackedMtp(PackedNetwork):
         )
         self.forget_file()
         self._number_bytes = 2 if options.packed else 4
-        # A pass gives hidden states only together with logits, so it keeps the least head that there can be.
+        # A pass gives hidden states only together with logits, so its LM head is cut to the minimum size.
         self._head = Matrix.from_buffer_copy(self._network.head)
         self._network.head.outputs = self._network.vocabulary = min(BLOCK, config.vocab_size)
         self._product = Product(self._head)
@@ -65,7 +68,8 @@ class PackedMtp(PackedNetwork):
     ) -> np.ndarray:
         hidden = self.run(cache, segments, logit_rows=wanted, before=before).hidden
         if wanted:
-            self._product.x, self._product.rows = address_of(hidden), len(wanted)
+            self._product.x = address_of(hidden)
+            self._product.rows = len(wanted)
         return hidden
 
     def logits(self, ids: Sequence[range]) -> Logits:
@@ -78,7 +82,8 @@ class PackedMtp(PackedNetwork):
         parts = self._parts.take(starts[-1])
         width = sum(map(len, ids))
         for run, start in zip(ids, starts, strict=False):
-            part.panels, part.outputs = head.panels + run.start * head.column_bytes, len(run)
+            part.panels = head.panels + run.start * head.column_bytes
+            part.outputs = len(run)
             work.y = self._parts.address + 4 * start
             while needed := multiply(self.panels.code, work, self.threads):
                 self._part_scratch.lend(work, needed)

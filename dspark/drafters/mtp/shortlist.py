@@ -16,15 +16,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 USUAL = 32_768
-"""The first ids that every request has, in a vocabulary of more than twice as many."""
+"""The default number of leading ids in every shortlist, if the vocabulary is more than twice as large."""
 RECENT = 512
-"""Tokens of a text whose pages count."""
-_MOST_PAGES = 256
-_SMALLEST_PAGE = 32
+"""The number of a text's last tokens whose pages join its shortlist."""
+_MAX_PAGES = 256
+_MIN_PAGE_SIZE = 32
 
 
 class Shortlist(NamedTuple):
-    """pages: which of them it has. runs, ids: its tokens, ascending."""
+    """A subset of the vocabulary in three forms: a mask of pages, ranges of ids, and ascending ids."""
 
     pages: NDArray[np.bool_]
     runs: list[range]
@@ -32,34 +32,37 @@ class Shortlist(NamedTuple):
 
 
 class Shortlists:
-    """first: how many of the first ids all lists have; 0 for the whole vocabulary, None for `USUAL`."""
+    """Builds the shortlists of one vocabulary.
+
+    Every list includes the `first` leading ids, where 0 means the whole vocabulary and None means `USUAL`.
+    """
 
     def __init__(self, vocab_size: int, first: int | None) -> None:
         self._vocab_size = vocab_size
-        self._page = max(_SMALLEST_PAGE, 1 << ((vocab_size - 1) // _MOST_PAGES).bit_length())
+        self._page_size = max(_MIN_PAGE_SIZE, 1 << ((vocab_size - 1) // _MAX_PAGES).bit_length())
         if first is None:
             first = USUAL if vocab_size > 2 * USUAL else 0
-        starts = np.arange(0, vocab_size, self._page)
+        starts = np.arange(0, vocab_size, self._page_size)
         self._ids = np.arange(vocab_size, dtype=np.int32)
-        self.least = self._made((starts < (first or vocab_size)) | (starts > vocab_size - 2 * self._page))
+        self.least = self._from_pages((starts < (first or vocab_size)) | (starts > vocab_size - 2 * self._page_size))
 
     def after(self, recent: Sequence[int], last: Shortlist) -> Shortlist:
-        """For what follows these tokens; `last` itself where nothing has changed."""
+        """Return the shortlist for the token after `recent`. This is the object `last` if nothing has changed."""
         pages = self.least.pages.copy()
-        pages[np.array(recent) // self._page] = True
-        return last if np.array_equal(pages, last.pages) else self._made(pages)
+        pages[np.array(recent) // self._page_size] = True
+        return last if np.array_equal(pages, last.pages) else self._from_pages(pages)
 
     def union(self, lists: list[Shortlist]) -> Shortlist:
         pages = np.logical_or.reduce([one.pages for one in lists])
-        return next((one for one in lists if np.array_equal(one.pages, pages)), None) or self._made(pages)
+        return next((one for one in lists if np.array_equal(one.pages, pages)), None) or self._from_pages(pages)
 
-    def columns(self, own: Shortlist, among: Shortlist) -> NDArray[np.bool_] | slice:
-        """Where the tokens of a list stand in one that has them all."""
-        if len(own.ids) == len(among.ids):
+    def columns(self, subset: Shortlist, superset: Shortlist) -> NDArray[np.bool_] | slice:
+        """Return the index that selects the tokens of `subset` from logits that were computed for `superset`."""
+        if len(subset.ids) == len(superset.ids):
             return slice(None)
-        return own.pages[among.pages].repeat(self._page)[: len(among.ids)]
+        return subset.pages[superset.pages].repeat(self._page_size)[: len(superset.ids)]
 
-    def _made(self, pages: NDArray[np.bool_]) -> Shortlist:
-        edges = np.flatnonzero(np.diff(pages, prepend=False, append=False)) * self._page
+    def _from_pages(self, pages: NDArray[np.bool_]) -> Shortlist:
+        edges = np.flatnonzero(np.diff(pages, prepend=False, append=False)) * self._page_size
         runs = [range(start, min(stop, self._vocab_size)) for start, stop in edges.reshape(-1, 2).tolist()]
         return Shortlist(pages, runs, np.concatenate([self._ids[run.start : run.stop] for run in runs]))

@@ -40,7 +40,10 @@ class NoHeadError(ModelConfigError):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointHead:
-    """model: the one that it lies in. stated: its config.json. config: of the head's one layer."""
+    """A head in the safetensors files of `model`.
+
+    `stated` is that model's config.json, and `config` describes the head.
+    """
 
     model: TargetOutline
     files: ModelFiles
@@ -63,7 +66,7 @@ class CheckpointHead:
 
 @dataclass(frozen=True, slots=True)
 class GgufHead:
-    """model: the one that it belongs to. file: that model's own, or its companion. place: that in words."""
+    """The head of a GGUF `model`. `file` is the model's GGUF or its companion, and `place` tells the user which."""
 
     model: SourceOutline
     file: GgufFile
@@ -88,7 +91,10 @@ StoredHead = CheckpointHead | GgufHead
 
 
 def head_of(model: TargetOutline) -> StoredHead:
-    """May download a companion file. Raises NoHeadError, and ModelConfigError for a head that cannot be used."""
+    """Find a model's head, which may download a companion file.
+
+    Raises NoHeadError, or ModelConfigError for a head that cannot be used.
+    """
     if isinstance(model, DirectoryOutline):
         return _in_checkpoint(model, model.files)
     assert isinstance(model, SourceOutline)
@@ -96,29 +102,32 @@ def head_of(model: TargetOutline) -> StoredHead:
 
 
 def with_ends(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor]:
-    """All that the network reads. Embedding and last matrix are the target's, unless the head has its own.
+    """Return the head's tensors, plus the target's embedding and LM head unless it has its own.
 
     Where the target's are quantised in a way that only another engine reads, they come from the head's model.
     """
     tensors = head.tensors()
-    return tensors | {name: found for name, _, _, found in _ends(head, tensors, target)}
+    return tensors | {name: found for name, _, _, found in _shared_matrices(head, tensors, target)}
 
 
 def needs_of(head: StoredHead, target: TargetOutline) -> Needs:
-    """What `with_ends` reads."""
-    ends = list(_ends(head, head.tensors(), target))
+    """Return the tensors that `with_ends` reads, for a paired machine to fetch."""
+    shared = list(_shared_matrices(head, head.tensors(), target))
     prefixes = head.prefixes
     of_target, of_model = (
-        is_among(one, [wanted for _, wanted, model, _ in ends if model is one]) for one in (target, head.model)
+        is_among(one, [wanted for _, wanted, model, _ in shared if model is one]) for one in (target, head.model)
     )
-    own = head.file.path if isinstance(head, GgufHead) else path_of(head.model)
-    return Needs(own, lambda name: name.startswith(prefixes) or of_model(name), of_target, is_head=True)
+    path = head.file.path if isinstance(head, GgufHead) else path_of(head.model)
+    return Needs(path, lambda name: name.startswith(prefixes) or of_model(name), of_target, is_head=True)
 
 
-def _ends(
+def _shared_matrices(
     head: StoredHead, tensors: Collection[str], target: TargetOutline
 ) -> Iterator[tuple[str, str, TargetOutline, StoredTensor]]:
-    """Each matrix that the head lacks: its names in the network and in the model that has it, that model, itself."""
+    """Find the embedding and the LM head, if the MTP head lacks them.
+
+    Yield each one's name in the network, its name in the model that has it, that model, and the tensor.
+    """
     shape = (head.config.vocab_size, head.config.hidden_size)
     tied = is_tied(target)
     one_matrix = tied and EMBEDDING not in tensors
@@ -164,11 +173,11 @@ def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
         return CheckpointHead(model, files, stated, mtp_tensors.head_config(families.from_hf(stated)))
 
 
-def _in_gguf(model: SourceOutline, own: GgufFile) -> GgufHead:
-    architecture = str(own.container.required("general.architecture"))
+def _in_gguf(model: SourceOutline, model_file: GgufFile) -> GgufHead:
+    architecture = str(model_file.container.required("general.architecture"))
     if not families.has_mtp(architecture):
-        raise _other_family(model.name, architecture, companion.has_head(own))
-    file = own if companion.has_head(own) else companion.of(model)
+        raise _other_family(model.name, architecture, companion.has_head(model_file))
+    file = model_file if companion.has_head(model_file) else companion.of(model)
     if file is None:
         raise NoHeadError(
             f"{model.name} has no MTP head, neither in its GGUF nor in a file mtp-*.gguf or MTP/*.gguf beside it: make "
@@ -176,7 +185,7 @@ def _in_gguf(model: SourceOutline, own: GgufFile) -> GgufHead:
         )
     with naming(file.path):
         config = mtp_tensors.head_config(file.config())
-    return GgufHead(model, file, config, "GGUF" if file is own else f"companion file {file.path.name}")
+    return GgufHead(model, file, config, "GGUF" if file is model_file else f"companion file {file.path.name}")
 
 
 def _other_family(name: str, architecture: str, has_head: bool) -> NoHeadError:

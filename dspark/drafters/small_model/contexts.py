@@ -1,12 +1,13 @@
-"""The texts of a draft model's slots, and which of their keys and values its cache has.
+"""The KV cache and the prefix cache of a draft model.
 
-A line of the cache holds the keys and values of some list of tokens, whether those are committed, drafted or only
-guessed. Nothing is rolled back: a pass begins where the line and the wanted text part. A line keeps its tokens after
-its request has ended, and a new context of the same scope starts from the longest prefix that any line has.
+A context is the committed text of one of the worker's slots. A line is one sequence in the model's KV cache, together
+with the tokens that it was computed for, whether those are committed, drafted or only guessed. There is no explicit
+rollback: a pass begins where the line and the wanted text diverge. A line keeps its tokens after its request has ended,
+and a new context starts from the longest matching prefix in any line of the same scope.
 
-A model with a recurrent state can begin a pass only near the end of a line, or where it has saved a state. Its passes
-promise no more than the committed text, so that a whole round can be taken back, and it saves states at `message_ends`.
-So does a model that keeps only windows, once a line has outgrown their ring.
+A model with a recurrent state can begin a pass only near the end of a line, or at a checkpoint of its state. Its
+rollback floor never passes the committed text, so that a whole round can be rolled back, and it saves checkpoints at
+`message_ends`. The same holds for a model with only sliding windows, once a line has outgrown their ring buffer.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from dspark.models.settling import Settling
 from dspark.process.device_health import if_memory_allows
 
 LINE_STATES = 3
-"""The most states that a line saves."""
-_AT_ONCE = 64
-_BEYOND_TEXT = 64
-"""More than a line has of drafts and guesses."""
+"""The maximum number of state checkpoints in a line."""
+_COMPARE_CHUNK = 64
+_DRAFT_MARGIN = 64
+"""An upper bound on the drafted and guessed tokens that a line holds after its committed text."""
 
 
 class Model(Protocol):
-    """The part of a `Target` that drafting takes."""
+    """The part of a `Target` that drafting uses."""
 
     def new_cache(self, slots: int, length: int) -> Any: ...
 
@@ -47,38 +48,39 @@ class PoolingModel(Model, Protocol):
 
 @dataclass(slots=True, eq=False)
 class _Line:
-    """states: by position, the one that was wanted longest ago first. Lines with the same prefix share them.
-
-    written: the positions that take memory.
-    """
+    """One sequence of the KV cache."""
 
     number: int
     scope: Hashable = None
     tokens: list[int] = field(default_factory=list)
     states: dict[int, Any] = field(default_factory=dict)
+    """The state checkpoints by position, least recently used first. Lines with the same prefix share them."""
     written: int = 0
+    """The number of positions that occupy memory in the KV pool."""
 
 
 @dataclass(slots=True)
 class _Context:
-    """line: None until something is computed. agreed: so many tokens are known to be the same in text and line.
-
-    marks: ascending, where states are wanted if the text is as long as `marked`.
-    """
+    """The committed text of one slot. It has no `line` until something is computed."""
 
     scope: Hashable
     text: list[int] = field(default_factory=list)
     line: _Line | None = None
-    agreed: int = 0
-    marks: list[int] = field(default_factory=list)
-    marked: int = 0
+    matched: int = 0
+    """The number of leading tokens that are known to be equal in the text and the line."""
+    checkpoints: list[int] = field(default_factory=list)
+    """The ascending positions where a state should be saved, as chosen for a text of `planned_length` tokens."""
+    planned_length: int = 0
 
 
 class ModelContexts:
-    """`slots` contexts; with what follows it each has at most `room` positions. spare: lines that no context gets.
+    """Runs a model for `slots` contexts, each of at most `room` positions including its drafts.
 
-    rollback, window, copies_prefixes: of its `Description`. eos_ids: they end messages; None unless it `saves_states`.
-    pool: see `Loading`; the model must then be a `PoolingModel`. Lines without a context keep only what that leaves.
+    The KV cache has `spare` more lines that no context gets. `rollback`, `window` and `copies_prefixes` come from the
+    model's `Description`. `eos_ids` are the tokens that end messages, or None unless the model `saves_states`.
+
+    `pool` is the size of the KV pool in tokens, and needs a `PoolingModel`. Lines without a context are evicted when
+    the pool is full.
     """
 
     def __init__(
@@ -102,7 +104,7 @@ class ModelContexts:
         if pool is None:
             self.cache = model.new_cache(slots + spare, room)
         else:
-            self.cache = cast(PoolingModel, model).new_cache(slots + spare, room, pool + slots * _BEYOND_TEXT)
+            self.cache = cast(PoolingModel, model).new_cache(slots + spare, room, pool + slots * _DRAFT_MARGIN)
         self._settling = None if rollback is None else Settling(slots, rollback, window)
         self._window = window
         self._eos_ids = None if eos_ids is None else frozenset(eos_ids)
@@ -124,63 +126,73 @@ class ModelContexts:
         return self._contexts[slot].text
 
     def rewritten(self, slot: int) -> None:
-        """The caller has changed the text before its end."""
-        self._contexts[slot].agreed = self._contexts[slot].marked = 0
+        """Note that the caller has changed the text other than by appending to it."""
+        self._contexts[slot].matched = self._contexts[slot].planned_length = 0
 
     def backlog(self, slot: int) -> int:
-        """Committed tokens that are still to be computed."""
+        """Return the number of committed tokens that are not in the KV cache yet."""
         context = self._contexts[slot]
         if context.line is None:
             return len(context.text) - self._longest_prefix(context)[1]
-        context.agreed = _common(context.line.tokens, context.text, context.agreed)
-        return len(context.text) - self._reachable(context.line, context.agreed)
+        context.matched = _common_length(context.line.tokens, context.text, context.matched)
+        return len(context.text) - self._resume_position(context.line, context.matched)
 
     def take_line(self, slot: int) -> int:
         """Give the context its line now, before another can. Returns how many of its tokens need no computing."""
-        self._line(self._contexts[slot])
+        self._assign_line(self._contexts[slot])
         return len(self.text(slot)) - self.backlog(slot)
 
     def compute(self, slot: int, count: int) -> None:
-        """Take in the next `count` tokens of the backlog."""
+        """Prefill up to `count` tokens of the backlog, stopping at the next checkpoint."""
         context = self._contexts[slot]
-        line = self._line(context)
-        start = context.agreed = self._go_back(line, _common(line.tokens, context.text, context.agreed))
-        end = min([start + count, *self._marks(context, line, start)[:1]])
+        line = self._assign_line(context)
+        start = context.matched = self._roll_back(line, _common_length(line.tokens, context.text, context.matched))
+        end = min([start + count, *self._due_checkpoints(context, line, start)[:1]])
         self._run([_segment(context, line, start, context.text[start:end])], [])
-        if context.marks[:1] == [end]:
-            self._save_state(line, context.marks.pop(0))
+        if context.checkpoints[:1] == [end]:
+            self._save_state(line, context.checkpoints.pop(0))
 
     def logits(self, tails: Sequence[tuple[int, Sequence[int]]], counts: Sequence[int] = ()) -> ForwardResult:
-        """One pass, with logits for each (slot, tokens after its text): after the last token, or the last `counts`."""
+        """Run one pass over `tails`, each a slot and the tokens after its text.
+
+        The result has the logits after each tail's last token, or after as many last tokens as `counts` says.
+        """
         segments = []
         ends = list[int]()
         rows = 0
         for (slot, tail), count in zip(tails, counts or [1] * len(tails), strict=True):
             context = self._contexts[slot]
-            line = self._line(context)
-            while self._eos_ids is not None and self._marks(context, line, len(context.text) - self.backlog(slot)):
+            line = self._assign_line(context)
+            while self._eos_ids is not None and self._due_checkpoints(
+                context, line, len(context.text) - self.backlog(slot)
+            ):
                 self.compute(slot, len(context.text))
-            agreed = min(context.agreed, len(context.text) + len(tail) - count)
-            wanted = [*context.text[agreed:], *tail]
-            same = min(_common(line.tokens[agreed:], wanted), len(wanted) - count)  # the last ones give the logits
-            if (start := self._go_back(line, agreed + same)) < agreed + same:
-                agreed = 0
+            matched = min(context.matched, len(context.text) + len(tail) - count)
+            wanted = [*context.text[matched:], *tail]
+            same = min(
+                _common_length(line.tokens[matched:], wanted), len(wanted) - count
+            )  # the last ones give the logits
+            if (start := self._roll_back(line, matched + same)) < matched + same:
+                matched = 0
                 same = start
                 wanted = [*context.text, *tail]
-            context.agreed = min(agreed + same, len(context.text))
-            segments.append(_segment(context, line, agreed + same, wanted[same:]))
+            context.matched = min(matched + same, len(context.text))
+            segments.append(_segment(context, line, matched + same, wanted[same:]))
             rows += len(wanted) - same
             ends += range(rows - count, rows)
         return self._run(segments, ends)
 
     def rewind(self, slots: Sequence[int]) -> list[int]:
-        """For passes that the caller runs itself: the numbers of lines that hold each text but for its last token."""
+        """Bring each slot's line to just before its text's last token, and return the lines' numbers.
+
+        This prepares passes that the caller runs itself, and then reports with `claim`.
+        """
         contexts = [self._contexts[slot] for slot in slots]
-        lines = list(map(self._line, contexts))
+        lines = list(map(self._assign_line, contexts))
         segments = []
         for context, line in zip(contexts, lines, strict=True):
             end = max(len(context.text) - 1, 0)
-            start = context.agreed = min(_common(line.tokens, context.text, context.agreed), end)
+            start = context.matched = min(_common_length(line.tokens, context.text, context.matched), end)
             del line.tokens[start:]
             if start < end:
                 segments.append(Segment(line.number, start, context.text[start:end]))
@@ -189,21 +201,25 @@ class ModelContexts:
         return [line.number for line in lines]
 
     def claim(self, slot: int, tokens: Sequence[int]) -> None:
-        """Such passes have computed the rest of the text, and these tokens after it."""
+        """Record that the caller's passes have computed the rest of the text, and `tokens` after it."""
         context = self._contexts[slot]
-        line = self._line(context)
+        line = self._assign_line(context)
         line.tokens += [*context.text[len(line.tokens) :], *tokens]
 
-    def _reachable(self, line: _Line, start: int) -> int:
-        """A model that cannot take back so much of a line goes on from a saved state, or computes the line anew."""
-        return start if self._settling is None or self._settling.allows(line.number, start) else _saved(line, start)
+    def _resume_position(self, line: _Line, start: int) -> int:
+        """Return `start` if the line can be rolled back that far, or else the last checkpoint up to it, or 0."""
+        return (
+            start
+            if self._settling is None or self._settling.allows(line.number, start)
+            else _last_checkpoint(line, start)
+        )
 
-    def _go_back(self, line: _Line, position: int) -> int:
-        """Make the line ready for a pass from `_reachable` on, or from 0 where its state cannot be restored."""
+    def _roll_back(self, line: _Line, position: int) -> int:
+        """Prepare a pass from `_resume_position`, and return that position, or 0 if its state cannot be restored."""
         if self._settling is None or self._settling.allows(line.number, position):
             return position
         self._settling.place(line.number)
-        start = _saved(line, position)
+        start = _last_checkpoint(line, position)
         model = cast(RecurrentTarget, self._model)
         if start and not if_memory_allows(model.restore_state, self.cache, line.states[start], line.number):
             start = 0
@@ -211,15 +227,19 @@ class ModelContexts:
         self._settling.restored(line.number, start)
         return start
 
-    def _marks(self, context: _Context, line: _Line, start: int) -> list[int]:
-        """Those behind `start`. They are chosen for a new text, and again whenever a further message has ended."""
+    def _due_checkpoints(self, context: _Context, line: _Line, start: int) -> list[int]:
+        """Return the positions after `start` where a state should be saved.
+
+        They are chosen for a new text, and again whenever another message has ended.
+        """
         if self._eos_ids is None:
             return []
-        if not context.marked or not self._eos_ids.isdisjoint(context.text[context.marked :]):
-            context.marks = message_ends(context.text, self._eos_ids)
-            line.states |= {mark: line.states.pop(mark) for mark in context.marks if mark in line.states}
-        context.marked, context.marks = len(context.text), [mark for mark in context.marks if mark > start]
-        return context.marks
+        if not context.planned_length or not self._eos_ids.isdisjoint(context.text[context.planned_length :]):
+            context.checkpoints = message_ends(context.text, self._eos_ids)
+            line.states |= {at: line.states.pop(at) for at in context.checkpoints if at in line.states}
+        context.planned_length = len(context.text)
+        context.checkpoints = [at for at in context.checkpoints if at > start]
+        return context.checkpoints
 
     def _save_state(self, line: _Line, position: int) -> None:
         while len(line.states) >= LINE_STATES:
@@ -229,11 +249,11 @@ class ModelContexts:
             line.states[position] = state
 
     def _run(self, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
-        """A line claims new tokens only once the pass has succeeded."""
+        """Run one pass. A line records its new tokens only after the pass has succeeded."""
         for segment in segments:
             del self._lines[segment.slot].tokens[segment.start :]
         if self._pool is not None:
-            self._make_room({self._lines[one.slot]: one.start + len(one.tokens) for one in segments})
+            self._evict_for({self._lines[one.slot]: one.start + len(one.tokens) for one in segments})
         if self._settling is None:
             result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
         else:
@@ -242,23 +262,32 @@ class ModelContexts:
             self._lines[segment.slot].tokens += segment.tokens
         return result
 
-    def _make_room(self, ends: dict[_Line, int]) -> None:
-        """For these lines to grow. Free lines go first, and then what the others have left of earlier texts."""
+    def _evict_for(self, ends: dict[_Line, int]) -> None:
+        """Evict KV entries until the pool lets each line in `ends` grow to its given length.
+
+        Free lines are evicted first, and then what earlier texts have left beyond the ends of the other lines.
+        """
         for line, end in ends.items():
             line.written = max(line.written, end)
-        lack = sum(line.written for line in self._lines) - (self._pool or 0)
-        for line in (*self._free, *self._lines) if lack > 0 else ():
+        shortfall = sum(line.written for line in self._lines) - (self._pool or 0)
+        if shortfall <= 0:
+            return
+        for line in (*self._free, *self._lines):
             is_free = line in self._free and line not in ends
             keep = 0 if is_free else len(line.tokens)
-            if lack > 0 and (spare := line.written - max(keep, ends.get(line, 0))) > (0 if is_free else _BEYOND_TEXT):
-                cast(PoolingModel, self._model).free_slot(self.cache, line.number, keep)
-                lack = lack - spare
-                line.written = line.written - spare
-                if is_free:
-                    line.tokens = []
-                    line.states = {}
-                if is_free and self._settling is not None:
+            evictable = line.written - max(keep, ends.get(line, 0))
+            if evictable <= (0 if is_free else _DRAFT_MARGIN):
+                continue
+            cast(PoolingModel, self._model).free_slot(self.cache, line.number, keep)
+            line.written -= evictable
+            if is_free:
+                line.tokens = []
+                line.states = {}
+                if self._settling is not None:
                     self._settling.place(line.number)
+            shortfall -= evictable
+            if shortfall <= 0:
+                return
 
     def _run_on_states(self, settling: Settling, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
         advances = settling.plan(segments)
@@ -270,60 +299,75 @@ class ModelContexts:
         settling.passed(segments, advances)
         return result
 
-    def _line(self, context: _Context) -> _Line:
-        """A free line that the text continues is taken over; from any other the prefix is copied."""
+    def _assign_line(self, context: _Context) -> _Line:
+        """Return the context's line, assigning one if it has none.
+
+        A free line that the text continues is taken over. From any other line, the matching prefix is copied.
+        """
         if context.line is None:
             source, count = self._longest_prefix(context)
             continues = count and source in self._free and 2 * count >= len(source.tokens)
             line = source if continues else self._free[0]
             if line is not source or not count:
-                if self._window and count > _saved(source, count):
+                if self._window and count > _last_checkpoint(source, count):
                     self._save_state(source, count)
-                count = count if self._settling is None else _saved(source, count)
+                count = count if self._settling is None else _last_checkpoint(source, count)
                 line.scope = context.scope
                 line.tokens = []
                 line.states = {}
                 if self._settling is not None:
                     self._settling.place(line.number)
                 if count and self._pool is not None:
-                    self._make_room({source: 0, line: count})
+                    self._evict_for({source: 0, line: count})
                 if count and if_memory_allows(self._model.copy_rows, self.cache, source.number, line.number, count):
                     line.tokens = context.text[:count]
                     line.states = {at: state for at, state in source.states.items() if at <= count}
                 count = len(line.tokens)
             self._free.remove(line)
             context.line = line
-            context.agreed = count
+            context.matched = count
         return context.line
 
     def _longest_prefix(self, context: _Context) -> tuple[_Line, int]:
         if not self._copies_prefixes:
             return self._lines[0], 0
-        return max(((line, self._usable(line, context)) for line in self._lines), key=lambda one: one[1])
+        return max(((line, self._reusable_tokens(line, context)) for line in self._lines), key=lambda one: one[1])
 
-    def _usable(self, line: _Line, context: _Context) -> int:
-        """The state at the end of a line serves only the context that takes the line over, unless it is a window."""
-        count = _common(line.tokens, context.text) if line.scope == context.scope else 0
+    def _reusable_tokens(self, line: _Line, context: _Context) -> int:
+        """Return how many leading tokens of `line` the context could reuse.
+
+        The recurrent state at the end of a line serves only a context that takes the line over. A sliding window can
+        also be copied.
+        """
+        count = _common_length(line.tokens, context.text) if line.scope == context.scope else 0
         if self._settling is None:
             return count
-        return self._reachable(line, count) if line in self._free or self._window else _saved(line, count)
+        return (
+            self._resume_position(line, count) if line in self._free or self._window else _last_checkpoint(line, count)
+        )
 
 
 def _segment(context: _Context, line: _Line, start: int, tokens: Sequence[int]) -> Segment:
-    """The text's last token is not firm: a drafter with other tokens may ask for the logits behind it."""
+    """Build a segment whose rollback floor lies before the text's last token.
+
+    A drafter with another tokenizer may compute that token again, to get the logits after it.
+    """
     return Segment(line.number, start, tokens, max(0, min(len(context.text) - 1, start + len(tokens))))
 
 
-def _saved(line: _Line, count: int) -> int:
+def _last_checkpoint(line: _Line, count: int) -> int:
     """The last position up to `count` that has a saved state."""
     return max((at for at in line.states if at <= count), default=0)
 
 
-def _common(first: list[int], second: list[int], start: int = 0) -> int:
-    """Where two lists part that are equal before `start`."""
+def _common_length(first: list[int], second: list[int], start: int = 0) -> int:
+    """Return the length of the common prefix of two lists that are known to be equal before `start`."""
     end = min(len(first), len(second))
-    while start + _AT_ONCE <= end and first[start : start + _AT_ONCE] == second[start : start + _AT_ONCE]:
-        start += _AT_ONCE
+    while (
+        start + _COMPARE_CHUNK <= end
+        and first[start : start + _COMPARE_CHUNK] == second[start : start + _COMPARE_CHUNK]
+    ):
+        start += _COMPARE_CHUNK
     while start < end and first[start] == second[start]:
         start += 1
     return start

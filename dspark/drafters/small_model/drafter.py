@@ -3,9 +3,10 @@
 That is why it can work ahead. Whatever it computed for a text that was only guessed is what it would compute for the
 same text once it is committed, so it remembers logits by their text, and a reply is drawn from them as from new ones.
 
-Of a text that has outgrown its slot it reads the opening, which says what the text is, and the end.
+If a text outgrows its slot, the drafter reads the opening, which says what the text is about, and the end.
 
-A prompt is taken in by slices between the worker's turns. A round never waits for a long one: it gets no drafts.
+A prompt is prefilled in chunks between the worker's steps. A round never waits for a long prefill: that request simply
+gets no drafts.
 """
 
 from __future__ import annotations
@@ -22,14 +23,15 @@ from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.segments import Logits, Taps
 
 ROUND_BACKLOG = 384
-"""The most committed tokens that a round takes in before it drafts, for all its requests together."""
+"""The maximum number of tokens that a round prefills before it drafts, for all its requests together."""
 GPU_SLICE = 512
 """`slice_tokens` on a GPU."""
-COLD_BELIEF, SAMPLED_BELIEF = (0.35, 1.35), (0.25, 0.76)
+COLD_BELIEF = (0.35, 1.35)
+SAMPLED_BELIEF = (0.25, 0.76)
 """Offset and slope from the log-odds of the likeliest token to those of acceptance: a logistic fit for SmolLM2-135M
 drafting for the 1.7B, on prompts of no benchmark."""
 SUREST = 8.0
-"""Log-odds beyond this, either way, say no more; and a confidence of 0 would mark a filler."""
+"""The limit to which log-odds are clamped. Larger ones say no more, and a confidence of 0 would denote a filler."""
 OPENING = 64
 """The tokens at the start of a text that stay, if they take no more than an eighth of a slot."""
 Known = TypeVar("Known")
@@ -50,18 +52,18 @@ class _Remembered(Generic[Known]):
 
 
 class ModelSlots(Generic[Known]):
-    """When the texts of a model's slots are computed, and what it remembers after each."""
+    """The base of drafters that use `ModelContexts`. It schedules their prefill, and caches their predictions."""
 
     works_ahead = True
     slice_tokens = 32
-    """Of a prompt in one pass: enough for the products to run at full speed, and few enough not to hold up a STEP."""
+    """The size of a prefill chunk: enough for the products to run at full speed, but too small to hold up a STEP."""
 
     def __init__(self, contexts: ModelContexts) -> None:
         self._contexts = contexts
         self._opening = min(OPENING, contexts.room // 8)
         self._remembered: dict[int, _Remembered[Known]] = {}
-        self._behind: dict[int, None] = {}  # slots that may have a backlog, in turn
-        self._unready: set[int] = set()  # of this round
+        self._prefill_queue: dict[int, None] = {}  # slots that may have a backlog, served round-robin
+        self._unready: set[int] = set()  # slots whose backlog is too long for this round
 
     def open(self, slot: int, scope: Hashable) -> None:
         self.close(slot)
@@ -71,30 +73,30 @@ class ModelSlots(Generic[Known]):
     def close(self, slot: int) -> None:
         self._contexts.close(slot)
         self._remembered.pop(slot, None)
-        self._behind.pop(slot, None)
+        self._prefill_queue.pop(slot, None)
         self._unready.discard(slot)
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
-        """It reads none."""
+        """Ignore the taps, because a draft model reads only tokens."""
 
     def catch_up(self) -> bool:
-        while self._behind:
-            slot = next(iter(self._behind))
-            del self._behind[slot]
+        while self._prefill_queue:
+            slot = next(iter(self._prefill_queue))
+            del self._prefill_queue[slot]
             if self._contexts.backlog(slot):
                 self._contexts.compute(slot, self.slice_tokens)
-                self._behind[slot] = None
+                self._prefill_queue[slot] = None
                 return True
         return False
 
     def begin(self, chains: Sequence[Chain]) -> None:
-        left = ROUND_BACKLOG
+        budget = ROUND_BACKLOG
         for backlog, slot in sorted((self._backlog(chain.slot), chain.slot) for chain in chains):
             self._remembered[slot].move_to(self._contexts.text(slot))
-            left -= backlog
-            if left >= 0:
+            budget -= backlog
+            if budget >= 0:
                 self._unready.discard(slot)
-                self._behind.pop(slot, None)  # the round's next pass takes it in
+                self._prefill_queue.pop(slot, None)  # the round's next pass prefills it
             else:
                 self._unready.add(slot)
 
@@ -107,7 +109,10 @@ class ModelSlots(Generic[Known]):
 
 
 class ModelDrafter(ModelSlots[Outlook]):
-    """vocab_size: the model's. drafted: how many of the first ids it may draft. The others: see `DrafterSlots`."""
+    """A draft model with the target's tokenizer.
+
+    `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. `DrafterSlots` explains the rest.
+    """
 
     def __init__(
         self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float, *, even_passes: bool = True
@@ -118,31 +123,33 @@ class ModelDrafter(ModelSlots[Outlook]):
         self.even_passes = even_passes
         self._vocab_size = vocab_size
         self._scratch = np.empty(drafted, np.float32)
-        self._left_out: dict[int, int] = {}  # by slot, the tokens behind the opening
+        self._dropped: dict[int, int] = {}  # by slot, the number of tokens dropped after the opening
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
-        self._left_out[slot] = 0
+        self._dropped[slot] = 0
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
         text = self._contexts.text(slot)
-        text += self._known(tokens[len(text) + self._left_out[slot] - first :])
-        self._behind[slot] = None
+        text += self._embeddable(tokens[len(text) + self._dropped[slot] - first :])
+        self._prefill_queue[slot] = None
 
     def move(self, slot: int, start: int) -> None:
-        del self._contexts.text(slot)[self._opening : self._opening + start - self._left_out[slot]]
-        self._left_out[slot] = start
+        del self._contexts.text(slot)[self._opening : self._opening + start - self._dropped[slot]]
+        self._dropped[slot] = start
         self._rewritten(slot)
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
         known = [self._recalled(chain) for chain in chains]
         new = [chain for chain, outlook in zip(chains, known, strict=True) if outlook is None and self._fits(chain)]
-        rows = self._contexts.logits([(chain.slot, self._known(chain.tokens)) for chain in new]).logits if new else ()
+        rows = (
+            self._contexts.logits([(chain.slot, self._embeddable(chain.tokens)) for chain in new]).logits if new else ()
+        )
         computed = {chain.slot: row[: len(self.draft_ids)] for chain, row in zip(new, rows, strict=True)}
         for chain, outlook in zip(chains, known, strict=True):
             if (logits := computed.get(chain.slot)) is not None:
                 outlook = Outlook(logits, belief(logits, chain.policy, self._scratch))
-                if chain.remember:  # a copy, since the next pass writes over the model's rows
+                if chain.remember:  # a copy, since the next pass writes over the model's logits
                     self._remembered[chain.slot].outlooks[tuple(chain.tokens)] = outlook._replace(logits=logits.copy())
             yield outlook
 
@@ -151,16 +158,16 @@ class ModelDrafter(ModelSlots[Outlook]):
 
     def _fits(self, chain: Chain) -> bool:
         length = len(self._contexts.text(chain.slot)) + len(chain.tokens)
-        can_take_back = len(chain.tokens) - 1 <= self._contexts.rollback
-        return chain.slot not in self._unready and length <= self._contexts.room and can_take_back
+        can_roll_back = len(chain.tokens) - 1 <= self._contexts.rollback
+        return chain.slot not in self._unready and length <= self._contexts.room and can_roll_back
 
-    def _known(self, tokens: Sequence[int]) -> list[int]:
-        """Ids that only pad the target's vocabulary have no embedding here."""
+    def _embeddable(self, tokens: Sequence[int]) -> list[int]:
+        """Replace by 0 the ids that only pad the target's vocabulary, since they have no embedding here."""
         return [token if token < self._vocab_size else 0 for token in tokens]
 
 
 def belief(logits: Logits, policy: DraftPolicy, scratch: Logits) -> float:
-    """That of an `Outlook`, by how sure the logits are. scratch: as long as they."""
+    """Estimate the log-odds of acceptance from the top token's probability. `scratch` must be as long as `logits`."""
     np.exp(np.subtract(logits, logits.max(), out=scratch), out=scratch)
     others = float(scratch.sum()) - 1
     offset, slope = COLD_BELIEF if policy.cold else SAMPLED_BELIEF

@@ -20,7 +20,10 @@ from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.target import TorchTarget
 
 LINE, END, LAST, ANCHOR, COLD, DEPTH, WORDS = range(7)
-"""Words of a request's record. END: the anchor's position. LAST: the token before it, which no pass may have seen."""
+"""The indices of the words in a request's record.
+
+END is the anchor's position. LAST is the token before the anchor, which may not have been computed yet.
+"""
 
 
 class DeviceModelDrafter(rules.ModelDrafter):
@@ -32,14 +35,14 @@ class DeviceModelDrafter(rules.ModelDrafter):
 
     def __init__(self, model: TorchTarget, drafted: int, slots: int, room: int, stop_below: float, depth: int) -> None:
         contexts = ModelContexts(model, slots, room, spare=1)
-        own = model.description
-        super().__init__(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
+        description = model.description
+        super().__init__(contexts, description.vocab_size, drafted, stop_below, even_passes=description.even_passes)
         self._network = model.network
         self._spare = slots
         self._cache: KVCache = self._contexts.cache
         self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)
         self.spans = doublings(SHORTEST_SPAN, room)
-        self._fits_of_belief = torch.tensor([rules.SAMPLED_BELIEF, rules.COLD_BELIEF], device=self.buffers.device)
+        self._calibrations = torch.tensor([rules.SAMPLED_BELIEF, rules.COLD_BELIEF], device=self.buffers.device)
 
     def ready(self, chains: Sequence[Chain]) -> list[bool]:
         self.begin(chains)
@@ -51,7 +54,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         records[:] = self._spare, 0, 0, 0, 0, 1
         for record, chain, line in zip(records, chains, lines, strict=False):
             text = self._contexts.text(chain.slot)
-            (anchor,) = self._known(chain.tokens)
+            (anchor,) = self._embeddable(chain.tokens)
             depth = min(chain.depth, self._contexts.room - len(text))
             record[:] = line, len(text), text[-1] if text else anchor, anchor, chain.policy.cold, depth
         return rounded_up(int((records[:, END] + records[:, DEPTH]).max()), self.spans)
@@ -60,7 +63,8 @@ class DeviceModelDrafter(rules.ModelDrafter):
         self._cache.clear(slice(shape.batch), slice(shape.span))
         _, records = self.buffers.host_records(shape.batch)
         records[:] = random.integers(0, len(self.draft_ids), records.shape)
-        records[:, LINE], records[:, DEPTH] = range(shape.batch), min(self.buffers.depth, shape.span - 1)
+        records[:, LINE] = range(shape.batch)
+        records[:, DEPTH] = min(self.buffers.depth, shape.span - 1)
         records[:, END] = random.integers(1, shape.span - records[:, DEPTH] + 1)
         records[:, COLD] %= 2
 
@@ -84,11 +88,11 @@ class DeviceModelDrafter(rules.ModelDrafter):
 
     def took(self, chain: Chain, drafts: Sequence[int]) -> int:
         count = min(chain.depth, self._contexts.room - len(self._contexts.text(chain.slot)))
-        self._contexts.claim(chain.slot, self._known([*chain.tokens, *drafts][:count]))
+        self._contexts.claim(chain.slot, self._embeddable([*chain.tokens, *drafts][:count]))
         return count
 
     def _pass(self, shape: Shape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
-        """positions [requests, rows of each]; the last row gives the outlook."""
+        """Run the model at `positions` [requests, tokens], and write the outlook after each request's last token."""
         network = self._network
         buffers = self.buffers
         width = positions.shape[1]
@@ -97,5 +101,5 @@ class DeviceModelDrafter(rules.ModelDrafter):
         logits = buffers.logits[: shape.batch].copy_(network.head(x)[0][:, : len(self.draft_ids)])
         others = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
         odds = -others.clamp(min=1e-9).log().clamp(-rules.SUREST, rules.SUREST)
-        offset, slope = self._fits_of_belief[buffers.records(shape.batch)[1][:, COLD]].unbind(1)
+        offset, slope = self._calibrations[buffers.records(shape.batch)[1][:, COLD]].unbind(1)
         buffers.beliefs[: shape.batch].copy_(offset + slope * odds)

@@ -61,7 +61,10 @@ class _State:
 
 
 class ShardedModel:
-    """On the leader a `Model` with one cache; a peer calls `follow`. share: this rank's part of the model."""
+    """A tensor-parallel `Model` with one KV cache, where `share` is this rank's shard.
+
+    The leader calls the model's methods, and every other rank calls `follow`.
+    """
 
     def __init__(self, group: RankGroup, share: Model, vocab_size: int) -> None:
         self._group = group
@@ -120,5 +123,5 @@ class ShardedModel:
                 parts = self._share.forward(self._cache, segments, logit_rows=logit_rows).logits
                 if len(logit_rows) > len(self._logits):
                     self._logits = np.empty((len(logit_rows), self._logits.shape[1]), np.float32)
-                for own, whole in zip(parts, self._logits, strict=False):  # the confidence reads a whole row
-                    merge_best(self._group, self._shards, own, 0, -1, whole)
+                for shard, whole in zip(parts, self._logits, strict=False):  # the confidence reads a whole row
+                    merge_best(self._group, self._shards, shard, 0, -1, whole)

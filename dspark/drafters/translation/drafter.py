@@ -1,8 +1,8 @@
-"""A `HostDrafter` that is a language model with other tokens than the target's.
+"""A `HostDrafter` for a draft model whose tokenizer differs from the target's.
 
-How many passes a draft takes depends on its text, so `even_passes` is false: in the ratio lane only a chain's last
-draft is drawn, after all passes. The drafter's own tokens are remembered by their text, so a pass that looks ahead for
-one draft is also the first pass of the next.
+The number of passes for a draft depends on its text, so `even_passes` is false. In the `ratio` acceptance mode, only a
+chain's last draft is then sampled, after all passes. The draft model's distributions are cached by their text, so a
+pass that looks ahead for one draft is also the first pass of the next.
 """
 
 from __future__ import annotations
@@ -15,21 +15,22 @@ import numpy as np
 from dspark.drafters.kind import Chain, Outlook
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ROUND_BACKLOG, SUREST, ModelSlots
-from dspark.drafters.translation.next_token import LOOK_AHEAD, NextToken, Odds, Question, odds_of
+from dspark.drafters.translation.next_token import LOOK_AHEAD, Distribution, NextToken, Question, top_probabilities
 from dspark.drafters.translation.view import Translator, View
 
-COLD_BELIEF, SAMPLED_BELIEF = (0.2, 0.92), (0.0, 0.97)
-"""As for a model with the target's tokens: a fit for SmolLM2-135M drafting for SmolLM3-3B."""
+COLD_BELIEF = (0.2, 0.92)
+SAMPLED_BELIEF = (0.0, 0.97)
+"""The offset and slope that calibrate acceptance, as in `small_model.drafter`, for SmolLM2-135M and SmolLM3-3B."""
 TRANSLATED_AT_ONCE = 1024
-"""Of the target's tokens: some milliseconds of work."""
-_TAIL_ROOM = 96
-"""For the unfinished word and the drafts. Where they need more behind a full window, the chain ends early."""
+"""The number of target tokens that are translated in one chunk, which takes a few milliseconds."""
+_TAIL_RESERVE = 96
+"""The positions reserved for the unfinished word and the drafts. A chain that needs more than are left ends early."""
 _BROKEN = Outlook(None, nan)
-"""A confidence that is no number fails the step of that request alone."""
+"""An outlook with a confidence of NaN, which fails the step of that request alone."""
 
 
-class TranslatingDrafter(ModelSlots[Odds]):
-    """For the attributes see `DrafterSlots`."""
+class TranslatingDrafter(ModelSlots[Distribution]):
+    """Drafts target tokens with a model that has another tokenizer. `DrafterSlots` explains the attributes."""
 
     even_passes = False
 
@@ -46,9 +47,9 @@ class TranslatingDrafter(ModelSlots[Odds]):
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
-        room = self._contexts.room
-        room -= min(room // 2, _TAIL_ROOM)
-        self._views[slot] = View(self._translator, self._contexts.text(slot), room, self._opening)
+        capacity = self._contexts.room
+        capacity -= min(capacity // 2, _TAIL_RESERVE)
+        self._views[slot] = View(self._translator, self._contexts.text(slot), capacity, self._opening)
 
     def close(self, slot: int) -> None:
         super().close(slot)
@@ -56,14 +57,14 @@ class TranslatingDrafter(ModelSlots[Odds]):
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
         self._views[slot].add(first, tokens)
-        self._behind[slot] = None
+        self._prefill_queue[slot] = None
 
     def move(self, slot: int, start: int) -> None:
-        """A view moves by itself, as its own tokens fill the room."""
+        """Do nothing, because a `View` slides by itself when the drafter's tokens fill it."""
 
     def catch_up(self) -> bool:
-        """Translates before it computes, since only the whole text tells which prefix and which window to take."""
-        for slot in self._behind:
+        """Translate before any prefill, since only the whole text tells which prefix and which window to use."""
+        for slot in self._prefill_queue:
             if self._views[slot].untranslated:
                 self._translate(slot)
                 return True
@@ -75,8 +76,9 @@ class TranslatingDrafter(ModelSlots[Odds]):
         super().begin(chains)
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
-        found: dict[int, Odds] = {}
-        asking = {chain.slot: self._chances(chain) for chain in chains}
+        """Advance one generator for each chain, and batch the forward passes that they ask for."""
+        found: dict[int, Distribution] = {}
+        asking = {chain.slot: self._predict(chain) for chain in chains}
         while asking:
             questions: dict[int, Question] = {}
             for slot, work in asking.items():
@@ -85,7 +87,7 @@ class TranslatingDrafter(ModelSlots[Odds]):
                 except StopIteration as end:
                     found[slot] = end.value
                     continue
-                if len(questions[slot][0]) >= self._contexts.rollback:  # it could not be taken back
+                if len(questions[slot][0]) >= self._contexts.rollback:  # it could not be rolled back
                     found[slot] = {}
                     del questions[slot]
             asking = {slot: asking[slot] for slot in self._answer(questions)}
@@ -98,7 +100,7 @@ class TranslatingDrafter(ModelSlots[Odds]):
         if self._views[slot].translate(TRANSLATED_AT_ONCE):
             self._rewritten(slot)
 
-    def _chances(self, chain: Chain) -> Generator[Question, None, Odds]:
+    def _predict(self, chain: Chain) -> Generator[Question, None, Distribution]:
         view = self._views[chain.slot]
         translator = self._translator
         tail, unfinished = view.tail(chain.tokens)
@@ -106,41 +108,42 @@ class TranslatingDrafter(ModelSlots[Odds]):
         if chain.slot in self._unready or not 0 < length < self._contexts.room - LOOK_AHEAD:
             return {}
         position = NextToken(translator.target, translator.own, self._remembered[chain.slot].outlooks, chain.tokens[-1])
-        return (yield from position.chances(tail, min(unfinished, length - 1), _chance_for(chain)))
+        return (yield from position.estimate(tail, min(unfinished, length - 1), _stop_probability(chain)))
 
     def _answer(self, questions: dict[int, Question]) -> list[int]:
-        """One pass for all. Returns the slots whose logits are numbers."""
+        """Answer all questions in one pass, and cache the distributions. Return the slots whose logits are finite."""
         if not questions:
             return []
-        tails, counts = zip(*(((slot, tail), count) for slot, (tail, count) in questions.items()), strict=True)
+        tails = [(slot, tail) for slot, (tail, _) in questions.items()]
+        counts = [count for _, count in questions.values()]
         rows = iter(self._contexts.logits(tails, counts).logits)
         broken = set()
         for slot, (tail, count) in questions.items():
             for end in range(len(tail) - count + 1, len(tail) + 1):
-                if odds := odds_of(next(rows), self._scratch):
-                    self._remembered[slot].outlooks[tail[:end]] = odds
+                if distribution := top_probabilities(next(rows), self._scratch):
+                    self._remembered[slot].outlooks[tail[:end]] = distribution
                 else:
                     broken.add(slot)
         return [slot for slot in questions if slot not in broken]
 
-    def _outlook(self, chain: Chain, chances: Odds) -> Outlook | None:
+    def _outlook(self, chain: Chain, probabilities: Distribution) -> Outlook | None:
         self._logits[self._likely] = -np.inf
-        self._likely = [token for token, chance in chances.items() if chance > 0]
+        self._likely = [token for token, probability in probabilities.items() if probability > 0]
         if not self._likely:
             return None
-        self._logits[self._likely] = [log(chances[token]) for token in self._likely]
-        best = max(chances.values())
-        offset, slope = _fit(chain)
+        self._logits[self._likely] = [log(probabilities[token]) for token in self._likely]
+        best = max(probabilities.values())
+        offset, slope = _calibration(chain)
         return Outlook(self._logits, offset + slope * max(min(log(best / max(1 - best, 1e-9)), SUREST), -SUREST))
 
 
-def _fit(chain: Chain) -> tuple[float, float]:
+def _calibration(chain: Chain) -> tuple[float, float]:
     return COLD_BELIEF if chain.policy.cold else SAMPLED_BELIEF
 
 
-def _chance_for(chain: Chain) -> float:
-    """The drafter's own chance whose belief is the chain's `ends_below`."""
+def _stop_probability(chain: Chain) -> float:
+    """Invert the calibration: return the draft model's probability that corresponds to the chain's `ends_below`."""
     if not 0 < chain.ends_below < 1:
         return chain.ends_below
-    offset, slope = _fit(chain)
+    offset, slope = _calibration(chain)
     return 1 / (1 + exp((offset - log(chain.ends_below / (1 - chain.ends_below))) / slope))

@@ -1,7 +1,8 @@
-"""Frames: what a chat template writes between messages, and the marks around thoughts and calls.
+"""Translates the markup of the target's chat template into the drafter's.
 
-The target's frames are told from their tokens alone, since a worker may have no more of the target than its vocabulary.
-The drafter's are taken from its own template. A frame that is misread costs accepted drafts, and nothing else.
+A frame is a run of such markup: what a template writes between messages, or the special tokens around reasoning and
+tool calls. The target's frames are recognized from their tokens alone, since a worker may have only the target's
+vocabulary. The drafter's come from its own template. A misread frame lowers the acceptance rate, and nothing else.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ _ROLES = {
 _CHANNELS = ("analysis", "commentary", "final", "thought")
 _MISTRAL = {"[SYSTEM_PROMPT]": "system", "[INST]": "user", "[/INST]": "assistant", "[/TOOL_RESULTS]": "assistant"}
 _ROLE_IN_CONTROL = re.compile(rf"<\W*({'|'.join(_ROLES)})\W*>", re.IGNORECASE)
-_THOUGHTS = {
+_REASONING_MARKERS = {
     **dict.fromkeys(("<think>", "[THINK]", "<|channel>"), b"<think>"),
     **dict.fromkeys(("</think>", "[/THINK]", "<channel|>"), b"</think>"),
 }
-_CALLS = {
+_CALL_MARKERS = {
     **dict.fromkeys(("<tool_call>", "[TOOL_CALLS]", "<|tool_call|>", "<|tool_call>"), b"<tool_call>"),
     **dict.fromkeys(("</tool_call>", "<tool_call|>"), b"</tool_call>"),
 }
@@ -39,37 +40,44 @@ _PLAIN = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
 
 
 class Frames:
-    """marks: the target's tokens that open a frame, with their texts. start: what the drafter's texts begin with.
+    """Recognizes and translates the frames of one pair of vocabularies.
 
-    turns: where another machine has run the drafter's template, what `turns_of` gave there.
+    `marks` maps each target token that opens a frame to its text. `start` holds the drafter's BOS token, if it has one.
+    `turns` is the result of `turns_of`, if another machine has run the drafter's template.
     """
 
-    def __init__(self, target: Vocabulary, own: Vocabulary, turns: Sequence[str] | None = None) -> None:
+    def __init__(self, target: Vocabulary, draft: Vocabulary, turns: Sequence[str] | None = None) -> None:
         self._target = target
-        self._own = own
+        self._draft = draft
         self.marks = {token: target.controls.get(token, "") for token, piece in enumerate(target.pieces) if not piece}
-        self.marks |= {target.ids[text.encode()]: text for text in _THOUGHTS if text.encode() in target.ids}
-        self._own_controls = {text: token for token, text in own.controls.items()}
-        self._thinks = "<think>" in own.tokenizer.template_source
-        probe = own.tokenizer.encode("a", add_special=True)
-        self.start = tuple(probe[:1]) if probe[0] in own.controls else ()
-        instructs, head, asks, answers = turns_of(own.tokenizer) if turns is None else turns or _PLAIN
-        texts = {
-            **{("system", True): instructs, ("user", True): head, ("assistant", True): head + answers},
-            **{("system", False): asks, ("user", False): asks, ("assistant", False): answers},
+        self.marks |= {target.ids[text.encode()]: text for text in _REASONING_MARKERS if text.encode() in target.ids}
+        self._draft_controls = {text: token for token, text in draft.controls.items()}
+        self._has_reasoning = "<think>" in draft.tokenizer.template_source
+        probe = draft.tokenizer.encode("a", add_special=True)
+        self.start = tuple(probe[:1]) if probe[0] in draft.controls else ()
+        if turns is None:
+            turns = turns_of(draft.tokenizer)
+        before_system, before_first_user, before_user, before_answer = turns or _PLAIN
+        texts = {  # by role, and by whether the turn is the first
+            ("system", True): before_system,
+            ("user", True): before_first_user,
+            ("assistant", True): before_first_user + before_answer,
+            ("system", False): before_user,
+            ("user", False): before_user,
+            ("assistant", False): before_answer,
         }
-        self._turns = {place: self._encoded(text, *place) for place, text in texts.items()}
+        self._turns = {place: self._encode_turn(text, *place) for place, text in texts.items()}
 
     def goes_on(self, frame: Sequence[int], token: int) -> bool:
-        """Whether this token belongs to the frame: a mark, white space, or the name of a role or channel."""
+        """Return whether `token` continues the frame, as a marker, white space, or the name of a role or channel."""
         if len(frame) >= LONGEST_FRAME:
             return False
         if token in self.marks:
             return True
-        *before, (mark, text) = self._parts([*frame, token])
+        *before, (marker, text) = self._parts([*frame, token])
         if not text.strip():
             return True
-        names = _CHANNELS if "channel" in mark else () if _role([*before, (mark, b"")]) else _ROLES
+        names = _CHANNELS if "channel" in marker else () if _role([*before, (marker, b"")]) else _ROLES
         word = text.decode(errors="replace")
         return any(name.startswith(word) or name == word.rstrip() for name in names)
 
@@ -78,18 +86,18 @@ class Frames:
         parts = self._parts(frame)
         role = _role(parts)
         tokens = list(self._turns[role, is_first] if role else self.start if is_first else ())
-        for mark, text in parts:
-            if mark in _CALLS or (mark in _THOUGHTS and self._thinks):
-                tokens += self._own.spell(_CALLS.get(mark) or _THOUGHTS[mark])
+        for marker, text in parts:
+            if marker in _CALL_MARKERS or (marker in _REASONING_MARKERS and self._has_reasoning):
+                tokens += self._draft.spell(_CALL_MARKERS.get(marker) or _REASONING_MARKERS[marker])
             elif role:
                 continue  # the drafter's turn stands for all of it
-            elif mark in self._own_controls and not (is_first and (self._own_controls[mark],) == self.start):
-                tokens.append(self._own_controls[mark])
-            tokens += () if "channel" in mark else self._own.spell(text)
+            elif marker in self._draft_controls and not (is_first and (self._draft_controls[marker],) == self.start):
+                tokens.append(self._draft_controls[marker])
+            tokens += () if "channel" in marker else self._draft.spell(text)
         return tuple(tokens)
 
     def _parts(self, frame: Sequence[int]) -> list[tuple[str, bytes]]:
-        """Each mark with the text after it."""
+        """Split a frame into its markers, each with the text after it."""
         parts: list[tuple[str, bytes]] = []
         for token in frame:
             if token in self.marks:
@@ -98,33 +106,33 @@ class Frames:
                 parts[-1] = parts[-1][0], parts[-1][1] + self._target.pieces[token]
         return parts
 
-    def _encoded(self, text: str, role: str, is_first: bool) -> tuple[int, ...]:
-        """A thought that the drafter's template opens is left out: the target's frame says whether there is one."""
-        tokens = tuple(self._own.tokenizer.encode(text.partition("<think>")[0]))
+    def _encode_turn(self, text: str, role: str, is_first: bool) -> tuple[int, ...]:
+        """Encode a turn's header without any opening of reasoning, since the target's frame decides about that."""
+        tokens = tuple(self._draft.tokenizer.encode(text.partition("<think>")[0]))
         return (*self.start, *tokens) if is_first and tokens[: len(self.start)] != self.start else tokens
 
 
 def _role(parts: Sequence[tuple[str, bytes]]) -> str | None:
-    """Of the turn that these parts open."""
-    for mark, text in reversed(parts):
-        named = _ROLE_IN_CONTROL.fullmatch(mark)
+    """Return the role of the chat turn that these parts open, or None if they open none."""
+    for marker, text in reversed(parts):
+        named = _ROLE_IN_CONTROL.fullmatch(marker)
         word = named[1].lower() if named else text.decode(errors="replace").strip()
-        if role := _MISTRAL.get(mark) or _ROLES.get(word):
+        if role := _MISTRAL.get(marker) or _ROLES.get(word):
             return role
     return None
 
 
 def turns_of(tokenizer: ChatTokenizer) -> tuple[str, str, str, str]:
-    """What a template writes before a system's message, the first question, a later one, and an answer."""
+    """Return what the template writes before a system message, the first user message, a later one, and an answer."""
     system, user, answer, later = (
         {"role": role, "content": text}
         for role, text in (("system", _SYSTEM), ("user", _USER), ("assistant", _ANSWER), ("user", _LATER))
     )
-    _, head, asks, answers = _PLAIN
+    _, before_first_user, before_user, before_answer = _PLAIN
     with suppress(ChatTemplateError, ValueError):
         text = tokenizer.apply_chat_template([user, answer, later])
-        head, _, asks, answers = re.split(f"{_USER}|{_ANSWER}|{_LATER}", text)
-    instructs = head
+        before_first_user, _, before_user, before_answer = re.split(f"{_USER}|{_ANSWER}|{_LATER}", text)
+    before_system = before_first_user
     with suppress(ChatTemplateError, ValueError):
-        instructs, _ = tokenizer.apply_chat_template([system, user]).split(_SYSTEM)
-    return instructs, head, asks, answers
+        before_system, _ = tokenizer.apply_chat_template([system, user]).split(_SYSTEM)
+    return before_system, before_first_user, before_user, before_answer

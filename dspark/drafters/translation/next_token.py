@@ -1,11 +1,11 @@
-"""The chances of the target's next token, from a model that has other tokens.
+"""Estimates the distribution of the target's next token with a model that has another tokenizer.
 
 The target's last token may end inside one of the drafter's. So the drafter is also asked a few tokens earlier, for
-those that begin with what has been written since: that heals the word. And the target's next token may be several of
-the drafter's. So the likeliest continuation is followed until no longer token can come of it.
+tokens that begin with what has been written since (token healing). The target's next token may also span several of the
+drafter's. So the likeliest continuation is followed until it cannot become a longer target token.
 
-These chances are the drafter's guess and need not be anybody's true law: the row that is made of them is what is sent,
-and what is drawn from.
+The estimate need not be the true distribution of either model. The output stays exact because the draft distribution
+that is made from it is both the one that is sampled and the one that is sent.
 """
 
 from __future__ import annotations
@@ -22,142 +22,161 @@ from dspark.drafters.translation.vocabulary import Vocabulary
 from dspark.models.segments import Logits
 from dspark.sampling.dyadic import top_indices
 
-HEALED = 3
-"""Of the drafter's last tokens, so many may turn out to be the start of a longer one."""
+MAX_HEALED_TOKENS = 3
+"""The maximum number of the drafter's last tokens that token healing may replace."""
 LOOK_AHEAD = 6
-"""Passes for one of the target's tokens, beyond its first."""
+"""The maximum number of extra passes for one target token."""
 LIKELY_LONGER = 0.35
-"""After a chain's last draft a look ahead serves no further draft, and pays only from this `longer_share` on."""
-_KEPT = 64
-_FOLLOWED = 16
-_SIGNS = re.compile(rb"\s+|[!-/:-@\[-`{-~]{2,}\n?")
-"""Runs whose end a tokenizer may give to what follows: a blank to the next word, a sign to the line breaks after it."""
+"""The `longer_share` above which looking ahead pays for a chain's last draft, where no later draft reuses the pass."""
+_TOP_K = 64
+_LOOK_AHEAD_TOP_K = 16
+_SPACE_OR_PUNCTUATION = re.compile(rb"\s+|[!-/:-@\[-`{-~]{2,}\n?")
+"""Runs whose end a tokenizer may join to what follows: a space to the next word, or punctuation to line breaks."""
 
 Tail: TypeAlias = tuple[int, ...]
-Odds: TypeAlias = dict[int, float]
-"""The likeliest tokens with their chances, the best first."""
+"""The drafter's tokens after the finished words of a context."""
+Distribution: TypeAlias = dict[int, float]
+"""The likeliest tokens with their probabilities, best first."""
 Question: TypeAlias = tuple[Tail, int]
-"""Asks for a pass: the odds after each of the last so many tokens of a tail."""
+"""A request for a pass: a tail, and the number of its last tokens after which the distribution is needed."""
 
 
-def odds_of(logits: Logits, scratch: Logits) -> Odds | None:
-    """None for logits that are no numbers."""
+def top_probabilities(logits: Logits, scratch: Logits) -> Distribution | None:
+    """Return the softmax probabilities of the top tokens, or None if the largest logit is not finite."""
     if not np.isfinite(logits.max()):
         return None
-    best = top_indices(logits, _KEPT)
+    best = top_indices(logits, _TOP_K)
     best = best[np.argsort(-logits[best], kind="stable")]
     np.exp(np.subtract(logits, logits[best[0]], out=scratch), out=scratch)
     return dict(zip(best.tolist(), (scratch[best] / scratch.sum()).tolist(), strict=True))
 
 
-class _Way(NamedTuple):
-    """A continuation by one of the drafter's tokens. text: its new bytes. token: the target's that they begin with."""
+class _Continuation(NamedTuple):
+    """A continuation by one drafter token.
 
-    chance: float
+    `text` is its new bytes, and `token` the target token that they begin with.
+    """
+
+    probability: float
     tail: Tail
     text: bytes
     token: int
 
 
 class NextToken:
-    """One position of a chain. known: the odds after tails, which the caller adds to when it is asked."""
+    """The estimate for one position of a chain, which follows the target token `last`.
 
-    def __init__(self, target: Vocabulary, own: Vocabulary, known: Mapping[Tail, Odds], last: int) -> None:
-        """last: the target's token before the position."""
+    `known` caches the draft model's distribution after each tail. Whenever a method yields a `Question`, the caller
+    adds the answer to `known` before it resumes the generator.
+    """
+
+    def __init__(self, target: Vocabulary, draft: Vocabulary, known: Mapping[Tail, Distribution], last: int) -> None:
         self._target = target
-        self._own = own
+        self._draft = draft
         self._known = known
         self._last = target.pieces[last]
 
-    def chances(self, tail: Tail, unfinished: int, ends_below: float) -> Generator[Question, None, Odds]:
-        """By the target's tokens, in no order; none where the drafter would end its turn.
+    def estimate(self, tail: Tail, unfinished: int, ends_below: float) -> Generator[Question, None, Distribution]:
+        """Return the probabilities of target tokens, in no order, or none if the drafter would end its message.
 
-        unfinished: see `View.tail`. ends_below: the chain ends with a draft whose chance is less.
+        `tail` and `unfinished` come from `View.tail`. A draft with a probability below `ends_below` ends the chain.
         """
-        first = len(tail) - min(unfinished, HEALED)
+        first = len(tail) - min(unfinished, MAX_HEALED_TOKENS)
         missing = [at for at in range(first, len(tail)) if tail[:at] not in self._known]
         if missing:
             yield tail, len(tail) - missing[0] + 1
-        ways, spellings = self._healed(tail, first)
+        continuations, spellings = self._heal(tail, first)
         weight, tail = max(spellings)
         if tail not in self._known:
             yield tail, 1
-        odds = self._known[tail]
-        ways += self._ways(tail, b"", weight)
-        ending = next((chance for own, chance in odds.items() if not self._own.pieces[own]), 0.0)
-        best = max(ways, default=None)
-        if best is None or best.chance <= weight * ending:
+        distribution = self._known[tail]
+        continuations += self._continuations(tail, b"", weight)
+        # A control token has no bytes, and is taken to end the message.
+        ending = next((share for token, share in distribution.items() if not self._draft.pieces[token]), 0.0)
+        best = max(continuations, default=None)
+        if best is None or best.probability <= weight * ending:
             return {}
-        unseen = sum(chance for chance, _ in spellings) - weight * (sum(odds.values()) - ending)
-        total = max(unseen, 0.0) + sum(way.chance for way in ways)
-        chances = defaultdict[int, float](float)
-        for way in ways:
-            chances[way.token] += 0.0 if way is best else way.chance / total
-        is_last = chances[best.token] + best.chance / total < ends_below
-        yield from self._follow(best._replace(chance=best.chance / total), LIKELY_LONGER * is_last, chances)
-        return chances
+        unseen = sum(probability for probability, _ in spellings) - weight * (sum(distribution.values()) - ending)
+        total = max(unseen, 0.0) + sum(continuation.probability for continuation in continuations)
+        probabilities = defaultdict[int, float](float)
+        for continuation in continuations:
+            probabilities[continuation.token] += 0.0 if continuation is best else continuation.probability / total
+        is_last = probabilities[best.token] + best.probability / total < ends_below
+        min_share = LIKELY_LONGER if is_last else 0.0
+        yield from self._follow(best._replace(probability=best.probability / total), min_share, probabilities)
+        return probabilities
 
-    def _healed(self, tail: Tail, first: int) -> tuple[list[_Way], list[tuple[float, Tail]]]:
-        """The continuations that replace tokens from `first` on, and the likely spellings of the text as it is."""
-        pieces = self._own.pieces
-        ways = list[_Way]()
+    def _heal(self, tail: Tail, first: int) -> tuple[list[_Continuation], list[tuple[float, Tail]]]:
+        """Return the continuations that replace tokens from `first` on, and the text's likely tokenizations."""
+        pieces = self._draft.pieces
+        continuations = list[_Continuation]()
         spellings = []
         weight = 1.0
         for at in range(first, len(tail)):
-            odds = self._known[tail[:at]]
+            distribution = self._known[tail[:at]]
             written = b"".join([pieces[token] for token in tail[at:]])
-            ways += self._ways(tail[:at], written, weight)
-            if at < len(tail) - 1 and (whole := self._own.ids.get(written, -1)) in odds:
-                spellings.append((weight * odds[whole], (*tail[:at], whole)))
-            weight *= odds.get(tail[at]) or max(min(odds.values()) / 2, 1e-12)
-        return ways, [*spellings, (weight, tail)]
+            continuations += self._continuations(tail[:at], written, weight)
+            if at < len(tail) - 1 and (whole := self._draft.ids.get(written, -1)) in distribution:
+                spellings.append((weight * distribution[whole], (*tail[:at], whole)))
+            weight *= distribution.get(tail[at]) or max(min(distribution.values()) / 2, 1e-12)
+        return continuations, [*spellings, (weight, tail)]
 
-    def _ways(self, tail: Tail, written: bytes, weight: float) -> Iterator[_Way]:
-        """The likely tokens after a tail that spell these bytes and more."""
-        for own, chance in self._known[tail].items():
-            piece = self._own.pieces[own]
+    def _continuations(self, tail: Tail, written: bytes, weight: float) -> Iterator[_Continuation]:
+        """Yield the likely tokens after `tail` that begin with the bytes `written` and add more."""
+        for draft_token, probability in self._known[tail].items():
+            piece = self._draft.pieces[draft_token]
             if len(piece) > len(written) and piece.startswith(written):
                 text = piece[len(written) :]
                 if (token := self._target.first(text)) is not None and not self._would_join(token):
-                    yield _Way(weight * chance, (*tail, own), text, token)
+                    yield _Continuation(weight * probability, (*tail, draft_token), text, token)
 
     def _would_join(self, token: int) -> bool:
-        """Had the target meant this token to follow, it would have taken the one that spells both."""
+        """Return whether `token` would merge with the last one, so that the target would have written both as one."""
         both = self._last + self._target.pieces[token]
         target = self._target
         if both.isspace():
             return self._joins(both + b"a")
         is_token = both in target.ids
-        if is_token and _SIGNS.fullmatch(both):
+        if is_token and _SPACE_OR_PUNCTUATION.fullmatch(both):
             return self._joins(both + b"\n\n")
         return is_token and bool(self._last)
 
     def _joins(self, text: bytes) -> bool:
         return bool(self._last) and self._target.pieces[self._target.spell(text)[0]] != self._last
 
-    def _follow(self, way: _Way, least_share: float, chances: Odds) -> Generator[Question, None, None]:
-        """Share out a way's chance among the target's tokens that its likely continuations begin with."""
-        chance, tail, text, token = way
-        pieces = self._own.pieces
+    def _follow(
+        self, continuation: _Continuation, min_share: float, probabilities: Distribution
+    ) -> Generator[Question, None, None]:
+        """Look ahead, and divide a continuation's probability among the target tokens that it may grow into."""
+        probability, tail, text, token = continuation
+        pieces = self._draft.pieces
         for _ in range(LOOK_AHEAD):
-            if self._target.longer_share(text) <= least_share and (least_share or not _SIGNS.fullmatch(text)):
+            looks_complete = self._target.longer_share(text) <= min_share
+            if looks_complete and (min_share or not _SPACE_OR_PUNCTUATION.fullmatch(text)):
                 break
             if tail not in self._known:
                 yield tail, 1
-            (best, share), *others = likely = list(islice(self._known[tail].items(), _FOLLOWED))
-            chance /= sum(other for _, other in likely)
-            for own, other in others:
-                chances[self._cut(text + pieces[own], is_exact=bool(_SIGNS.fullmatch(text)))] += chance * other
-            chance = chance * share
+            likely = list(islice(self._known[tail].items(), _LOOK_AHEAD_TOP_K))
+            (best, share), *others = likely
+            probability /= sum(other for _, other in likely)
+            for draft_token, other in others:
+                is_exact = bool(_SPACE_OR_PUNCTUATION.fullmatch(text))
+                target_token = self._first_target_token(text + pieces[draft_token], is_exact=is_exact)
+                probabilities[target_token] += probability * other
+            probability = probability * share
             tail = (*tail, best)
             text = text + pieces[best]
             if not pieces[best]:
                 break
-        chances[token if text == self._target.pieces[token] else self._cut(text, is_exact=True)] += chance
+        if text != self._target.pieces[token]:
+            token = self._first_target_token(text, is_exact=True)
+        probabilities[token] += probability
 
-    def _cut(self, text: bytes, *, is_exact: bool) -> int:
-        """The target's first token of a text. The longest that fits is quicker found, and mostly the same; and it is
-        all that can be told of a text with half a character.
+    def _first_target_token(self, text: bytes, *, is_exact: bool) -> int:
+        """Return the first target token of `text`, from the tokenizer if `is_exact`, or else by the longest match.
+
+        The longest match is faster and usually the same. It is also the only choice for a text with a partial
+        character.
         """
         longest = self._target.first(text)
         if longest is None or (is_exact and text.decode(errors="ignore").encode() == text):

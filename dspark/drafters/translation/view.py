@@ -13,12 +13,14 @@ from typing import NamedTuple
 from dspark.drafters.translation.frames import Frames
 from dspark.drafters.translation.vocabulary import Vocabulary
 
-LONG_WORD, LONGEST_WORD = 48, 144
-"""Bytes after which text without spaces is cut between two visible characters, and after which it is cut anywhere."""
+LONG_WORD = 48
+"""The number of bytes after which text without spaces is cut between two visible characters."""
+LONGEST_WORD = 144
+"""The number of bytes after which text is cut anywhere."""
 
 
 class Word(NamedTuple):
-    """Some of the target's tokens. text: their bytes; None for a frame. is_first: nothing comes before it."""
+    """A run of target tokens that is translated as a unit. `text` holds their bytes, or None if they are a frame."""
 
     tokens: tuple[int, ...] = ()
     text: bytes | None = b""
@@ -26,7 +28,7 @@ class Word(NamedTuple):
 
 
 class Translator:
-    """What all slots share."""
+    """Splits target tokens into words, and encodes those for the drafter. All slots share one translator."""
 
     def __init__(self, target: Vocabulary, own: Vocabulary, turns: Sequence[str] | None = None) -> None:
         self.target = target
@@ -34,12 +36,12 @@ class Translator:
         self.frames = Frames(target, own, turns)
 
     def words(self, word: Word, tokens: Iterable[int]) -> Iterator[Word]:
-        """The words of an unfinished word and the tokens after it. The last is unfinished."""
+        """Continue the unfinished `word` with `tokens`, and yield the resulting words. The last is unfinished."""
         for token in tokens:
             piece = None if token in self.frames.marks else self.target.pieces[token]
             if word.text is None and self.frames.goes_on(word.tokens, token):
                 word = Word((*word.tokens, token), None, word.is_first)
-            elif word.text and piece and not _is_cut(word.text, piece):
+            elif word.text and piece and not _is_word_boundary(word.text, piece):
                 word = Word((*word.tokens, token), word.text + piece, word.is_first)
             else:
                 if word.tokens:
@@ -54,7 +56,7 @@ class Translator:
         return (*self.frames.start, *self.own.spell(word.text)) if word.is_first else self.own.spell(word.text)
 
 
-def _is_cut(text: bytes, piece: bytes) -> bool:
+def _is_word_boundary(text: bytes, piece: bytes) -> bool:
     if len(text) >= LONGEST_WORD:
         return True
     if text[-1:].isspace():
@@ -65,10 +67,10 @@ def _is_cut(text: bytes, piece: bytes) -> bool:
 
 
 class View:
-    """One slot's committed text. own: the drafter's tokens of its finished words, or the first `opening`
-    and the last of them.
+    """One slot's committed text in the drafter's tokens.
 
-    told: the target's tokens that it has been given. untranslated: the last of those, which it has yet to look at.
+    `own` holds the drafter's tokens for the finished words. If they exceed the capacity, it keeps the first `opening`
+    and the most recent ones. `told` counts the target tokens received, and `untranslated` holds those still waiting.
     """
 
     def __init__(self, translator: Translator, own: list[int], room: int, opening: int = 0) -> None:
@@ -76,30 +78,33 @@ class View:
         self.told = 0
         self.untranslated = list[int]()
         self._translator = translator
-        self._room = room
+        self._capacity = room
         self._word = Word()
         self._opening = max(opening, len(translator.frames.start))
 
     def add(self, first: int, tokens: Sequence[int]) -> None:
-        """Tokens from position `first` on; some may be known already."""
+        """Queue target tokens from position `first` on, skipping those that are already known."""
         new = tokens[self.told - first :]
         self.untranslated += new
         self.told += len(new)
 
     def translate(self, count: int) -> bool:
-        """Take in `count` tokens. True if the text outgrew its room, so that `own` has lost about half of itself."""
+        """Translate up to `count` queued tokens. Return whether the window slid, which drops about half of it."""
         *finished, self._word = self._translator.words(self._word, self.untranslated[:count])
         del self.untranslated[:count]
         has_moved = False
         for word in finished:
             self.own += self._translator.spell(word)
-            if len(self.own) > self._room:
-                del self.own[self._opening : self._opening + len(self.own) - self._room // 2]
+            if len(self.own) > self._capacity:
+                del self.own[self._opening : self._opening + len(self.own) - self._capacity // 2]
                 has_moved = True
         return has_moved
 
     def tail(self, tokens: Sequence[int]) -> tuple[tuple[int, ...], int]:
-        """What follows `own` if these tokens follow the text, and how many of its last tokens may yet grow longer."""
+        """Translate the unfinished word followed by `tokens`, without committing anything.
+
+        Return the drafter's tokens, and how many of the last ones could still merge with later text.
+        """
         *finished, last = self._translator.words(self._word, tokens)
         tail = tuple(token for word in finished for token in self._translator.spell(word))
         if not last.text:

@@ -1,4 +1,4 @@
-"""A tokenizer seen as bytes: the tokens that spell any bytes in the middle of a text, and those that begin alike."""
+"""A byte-level view of a tokenizer, which encodes any bytes from the middle of a text and finds tokens by prefix."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from itertools import accumulate
 from dspark.models.text.tokenizer import ChatTokenizer
 
 REMEMBERED_WORDS = 1 << 15
-_BROKEN = re.compile("([\udc80-\udcff]+)")
+_INVALID_UTF8 = re.compile("([\udc80-\udcff]+)")
 """Bytes that are no whole character, as `surrogateescape` gives them."""
-_COMMONEST = 1000
+_ZIPF_OFFSET = 1000
 """BPE numbers its tokens by how common they are, so by Zipf's law a token has a share of 1 / (id + this)."""
 
 
 class Vocabulary:
-    """size: the ids that the model has, which may be more or fewer than the tokenizer's.
+    """The tokens of a model with `size` ids, which may be more or fewer than its tokenizer has.
 
-    pieces: the bytes of each id; none for control tokens and padding. controls: the text of each control token.
+    `pieces` holds the bytes of each id, and is empty for control tokens and padding. `controls` holds the text of each
+    control token.
     """
 
     def __init__(self, tokenizer: ChatTokenizer, size: int) -> None:
@@ -33,24 +34,29 @@ class Vocabulary:
         self.first = lru_cache(REMEMBERED_WORDS)(self._first)
 
     def _spell(self, data: bytes) -> tuple[int, ...]:
-        """Tokens of exactly these bytes, and no control token. A byte that no token has is left out."""
+        """Encode exactly these bytes, without control tokens. A byte that no token has is left out."""
         tokens: list[int] = []
-        for stretch in _BROKEN.split(data.decode(errors="surrogateescape")):
+        for stretch in _INVALID_UTF8.split(data.decode(errors="surrogateescape")):
             part = stretch.encode(errors="surrogateescape")
             if part:
-                tokens += (not _BROKEN.match(stretch) and self._encoded(stretch, part)) or self._longest_matches(part)
+                tokens += (not _INVALID_UTF8.match(stretch) and self._encode(stretch, part)) or self._longest_matches(
+                    part
+                )
         return tuple(tokens)
 
     def spell_unfinished(self, data: bytes) -> tuple[int, ...]:
-        """Some tokenizers spell line breaks and tabs apart before a word, and as one token where the text ends."""
+        """Encode bytes that more text will follow.
+
+        Some tokenizers split line breaks and tabs before a word, but merge them at the end of a text.
+        """
         if data.endswith((b"\n", b"\t")) and self.pieces[(tokens := self.spell(data + b"a"))[-1]] == b"a":
             return tokens[:-1]
         return self.spell(data)
 
-    def _encoded(self, text: str, data: bytes) -> list[int]:
-        """As the model saw such text in training; empty where the tokenizer changes it, or finds a control token.
+    def _encode(self, text: str, data: bytes) -> list[int]:
+        """Encode `text` as the model saw it in training. Return [] if that alters it, or gives a control token.
 
-        SentencePiece puts a space before a text, which a line break in front keeps away from it.
+        SentencePiece puts a space before a text. The second attempt prevents that with a leading line break.
         """
         for lead in ("", "\n"):
             tokens = self.tokenizer.encode(lead + text)
@@ -77,15 +83,16 @@ class Vocabulary:
         return next((self.ids[data[:end]] for end in range(len(data), 0, -1) if data[:end] in self.ids), None)
 
     def longer_share(self, data: bytes) -> float:
-        """A rough chance that a token which begins with these bytes has more; 0 if none has."""
+        """Estimate the probability that a token which begins with `data` is longer than it. Return 0 if none is."""
         ordered, sums = self._ordered
         first = bisect_left(ordered, data)
         end = bisect_left(ordered, data + b"\xff" * self._longest, first)
         if first == end:
             return 0.0
-        return (sums[end] - sums[first + (ordered[first] == data)]) / (sums[end] - sums[first])
+        first_longer = first + 1 if ordered[first] == data else first
+        return (sums[end] - sums[first_longer]) / (sums[end] - sums[first])
 
     @cached_property
     def _ordered(self) -> tuple[list[bytes], list[float]]:
         ordered = sorted(self.ids)
-        return ordered, list(accumulate((1 / (self.ids[piece] + _COMMONEST) for piece in ordered), initial=0.0))
+        return ordered, list(accumulate((1 / (self.ids[piece] + _ZIPF_OFFSET) for piece in ordered), initial=0.0))

@@ -112,7 +112,7 @@ def test_the_oldest_answers_and_the_longest_resting_scope_make_room():
     assert list(held(recall.memory)) == [1, 3]
     assert held(recall.memory)[3] == [START, 3, 3, 3, 3]
     assert not len(recall.path(answer_of(recall, [2], scope=3), 1)), "the row was that of scope 2"
-    assert held(taught([1, 1], [2, 2], [3, 3], most_answers=2).memory) == {1: [START, 2, 2, START, 3, 3]}
+    assert held(taught([1, 1], [2, 2], [3, 3], max_answers=2).memory) == {1: [START, 2, 2, START, 3, 3]}
 
 
 def test_without_the_library_it_is_refused():

@@ -30,7 +30,7 @@ def rewrite(directory, change):
 
 
 class DFlash:
-    """nested: the fields of `dflash_config`. With those of `SECOND` it is a DFlash 2."""
+    """A DFlash drafter whose `dflash_config` has the fields `nested`. With those of `SECOND` it is a DFlash 2."""
 
     def __init__(self, target, nested=(), scale=0.2, **fields):
         self.package = pytest.importorskip("dflash.model", reason="pip install --no-deps dflash==0.1.0")

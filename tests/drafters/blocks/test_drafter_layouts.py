@@ -96,7 +96,7 @@ def source(tmp_path_factory):
 
 
 def publish(directory, raw, source):
-    """In two files. Returns every weight that counts, those that the layout leaves to the target too."""
+    """Write a checkpoint in two files. Return all its weights, including those that it leaves to the target."""
     config = from_json(raw)
     own = drafter_weights(config)
     if "speculators_config" not in raw:

@@ -65,7 +65,7 @@ def target(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def made(target, tmp_path_factory):
-    """By case: their model, and its directory."""
+    """Provide the reference model of each case, and its directory."""
     models = {}
 
     def get(case):

@@ -163,7 +163,7 @@ def test_a_bad_file_is_refused_with_its_name_and_a_remedy(tmp_path, content):
 def test_a_file_is_not_unpacked_beyond_the_limit(tmp_path, monkeypatch):
     (tmp_path / PHRASES).write_bytes(trusting([5] * 100_000).packed())
     assert len(phrases.read(tmp_path, VOCAB).corpus) == 100_000
-    monkeypatch.setattr(phrases, "MOST_TOKENS", 1000)
+    monkeypatch.setattr(phrases, "MAX_TOKENS", 1000)
     with pytest.raises(ModelConfigError, match="cannot be read"):
         phrases.read(tmp_path, VOCAB)
 

@@ -102,7 +102,7 @@ def as_published(c, without=()):
         codes = generator(name).randint(0, 256, shape, np.uint8)
         if entry.format == "FP8":
             codes &= 0xBF  # below 2, and no NaN
-        power = 127 - round(np.log2(entry.shape[1]) / 2) - 2 * (entry.format == "FP4")
+        power = 127 - round(np.log2(entry.shape[1]) / 2) - (2 if entry.format == "FP4" else 0)
         stored[name] = RawTensor(dtype, shape, codes)
         stored[scale] = RawTensor(scale_dtype, tiles, generator(scale).randint(power - 1, power + 2, tiles, np.uint8))
     return stored

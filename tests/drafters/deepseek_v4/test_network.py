@@ -45,7 +45,9 @@ ANSWERS = {
     (20, False): ("65 80 82 80 82", "0.1118 1.0591 0.1928 -0.6646 0.1726", "0.7453 -0.7900 -0.0030 -0.4175 -0.9351"),
     (20, True): ("65 80 82 80 82", "0.1491 1.0742 0.2126 -0.6349 0.2168", "0.9283 -0.6387 0.1758 -0.2564 -0.7753"),
 }
-"""By context length and rounding of keys, from DeepSeek's `inference/model.py` in fp32 with these weights and anchor 7:
+"""The results of DeepSeek's `inference/model.py` in fp32, with these weights and anchor 7.
+
+For each context length and rounding of keys, there are three:
 the greedy drafts, the logit of token 0 in each row, and the confidence logits."""
 ANSWERS_V41 = {
     (3, False): ("61 74 91 91 91", "1.6870 1.4427 1.3046 1.1792 1.3271", "0.4132 0.9892 0.9101 1.3198 1.1652"),
@@ -142,6 +144,8 @@ RENAMED = {
     "ffn.shared_experts.w3.": "mlp.shared_experts.up_proj.",
     "ffn.shared_experts.w2.": "mlp.shared_experts.down_proj.",
 }
+
+"""Build the stages in transformers, which skips `mtp.*` but has the same layer in the target."""
 
 
 def stages_in_transformers(fields, w):

@@ -41,7 +41,8 @@ def hidden_states(weights, config, before, tokens):
         return norm("norm", x + mlp("layers.0.mlp", normed))
     best = linear("layers.0.mlp.gate", normed).topk(config["num_experts_per_tok"])
     for expert in range(config["num_experts"]):
-        share = (best.values.softmax(-1) * (best.indices == expert)).sum(-1, keepdim=True)
+        routed_mask = best.indices == expert
+        share = (best.values.softmax(-1) * routed_mask).sum(-1, keepdim=True)
         x = x + share * mlp(f"layers.0.mlp.experts.{expert}", normed)
     shared = linear("layers.0.mlp.shared_expert_gate", normed).sigmoid() * mlp("layers.0.mlp.shared_expert", normed)
     return norm("norm", x + shared)

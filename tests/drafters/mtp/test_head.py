@@ -33,7 +33,7 @@ def opened(drafter, slot, end, scope=None, text=TEXT):
 
 
 def outlooks(drafter, chains):
-    """Of a round whose chains, by slot, are given: the anchor and the drafts."""
+    """Return the outlooks of one round. `chains` holds each slot's anchor and drafts."""
     live, found = [Chain(slot, 9, GREEDY, tokens[:1]) for slot, tokens in chains.items()], {slot: [] for slot in chains}
     drafter.begin(live)
     while live:
@@ -56,7 +56,7 @@ def error(drafter, target, ends, text=TEXT):
 
 
 def several_rounds(drafter, target):
-    """With accepted and rejected drafts, a prompt in slices, a round that is asked for twice, and skipped ones."""
+    """Run rounds with accepted and rejected drafts, a chunked prefill, a repeated round, and skipped ones."""
     opened(opened(opened(drafter, 0, 1), 1, 20), 2, 7)
     assert drafter.catch_up()
     tell(drafter, 1, 20, 45)
@@ -71,7 +71,7 @@ def passes(monkeypatch):
     """Gives the list in which each pass of a drafter's network leaves its rows and those with logits."""
 
     def watched(drafter):
-        network, seen = drafter._joined._network, []
+        network, seen = drafter._adapter._network, []
         forward = network.forward
 
         def counted(cache, segments, before, wanted):

@@ -19,7 +19,7 @@ from tests.startup.large_model import GIB, LLAMA_8B, engine, pair_of
 
 @pytest.fixture
 def planned(dense, monkeypatch, capsys):
-    """For a target of 15 GiB whose head has 2.4 GiB in bf16: its machine, its pair, and what was said."""
+    """Plan for a target of 15 GiB whose head has 2.4 GiB in bf16. A plan returns its machine, pair and output."""
 
     def plan(gib, speculative="{}", workers=1, gpu_gib=0, **options):
         real = roles.open_pair(ModelOptions(str(dense), dtype="fp32"), speculative, lambda line: None)

@@ -97,7 +97,7 @@ def test_a_bare_worker_and_a_bare_verifier_agree(good):
 
 
 def test_the_benchmark_times_a_round_beside_a_row(parts, good, monkeypatch):
-    """On a clock that only the work moves. The turn that warms up is slow, and so is one of the eight that count."""
+    """The clock advances only with the work. The warm-up is slow, and so is one of the eight repetitions."""
     drafting_ms = iter([500, 4, 4, 4, 44, 4, 4, 4, 4])
 
     def takes(owner, method, milliseconds):

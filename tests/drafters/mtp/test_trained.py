@@ -93,7 +93,8 @@ def rounds(target, peers=None):
             result = model.forward(cache, [Segment(0, len(text), rows + drafts)], tap_layers=[FINAL_NORM])
             best = result.logits.argmax(1).tolist()[len(rows) - 1 :]
             accepted = next((n for n, draft in enumerate(drafts) if draft != best[n]), len(drafts))
-            found[-1] += [(own, accepted)] * bool(drafts)
+            if drafts:
+                found[-1].append((own, accepted))
             slots.extend(0, len(text) + extra, result.taps[: len(rows) + accepted])
             slots.tell(0, len(text) + extra, rows + drafts[:accepted])
             text, rows = text + rows + drafts[:accepted], [best[accepted]]

@@ -51,7 +51,7 @@ def train(directory):
 
 
 def _fit(trunk, head, rows, config, seen):
-    """rows: the words' in the last matrix. All its other rows are zeros."""
+    """Train the trunk and the head. `rows` are the words' rows of the LM head, whose other rows are zeros."""
     random, count = torch.Generator().manual_seed(0), len(rows)
     table = torch.stack([torch.randperm(count, generator=random) for _ in range(count)], 1)
     trained = [one for one in (*trunk.parameters(), *head.values(), rows) if one.requires_grad]

@@ -82,7 +82,7 @@ class Rounds:
 
 @pytest.mark.parametrize(("target", "own"), PAIRS)
 def test_a_model_that_knows_the_text_drafts_the_targets_tokens(target, own):
-    """Also those that it spells in pieces, and those after a token that ends inside one of its own."""
+    """This includes tokens that it spells in pieces, and those after a token that ends inside one of its own."""
     rounds = Rounds(target, own)
     ends, missed = np.cumsum([len(rounds.pieces[token]) for token in rounds.text]).tolist(), []
     for count in range(4, len(rounds.text) - 2):
@@ -115,7 +115,8 @@ def test_a_model_with_a_recurrent_state_drafts_the_same_and_never_starts_anew(ro
     same = 0
     for count in range(4, 64, 3):
         wanted, drafted = (rounds.drafts(count, depth=16)[0].proposal.tokens for rounds in (plain, recurrent))
-        same += drafted[0] == wanted[0]
+        if drafted[0] == wanted[0]:
+            same += 1
     assert (recurrent.model.starts.count(0), recurrent.drafter._contexts._model.copies["restored"]) == (1, 0)
     assert same >= (18 if rollback == 24 else 10)  # a word that it could not take back gets no drafts
 

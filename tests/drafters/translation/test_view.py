@@ -28,7 +28,7 @@ def spelled(own, tokens):
 
 @pytest.mark.parametrize(("target", "own"), PAIRS)
 def test_the_view_spells_the_committed_bytes_however_they_came(target, own):
-    """Of pieces of real text, tokens at random, which break characters, and text that looks like control tokens."""
+    """The input mixes real text, random tokens that break characters, and text that looks like control tokens."""
     pair, dice = translator(target, own), Random(0)
     visible = [token for token in range(len(pair.target.pieces)) if token not in pair.frames.marks]
     real = pair.target.spell(TEXT.encode())

@@ -30,7 +30,7 @@ _BF16_ONE = 0x3F80
 
 
 class DeviceBlockDrafter(BlockTexts):
-    """A `DeviceDrafter`. Context rows wait in the buffer for the next round, unless it is full or the worker idle."""
+    """A `DeviceDrafter`. Taps wait in the buffer for the next round, unless it is full or the worker idle."""
 
     def __init__(self, steps: BlockSteps, draft_ids: NDArray[np.int32], length: int) -> None:
         super().__init__(draft_ids, steps.spare, copy=steps.searched > 0)
@@ -67,7 +67,8 @@ class DeviceBlockDrafter(BlockTexts):
             self._taps[place] = taps[:count]
             self._rows[place, ROW_SLOT] = slot
             self._rows[place, ROW_POSITION] = range(end - len(taps), end - len(taps) + count)
-            self._waiting, taps = place.stop, taps[count:]
+            self._waiting = place.stop
+            taps = taps[count:]
 
     @torch.inference_mode()
     def catch_up(self) -> bool:
@@ -107,7 +108,8 @@ class DeviceBlockDrafter(BlockTexts):
         self._rows[: shape.batch, ROW_POSITION] = 0
         self._taps[: shape.batch] = _BF16_ONE - random.integers(0, 512, self._taps[: shape.batch].shape)
         records[:, ANCHOR:] = random.choice(self.draft_ids[:8], records[:, ANCHOR:].shape)
-        records[:, SLOT], records[:, ROWS] = range(shape.batch), self._waiting
+        records[:, SLOT] = range(shape.batch)
+        records[:, ROWS] = self._waiting
         records[:, END] = random.integers(1, shape.span + 1, shape.batch)
         records[:, COLD] = random.integers(0, 2, shape.batch)
 

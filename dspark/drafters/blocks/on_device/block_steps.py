@@ -1,4 +1,4 @@
-"""What a device computes for a block drafter: context rows, blocks, and each position's logits with the copy bonus.
+"""What a device computes for a block drafter: the context's KV entries, blocks, and logits with the repetition bonus.
 
 The rules are those of `blocks.drafter`, for all requests at once.
 """
@@ -16,30 +16,35 @@ from dspark.drafters.blocks import drafter as rules
 from dspark.drafters.blocks.block_sizes import BlockSizes
 from dspark.drafters.blocks.history import LONGEST
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
-from dspark.drafters.blocks.phrases import COLD_COPY_BIAS, SAMPLED_COPY_BIAS
+from dspark.drafters.blocks.phrases import COLD_REPETITION_BIAS, SAMPLED_REPETITION_BIAS
 from dspark.drafters.kind import Shape
-from dspark.drafters.round_buffers import MOST_REQUESTS, RoundBuffers
+from dspark.drafters.round_buffers import MAX_REQUESTS, RoundBuffers
 
 SEARCHED = 4096
 """The last tokens of a text, in which repetitions are sought."""
 SLOT, END, ANCHOR, COLD, ROWS, TEXT = range(6)
-"""Words of a request's record. ROWS: how many context rows the round brings in all. TEXT: ends with the anchor."""
+"""The indices of the words in a request's record.
+
+ROWS is the number of context tokens in the whole upload. From TEXT on lies the text, which ends with the anchor.
+"""
 ROW_SLOT, ROW_POSITION, ROW_TAPS = range(3)
 """Words of a context row; four values in bf16 share a word."""
 LEAST_ROWS = 256
-"""Of a prompt's context rows in one upload."""
+"""The minimum capacity of an upload, in tokens of a prompt."""
 
 
 class _Tables(NamedTuple):
     places: Tensor
     """Each token's place in the draft vocabulary, or -1; the last entry stands for all ids beyond the target's."""
     bonuses: Tensor
-    """By whether a text is cold, and by the length of its match."""
+    """The repetition bonus, indexed by whether the request is nearly greedy and by the length of the match."""
 
 
 class BlockSteps:
-    """network: this rank's part of one of the sizes `whole`. Slot `slots` takes the padding. searched: 0 copies
-    nothing.
+    """The steps of a block drafter's round on a GPU.
+
+    `network` is this rank's shard, and `whole` has the sizes before sharding. One extra slot takes the padding. The
+    last `searched` tokens of each text are searched for repetitions, so 0 turns the bonus off.
     """
 
     eager_because: str | None = None
@@ -58,12 +63,14 @@ class BlockSteps:
         self.searched = searched
         self._network = network
         self._memory = network.new_memory(slots + 1, length)
-        rows = max(LEAST_ROWS, self.rows_of_round(min(slots, MOST_REQUESTS)))
+        rows = max(LEAST_ROWS, self.rows_of_round(min(slots, MAX_REQUESTS)))
         words = TEXT + searched, rows, ROW_TAPS + -(-whole.tap_width // 4)
         self.buffers = RoundBuffers(network.device, slots, whole.block_size, whole.draft_vocab_size, *words)
         places = np.full(whole.vocab_size + 1, -1)
         places[draft_ids] = np.arange(len(draft_ids))
-        bonuses = [[bias.get(n, 0.0) for n in range(LONGEST + 1)] for bias in (SAMPLED_COPY_BIAS, COLD_COPY_BIAS)]
+        bonuses = [
+            [bias.get(n, 0.0) for n in range(LONGEST + 1)] for bias in (SAMPLED_REPETITION_BIAS, COLD_REPETITION_BIAS)
+        ]
         self._tables = _Tables(*(torch.tensor(table, device=network.device) for table in (places, bonuses)))
         self._kept: dict[str, Tensor] = {}
 
@@ -108,7 +115,7 @@ class BlockSteps:
         self._network.write_context(self._memory, taps, slots, rows[:, ROW_POSITION])
 
     def _keep(self, name: str, values: Tensor) -> Tensor:
-        """For the next step, at a fixed address. The network decides the shape, so the first rehearsal allocates."""
+        """Keep `values` at a fixed address for the next step. The first warm-up allocates, once the shape is known."""
         if name not in self._kept:
             self._kept[name] = values.new_zeros(self.buffers.batches[-1], *values.shape[1:])
         return self._kept[name][: len(values)].copy_(values)
@@ -116,7 +123,10 @@ class BlockSteps:
     def _outlook(
         self, shape: Shape, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None, recent: Tensor
     ) -> None:
-        """recent: the last tokens of text and chain; one that is not known matches nothing."""
+        """Write one position's logits and confidences into the buffers.
+
+        `recent` holds the last tokens of each text and chain, where an unknown token matches nothing.
+        """
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)
         logits, state = self._network.steer(base, hidden, previous, state)
@@ -139,9 +149,10 @@ class BlockSteps:
             buffers.beliefs[: shape.batch].copy_(beliefs.where(outright < 0, rules.OUTRIGHT_LOGIT))
 
     def _favoured(self, logits: Tensor, places: Tensor, bonuses: Tensor) -> Tensor:
-        """With each row's bonus at its place, if that is among these logits."""
+        """Add each request's bonus to its logit at `places`, if that lies in this shard."""
         nearest = places.clamp(0, logits.shape[1] - 1)
-        return logits.scatter_add(1, nearest[:, None], (bonuses * (nearest == places))[:, None])
+        in_shard_mask = nearest == places
+        return logits.scatter_add(1, nearest[:, None], (bonuses * in_shard_mask)[:, None])
 
     def _of_all_ranks(self, logits: Tensor, shape: Shape) -> Tensor:
         return logits
@@ -154,4 +165,7 @@ def _repetitions(texts: Tensor, recent: Tensor) -> tuple[Tensor, Tensor]:
     count = followers.shape[1]
     lateness = torch.arange(1, count + 1, device=texts.device) + count * earliest
     best, place = (lateness * (others[0] & others[1] & (followers >= 0))).max(1)
-    return followers.gather(1, place[:, None])[:, 0].clamp(min=0), 2 * (best > 0) + (best > count)
+    tokens = followers.gather(1, place[:, None])[:, 0].clamp(min=0)
+    bigram_mask = best > 0
+    trigram_mask = best > count
+    return tokens, 2 * bigram_mask + trigram_mask

@@ -27,13 +27,14 @@ class _Plan(Struct, array_like=True):
 
 
 class ShardedSteps(BlockSteps):
-    """The other arguments are those of `BlockSteps`. An exception within a step ends the group."""
+    """The `BlockSteps` of one rank in a group. An exception within a step ends the group."""
 
     eager_because = "the drafter is split over ranks, whose sums a graph would hide from the group's deadline"
 
     def __init__(self, group: RankGroup, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._group, self._held = group, Shards.even(self.whole.draft_vocab_size, group.size).of(group.rank)
+        self._group = group
+        self._local_ids = Shards.even(self.whole.draft_vocab_size, group.size).of(group.rank)
         group.start()
 
     def follow(self) -> None:
@@ -78,7 +79,7 @@ class ShardedSteps(BlockSteps):
             super().next(shape)
 
     def _favoured(self, logits: Tensor, places: Tensor, bonuses: Tensor) -> Tensor:
-        return super()._favoured(logits, places - self._held.start, bonuses)
+        return super()._favoured(logits, places - self._local_ids.start, bonuses)
 
     def _of_all_ranks(self, logits: Tensor, shape: Shape) -> Tensor:
         """`draft_shards.merge_best` of all requests: the best of every rank hold the best of all."""
@@ -87,12 +88,12 @@ class ShardedSteps(BlockSteps):
         count = max(shape.width, 2)  # a cold text's confidence reads the second best
         if count >= vocab_size // size:
             whole = logits.new_zeros(shape.batch, vocab_size)
-            whole[:, self._held.start : self._held.stop] = logits
+            whole[:, self._local_ids.start : self._local_ids.stop] = logits
             return self._group.sum_tensor(whole)
         # A NaN would not survive a selection, and the leader must refuse its row.
         logits = logits.nan_to_num(torch.inf, torch.inf, -torch.inf)
         places = best_places(logits, count)
-        mine = torch.stack([(places + self._held.start).float(), logits.gather(1, places)])
+        mine = torch.stack([(places + self._local_ids.start).float(), logits.gather(1, places)])
         ids, values = self._gathered(mine).permute(1, 2, 0, 3).flatten(2)
         return logits.new_full((shape.batch, vocab_size), -torch.inf).scatter_(1, ids.long(), values)
 

@@ -20,7 +20,7 @@ Memory = TypeVar("Memory")
 
 
 class TorchBlockNetwork(ABC, Generic[Memory]):
-    """Without any state: the memory of the contexts belongs to the caller. Slots, positions and tokens are int64.
+    """A stateless block network, whose KV cache belongs to the caller. Slots, positions and tokens are int64.
 
     A batch may be padded with requests and context rows of a slot that nobody uses, so that slot may come many times.
     """
@@ -31,7 +31,7 @@ class TorchBlockNetwork(ABC, Generic[Memory]):
 
     @abstractmethod
     def new_memory(self, slots: int, length: int) -> Memory:
-        """Room for `slots` contexts of at most `length` rows."""
+        """Allocate the KV cache for `slots` contexts of at most `length` tokens."""
 
     @abstractmethod
     def clear(self, memory: Memory, slot: int) -> None:
@@ -39,7 +39,7 @@ class TorchBlockNetwork(ABC, Generic[Memory]):
 
     @abstractmethod
     def write_context(self, memory: Memory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
-        """Context rows of any requests, from taps [rows, tap width]: at most `config.tail` of one slot, ascending."""
+        """Write KV entries from taps [tokens, tap width]. A slot gets at most `config.tail`, in ascending order."""
 
     @abstractmethod
     def blocks(self, memory: Memory, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
@@ -109,7 +109,7 @@ class HostContexts:
         network.write_context(self._memory, taps.to(network.device, network.dtype), slots, positions)
 
     def catch_up(self) -> None:
-        """It puts nothing off."""
+        """Do nothing, because `extend` defers no work."""
 
     @torch.inference_mode()
     def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[tuple[Tensor, Tensor]]:

@@ -64,7 +64,8 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         summed: Product = share.ranks.sum_tensor if share else lambda whole: whole
         check_drafter(config, weights, embedding=True)
         self.embed = weights[EMBED]
-        self.device, self.dtype = self.embed.device, self.embed.dtype
+        self.device = self.embed.device
+        self.dtype = self.embed.dtype
         self.norm = weights["norm.weight"]
         self.hidden_norm = weights["hidden_norm.weight"]
         self._fc = linear(weights["fc.weight"])

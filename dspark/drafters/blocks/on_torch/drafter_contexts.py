@@ -2,7 +2,7 @@
 
 Block rows store their keys and values just past the context end, where the next round's context rows overwrite them
 before any query can read them: a block attends to [0, context end + block) of its own slot only. A layer with a window
-keeps a ring of that many rows, and the block behind it: keys carry their position, so their order does not matter.
+keeps a ring of that many rows, and the block after it: keys carry their position, so their order does not matter.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class ContextMemory:
             rows[slot].zero_()
 
     def places(self, slots: Tensor, positions: Tensor) -> list[Tensor]:
-        """For each layer, where these context rows are kept."""
+        """Return, for each layer, the indices in the KV cache where these positions are stored."""
         places = {self.length: positions}
         if windows := set(self.kept) - {self.length}:
             last = positions.new_zeros(self.slots).scatter_reduce_(0, slots, positions, "amax")[slots]

@@ -16,9 +16,9 @@ Attention = Callable[[Tensor, Tensor, Tensor], Tensor]
 
 
 class DraftLayer:
-    """weights: by their names within the layer. summed: adds the outputs of all ranks.
+    """One layer of a drafter. `weights` are named relative to the layer, and `summed` is the all-reduce over ranks.
 
-    k and v are separate from q because context rows need them alone.
+    k and v are separate from q, because the context's tokens need only those two.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class DraftLayer:
 
 
 class _Convolution:
-    """Mixes each row of a block with those before it, once before a part of a layer and once behind it.
+    """Mixes each row of a block with those before it, once before a part of a layer and once after it.
 
     The weight of the row t places back is base [2, t, d] plus, for each group of features, a product of the input row.
     """
@@ -87,9 +87,9 @@ class _Convolution:
 
     def around(self, part: Product, h: Tensor) -> Tensor:
         """h [requests, block rows, d]."""
-        own = self._projection(h).view(*h.shape[:-1], *self._base.shape[:-1], 1)
-        before, behind = (self._base + own).unbind(2)
-        return _mixed(part(_mixed(h, before)), behind)
+        dynamic = self._projection(h).view(*h.shape[:-1], *self._base.shape[:-1], 1)
+        before, after = (self._base + dynamic).unbind(2)
+        return _mixed(part(_mixed(h, before)), after)
 
 
 def _mixed(rows: Tensor, weights: Tensor) -> Tensor:
