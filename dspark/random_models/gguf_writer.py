@@ -28,9 +28,10 @@ def new_gguf(
     vocabulary: GgufTokenizer | None = None,
     **split: int,
 ) -> Iterator[gguf.GGUFWriter]:
-    """The caller adds tensors and further keys, and the file is written when it is done.
+    """Open a GGUF to which the caller adds tensors and keys, and write it when the block ends.
 
-    sizes: the keys that begin with the architecture's name, without it. After `announce` the file is a header alone.
+    `sizes` holds the keys that begin with the architecture's name, without that prefix. If the caller uses `announce`,
+    only the header is written.
     """
     with closing(gguf.GGUFWriter(path, architecture, **split)) as writer:  # type: ignore[arg-type]
         for key, value in (sizes or {}).items():
@@ -53,7 +54,7 @@ def stored_bytes(kind: Format, shape: tuple[int, ...]) -> int:
 
 
 def announce(writer: gguf.GGUFWriter, name: str, kind: Format, shape: tuple[int, ...]) -> None:
-    """A tensor that is too large to be held: its bytes are the caller's to append."""
+    """Declare a tensor that is too large to hold in memory. The caller appends its bytes to the file."""
     writer.add_tensor_info(name, shape, np.dtype(np.float32), stored_bytes(kind, shape), kind)
 
 

@@ -10,15 +10,17 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 Shapes: TypeAlias = dict[str, tuple[int, ...]]
-"""By the tensor's name, with the inputs last."""
+"""The shape of each tensor by its name, with the input dimension last."""
 Metadata: TypeAlias = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """metadata: the keys that begin with the architecture's name, without it. tied: the embedding is the head too.
+    """The sizes of one published model.
 
-    layer: the tensors of the block with this number; an MTP head is the last. thinks: it gets Qwen3.5's kind of chat.
+    `metadata` holds the GGUF keys that begin with the architecture's name, without that prefix. `tied` says that the
+    embedding is also the LM head. `layer` gives the tensors of a block by its number, and an MTP head is the last
+    block. A model that `thinks` gets a chat template with reasoning, like Qwen3.5's.
     """
 
     architecture: str
@@ -103,7 +105,10 @@ def _gpt_oss_layer(sizes: Metadata, _number: int) -> Shapes:
 
 
 def _qwen3_5_layer(sizes: Metadata, number: int) -> Shapes:
-    """With the inputs of the delta rule apart, as published files have them: ik_llama.cpp reads no joined ones."""
+    """Return a layer's tensors.
+
+    The delta rule's inputs are separate, as in published files, because ik_llama.cpp cannot read fused ones.
+    """
     hidden = sizes["embedding_length"]
     is_head = number == sizes["block_count"] - 1
     shapes = _norms(sizes, "attn_norm", "post_attention_norm")
@@ -216,7 +221,7 @@ _GPT_OSS_20B = {
 
 
 def _gemma4(layers: int, hidden: int, width: int, heads: int, kv_heads: tuple[int, int], **experts: int) -> Model:
-    """kv_heads: of the layers without a window, which is every sixth, and of the others."""
+    """Describe a Gemma 4. `kv_heads` is for the full-attention layers, which are every sixth, and for the others."""
     slides = [number % 6 < 5 for number in range(layers)]
     sizes = {
         "block_count": layers,

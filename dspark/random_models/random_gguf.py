@@ -31,7 +31,7 @@ MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.
 _INTO_THE_STREAM = ("attn_output", "ssm_out", "ffn_down")
 _IN_FLOATS = ("ffn_gate_inp", "ssm_conv1d", ".bias")
 _IN_SMALL_BLOCKS = {Format.Q4_K: Format.Q5_0, Format.Q6_K: Format.Q8_0}
-"""For rows that are no multiple of 256."""
+"""The fallback formats for matrices whose row length is not a multiple of 256."""
 _BEFORE_THE_HEAD = ("output_norm.weight", "shared_head_norm.weight")
 _RARE = 0.25
 """The size of the rows of tokens that are no plain text, so that no greedy answer has one: servers differ on them."""
@@ -44,9 +44,9 @@ def named(name: str, layers: int | None) -> Model:
         raise UserError(f"the sizes of {name!r} are not known: name one of {', '.join(MODELS)}")
     if layers is not None and layers > model.layers:
         raise UserError(f"--layers {layers}: {name} has {model.layers}: give that many or fewer")
-    least = model.metadata.get("full_attention_interval", 6 if model.architecture == "gemma4" else 1)
-    if layers is not None and layers < least:
-        raise UserError(f"--layers {layers}: {name} needs {least} to have each kind: give that many or more")
+    min_layers = model.metadata.get("full_attention_interval", 6 if model.architecture == "gemma4" else 1)
+    if layers is not None and layers < min_layers:
+        raise UserError(f"--layers {layers}: {name} needs {min_layers} to have each kind: give that many or more")
     blocks = model.metadata["block_count"] - model.layers + (layers or model.layers)
     by_layer = {key: value[:blocks] for key, value in model.metadata.items() if _is_by_layer(key, value)}
     return replace(model, metadata={**model.metadata, **by_layer, "block_count": blocks})
@@ -85,9 +85,9 @@ def _finer(names: list[str]) -> list[str]:
 
 
 def write(file: Path, model: Model, mix: str, log: Callable[[str], None], *, hollow: bool = False) -> None:
-    """The file gets its name when it is whole. Raises UserError, and then leaves nothing behind.
+    """Write the model atomically. Raises UserError, and then leaves no file.
 
-    hollow: with holes in place of the matrices.
+    A `hollow` model is a sparse file, with holes in place of the matrices.
     """
     kinds = formats(model, mix)
     shapes = model.shapes()
@@ -99,7 +99,9 @@ def write(file: Path, model: Model, mix: str, log: Callable[[str], None], *, hol
     try:
         if (free := shutil.disk_usage(file.parent).free) < total and not hollow:
             raise UserError(f"the model takes {total / 1e9:.1f} GB, and {file.parent} has {free / 1e9:.1f} free")
-        tokenizer, blocks, done = _tokenizer(model), RandomBlocks(), 0
+        tokenizer = _tokenizer(model)
+        blocks = RandomBlocks()
+        done = 0
         with left_on_signals():
             try:
                 _write_header(part, model, mix, tokenizer)
@@ -149,14 +151,16 @@ def _vector(name: str, size: int, model: Model) -> NDArray[np.float64]:
 
 
 def _tokenizer(model: Model) -> GgufTokenizer:
-    """The embedded target's, which cuts a text into a usual number of tokens, and made-up words behind its own."""
-    own = GgufFile(embedded_gguf()).tokenizer()
+    """Return the embedded target's tokenizer, which gives realistic token counts, padded with made-up words."""
+    base = GgufFile(embedded_gguf()).tokenizer()
     if model.thinks:
-        marks = list(tiny_hybrid.MARKS)
-        roles = own.token_types + [gguf.TokenType.USER_DEFINED] * len(marks)
-        own = replace(own, tokens=own.tokens + marks, token_types=roles, chat_template=tiny_hybrid.TEMPLATE)
-    words = [f"\u0120w{token}" for token in range(len(own.tokens), model.vocab)]
-    return replace(own, tokens=own.tokens + words, token_types=own.token_types + [gguf.TokenType.NORMAL] * len(words))
+        markers = list(tiny_hybrid.MARKS)
+        roles = base.token_types + [gguf.TokenType.USER_DEFINED] * len(markers)
+        base = replace(base, tokens=base.tokens + markers, token_types=roles, chat_template=tiny_hybrid.TEMPLATE)
+    words = [f"\u0120w{token}" for token in range(len(base.tokens), model.vocab)]
+    return replace(
+        base, tokens=base.tokens + words, token_types=base.token_types + [gguf.TokenType.NORMAL] * len(words)
+    )
 
 
 def _write_header(path: Path, model: Model, mix: str, tokenizer: GgufTokenizer) -> None:

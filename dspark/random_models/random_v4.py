@@ -80,7 +80,7 @@ _SIZE_OF_CODES = {"FP8": 100.0, "FP4": 2.9}
 
 
 def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]) -> None:
-    """Into a new or empty directory, in five shards as published. Raises UserError, and then leaves no file behind."""
+    """Write five shards, as published, into a new or empty directory. Raises UserError, and then leaves no file."""
     table = tensors.table(config.from_json(fields, STAGES))
     prefixes = [tensors.EMBEDDING, tensors.HEAD, *(f"mtp.{stage}." for stage in range(STAGES))]
     needed = sum(size_in_file(name, entry) for name, entry in table.items())
@@ -113,7 +113,7 @@ def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]
 
 
 def size_in_file(name: str, entry: tensors.Entry) -> int:
-    """In bytes, with the scales."""
+    """Return a tensor's size in bytes, including its scales."""
     parts = tensors.in_file(name, entry).values()
     return sum(math.prod(shape) * {"F32": 4, "BF16": 2}.get(dtype, 1) for dtype, shape in parts)
 
@@ -137,7 +137,7 @@ def _random_tensors(name: str, entry: tensors.Entry, random: np.random.Generator
 
 @cache
 def _codes(kind: str) -> np.ndarray:
-    """Three turns of the circle, so that an expert's matrix is a view and takes no memory."""
+    """Return a pool of random codes, repeated three times so that an expert's matrix is a view and takes no memory."""
     codes = np.random.default_rng(1).integers(0, 256, _POOL, np.uint8)
     if kind == "FP8":
         codes[codes & 127 == 127] = 0  # NaN
@@ -146,11 +146,11 @@ def _codes(kind: str) -> np.ndarray:
 
 @cache
 def _floats(kind: str, size: float, mean: float) -> np.ndarray:
-    """Two turns of the circle."""
+    """Return a pool of random floats, repeated twice so that a slice can wrap around."""
     values = np.random.default_rng(2).standard_normal(_POOL, np.float32) * size + mean
     return np.tile(values if kind == "F32" else bf16_bits(values), 2)
 
 
 def bf16_bits(values: np.ndarray) -> np.ndarray:
-    """Of fp32, cut off."""
+    """Truncate fp32 values to bf16, and return their bits."""
     return (values.view(np.uint32) >> 16).astype(np.uint16)

@@ -1,4 +1,4 @@
-"""Tiny random decoders that together have all the arithmetic of the families with experts or recurrent layers."""
+"""Tiny random decoders that together have all the arithmetic of the MoE and recurrent families."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ LIKE_GEMMA_4 = replace(
     logit_cap=5.0,
 )
 MODELS = {"gpt-oss": LIKE_GPT_OSS, "Qwen": LIKE_QWEN, "Gemma 4": LIKE_GEMMA_4}
-"""Those with experts."""
+"""The MoE models, by the family that each resembles."""
 LIKE_QWEN_3_5 = replace(
     _PLAIN, layers=3, delta_net=DeltaNet((0, 2), 2, 4, 16, 32, 4), attention_gate=True, rotary_dim=4, qk_norm=True
 )
 
 
 def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
-    """For `TargetModel`. Experts with biases are in MXFP4, as gpt-oss's are."""
+    """Return weights for `TargetModel`. Experts with biases are in MXFP4, as gpt-oss's are."""
     random = torch.Generator().manual_seed(0)
     weights = {}
     for name, shape in target_shapes(config).items():
@@ -58,5 +58,5 @@ def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
             weights[name] = -torch.logspace(-3, 0, *shape)
         else:
             is_factor = len(shape) == 1 and name.endswith(("norm.weight", "scales.weight", "scalar.weight"))
-            weights[name] = 0.15 * torch.randn(shape, generator=random) + is_factor
+            weights[name] = 0.15 * torch.randn(shape, generator=random) + (1.0 if is_factor else 0.0)
     return weights

@@ -29,7 +29,7 @@ TEMPLATE = (
 )
 VOCAB = 256 + len(MERGES) + len(CONTROL) + len(USER_DEFINED)
 UNROUNDED = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
-"""With these options a batch moves logits by about 1e-6, which is too little to change a tiny model's text."""
+"""The options with which batching moves logits by only about 1e-6, too little to change a tiny model's text."""
 Shapes = dict[str, tuple[int, ...]]
 
 
@@ -43,16 +43,17 @@ def write_gguf(
     parts: int = 1,
     change: Callable[[gguf.GGUFWriter, dict[str, Any]], object] | None = None,
 ) -> str:
-    """Returns the name of the file, or of its first part. Only llama.cpp knows the split `falcon`; `gpt-2` is ours too.
+    """Write a model, and return the name of its file or first part.
 
-    noise: is added to the weights of that seed, which makes a draft model. change: gets the writer and the tensors.
+    `noise` is added to the weights of `seed`, which makes a draft model. `pre` names the pre-tokenizer: only llama.cpp
+    knows `falcon`, while dspark also knows `gpt-2`. `change` may edit the writer and the tensors.
     """
     shapes, numbers = _LAYOUTS[architecture]()
-    own = np.random.default_rng(seed)
-    other = np.random.default_rng([seed, 1])
+    weight_random = np.random.default_rng(seed)
+    noise_random = np.random.default_rng([seed, 1])
     tensors: dict[str, Any] = {}
     for name, shape in shapes.items():
-        values = own.standard_normal(shape) + noise * other.standard_normal(shape)
+        values = weight_random.standard_normal(shape) + noise * noise_random.standard_normal(shape)
         if "norm" in name or name.endswith("ssm_d"):
             values = 1 + values / 10
         elif name.endswith("ssm_a"):
@@ -66,8 +67,8 @@ def write_gguf(
     start = 256 + len(MERGES)
     more = {TokenType.NORMAL: merged, TokenType.CONTROL: list(CONTROL), TokenType.USER_DEFINED: list(USER_DEFINED)}
     vocabulary = byte_vocabulary(more, MERGES, pre, start, start + 1, TEMPLATE)
-    most = -(-len(tensors) // parts) if parts > 1 else 0
-    with new_gguf(path, architecture, sizes, vocabulary, split_max_tensors=most) as writer:
+    tensors_per_part = -(-len(tensors) // parts) if parts > 1 else 0
+    with new_gguf(path, architecture, sizes, vocabulary, split_max_tensors=tensors_per_part) as writer:
         if change:
             change(writer, tensors)
         for name, values in tensors.items():
@@ -104,7 +105,7 @@ def _gemma2() -> tuple[Shapes, dict[str, Any]]:
 
 
 def _olmo2() -> tuple[Shapes, dict[str, Any]]:
-    """It has a window too, and unlike Gemma no activation that llama.cpp looks up in a table of halves."""
+    """Describe an OLMo 2, which has a sliding window like Gemma, but no activation that llama.cpp looks up in fp16."""
     shapes, numbers = _gemma2()
     for index in range(LAYERS):
         shapes[f"blk.{index}.attn_q_norm.weight"] = shapes.pop(f"blk.{index}.attn_norm.weight")

@@ -23,7 +23,7 @@ from dspark.random_models.pair_tokenizer import pair_tokenizer
 
 SPECIALS = ("<|endoftext|>", "<|im_end|>", "<|im_start|>")
 MARKS = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<tool_response>", "</tool_response>")
-"""One token each, but visible text."""
+"""The markers that are one token each, but decode to visible text."""
 TEMPLATE = r"""
 {%- set last = namespace(question=0) %}
 {%- for message in messages if message.role == 'user' %}{% set last.question = loop.length %}{% endfor %}
@@ -56,7 +56,7 @@ TEMPLATE = r"""
     {%- if enable_thinking is defined and not enable_thinking %}{{ '\n</think>\n\n' }}{% endif %}
 {%- endif %}
 """.strip()
-"""In Qwen3.5's manner: it opens the thought, drops those before the last question, and writes calls as XML."""
+"""A template like Qwen3.5's: it opens reasoning, drops reasoning before the last question, and writes XML calls."""
 _EXPERTS = {
     "num_experts": 6,
     "num_experts_per_tok": 3,
@@ -100,18 +100,18 @@ def text_config(*, experts: bool = False, **changes: Any) -> dict[str, Any]:
 
 
 def tensors(config: Mapping[str, Any], *, mtp: bool = True, seed: int = 0) -> dict[str, np.ndarray]:
-    """In fp32, by their names inside the multimodal wrapper. The target's are the same with and without the head."""
+    """Return fp32 weights, named as inside the multimodal wrapper. The target's do not depend on `mtp`."""
     d = config["hidden_size"]
     text = "model.language_model"
     shapes: Shapes = {f"{text}.embed_tokens.weight": (config["vocab_size"], d), f"{text}.norm.weight": (d,)}
     if not config["tie_word_embeddings"]:
         shapes["lm_head.weight"] = (config["vocab_size"], d)
     for number, kind in enumerate(config["layer_types"]):
-        own = _layer(config, _delta_net(config) if kind == "linear_attention" else _attention(config), fused=True)
-        shapes |= {f"{text}.layers.{number}.{name}": shape for name, shape in own.items()}
+        layer = _layer(config, _delta_net(config) if kind == "linear_attention" else _attention(config), fused=True)
+        shapes |= {f"{text}.layers.{number}.{name}": shape for name, shape in layer.items()}
     if mtp:
-        own = _layer(config, _attention(config), fused=False)
-        shapes |= {f"mtp.layers.0.{name}": shape for name, shape in own.items()} | {"mtp.fc.weight": (d, 2 * d)}
+        layer = _layer(config, _attention(config), fused=False)
+        shapes |= {f"mtp.layers.0.{name}": shape for name, shape in layer.items()} | {"mtp.fc.weight": (d, 2 * d)}
         shapes |= {f"mtp.{name}.weight": (d,) for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")}
     random = np.random.default_rng(seed)
     return {name: _values(name, shape, random).astype(np.float32) for name, shape in shapes.items()}
@@ -123,7 +123,8 @@ def _values(name: str, shape: tuple[int, ...], random: np.random.Generator) -> n
     # Logits have a spread of about three: a few likely tokens, none certain.
     sizes = {"embed_tokens": 0.5, "lm_head": 0.4, "conv1d": 0.5, "dt_bias": 0.5, "norm": 0.1}
     size = next((size for part, size in sizes.items() if part in name), 0.08)
-    return size * random.standard_normal(shape) + name.endswith("linear_attn.norm.weight")
+    mean = 1.0 if name.endswith("linear_attn.norm.weight") else 0.0
+    return size * random.standard_normal(shape) + mean
 
 
 def _attention(config: Mapping[str, Any]) -> Shapes:
@@ -156,7 +157,7 @@ def _delta_net(config: Mapping[str, Any]) -> Shapes:
 
 
 def _layer(config: Mapping[str, Any], mixer: Shapes, *, fused: bool) -> Shapes:
-    """fused: all experts lie in two tensors, as in the target's layers; the head has each one apart."""
+    """Return a layer's tensors. The target's layers have their experts `fused` into two, but the MTP head has not."""
     d = config["hidden_size"]
 
     def mlp(name: str, width: int) -> Shapes:
@@ -178,7 +179,7 @@ def _layer(config: Mapping[str, Any], mixer: Shapes, *, fused: bool) -> Shapes:
 def write(
     directory: Path, *, experts: bool = False, mtp: bool = True, wrapped: bool = True, seed: int = 0, **changes: Any
 ) -> Path:
-    """A target directory with weights in bf16. changes: fields of `text_config`."""
+    """Write a target directory with weights in bf16. `changes` overrides fields of `text_config`."""
     config = text_config(experts=experts, **changes)
     name = "Qwen3_5Moe" if experts else "Qwen3_5"
     weights = tensors(config, mtp=mtp, seed=seed)

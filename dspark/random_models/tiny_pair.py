@@ -1,6 +1,6 @@
 """Tiny models made on the fly: a random Llama or Qwen3 target, a drafter that fits it, a byte tokenizer.
 
-Purpose: a real pair, small enough that its exact laws can be computed, for ``dspark prove`` and for tests.
+Purpose: a real pair, small enough that its exact distributions can be computed, for ``dspark prove`` and for tests.
 
 The drafter is good on purpose and never perfect.
 """

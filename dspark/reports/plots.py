@@ -13,7 +13,9 @@ from dspark.errors import UserError
 from dspark.process import packages
 
 FORMATS = (".svg", ".png")
-BLUE, RED, GREY = "#0969da", "#d1242f", "#afb8c1"
+BLUE = "#0969da"
+RED = "#d1242f"
+GREY = "#afb8c1"
 
 
 def available() -> bool:
@@ -21,7 +23,7 @@ def available() -> bool:
 
 
 def require(what: str) -> None:
-    """Raises UserError."""
+    """Raise UserError if matplotlib is missing. `what` names the output that needs it."""
     if not available():
         raise UserError(f"{what} needs matplotlib: run `{packages.install_command('matplotlib')}`, then this again")
 
@@ -36,7 +38,7 @@ def check_output(file: Path, option: str) -> None:
 
 
 def new_figure(width: float, height: float, layout: Any = "constrained") -> Any:
-    """Sizes in inches. It has a ground of its own, and so reads the same on a light page and on a dark one."""
+    """Create a figure, sized in inches. Its white background makes it readable on light and dark pages."""
     from matplotlib.figure import Figure
 
     return Figure(figsize=(width, height), facecolor="white", layout=layout)

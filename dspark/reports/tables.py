@@ -14,7 +14,7 @@ _STYLE = (
 
 
 def as_columns(rows: Rows, align: Callable[[str, int], str] = str.rjust) -> str:
-    """For a terminal: the first column names the row. `align` is for the others, which are mostly figures."""
+    """Format a table for a terminal. The first column is left-aligned, and `align` applies to the others."""
     cells = [[str(cell) for cell in row] for row in rows]
     first, *widths = (max(map(len, column)) for column in zip(*cells, strict=True))
     return "\n".join("  ".join([row[0].ljust(first), *map(align, row[1:], widths)]).rstrip() for row in cells)
