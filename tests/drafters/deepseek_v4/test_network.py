@@ -145,11 +145,9 @@ RENAMED = {
     "ffn.shared_experts.w2.": "mlp.shared_experts.down_proj.",
 }
 
-"""Build the stages in transformers, which skips `mtp.*` but has the same layer in the target."""
-
 
 def stages_in_transformers(fields, w):
-    """It skips `mtp.*`, but a stage is one of its layers."""
+    """Build the stages in transformers, which skips `mtp.*` but has the same layer in the target."""
     transformers = pytest.importorskip("transformers")
     if not hasattr(transformers, "DeepseekV4Model"):
         pytest.skip("this release of transformers has no DeepSeek-V4")
