@@ -1,4 +1,4 @@
-"""What differs by system lies in `dspark_proto.system`, and what cannot run on Windows says so in one line."""
+"""What differs by system lies in the two `system` packages, and what cannot run on Windows says so in one line."""
 
 import re
 
@@ -26,7 +26,7 @@ OF_ONE_SYSTEM = re.compile(
     """,
     re.VERBOSE | re.MULTILINE,
 )
-OWN_ANSWERS = {"proto/dspark_proto/system.py"}
+SYSTEM_PACKAGES = ("dspark/system/", "proto/dspark_proto/system/")
 
 
 def findings(text):
@@ -48,8 +48,9 @@ def test_a_call_of_one_system_is_found(line):
     assert findings(line)
 
 
-def test_only_one_module_differs_by_system():
-    found = {name: findings((ROOT / name).read_text("utf-8")) for name in EVERYWHERE if name not in OWN_ANSWERS}
+def test_only_the_system_packages_differ_by_system():
+    portable = [name for name in EVERYWHERE if not name.startswith(SYSTEM_PACKAGES)]
+    found = {name: findings((ROOT / name).read_text("utf-8")) for name in portable}
     assert len(found) > 200
     assert {name: calls for name, calls in found.items() if calls} == {}
 

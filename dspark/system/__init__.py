@@ -1,3 +1,103 @@
-"""Hides what Linux, macOS and Windows do differently."""
+"""Hides what Linux, macOS and Windows do differently.
 
-from dspark_proto.system import *  # noqa: F403
+The parts that the wire protocol needs too are in `dspark_proto.system`, and are exported here as well. No module
+outside these two packages checks the platform, or calls a function that one of the systems lacks.
+`tests/test_systems.py` enforces this rule, and has its exceptions.
+
+Constants of an operating system have that system's names. Platforms are told apart by `if sys.platform ... else`,
+which lets `mypy --platform` check each branch.
+"""
+
+from dspark.system.files import PrivateFolder, extend_sparse_file, is_owned_by_user, supports_sparse_files, try_lock
+from dspark.system.libraries import find_exporting_library
+from dspark.system.memory import (
+    MUST_COMMIT,
+    address_of,
+    commit,
+    decommit,
+    read_ahead,
+    release_pages,
+    sparse_memory,
+    trim_heap,
+)
+from dspark.system.processes import (
+    OUT_OF_STACK,
+    OUT_OF_TIME,
+    Child,
+    clock_resolution_s,
+    describe_crash,
+    disable_crash_reports,
+    is_parent_alive,
+    limit_cpu_time,
+    lower_priority,
+    max_open_files,
+    prepare_process,
+    termination_signals,
+    wait_for_end_of_input,
+)
+from dspark.system.processors import allowed_cpus, core_records, processor_name, sysctl
+from dspark.system.sockets import EVENT_LOOP, make_interruptible, watch_readable
+from dspark.system.terminal import is_in_foreground, without_echo
+from dspark_proto.system import (
+    IS_LINUX,
+    IS_POSIX,
+    POLLIN,
+    UNIX,
+    Memory,
+    allow_rebinding,
+    anonymous_memory,
+    c_library,
+    describe_exposure,
+    open_private,
+    poll,
+)
+
+__all__ = [
+    "EVENT_LOOP",
+    "IS_LINUX",
+    "IS_POSIX",
+    "MUST_COMMIT",
+    "OUT_OF_STACK",
+    "OUT_OF_TIME",
+    "POLLIN",
+    "UNIX",
+    "Child",
+    "Memory",
+    "PrivateFolder",
+    "address_of",
+    "allow_rebinding",
+    "allowed_cpus",
+    "anonymous_memory",
+    "c_library",
+    "clock_resolution_s",
+    "commit",
+    "core_records",
+    "decommit",
+    "describe_crash",
+    "describe_exposure",
+    "disable_crash_reports",
+    "extend_sparse_file",
+    "find_exporting_library",
+    "is_in_foreground",
+    "is_owned_by_user",
+    "is_parent_alive",
+    "limit_cpu_time",
+    "lower_priority",
+    "make_interruptible",
+    "max_open_files",
+    "open_private",
+    "poll",
+    "prepare_process",
+    "processor_name",
+    "read_ahead",
+    "release_pages",
+    "sparse_memory",
+    "supports_sparse_files",
+    "sysctl",
+    "termination_signals",
+    "trim_heap",
+    "try_lock",
+    "wait_for_end_of_input",
+    "watch_readable",
+    "without_echo",
+]

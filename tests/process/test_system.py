@@ -1,4 +1,4 @@
-"""What `dspark_proto.system` promises on every system. `make test-windows` runs it on Windows' Python too."""
+"""What `dspark.system` promises on every system. `make test-windows` runs it on Windows' Python too."""
 
 import asyncio
 import ctypes
@@ -21,6 +21,7 @@ from dspark.app.chat.client import Client
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.cache import PackedCache
 from dspark_proto.capture.writer import CaptureWriter
+from dspark_proto.system import win32_security
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.curve import read_secret_key, write_curve_keys
 from tests.processes import wait_until
@@ -168,7 +169,7 @@ def let_others(path, rights):
         path.chmod(path.stat().st_mode | {"read": 0o004, "write": 0o002}[rights])
         return
     security, made = ctypes.windll.advapi32, ctypes.c_void_p()
-    text = f"D:P(A;;FA;;;{system._user()})(A;;{'FR' if rights == 'read' else 'FA'};;;WD)"
+    text = f"D:P(A;;FA;;;{win32_security.current_user_sid()})(A;;{'FR' if rights == 'read' else 'FA'};;;WD)"
     assert security.ConvertStringSecurityDescriptorToSecurityDescriptorW(text, 1, ctypes.byref(made), None)
     assert security.SetFileSecurityW(str(path), 4, made)
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from dspark import system
 from dspark.process import topology
-from dspark_proto import system
 
 SPARK = {
     "topology/thread_siblings_list": range(20),
@@ -92,7 +92,7 @@ def test_a_mac_is_asked_for_numbers_and_for_its_processor(monkeypatch):
             value.raw, size._obj.value = known[name], len(known[name])
         return -(name not in known)
 
-    monkeypatch.setattr(system, "c_library", lambda: SimpleNamespace(sysctlbyname=sysctlbyname))
+    monkeypatch.setattr(system.processors, "c_library", lambda: SimpleNamespace(sysctlbyname=sysctlbyname))
     assert (system.sysctl("hw.physicalcpu"), system.sysctl("hw.other")) == (12, 0)
     assert system.processor_name() == "Apple M3 Pro"
 

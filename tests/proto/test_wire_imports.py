@@ -28,7 +28,6 @@ ALLOWED = {
 }
 CORE = sorted(room + path.name for room in ("", "drafter/", "verifier/") for path in PACKAGE.glob(f"{room}*.py"))
 CORE.remove("facts_file.py")  # it reads files; no module of the core may import it
-CORE.remove("system.py")
 
 
 def imported_roots(path: Path) -> set[str]:
@@ -63,7 +62,8 @@ def test_core_does_not_import_the_system() -> None:
 
 
 def test_transports_add_only_their_library_to_the_standard_one() -> None:
-    roots = set().union(*(imported_roots(path) for path in [*PACKAGE.glob("transports/*.py"), PACKAGE / "system.py"]))
+    paths = [*PACKAGE.glob("transports/*.py"), *PACKAGE.glob("system/*.py")]
+    roots = set().union(*(imported_roots(path) for path in paths))
     assert roots - ALLOWED - sys.stdlib_module_names <= {"zmq", "ucxx"}
 
 

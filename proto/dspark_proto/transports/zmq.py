@@ -95,7 +95,7 @@ class _Link:
             (zmq.TCP_KEEPALIVE_IDLE, 1),
             (zmq.TCP_KEEPALIVE_INTVL, 1),
             (zmq.TCP_KEEPALIVE_CNT, _UNREACHABLE_S),
-            (zmq.TCP_MAXRT, 1000 * _UNREACHABLE_S if system.limits_retransmissions() else 0),
+            (zmq.TCP_MAXRT, 1000 * _UNREACHABLE_S if system.supports_tcp_maxrt() else 0),
         ):
             self._socket.setsockopt(option, value)
 

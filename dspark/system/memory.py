@@ -1,0 +1,93 @@
+"""Reserves address space, and controls which pages of it, or of a mapped file, take physical memory."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import sys
+from contextlib import suppress
+from ctypes import c_size_t, c_void_p
+from typing import Final
+
+from dspark_proto.system import Memory, c_library
+
+if sys.platform == "win32":
+    from dspark_proto.system import win32
+    from dspark_proto.system.memory import MEM_COMMIT, MEM_DECOMMIT, MEM_RESERVE, allocate_region, virtual_alloc
+else:
+    from dspark_proto.system.memory import map_anonymous
+
+MUST_COMMIT: Final = sys.platform == "win32"
+"""Whether `sparse_memory` needs a `commit` before it is read or written. Windows does not overcommit memory."""
+MAP_NORESERVE = 0x4000
+"""Linux's value, which Python's `mmap` lacks before 3.13."""
+_READ_AHEAD_BYTES = 1 << 17
+"""The usual read-ahead size of a disk. Linux reads no more than that size for one hint."""
+
+
+def sparse_memory(size: int) -> Memory:
+    """Reserve address space of which only small, scattered parts may ever be written. Raises MemoryError.
+
+    `size` may exceed the machine's memory. Huge pages are off, because each small part would take a whole one.
+    See also `MUST_COMMIT`.
+    """
+    if sys.platform == "win32":
+        return allocate_region(size, MEM_RESERVE)
+    elif sys.platform == "linux":
+        return map_anonymous(size, MAP_NORESERVE, advice=[mmap.MADV_NOHUGEPAGE])
+    else:
+        return map_anonymous(size)
+
+
+def address_of(memory: Memory) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+def commit(memory: Memory, start: int, size: int) -> None:
+    """Make a range of `sparse_memory` usable. Committed bytes keep their values. Raises MemoryError."""
+    if sys.platform == "win32" and size:
+        virtual_alloc(address_of(memory) + start, size, MEM_COMMIT)
+
+
+def decommit(memory: Memory, start: int, size: int) -> None:
+    """Give the whole pages within a range back to the system. In `sparse_memory` they then need a new `commit`."""
+    aligned_start = (start + mmap.PAGESIZE - 1) // mmap.PAGESIZE * mmap.PAGESIZE
+    aligned_end = (start + size) // mmap.PAGESIZE * mmap.PAGESIZE
+    aligned_size = aligned_end - aligned_start
+    if aligned_size <= 0:
+        return
+    if sys.platform == "win32":
+        address = c_void_p(address_of(memory) + aligned_start)
+        win32.check(win32.kernel32.VirtualFree(address, c_size_t(aligned_size), MEM_DECOMMIT))
+        if not vars(memory)["is_sparse"]:  # `anonymous_memory` must stay usable
+            commit(memory, aligned_start, aligned_size)
+    else:
+        memory.madvise(mmap.MADV_DONTNEED, aligned_start, aligned_size)
+
+
+def trim_heap() -> None:
+    """Give the freed memory that malloc retains back to the system. Only glibc retains much, and has this call."""
+    malloc_trim = getattr(c_library(), "malloc_trim", None)
+    if malloc_trim is not None:
+        malloc_trim(0)
+
+
+def read_ahead(mapped: mmap.mmap, base: int, start: int, end: int) -> None:
+    """Prefetch a range of a file that is mapped at the address `base`, without waiting for the disk."""
+    if sys.platform == "win32":
+        entry = (c_size_t * 2)(base + start, end - start)  # WIN32_MEMORY_RANGE_ENTRY
+        win32.kernel32.PrefetchVirtualMemory(win32.CURRENT_PROCESS, c_size_t(1), entry, 0)
+    else:
+        with suppress(OSError):
+            for offset in range(start, end, _READ_AHEAD_BYTES):
+                mapped.madvise(mmap.MADV_WILLNEED, offset, _READ_AHEAD_BYTES)
+
+
+def release_pages(mapped: mmap.mmap, base: int, start: int, end: int) -> None:
+    """Remove a range of a file that is mapped at the address `base` from the resident set. It stays readable."""
+    if sys.platform == "win32":
+        # Unlocking pages that are not locked removes them from the working set.
+        win32.kernel32.VirtualUnlock(c_void_p(base + start), c_size_t(end - start))
+    else:
+        with suppress(OSError):  # locked pages stay
+            mapped.madvise(mmap.MADV_DONTNEED, start, end - start)

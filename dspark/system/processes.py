@@ -1,0 +1,229 @@
+"""Starts, stops and limits processes.
+
+Windows cannot send SIGTERM to another process, so this module emulates it. `Child` creates a named event, and passes
+the name in the child's environment. There, `prepare_process` starts a thread that raises SIGTERM when the event is set.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import io
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
+from ctypes import c_uint32, c_void_p
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+SIGNAL_POLL_INTERVAL_S: Final = 0.1
+"""The longest single wait of code that must notice Ctrl-C on Windows, where a signal does not interrupt a wait."""
+_TERMINATE_EVENT_VARIABLE: Final = "DSPARK_END_EVENT"
+_LOW_PRIORITY_NICENESS: Final = 10
+
+if sys.platform == "win32":
+    import msvcrt
+
+    from dspark_proto.system import win32
+    from dspark_proto.system.win32_security import SYNCHRONIZE
+
+    BELOW_NORMAL_PRIORITY_CLASS = 0x4000
+    ERROR_SEVERITY_WARNING = 0x80000000
+    INFINITE = -1
+    JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 0x2000
+    JobObjectExtendedLimitInformation = 9
+    PROCESS_SET_INFORMATION = 0x200
+    SEM_FAILCRITICALERRORS = 0x1
+    SEM_NOGPFAULTERRORBOX = 0x2
+    STATUS_ACCESS_VIOLATION = 0xC0000005
+    STATUS_STACK_BUFFER_OVERRUN = 0xC0000409
+    STATUS_STACK_OVERFLOW = 0xC00000FD
+    WAIT_OBJECT_0 = 0
+    WAIT_TIMEOUT = 0x102
+
+    _ABORT_EXIT_STATUS = 3
+
+    OUT_OF_TIME: Final[int] = 1
+    """The exit status of a process that has exceeded its `limit_cpu_time`."""
+    OUT_OF_STACK: Final[tuple[int, ...]] = (STATUS_STACK_OVERFLOW, STATUS_ACCESS_VIOLATION, STATUS_STACK_BUFFER_OVERRUN)
+    """The exit statuses that a stack overflow can cause."""
+else:
+    import resource
+
+    OUT_OF_TIME: Final[int] = -signal.SIGPROF
+    OUT_OF_STACK: Final[tuple[int, ...]] = (-signal.SIGSEGV, -signal.SIGBUS, -signal.SIGABRT)
+
+
+def prepare_process() -> None:
+    """Set up precise timers, UTF-8 streams, SIGTERM and the cleanup of children on Windows. Do nothing elsewhere.
+
+    This changes the whole process, so a program calls it first, and a library never calls it.
+    """
+    if sys.platform == "win32":
+        _use_precise_timers()
+        _use_utf8_streams()
+        _kill_children_on_exit()
+        if event_name := os.environ.pop(_TERMINATE_EVENT_VARIABLE, None):
+            threading.Thread(target=_raise_sigterm_on_event, args=(event_name,), name="dspark-end", daemon=True).start()
+
+
+def clock_resolution_s() -> float:
+    """Return the resolution of `time.monotonic`, which times the rounds and which `prepare_process` may replace."""
+    return time.get_clock_info("perf_counter" if time.monotonic is time.perf_counter else "monotonic").resolution
+
+
+class Child(subprocess.Popen[Any]):
+    """A child process that Ctrl-C in the terminal does not reach, and to which `terminate` delivers SIGTERM.
+
+    On Windows, `terminate` has an effect only if the child calls `prepare_process`.
+    """
+
+    def __init__(self, command: Sequence[str], **options: Any) -> None:
+        if sys.platform == "win32":
+            event_name = f"dspark-end-{secrets.token_hex(16)}"
+            self._terminate_event = _create_or_open_event(event_name)
+            weakref.finalize(self, win32.kernel32.CloseHandle, self._terminate_event).atexit = False
+            environment = options.get("env", os.environ)
+            options["env"] = {**environment, _TERMINATE_EVENT_VARIABLE: event_name, "PYTHONUTF8": "1"}
+            if options.get("text"):
+                options.update(encoding="utf-8", errors="replace")
+            super().__init__(command, creationflags=subprocess.CREATE_NEW_PROCESS_GROUP, **options)
+        else:
+            super().__init__(command, start_new_session=True, **options)
+
+    if sys.platform == "win32":
+
+        def terminate(self) -> None:
+            win32.kernel32.SetEvent(self._terminate_event)
+
+
+def lower_priority(pid: int) -> None:
+    """Give a newly started `Child` only about a tenth of a contended core, if the system allows that."""
+    with suppress(OSError):
+        if sys.platform == "win32":
+            handle = c_void_p(win32.kernel32.OpenProcess(PROCESS_SET_INFORMATION, False, pid))
+            win32.kernel32.SetPriorityClass(handle, BELOW_NORMAL_PRIORITY_CLASS)
+            win32.kernel32.CloseHandle(handle)
+        else:
+            niceness = max(_LOW_PRIORITY_NICENESS, os.getpriority(os.PRIO_PROCESS, pid))
+            os.setpriority(os.PRIO_PROCESS, pid, niceness)
+            # Linux divides a core among sessions first, and a `Child` has a session of its own.
+            Path(f"/proc/{pid}/autogroup").write_text(str(_LOW_PRIORITY_NICENESS))
+
+
+def is_parent_alive(pid: int) -> bool:
+    """Return whether the process `pid`, which started this one, is still running."""
+    if sys.platform == "win32":  # there, `getppid` does not change when the parent exits
+        return bool(win32.kernel32.WaitForSingleObject(_open_process(pid), 0) == WAIT_TIMEOUT)
+    else:
+        return os.getppid() == pid
+
+
+def termination_signals() -> list[signal.Signals]:
+    """Return the signals that `kill` and a closing terminal send, except those that are ignored, as under `nohup`."""
+    if sys.platform == "win32":
+        numbers = (signal.SIGTERM, signal.SIGBREAK)
+    else:
+        numbers = (signal.SIGTERM, signal.SIGHUP)
+    return [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
+
+
+def wait_for_end_of_input() -> None:
+    """Block until the pipe on standard input is closed. The other process must write nothing more to it."""
+    if sys.platform == "win32":
+        # A blocking read would ignore Ctrl-C, and would block any library that inspects the pipe.
+        pipe = c_void_p(msvcrt.get_osfhandle(sys.stdin.fileno()))
+        while win32.kernel32.PeekNamedPipe(pipe, None, 0, None, None, None):
+            time.sleep(SIGNAL_POLL_INTERVAL_S)
+    else:
+        sys.stdin.read()
+
+
+def disable_crash_reports() -> None:
+    """Turn off core dumps and error dialogs, in a process that tries something that may crash it."""
+    if sys.platform == "win32":
+        win32.kernel32.SetErrorMode(SEM_FAILCRITICALERRORS | SEM_NOGPFAULTERRORBOX)
+    else:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
+
+def limit_cpu_time(seconds: float) -> None:
+    """End this process with the status `OUT_OF_TIME` after `seconds` of CPU time. A value of 0 removes the limit.
+
+    Windows has no timer for CPU time. There the limit is three times as much wall time, to allow for a busy machine.
+    """
+    if sys.platform != "win32":
+        signal.setitimer(signal.ITIMER_PROF, seconds)
+    elif seconds:
+        faulthandler.dump_traceback_later(3 * seconds, file=_open_devnull(), exit=True)
+    else:
+        faulthandler.cancel_dump_traceback_later()
+
+
+def describe_crash(status: int) -> str | None:
+    """Return the signal or exception that an exit status stands for, or None if the process exited by itself."""
+    if sys.platform == "win32":
+        if status == _ABORT_EXIT_STATUS:
+            return "Aborted"
+        return f"exception {status:#x}" if status >= ERROR_SEVERITY_WARNING else None
+    else:
+        return (signal.strsignal(-status) or "signal") if status < 0 else None
+
+
+def max_open_files() -> int | None:
+    """Return how many files and sockets this process may have open, or None if there is no limit."""
+    if sys.platform == "win32":
+        return None
+    else:
+        soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return None if soft_limit == resource.RLIM_INFINITY else soft_limit
+
+
+if sys.platform == "win32":
+
+    def _use_precise_timers() -> None:
+        if time.get_clock_info("monotonic").resolution > 1e-6:  # before Python 3.13 it ticks every 15.6 ms
+            time.monotonic = time.perf_counter
+            time.monotonic_ns = time.perf_counter_ns
+        ctypes.WinDLL("winmm").timeBeginPeriod(1)  # timeouts would be rounded up to that tick too
+
+    def _use_utf8_streams() -> None:
+        """Make this process and its children use UTF-8, because a pipe's default code page lacks most scripts."""
+        os.environ["PYTHONUTF8"] = "1"
+        for stream in (sys.stdin, sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper) and "PYTHONIOENCODING" not in os.environ:
+                stream.reconfigure(encoding="utf-8", errors=stream.errors)
+
+    def _kill_children_on_exit() -> None:
+        """Enter a job that all children inherit. It kills them when its only handle closes, as this process exits."""
+        job = c_void_p(win32.kernel32.CreateJobObjectW(None, None))
+        limits = (c_uint32 * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION
+        limits[4] = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE  # BasicLimitInformation.LimitFlags
+        size = ctypes.sizeof(limits)
+        if win32.kernel32.SetInformationJobObject(job, JobObjectExtendedLimitInformation, limits, size):
+            win32.kernel32.AssignProcessToJobObject(job, win32.CURRENT_PROCESS)
+
+    def _create_or_open_event(name: str) -> c_void_p:
+        return c_void_p(win32.check(win32.kernel32.CreateEventW(None, False, False, name)))
+
+    def _raise_sigterm_on_event(event_name: str) -> None:
+        event = _create_or_open_event(event_name)
+        while win32.kernel32.WaitForSingleObject(event, INFINITE) == WAIT_OBJECT_0:
+            signal.raise_signal(signal.SIGTERM)
+
+    @cache
+    def _open_process(pid: int) -> c_void_p:
+        """Return a handle that is never closed, so that Windows cannot reuse `pid` for another process."""
+        return c_void_p(win32.kernel32.OpenProcess(SYNCHRONIZE, False, pid))
+
+    @cache
+    def _open_devnull() -> int:
+        return os.open(os.devnull, os.O_WRONLY)
