@@ -53,7 +53,7 @@ def changed(directory, tensors):
 def test_the_targets_own_head_is_taken_and_named(dense, config):
     drafter, said = chosen(dense, json.dumps(config))
     assert (str(drafter.directory), drafter.depth) == (f"mtp:{dense}", 3)
-    assert said.startswith("drafts come from the MTP head in the target's checkpoint")
+    assert said.startswith("speculative decoding: drafts come from the MTP head in the target's checkpoint")
 
 
 def test_a_worker_takes_the_same_and_the_whole_model_stays_a_draft_model(dense):
