@@ -167,7 +167,7 @@ def doctor(
 
         if model is None:
             raise typer.BadParameter("name the model to plan for, as in `dspark doctor MODEL --memory 24G`")
-        report = planning.examine(ModelOptions(model, device, slots=0, engine=engine), memory, gpu_memory)
+        report = planning.examine(ModelOptions(model, device, engine=engine), memory, gpu_memory)
         as_text = model_doctor.as_text
     elif model is None:
         report = checks.examine(device, engine)

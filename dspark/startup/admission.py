@@ -1,6 +1,6 @@
-"""Whether a verifier could ever hold a model of the hub, judged from its headers before the weights are downloaded.
+"""Refuses a hub model that this machine could never hold, from its headers and before its weights are downloaded.
 
-Only what can never work is refused: the weights alone are held against all memory, not against what is free today.
+Only what can never work is refused: the weights alone are compared with all memory, not with what is free today.
 """
 
 from __future__ import annotations
@@ -10,39 +10,46 @@ from dataclasses import replace
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import ModelEngine
+from dspark.models.engines.engine import PACKED, ModelEngine
+from dspark.startup.memory_use import Memory
 from dspark.startup.pair import Described
-from dspark.startup.plan import Memory
-
-_SMALLER = (("dtype", "bf16"), ("quantization", "int8"), ("quantization", "int4"))
-"""Options that may shrink the weights, the least lossy first."""
 
 
-def admit(target: Described, memory: Memory) -> None:
-    """memory: all that there is. Raises ModelConfigError."""
+def admit(target: Described, installed: Memory) -> None:
+    """Raise ModelConfigError, with a remedy, if the target's weights exceed the installed memory."""
     engine = target.engine
-    options = target.engine.options
-    own = engine.footprint()
-    room = memory.gpu if own.on_gpu else memory.host
-    if own.offload:  # what does not fit there stays with the host
-        room += sum(gpu.total for gpu in own.offload.gpus if not gpu.shares_memory)
-    if own.weight_bytes > room:
-        device = f"--device {options.device}" if own.on_gpu else "memory"
-        ranks = f" on {options.ranks} ranks" if options.ranks > 1 else ""
-        smaller = target.located.files.smaller_ggufs(room) if engine.dtype.startswith("packed") else ""
-        raise ModelConfigError(
-            f"--target {engine.source.name} was not downloaded: its weights would take "
-            f"{own.weight_bytes / 1e9:,.1f} GB on the engine {engine.name} ({engine.dtype}), and {device} has "
-            f"{room / 1e9:,.1f} GB{ranks}: {_remedy(engine, room)}{smaller and f'; smaller files there are {smaller}'}"
-        )
+    footprint = engine.footprint()
+    capacity_bytes = installed.gpu_bytes if footprint.on_gpu else installed.host_bytes
+    if footprint.offload:  # its layers can be divided between RAM and VRAM
+        capacity_bytes += sum(gpu.total for gpu in footprint.offload.gpus if not gpu.shares_memory)
+    if footprint.weight_bytes <= capacity_bytes:
+        return
+
+    device = f"--device {engine.options.device}" if footprint.on_gpu else "memory"
+    ranks = f" on {engine.options.ranks} ranks" if engine.options.ranks > 1 else ""
+    smaller_files = target.located.files.smaller_ggufs(capacity_bytes) if engine.dtype.startswith(PACKED) else ""
+    remedy = _suggest_remedy(engine, capacity_bytes)
+    if smaller_files:
+        remedy += f"; smaller files there are {smaller_files}"
+    raise ModelConfigError(
+        f"--target {engine.source.name} was not downloaded: its weights would take "
+        f"{footprint.weight_bytes / 1e9:,.1f} GB on the engine {engine.name} ({engine.dtype}), and {device} has "
+        f"{capacity_bytes / 1e9:,.1f} GB{ranks}: {remedy}"
+    )
 
 
-def _remedy(engine: ModelEngine, room: float) -> str:
-    for name, value in _SMALLER:
+def _suggest_remedy(engine: ModelEngine, capacity_bytes: float) -> str:
+    """Name the least lossy option with which the weights fit, or else a way to get more memory."""
+    smaller_formats = {
+        "--dtype bf16": replace(engine.options, dtype="bf16"),
+        "--quantization int8": replace(engine.options, quantization="int8"),
+        "--quantization int4": replace(engine.options, quantization="int4"),
+    }
+    for flag, options in smaller_formats.items():
         with suppress(ModelConfigError):
-            other = register.choose(engine.source, replace(engine.options, **{name: value}))  # type: ignore[arg-type]
-            if (needed := other.weight_bytes()) <= room:
-                return f"give --{name} {value} ({needed / 1e9:,.1f} GB), or take a smaller model"
+            weight_bytes = register.choose(engine.source, options).weight_bytes()
+            if weight_bytes <= capacity_bytes:
+                return f"give {flag} ({weight_bytes / 1e9:,.1f} GB), or take a smaller model"
     if engine.source.path.is_file() and engine.options.ranks == 1 and not engine.footprint().on_gpu:
         return "take a smaller model, or borrow another machine's memory with `dspark serve --invite`"
     return "take a smaller model, or spread it over more machines or GPUs with --tensor-parallel-size"

@@ -1,4 +1,4 @@
-"""Asks this machine how much memory it has, for the plan."""
+"""Measures this machine's memory for the planner."""
 
 from __future__ import annotations
 
@@ -7,25 +7,27 @@ from collections.abc import Iterable
 from dspark.models.engines.footprint import Footprint
 from dspark.process.device_health import check_device
 from dspark.process.host_memory import free_bytes
-from dspark.startup.plan import Memory
+from dspark.startup.memory_use import Memory
 
 
-def memory_for(models: Iterable[Footprint], device: str, memories: int = 1, *, steady: bool = False) -> Memory:
-    """What is free now. steady: all that there is, which every node can agree on. Raises UserError for a wrong device.
+def memory_for(models: Iterable[Footprint], device: str, device_count: int = 1, *, total: bool = False) -> Memory:
+    """Return the memory that is free for these models. Raises UserError for a device that cannot be used.
 
-    memories: over how many like it the ranks spread a model.
+    The ranks spread the models over `device_count` hosts or GPUs, which are taken to be alike. With `total`, memory
+    that is in use counts too, so that equal nodes get equal results.
     """
-    host = free_memory("cpu", steady=steady)
-    if not any(one.on_gpu for one in models):  # asking torch would take some of a GPU that only llama.cpp uses
-        return Memory(host * memories)
-    return Memory(host, free_memory(device, steady=steady) * memories)
+    host_bytes = free_memory("cpu", total=total)
+    if not any(model.on_gpu for model in models):  # asking torch would take VRAM from a GPU that only llama.cpp uses
+        return Memory(host_bytes * device_count)
+    return Memory(host_bytes, free_memory(device, total=total) * device_count)
 
 
-def free_memory(device: str, *, steady: bool = False) -> int:
-    """Bytes that a process can still take, also in a container."""
+def free_memory(device: str, *, total: bool = False) -> int:
+    """Return the device's free bytes, or with `total` all of them. A container's limit is respected."""
     if device == "cpu":
-        return free_bytes(steady=steady)
+        return free_bytes(steady=total)
     check_device(device)
     import torch
 
-    return torch.cuda.mem_get_info(torch.device(device))[steady]
+    free_vram_bytes, total_vram_bytes = torch.cuda.mem_get_info(torch.device(device))
+    return total_vram_bytes if total else free_vram_bytes

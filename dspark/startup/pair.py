@@ -1,4 +1,4 @@
-"""The target and what drafts for it, found and fitted to each other once. Start-up hands the result on."""
+"""Finds the drafter for a target, and checks that the target's engine can work with it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
-from dspark.startup.plan import Plan
 from dspark.startup.speculative import (
     SUFFIX,
     CopySettings,
@@ -41,21 +40,19 @@ class Described:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """Nothing is loaded yet. speculative: with the choice made. drafter: None without workers.
-
-    is_named: the user has named the drafter, so copies cannot take its place. plan: once it is fitted.
-    has_others: other machines can run the drafter. drafts_here: False if they alone have room for it.
-    local: see `find_pair`.
-    """
+    """A target and its drafter, before any weights are loaded."""
 
     target: Described
     speculative: SpeculativeConfig
+    """The --speculative-config, completed with dspark's choice of method and model."""
     drafter: ResolvedDrafter | None
+    """The drafter, or None if speculation is off or uses only prompt lookup."""
     is_named: bool = True
-    plan: Plan | None = None
-    has_others: bool = False
-    drafts_here: bool = True
-    local: int = 0
+    """Whether the user named the drafter, so that prompt lookup may not replace it."""
+    drafts_locally: bool = True
+    """Whether this machine has memory for the drafter. If not, only other machines run it."""
+    local_workers: int = 0
+    """The argument of this name that `find_pair` was given."""
 
     @property
     def engine(self) -> ModelEngine:
@@ -67,52 +64,62 @@ class Pair:
 
     @property
     def in_process(self) -> GraphSpec | None:
-        """The drafter, if it runs in the target's process."""
-        spec = self.drafter and self.drafter.config
-        return spec if isinstance(spec, GraphSpec) and spec.beside and self.drafts_here else None
+        """The drafter, if llama.cpp runs it in the target's process."""
+        spec = self.drafter.config if self.drafter else None
+        return spec if isinstance(spec, GraphSpec) and spec.beside and self.drafts_locally else None
 
-    def with_copies(self, because: str, say: Callable[[str], None]) -> Pair:
-        """In place of a drafter that dspark has chosen and cannot use."""
-        say(f"warning: drafts are copied from each request's own text instead, because {because}")
+    def with_prompt_lookup(self, reason: str, say: Callable[[str], None]) -> Pair:
+        """Return the pair with prompt lookup in place of its drafter, and tell the user why."""
+        say(f"warning: drafts come from prompt lookup instead, because {reason}")
         speculative = self.speculative.model_copy(update={"method": SUFFIX, "model": None})
         return replace(self, speculative=speculative, drafter=None)
 
     def tokenizer(self) -> ChatTokenizer:
         return self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
 
-    def copies(self, beside_drafter: bool) -> CopySettings | None:
-        """See `copy_settings`."""
-        copies = copy_settings(self.speculative, beside_drafter)
-        return copies and replace(copies, depth=min(copies.depth, _deepest(self.engine)))
+    def lookup_settings(self, beside_drafter: bool) -> CopySettings | None:
+        """Return the settings of prompt lookup, limited to the depth that the engine can roll back."""
+        settings = copy_settings(self.speculative, beside_drafter)
+        if settings is None:
+            return None
+        return replace(settings, depth=min(settings.depth, _max_depth(self.engine)))
 
 
 def find_pair(
     target: Described,
-    wanted: SpeculativeConfig,
+    requested: SpeculativeConfig,
     say: Callable[[str], None],
     *,
     has_workers: bool | None,
-    local: int = 0,
+    local_workers: int = 0,
 ) -> Pair:
-    """Raises ModelConfigError.
+    """Choose and read the target's drafter. Raises ModelConfigError if a required drafter cannot be used.
 
-    has_workers: the user has started a drafter somewhere, so there is no falling back to copies or to no drafts.
-    None: the caller starts the workers that it needs. local: how many, if it can run one in its own process too.
+    `has_workers` is True if the user has started workers, so that a fallback to no drafter would be wrong. It is False
+    if there will be no worker, and None if the caller starts the workers that the result needs.
+
+    `local_workers` counts the caller's workers that llama.cpp may compute. A single one can share the target's process.
     """
-    target_name = target.located.name
+    name = target.located.name
     engine = target.engine
-    outline = target.outline
-    deepest = _deepest(target.engine)
-    if wanted.enabled and deepest < (wanted.num_speculative_tokens or 1):
-        say(f"a round has at most {deepest} drafts, since the engine {engine.name} can take back no more")
-    if not deepest:
+    max_depth = _max_depth(engine)
+    if requested.enabled and max_depth < (requested.num_speculative_tokens or 1):
+        say(f"a round has at most {max_depth} drafts, since the engine {engine.name} cannot roll back more")
+    if max_depth == 0:
         return Pair(target, SpeculativeConfig(num_speculative_tokens=0), None)
-    beside = engine if engine.name == LLAMA and local == 1 and not has_workers else None  # which would choose otherwise
+
+    # A remote worker chooses without the target's engine, and both sides must arrive at the same drafter.
+    may_share_process = engine.name == LLAMA and local_workers == 1 and not has_workers
     chosen, spec = drafter_choice.choose(
-        wanted, target_name, say, has_workers=has_workers, outline=outline, beside=beside
+        requested,
+        name,
+        say,
+        has_workers=has_workers,
+        outline=target.outline,
+        beside=engine if may_share_process else None,
     )
     try:
-        drafter = read_drafter(chosen, target_name, engine.description, outline=outline, spec=spec)
+        drafter = read_drafter(chosen, name, engine.description, outline=target.outline, spec=spec)
     except NoDrafterError as error:
         if has_workers:
             raise
@@ -120,39 +127,53 @@ def find_pair(
         return Pair(target, chosen, None)
     if drafter is None:
         return Pair(target, chosen, None)
-    missing = [layer for layer in drafter.config.target_layer_ids if layer not in engine.description.tap_layers]
-    drafter = replace(drafter, depth=min(drafter.depth, deepest))
-    pair = Pair(target, chosen, drafter, is_named=chosen == wanted, local=local)
-    if FINAL_NORM in drafter.config.target_layer_ids and engine.description.head_width > engine.description.hidden_size:
-        missing += [FINAL_NORM] * (drafter.config.tap_width != engine.description.head_width)
+
+    drafter = replace(drafter, depth=min(drafter.depth, max_depth))
+    pair = Pair(target, chosen, drafter, is_named=chosen == requested, local_workers=local_workers)
+    missing = _missing_taps(drafter.config, engine)
     if not missing:
-        return replace(pair, drafter=replace(drafter, config=_placed(drafter.config, engine, local, say)))
-    read = "the hidden state behind the last norm" if FINAL_NORM in missing else f"layers {missing}"
-    reason = f"the drafter {drafter.directory} reads {read}, of which the engine {engine.name} gives no taps"
+        placed = _place_drafter(drafter.config, engine, local_workers, say)
+        return replace(pair, drafter=replace(drafter, config=placed))
+    needed = "the hidden state after the final norm" if FINAL_NORM in missing else f"layers {missing}"
+    reason = f"the drafter {drafter.directory} reads {needed}, of which the engine {engine.name} gives no taps"
     if has_workers or pair.is_named:
         raise ModelConfigError(f'{reason}: name a draft model instead, or use {{"method": "{SUFFIX}"}}')
-    return pair.with_copies(reason, say)
+    return pair.with_prompt_lookup(reason, say)
 
 
-def _placed(spec: DrafterSpec, engine: ModelEngine, local: int, say: Callable[[str], None]) -> DrafterSpec:
-    """Where llama.cpp computes the target, it computes a local drafter too if it can. Raises ModelConfigError."""
-    is_on_llama = engine.name == LLAMA and local > 0
+def _missing_taps(spec: DrafterSpec, engine: ModelEngine) -> list[int]:
+    """Return the layers whose hidden states the drafter reads and the engine does not provide."""
+    description = engine.description
+    missing = [layer for layer in spec.target_layer_ids if layer not in description.tap_layers]
+    # Where the final hidden state is wider than a layer's, the engine provides it only at that width.
+    has_other_width = description.head_width > description.hidden_size and spec.tap_width != description.head_width
+    if FINAL_NORM in spec.target_layer_ids and has_other_width:
+        missing.append(FINAL_NORM)
+    return missing
+
+
+def _place_drafter(
+    spec: DrafterSpec, engine: ModelEngine, local_workers: int, say: Callable[[str], None]
+) -> DrafterSpec:
+    """Move a local drafter to llama.cpp, and into the target's process, where possible. Raises ModelConfigError."""
+    may_use_llama = engine.name == LLAMA and local_workers > 0
+    may_share_process = may_use_llama and local_workers == 1
     if isinstance(spec, GraphSpec):
-        if is_on_llama and local == 1:
+        if may_share_process:
             return spec if spec.beside else spec.put_beside(engine)
         spec.check_apart()
-    elif is_on_llama and isinstance(spec, MtpSpec):
+    elif may_use_llama and isinstance(spec, MtpSpec):
         try:
-            own = replace(on_llama_cpp.read(str(spec.location), engine.description), reach=spec.reach)
-            return own.put_beside(engine) if local == 1 else own
+            llama_spec = replace(on_llama_cpp.read(str(spec.location), engine.description), reach=spec.reach)
+            return llama_spec.put_beside(engine) if may_share_process else llama_spec
         except NoHeadError:
-            return spec  # it is a checkpoint's
+            return spec  # the head is in a safetensors checkpoint, which llama.cpp does not read
         except ModelConfigError as error:
             say(f"warning: the MTP head runs in a worker of its own, because {error}")
     return spec
 
 
-def _deepest(engine: ModelEngine) -> int:
-    """All drafts of a round may be rejected."""
+def _max_depth(engine: ModelEngine) -> int:
+    """Return the most drafts that a round may have. All may be rejected, so the engine must be able to undo all."""
     rollback = engine.description.rollback
     return DEPTH_MAX if rollback is None else rollback

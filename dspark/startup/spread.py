@@ -1,4 +1,7 @@
-"""Whether a model fits one machine, and which of its layers go to lenders if not. Arithmetic alone, as in `plan`."""
+"""Decides whether a model fits one machine, and which layers to offload to other machines (lenders) if it does not.
+
+Like `plan`, this is pure arithmetic. llama.cpp sees a lender's GPU or RAM as one more device of the `Offload`.
+"""
 
 from __future__ import annotations
 
@@ -7,62 +10,82 @@ from dataclasses import replace
 
 from dspark.models.engines.device import RAM, RPC
 from dspark.models.engines.footprint import Footprint, Offload
-from dspark.startup.plan import LEAST, MARGIN, WANTED, Load, Wishes, on_gpus, on_host
+from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, gpu_usage, host_usage
+from dspark.startup.plan import MIN_CONTEXT_TOKENS, PREFERRED_CONTEXT_TOKENS
+from dspark.startup.request import AUTO, MemoryRequest, given_or
 
 
-def needed_bytes(own: Footprint, wishes: Wishes) -> float:
-    """For the weights and the least cache. One that grows need not be full."""
-    load = _loads(own, replace(wishes, context=0) if own.cache_grows else wishes)[-1]
-    return sum(on_host(replace(own, offload=None, on_gpu=False), load))
+def needed_bytes(model: Footprint, request: MemoryRequest) -> float:
+    """Return the memory for the weights and the smallest KV cache that serves the request."""
+    if model.cache_grows:  # it takes memory only as it fills, so the requested context need not fit
+        request = replace(request, max_context=AUTO)
+    smallest = _candidate_shapes(model, request)[-1]
+    return host_usage(replace(model, offload=None, on_gpu=False), smallest).total_bytes
 
 
-def own_bytes(own: Footprint, host: float) -> float:
-    """What this machine could give a model, of all its memory and that of its GPUs."""
-    gpus = [gpu for gpu in own.offload.gpus if gpu.backend != RPC and not gpu.shares_memory] if own.offload else []
-    return host - min(MARGIN, host / 4) + sum(max(gpu.total - MARGIN, 0) for gpu in gpus)
+def local_capacity_bytes(model: Footprint, host_bytes: float) -> float:
+    """Return the most RAM and dedicated VRAM that this machine could give the model."""
+    gpus = model.offload.gpus if model.offload else ()
+    dedicated_gpus = [gpu for gpu in gpus if gpu.backend != RPC and not gpu.shares_memory]
+    vram_bytes = sum(max(gpu.total - MARGIN_BYTES, 0) for gpu in dedicated_gpus)
+    return host_bytes - min(MARGIN_BYTES, host_bytes / 4) + vram_bytes
 
 
-def divide(own: Footprint, host: float, wishes: Wishes) -> list[int] | None:
-    """How many layers each device of its `Offload` takes, with room for the longest context up to `WANTED`.
+def divide(model: Footprint, host_bytes: float, request: MemoryRequest) -> list[int] | None:
+    """Return how many layers each device of the model's `Offload` takes, or None if the model does not fit.
 
-    GPUs are filled, the last first. Lent memory and the host's share the rest by their sizes. None if nothing fits.
+    The division leaves memory for the longest context that fits, up to `PREFERRED_CONTEXT_TOKENS`.
     """
-    assert own.offload is not None
-    room = host - min(2 * MARGIN, host / 2)  # for the process, a drafter and other programs
-    return next(filter(None, (_divide(own, own.offload, room, load) for load in _loads(own, wishes))), None)
+    assert model.offload is not None
+    reserved_bytes = min(2 * MARGIN_BYTES, host_bytes / 2)  # for the process, a drafter and other programs
+    for shape in _candidate_shapes(model, request):
+        layer_counts = _divide_for_shape(model, model.offload, host_bytes - reserved_bytes, shape)
+        if layer_counts:
+            return layer_counts
+    return None
 
 
-def _loads(own: Footprint, wishes: Wishes) -> list[Load]:
-    """The longest first."""
-    sizes = [wishes.context] if wishes.context else [WANTED >> n for n in range((WANTED // LEAST).bit_length())]
-    return [Load(1 if wishes.slots_may_go else wishes.slots, *[min(size, own.max_context)] * 2) for size in sizes]
+def _candidate_shapes(model: Footprint, request: MemoryRequest) -> list[CacheShape]:
+    """Return the KV caches to try, the largest first. A context that is left to dspark is halved each time."""
+    lengths = [given_or(request.max_context, PREFERRED_CONTEXT_TOKENS)]
+    while request.max_context is AUTO and lengths[-1] > MIN_CONTEXT_TOKENS:
+        lengths.append(lengths[-1] // 2)
+    supported_lengths = [min(tokens, model.max_context) for tokens in lengths]
+    return [CacheShape(given_or(request.slots, 1), tokens, tokens) for tokens in supported_lengths]
 
 
-def _divide(own: Footprint, offload: Offload, host: float, load: Load) -> list[int] | None:
-    """llama.cpp gives the head to the last device, and the layers before those of the first one to the host."""
-    scores = load.pool * own.score_bytes  # on every device that has layers
-    sums = [
-        sum(on_gpus(replace(own, score_bytes=0, offload=replace(offload, layers=n)), load))
-        for n in range(len(offload.parts))
+def _divide_for_shape(model: Footprint, offload: Offload, host_bytes: float, shape: CacheShape) -> list[int] | None:
+    """Fill the GPUs, and divide the other layers between lent RAM and the host in proportion to their sizes.
+
+    llama.cpp gives the output head to the last device and the first layers to the host, so this walks backwards.
+    """
+    score_bytes = shape.pool_tokens * model.score_bytes  # needed on every device that has layers
+    bytes_of_last_layers = [
+        gpu_usage(replace(model, score_bytes=0, offload=replace(offload, layers=layers)), shape).total_bytes
+        for layers in range(len(offload.parts))
     ]
-    # The embedding stays, also where the head is a copy of it.
-    host -= scores + max(own.weight_bytes - offload.parts[-1].weight_bytes, offload.parts[1].weight_bytes)
-    lent = sum(max(gpu.free - MARGIN - scores, 0) for gpu in offload.gpus if gpu.kind == RAM)
-    counts = list[int]()
-    given = 0
-    for gpu in reversed(offload.gpus):
-        room = max(gpu.free - MARGIN - scores, 0)
-        costs = [total - sums[given] for total in sums[given:]]
-        count = _most(costs, min(room, host) if gpu.shares_memory else room)
-        if gpu.kind == RAM and room:
-            share = costs[-1] * room / (lent + max(host, 0))
-            lent = lent - room
-            count = min(count, _most(costs, share) + 1)
-        host -= costs[count] * gpu.shares_memory
-        counts.insert(0, count)
-        given += count
-    return counts if sums[-1] - sums[given] <= host else None
+    # The embedding stays on the host, also where the output head is a copy of it.
+    embedding_bytes = max(model.weight_bytes - offload.parts[-1].weight_bytes, offload.parts[1].weight_bytes)
+    host_bytes -= score_bytes + embedding_bytes
+    lent_ram_bytes = sum(max(gpu.free - MARGIN_BYTES - score_bytes, 0) for gpu in offload.gpus if gpu.kind == RAM)
+
+    layer_counts: list[int] = []
+    for device in reversed(offload.gpus):
+        placed = sum(layer_counts)
+        bytes_by_count = [total - bytes_of_last_layers[placed] for total in bytes_of_last_layers[placed:]]
+        device_bytes = max(device.free - MARGIN_BYTES - score_bytes, 0)
+        count = _most_layers(bytes_by_count, min(device_bytes, host_bytes) if device.shares_memory else device_bytes)
+        if device.kind == RAM and device_bytes:
+            proportional_bytes = bytes_by_count[-1] * device_bytes / (lent_ram_bytes + max(host_bytes, 0))
+            count = min(count, _most_layers(bytes_by_count, proportional_bytes) + 1)
+            lent_ram_bytes -= device_bytes
+        if device.shares_memory:
+            host_bytes -= bytes_by_count[count]
+        layer_counts.insert(0, count)
+
+    remaining_bytes = bytes_of_last_layers[-1] - bytes_of_last_layers[sum(layer_counts)]
+    return layer_counts if remaining_bytes <= host_bytes else None
 
 
-def _most(costs: Sequence[float], room: float) -> int:
-    return max(sum(cost <= room for cost in costs) - 1, 0)
+def _most_layers(bytes_by_count: Sequence[float], budget_bytes: float) -> int:
+    return max((count for count, needed in enumerate(bytes_by_count) if needed <= budget_bytes), default=0)

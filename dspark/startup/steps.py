@@ -1,150 +1,226 @@
-"""Start-up runs one way: locate, describe, choose, fit, download, load. Each step takes the result of the one before.
+"""Runs the steps of start-up: locate, describe, choose, fit, download and load.
 
-`targets.source.locate` is the first, and `dspark_spark.build` the last. Until `download`, a model of the hub has only
-its headers here, so the user learns of a refusal, and of the plan, before waiting for its weights.
+`dspark.targets.source.locate` is the first step, and `dspark_spark.build` the last. Until `download`, only the headers
+of a hub model are on disk, so the user sees a refusal, or the memory plan, before waiting for the weights.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache
 
 from dspark.drafters.mtp import companion
 from dspark.drafters.reach import cached_taps, held_taps
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, Options
+from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
 from dspark.startup import admission, memory
+from dspark.startup.memory_use import GIB, Memory
 from dspark.startup.pair import Described, Pair, find_pair
-from dspark.startup.plan import GIB, Memory, Wishes, make_plan
+from dspark.startup.plan import NO_DRAFTER, DrafterCost, DrafterFallback, GpuLayers, Plan, make_plan
+from dspark.startup.request import MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.outline import SourceOutline
 from dspark.targets.source import LocatedTarget
 
 Say = Callable[[str], None]
+"""A function that shows one line to the user."""
+
+_BF16_BYTES = 2
 
 
 def describe(located: LocatedTarget, options: Options) -> Described:
-    """The first engine that takes the files says what the target is. Raises ModelConfigError."""
+    """Choose the first engine that accepts the target's files. Raises ModelConfigError if none does."""
     with located.files.named():
         engine = register.choose(located.source, options)
         outline = SourceOutline(located.source, engine.description, awaited=located.files)
         if outline.gguf is not None and companion.is_one(outline.gguf):
             raise ModelConfigError(f"{located.name} is an MTP head and no model: name its model, and this as --drafter")
         if not located.files.is_whole:
-            outline.tokenizer()
+            outline.tokenizer()  # an unsupported tokenizer is refused now, and not after the download
     return Described(located, engine, outline)
 
 
 def choose(
-    target: Described, wanted: SpeculativeConfig, say: Say, *, has_workers: bool | None = None, local: int = 0
+    target: Described,
+    requested: SpeculativeConfig,
+    say: Say,
+    *,
+    has_workers: bool | None = None,
+    local_workers: int = 0,
 ) -> Pair:
-    """What drafts for it. See `find_pair`."""
+    """Choose the target's drafter. `find_pair` explains the arguments."""
     with target.located.files.named():
-        return find_pair(target, wanted, say, has_workers=has_workers, local=local)
+        return find_pair(target, requested, say, has_workers=has_workers, local_workers=local_workers)
 
 
 def fit(
     pair: Pair,
-    wishes: Wishes,
+    request: MemoryRequest,
     say: Say,
-    workers: Options | None = None,
-    count: int = 0,
-    memories: int = 1,
+    *,
+    worker_options: Options,
+    worker_count: int,
+    has_remote_workers: bool = False,
+    device_count: int = 1,
     free: Memory | None = None,
-) -> Pair:
-    """The pair with its plan, and without a drafter for which there is no room. Raises UserError.
+) -> tuple[Pair, Plan]:
+    """Plan the memory, and apply the plan's fallbacks to the pair. Raises UserError.
 
-    workers, count: options and number of those that will run the drafter on this machine. memories: see `memory_for`.
-    free: of another machine.
+    `worker_count` local workers will run the drafter with `worker_options`. The ranks spread the target over
+    `device_count` hosts or GPUs. `free` replaces this machine's free memory, to plan for another machine.
     """
     if free is None:
-        admit(pair.target, memories)
-    own = pair.engine.footprint()
-    described = pair.engine.description
-    drafter = pair.drafter
-    # Workers and taps are not split: the one rank beside them must have room for all of them.
-    drafters = [drafter.config.footprint(workers)] * count * memories if drafter and workers and count else []
-    caches = wishes.caches_prefixes and described.copies_prefixes
-    if not (caches and (described.saves_prefixes or described.saves_states)):
-        wishes = replace(wishes, saved_gib=0.0)
-    if drafter:
-        # Taps are in bf16. With the cache, as many again are kept of requests that have ended.
-        tap_bytes = 2 * drafter.config.tap_width * (1 + caches) * (1 if own.on_gpu else memories)
-        if drafter.config.reach:
-            held = held_taps(drafter.config, own.max_context)
-            cached = cached_taps(drafter.config, own.max_context, described.saves_states) if caches else held
-            wishes = replace(wishes, tap_context=(held + cached) // 2)
-        # The DSpark drafters that ship are tiny. A head that shares the target's matrices goes only if the plan is
-        # cramped.
-        is_large = not pair.in_process.is_inside if pair.in_process else drafter.in_passes
-        wishes = replace(wishes, tap_bytes=tap_bytes, drafter_may_go=not pair.is_named and is_large)
-    free = free or memory.memory_for([own, *drafters], pair.engine.options.device, memories)
-    plan = make_plan(own, free, wishes, drafters)
-    is_alone = pair.engine.options.ranks == 1  # ranks on other nodes would not hear of another cache
-    if wishes.cache_may_narrow and plan.is_cramped and is_alone and pair.engine.dtype.startswith(PACKED):
-        with suppress(ModelConfigError):  # not every engine and model has such a cache
-            options = replace(pair.engine.options, engine=pair.engine.name, kv_cache_dtype="int8")
-            narrow = describe(pair.target.located, options)
-            if (other := make_plan(narrow.engine.footprint(), free, wishes, drafters)).rank > plan.rank:
-                pair, plan = replace(pair, target=narrow), replace(other, narrows_cache=True)
-    if plan.is_cramped and pair.in_process and not pair.is_named:
-        alone = make_plan(pair.engine.footprint(), free, replace(wishes, tap_bytes=0))
-        plan = replace(alone, drops_drafter=True, narrows_cache=plan.narrows_cache) if alone.rank > plan.rank else plan
-    if plan.drops_drafter and pair.has_others:
+        admit(pair.target, device_count)
+    description = pair.engine.description
+    caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
+    has_ram_tier = caches_prefixes and (description.saves_prefixes or description.saves_states)
+    if not has_ram_tier:
+        request = replace(request, prefix_cache_gib=0.0)
+
+    target = pair.engine.footprint()
+    workers = [pair.drafter.config.footprint(worker_options)] * worker_count if pair.drafter and worker_count else []
+    drafter_cost = _drafter_cost(pair, target, workers, device_count, caches_prefixes, has_remote_workers)
+    if free is None:
+        free = memory.memory_for([target, *workers], pair.engine.options.device, device_count)
+
+    @cache
+    def int8_target() -> Described | None:
+        return _describe_with_int8_kv_cache(pair.target)
+
+    def int8_footprint() -> Footprint | None:
+        described = int8_target()
+        return described.engine.footprint() if described else None
+
+    plan = make_plan(target, free, request, drafter_cost, int8_footprint)
+    if plan.has_int8_kv_cache:
+        quantised = int8_target()
+        assert quantised is not None
+        pair = replace(pair, target=quantised)
+    if plan.drafter_fallback is DrafterFallback.REMOTE_ONLY:
         say("only other machines will draft, because a drafter here would take memory from the target")
-        return fit(replace(pair, drafts_here=False), wishes, say, workers, 0, memories, free)
-    if plan.drops_drafter:
-        assert drafter is not None
-        name = "mtp" if FINAL_NORM in drafter.config.target_layer_ids else drafter.directory
-        pair = pair.with_copies(
-            f"the drafter ({count * drafters[0].weight_bytes / GIB:.1f} GiB and its cache) would take memory from the "
-            f"target's layers or context: run `dspark worker` elsewhere, or insist with --drafter {name}",
-            say,
-        )
+        pair = replace(pair, drafts_locally=False)
+    elif plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP:
+        pair = pair.with_prompt_lookup(_explain_dropped_drafter(pair, workers), say)
     say(str(plan))
-    return replace(pair, plan=plan)
+    return pair, plan
 
 
-def admit(target: Described, memories: int = 1) -> None:
-    """The part of `fit` that a caller without a plan needs too."""
+def _drafter_cost(
+    pair: Pair,
+    target: Footprint,
+    workers: list[Footprint],
+    device_count: int,
+    caches_prefixes: bool,
+    has_remote_workers: bool,
+) -> DrafterCost:
+    """Return what the pair's drafter costs on the target's machine.
+
+    Workers and taps are not sharded, so the one rank beside them needs memory for all of them. The planner sums memory
+    over all ranks, and therefore they count once for each device.
+    """
+    if pair.drafter is None:
+        return NO_DRAFTER
+    spec = pair.drafter.config
+    tap_bytes_per_token = _BF16_BYTES * spec.tap_width
+    if caches_prefixes:
+        tap_bytes_per_token *= 2  # as many taps again are kept for finished requests
+    if not target.on_gpu:
+        tap_bytes_per_token *= device_count
+
+    max_tap_tokens = None
+    if spec.reach:
+        max_tap_tokens = held_taps(spec, target.max_context)
+        if caches_prefixes:  # the mean of both kinds, since the bytes per token were doubled
+            finished_tokens = cached_taps(spec, target.max_context, pair.engine.description.saves_states)
+            max_tap_tokens = (max_tap_tokens + finished_tokens) // 2
+
+    # The bundled DSpark drafters are tiny, and an MTP head in the target's file shares the target's matrices.
+    is_large = not pair.in_process.is_inside if pair.in_process else pair.drafter.in_passes
+    return DrafterCost(
+        workers=workers * device_count,
+        tap_bytes_per_token=tap_bytes_per_token,
+        max_tap_tokens=max_tap_tokens,
+        is_optional=not pair.is_named,
+        is_large=is_large,
+        is_in_process=pair.in_process is not None,
+        has_remote_workers=has_remote_workers,
+    )
+
+
+def _describe_with_int8_kv_cache(target: Described) -> Described | None:
+    """Describe the target again with an 8-bit KV cache. Return None if it cannot have one."""
+    engine = target.engine
+    # Ranks on other nodes start from their own command lines, and would not learn of the change.
+    if engine.options.ranks > 1 or not engine.dtype.startswith(PACKED):
+        return None
+    try:
+        return describe(target.located, replace(engine.options, engine=engine.name, kv_cache_dtype="int8"))
+    except ModelConfigError:
+        return None
+
+
+def _explain_dropped_drafter(pair: Pair, workers: Sequence[Footprint]) -> str:
+    assert pair.drafter is not None
+    name = "mtp" if FINAL_NORM in pair.drafter.config.target_layer_ids else pair.drafter.directory
+    weight_gib = sum(worker.weight_bytes for worker in workers) / GIB
+    return (
+        f"the drafter ({weight_gib:.1f} GiB and its KV cache) would take memory from the target's layers or context: "
+        f"add --invite to run it on a second machine, or insist with --drafter {name}"
+    )
+
+
+def admit(target: Described, device_count: int = 1) -> None:
+    """Refuse a hub model that could never fit, before its download. `fit` includes this check."""
     if not target.located.files.is_whole:
         engine = target.engine
-        admission.admit(target, memory.memory_for([engine.footprint()], engine.options.device, memories, steady=True))
+        installed = memory.memory_for([engine.footprint()], engine.options.device, device_count, total=True)
+        admission.admit(target, installed)
 
 
 def download_target(target: Described) -> Described:
-    """Raises ModelConfigError."""
+    """Download the target's weights, and describe it again from the complete files. Raises ModelConfigError."""
     if target.located.files.is_whole:
         return target
     target.located.download()
     return describe(target.located, target.engine.options)
 
 
-def download(pair: Pair, say: Say) -> Pair:
-    """The pair on whole files, with the layers of its plan: ready to be loaded. Raises ModelConfigError."""
-    try:
-        if pair.drafter:
-            pair.drafter.config.download()
-    except ModelConfigError as error:
-        if pair.is_named:
-            raise
-        pair = pair.with_copies(str(error), say)
-    if (target := download_target(pair.target)) is not pair.target:
-        # The choice stands. But a drafter that lies in the target's files was read from their headers.
-        again = partial(find_pair, target, pair.speculative, lambda line: None, has_workers=True, local=pair.local)
-        pair = replace(pair, target=target)
+def download(pair: Pair, say: Say, gpu_layers: GpuLayers | None = None) -> Pair:
+    """Download both models, and return the pair ready to load with the plan's `gpu_layers`. Raises ModelConfigError."""
+    if pair.drafter:
         try:
-            pair = replace(pair, drafter=pair.drafter and again().drafter)
-        except ModelConfigError as error:  # a companion file is downloaded only now
-            if pair.is_named:
-                raise
-            pair = pair.with_copies(str(error), say)
-    if pair.plan and pair.plan.layers is not None:
-        pair.engine.options = replace(pair.engine.options, n_gpu_layers=pair.plan.layers)
+            pair.drafter.config.download()
+        except ModelConfigError as error:
+            pair = _replace_failed_drafter(pair, error, say)
+    target = download_target(pair.target)
+    if target is not pair.target:
+        pair = _read_drafter_again(replace(pair, target=target), say)
+    if gpu_layers and gpu_layers.is_planned:
+        pair.engine.options = replace(pair.engine.options, n_gpu_layers=gpu_layers.offloaded)
     if pair.in_process and pair.in_process.is_inside:
         pair.engine.options = replace(pair.engine.options, with_head=True)
     return pair
+
+
+def _read_drafter_again(pair: Pair, say: Say) -> Pair:
+    """Read the chosen drafter from complete files, since one inside the target was read from headers alone."""
+    if pair.drafter is None:
+        return pair
+    try:
+        found = find_pair(
+            pair.target, pair.speculative, lambda line: None, has_workers=True, local_workers=pair.local_workers
+        )
+    except ModelConfigError as error:  # an MTP head in a file of its own is downloaded only now
+        return _replace_failed_drafter(pair, error, say)
+    return replace(pair, drafter=found.drafter)
+
+
+def _replace_failed_drafter(pair: Pair, error: ModelConfigError, say: Say) -> Pair:
+    """Fall back to prompt lookup, or raise the error if the user named this drafter."""
+    if pair.is_named:
+        raise error
+    return pair.with_prompt_lookup(str(error), say)

@@ -1,4 +1,4 @@
-"""Put a Spark rank together: target, tokenizer, engine, and the pool of drafter workers when there are any."""
+"""Builds a verifier (Spark): loads the target, and connects tokenizer, engine and drafter workers."""
 
 from __future__ import annotations
 
@@ -35,87 +35,91 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.ranks import group_target
 
 
-class OwnDrafterError(ModelConfigError):
+class LocalDrafterError(ModelConfigError):
     """The target has loaded, and the drafter in its process has not."""
 
 
 @dataclass(frozen=True, slots=True)
 class SparkSettings:
-    """How to build a rank. `worker` is a drafter's address, or those of several; None (or k = 0) serves the target
-    alone. `workers_file` names a file of them instead, which is followed while the rank runs. `security` protects the
-    links. `allow_v1`: a worker that refuses wire version 2 is asked for version 1, which drafts greedy requests only.
-    `copy`: copies may take rounds from the drafter. `group`: the ranks that share the target, where there are several.
-    `chat_template` replaces the model's own. An `answers_folder` implies `remember_answers`.
-    `prefix_cache_dir` keeps prefixes beyond the process, in at most `prefix_cache_dir_gib`.
-    With an `own` drafter or machines that have `joined`, the rank chooses between these and `worker`.
+    """The settings with which `build` puts a verifier together.
+
+    With no workers, no local drafter and no paired machines, no drafter is used. With several of them, the verifier
+    measures which one should draft.
     """
 
-    worker: str | Sequence[str] | None = None
+    workers: Sequence[str] = ()
+    """The addresses of workers."""
     workers_file: Path | None = None
-    own: OwnDrafter | None = None
-    joined: Callable[[], Sequence[Joined]] | None = None
+    """A file of workers that replaces `workers`, and is watched while the verifier runs."""
+    local_drafter: OwnDrafter | None = None
+    list_paired_machines: Callable[[], Sequence[Joined]] | None = None
     draft_deadline_ms: int = 1000
     security: Security = NO_SECURITY
     allow_v1: bool = False
+    """Whether a worker that refuses wire version 2 is asked for version 1, which drafts only for greedy requests."""
     engine: EngineSettings = field(default_factory=EngineSettings)
     group: RankGroup | None = None
+    """The ranks that share the target, if there are several."""
     tp_sampler: str = "vocabulary"
-    copy: bool = True
+    prompt_lookup: bool = True
+    """Whether prompt lookup may take over rounds from the drafter."""
     chat_template: str = ""
+    """A template that replaces the model's."""
     remember_answers: bool = False
     answers_folder: Path | None = None
+    """A folder that keeps remembered answers across restarts. It implies `remember_answers`."""
     prefix_cache_dir: Path | None = None
     prefix_cache_dir_gib: float = 16.0
 
     @property
-    def workers(self) -> tuple[str, ...]:
-        """Addresses of the workers that are named one by one."""
-        if self.worker is None:
-            return ()
-        return (self.worker,) if isinstance(self.worker, str) else tuple(self.worker)
+    def has_remote_workers(self) -> bool:
+        return bool(self.workers or self.workers_file or self.list_paired_machines)
 
 
 @dataclass(frozen=True, slots=True)
 class Spark:
-    """A built rank; `engine` is not started yet, nor is `watch`, which follows the workers file or the machines."""
+    """A loaded verifier. The caller starts `engine` and `watch`."""
 
     engine: EngineRunner
     tokenizer: ChatTokenizer
     metrics: Metrics
     model_name: str
     facts: dict[str, object]
+    """Everything that can change an answer, for `/version` and the system fingerprint."""
     watch: WorkersWatch | Machines | None = None
+    """The thread that follows the workers file, or the machines that come and go."""
     group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they change no text
 
 
 def build(pair: Pair, settings: SparkSettings) -> Spark:
-    """Load everything. Raises ModelConfigError before anything heavy when the configuration does not fit."""
+    """Load the verifier. A configuration that cannot work raises ModelConfigError before the weights are read."""
     target = pair.engine
     options = pair.engine.options
     group = settings.group
     check_context(settings.engine.max_context, target.description.max_context)
-    drafter = pair.drafter if settings.workers or settings.workers_file or settings.own or settings.joined else None
-    # Only the planner can tell when a copy promises more than the drafter: at a fixed depth the drafter has all rounds.
-    copies = pair.copies(drafter is not None and settings.copy and settings.engine.adaptive_depth)
-    depth = drafter.depth if drafter else copies.depth if copies and copies.own_text else 0
+    drafter = pair.drafter if settings.has_remote_workers or settings.local_drafter else None
+    # Only the depth planner can tell when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
+    lookup = pair.lookup_settings(drafter is not None and settings.prompt_lookup and settings.engine.adaptive_depth)
+    lookup_depth = lookup.depth if lookup and lookup.own_text else 0
+    depth = drafter.depth if drafter else lookup_depth
     tokenizer = pair.tokenizer().with_template(settings.chat_template) if settings.chat_template else pair.tokenizer()
-    answers = _answers(pair, settings, copies)
+    answers = _open_answers(pair, settings, lookup)
     files = _prefix_files(pair, settings)
-    drafts, watch = _drafts(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
-    length = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
+    drafts, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
+    slot_tokens = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
     if group is None:
-        model = target.load(length)
+        model = target.load(slot_tokens)
     else:
-        model = group_target.lead(group, target.source.config, settings.tp_sampler, target.load, length)
+        model = group_target.lead(group, target.source.config, settings.tp_sampler, target.load, slot_tokens)
     metrics = Metrics(depth)
-    core = Engine(model, tokenizer, settings.engine, drafter, drafts, copies=copies, answers=answers, files=files)
-    if isinstance(settings.own, OwnWorker):
+    core = Engine(model, tokenizer, settings.engine, drafter, drafts, copies=lookup, answers=answers, files=files)
+    if isinstance(settings.local_drafter, OwnWorker):
         try:
-            settings.own.load(model, core.cache.rows, core.scheduler.place_of)
+            settings.local_drafter.load(model, core.cache.rows, core.scheduler.place_of)
         except ModelConfigError as error:
             for opened in filter(None, (answers, files, drafts)):
                 opened.close()
-            raise OwnDrafterError(str(error)) from None
+            raise LocalDrafterError(str(error)) from None
     engine = EngineRunner(core, metrics)
     facts: dict[str, object] = {
         "target_identity": target.source.identity(),
@@ -140,19 +144,26 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     return Spark(engine, tokenizer, metrics, target.source.name, facts, watch, group_facts)
 
 
-def _answers(pair: Pair, settings: SparkSettings, copies: CopySettings | None) -> EarlierAnswers | None:
-    """Who has turned the prefix cache off may want requests to share nothing: then no worker remembers unasked."""
-    most = pair.speculative.suffix_decoding_max_cached_requests
+def _open_answers(pair: Pair, settings: SparkSettings, lookup: CopySettings | None) -> EarlierAnswers | None:
+    """Open the memory of earlier answers, or return None if neither the verifier nor its workers may keep any.
+
+    A user who turns the prefix cache off may want requests to share nothing, so then workers remember only on request.
+    """
+    max_requests = pair.speculative.suffix_decoding_max_cached_requests
     folder = settings.answers_folder
-    is_asked = bool(settings.remember_answers or folder or most)
+    is_asked = bool(settings.remember_answers or folder or max_requests)
     if not (is_asked or settings.engine.enable_prefix_caching):
         return None
-    memory = AnswerMemory(most) if is_asked and copies and copies.own_text and most != 0 else None
+    memory = AnswerMemory(max_requests) if is_asked and lookup and lookup.own_text and max_requests != 0 else None
     return EarlierAnswers(memory, pair.engine.description.vocab_size, folder, pair.outline.identity() if folder else "")
 
 
 def _prefix_files(pair: Pair, settings: SparkSettings) -> PrefixFiles | None:
-    """They are bound to all of the weights: the ends of the files, which name a target to its workers, would not do."""
+    """Open the prefix cache's folder, if there is one.
+
+    Its files are bound to a digest of all weights. The handshake's digest covers only the ends of the weight files, and
+    could miss a change that makes a stored KV cache wrong.
+    """
     if settings.prefix_cache_dir is None:
         return None
     path = pair.engine.source.path
@@ -162,7 +173,7 @@ def _prefix_files(pair: Pair, settings: SparkSettings) -> PrefixFiles | None:
     return PrefixFiles(settings.prefix_cache_dir.expanduser(), int(settings.prefix_cache_dir_gib * 2**30), weights)
 
 
-def _drafts(
+def _connect_drafters(
     settings: SparkSettings, drafter: ResolvedDrafter, source: TargetOutline, tokenizer: ChatTokenizer
 ) -> tuple[DraftLink | DraftPool, WorkersWatch | Machines | None]:
     maker = MemberMaker(
@@ -173,8 +184,8 @@ def _drafts(
         settings.engine.slots,
         settings.draft_deadline_ms,
         settings.allow_v1,
-        settings.own if isinstance(settings.own, OwnWorker) else None,
+        settings.local_drafter if isinstance(settings.local_drafter, OwnWorker) else None,
     )
-    if settings.own or settings.joined:
-        return open_beside_own(maker, settings.own, settings.workers, settings.joined)
+    if settings.local_drafter or settings.list_paired_machines:
+        return open_beside_own(maker, settings.local_drafter, settings.workers, settings.list_paired_machines)
     return open_links(maker, settings.workers_file or settings.workers)

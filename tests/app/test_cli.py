@@ -21,7 +21,7 @@ from dspark.app import cli
 from dspark.app.doctor import machine as doctor
 from dspark.app.doctor import transport_check
 from dspark.app.doctor.machine import Report
-from dspark.app.serving import cores, roles
+from dspark.app.serving import cores, worker_setup
 from dspark.models.engines.engine import Options
 from dspark_spark.build import SparkSettings
 from tests.app.offered import walk
@@ -87,7 +87,7 @@ def test_options_of_the_engine_reach_its_settings(
 
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
     monkeypatch.setattr("dspark_spark.build.build", build)
-    monkeypatch.setattr(roles, "local_workers", lambda *_, **__: contextlib.nullcontext([]))
+    monkeypatch.setattr(worker_setup, "local_workers", lambda *_, **__: contextlib.nullcontext([]))
     options = {
         "target": packed_pair.target,
         "speculative-config": packed_pair.speculative(3),

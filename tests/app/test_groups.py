@@ -23,7 +23,7 @@ def started(monkeypatch):
         return seen.pop()
 
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
-    monkeypatch.setattr(groups, "_process", process)
+    monkeypatch.setattr(groups, "_rank_process", process)
     return start
 
 

@@ -1,5 +1,7 @@
 """llama.cpp's options, from where they are written to the engine that gets them. It need not be installed."""
 
+from dataclasses import replace
+
 import pytest
 import typer
 from typer.testing import CliRunner
@@ -7,9 +9,15 @@ from typer.testing import CliRunner
 from dspark.app import cli
 from dspark.app.options import binding, llama_options
 from dspark.app.options.settings import Http, ModelOptions
-from dspark.app.serving import cores, default_pair, endpoints, groups, roles
+from dspark.app.serving import (
+    cores,
+    default_pair,
+    endpoints,
+    groups,
+    process_setup,
+)
 from dspark.errors import UserError
-from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS, Options
+from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark_workers.server import find_drafter
@@ -35,14 +43,14 @@ def machine_of(commands, monkeypatch):
             commands[role].main(["m", *words], role, standalone_mode=False)
         return stopped.value.value
 
-    monkeypatch.setattr(roles, "prepare", stop)
+    monkeypatch.setattr(process_setup, "prepare", stop)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
     monkeypatch.setattr("dspark.process.logs.configure", lambda *_: None)
     return run
 
 
 def setup_of(machine):
-    return Setup.of(binding.fill(Options, machine))
+    return Setup.of(process_setup.engine_options(replace(machine, threads=1)))
 
 
 @pytest.mark.parametrize("role", ["serve", "spark", "worker"])
@@ -66,7 +74,7 @@ def test_each_role_takes_them_on_its_command_line_and_in_a_file(machine_of, role
 )
 def test_the_gpu_is_taken_unless_something_else_was_asked_for(machine_of, words, target, draft):
     machine = machine_of("serve", *words.split())
-    assert (machine.n_gpu_layers, llama_options.of_local_worker(machine).n_gpu_layers) == (target, draft)
+    assert (machine.n_gpu_layers, llama_options.for_local_worker(machine).n_gpu_layers) == (target, draft)
 
 
 @pytest.mark.parametrize(
@@ -77,15 +85,15 @@ def test_the_gpu_is_taken_unless_something_else_was_asked_for(machine_of, words,
     ],
 )
 def test_a_local_worker_gets_the_draft_models_values_and_not_the_targets(machine_of, words, wanted):
-    own = llama_options.of_local_worker(machine_of("serve", *words.split()))
+    own = llama_options.for_local_worker(machine_of("serve", *words.split()))
     arguments = binding.arguments(own, without=(*ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY, "target"))
     assert setup_of(machine_of("worker", *arguments)) == wanted
 
 
 def test_a_worker_hands_them_to_the_engine_of_its_draft_model(sibling_pair, monkeypatch):
     seen = []
-    monkeypatch.setattr(roles, "prepare", lambda machine: machine)
-    monkeypatch.setattr(groups, "draft", lambda *given: seen.append(find_drafter(given[-1])[-1].options))
+    monkeypatch.setattr(process_setup, "prepare", lambda machine: machine)
+    monkeypatch.setattr(groups, "run_worker", lambda *given: seen.append(find_drafter(given[-1])[-1].options))
     words = ["worker", str(sibling_pair.target), "-md", str(sibling_pair.drafter), "-ngl", "2", "-ngld", "7", "-cmoe"]
     CliRunner().invoke(cli.app, words, catch_exceptions=False)
     assert [(one.n_gpu_layers, one.n_cpu_moe) for one in seen] == [(7, llama_options.EVERY_LAYER)]
@@ -114,8 +122,8 @@ def test_no_other_engine_ignores_them(monkeypatch, options, said):
     monkeypatch.setattr(library, "obstacle", lambda: "llama-cpp-python is not installed")
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
     with pytest.raises(UserError, match=f"^{said}"):
-        roles.prepare(ModelOptions("no such target", **options))
-    roles.prepare(ModelOptions("no such target", n_gpu_layers=0, flash_attn="on"))
+        process_setup.prepare(ModelOptions("no such target", **options))
+    process_setup.prepare(ModelOptions("no such target", n_gpu_layers=0, flash_attn="on"))
 
 
 @pytest.mark.parametrize("options", [{"engine": "llama.cpp"}, {"n_gpu_layers": 99}])

@@ -16,7 +16,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dspark.app.serving import local_worker, roles
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import local_worker, standalone, worker_setup
 from dspark.app.serving.local_worker import LocalWorker, WorkerStartError
 from dspark.lab.chaos.processes import process_state
 from dspark_workers.activity import TO_PARENT
@@ -178,9 +179,9 @@ def end(*_):
 """
     script(slow + "signal.signal(signal.SIGTERM, end)\n" + READY)
     log: list[str] = []
-    machine = roles.ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
-    pair = roles.open_pair(machine, tiny_pair.speculative())
-    with roles.local_workers(machine, pair, 3, restart=True, log=log.append) as workers:
+    machine = ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
+    pair = standalone.open_pair(machine, tiny_pair.speculative())
+    with worker_setup.local_workers(machine, pair, 3, restart=True, log=log.append) as workers:
         for worker in workers:
             worker.wait_ready()
         assert len({worker.endpoint for worker in workers}) == 3
@@ -203,10 +204,10 @@ def test_a_worker_imports_nothing_from_the_working_directory(tmp_path, monkeypat
 
 
 def test_without_speculation_there_are_no_workers(tiny_pair: TinyPair) -> None:
-    machine = roles.ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
+    machine = ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
     log: list[str] = []
-    with roles.local_workers(
-        machine, roles.open_pair(machine, tiny_pair.speculative(0)), 2, restart=True, log=log.append
+    with worker_setup.local_workers(
+        machine, standalone.open_pair(machine, tiny_pair.speculative(0)), 2, restart=True, log=log.append
     ) as workers:
         assert workers == []
     assert "speculation is off" in log[0]
@@ -227,8 +228,8 @@ def test_copying_is_passed_to_the_worker(monkeypatch: pytest.MonkeyPatch, tiny_p
         def stop(self) -> None: ...
 
     monkeypatch.setattr(local_worker, "LocalWorker", Recorded)
-    machine = roles.ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
-    with roles.one_local_worker(machine, tiny_pair.speculative(), restart=False, log=lambda text: None, copy=copy):
+    machine = ModelOptions(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
+    with standalone.one_local_worker(machine, tiny_pair.speculative(), restart=False, log=lambda text: None, copy=copy):
         pass
     assert ("--no-copy" in started[0]) is not copy
 
@@ -288,11 +289,11 @@ def test_own_workers_that_failed_to_start_together_start_once_each(monkeypatch: 
 
 
 def test_the_drafter_of_a_spread_target_works_ahead_and_gives_way(sibling_pair):
-    machine = roles.ModelOptions(str(sibling_pair.target), dtype="packed", threads=1, max_context=64)
-    pair = roles.open_pair(machine, json.dumps({"model": str(sibling_pair.drafter)}), print)
+    machine = ModelOptions(str(sibling_pair.target), dtype="packed", threads=1, max_context=64)
+    pair = standalone.open_pair(machine, json.dumps({"model": str(sibling_pair.drafter)}), print)
 
     def started(rpc):
-        with roles.local_workers(replace(machine, rpc=rpc), pair, 1, restart=False) as (worker,):
+        with worker_setup.local_workers(replace(machine, rpc=rpc), pair, 1, restart=False) as (worker,):
             wait_until(lambda: "--work-ahead" in psutil.Process(worker.pid).cmdline())
             words = psutil.Process(worker.pid).cmdline()
             return words[words.index("--work-ahead") + 1], psutil.Process(worker.pid).nice()

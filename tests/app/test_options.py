@@ -1,7 +1,6 @@
 """One declaration serves the command line, `--config` files and the settings classes."""
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,9 +10,8 @@ from typer.testing import CliRunner
 from dspark.app import cli
 from dspark.app.options import binding
 from dspark.app.options.settings import Decoding, Drafting, Http, Link, ModelOptions, RequestGroups
-from dspark.app.serving import roles
+from dspark.app.serving import process_setup
 from dspark.errors import UserError
-from dspark_spark.engine.engine import EngineSettings
 from tests.app.offered import offered, walk
 
 
@@ -81,7 +79,7 @@ def test_a_file_of_comments_changes_nothing(config):
 def test_the_command_line_wins_wherever_it_stands(config):
     file = config("slots: 3\nthreads: 5\ndtype: bf16\ncopy: no")
     machine, _, _, drafting, _ = parsed("--slots=8", file, "--threads=1", "--copy")
-    assert (machine, drafting.copy) == (replace(ModelOptions(), threads=1, dtype="bf16"), True)
+    assert (machine, drafting.copy) == (ModelOptions(slots=8, threads=1, dtype="bf16"), True)
 
 
 def test_every_kind_of_value(config):
@@ -123,16 +121,16 @@ def test_mistakes_name_file_line_and_field(config, content, message):
 
 def test_a_bare_model_is_the_target(config, monkeypatch):
     seen = []
-    monkeypatch.setattr(roles, "prepare", lambda machine: machine)
-    monkeypatch.setattr("dspark.app.serving.groups.draft", lambda _place, machine, *_: seen.append(machine))
+    monkeypatch.setattr(process_setup, "prepare", lambda machine: machine)
+    monkeypatch.setattr("dspark.app.serving.groups.run_worker", lambda _place, machine, *_: seen.append(machine))
     CliRunner().invoke(cli.app, ["worker", "org/name", config("target: other")], catch_exceptions=False)
-    assert seen == [ModelOptions("org/name", slots=16, n_gpu_layers=-1)]
+    assert seen == [ModelOptions("org/name", n_gpu_layers=-1)]
     assert CliRunner().invoke(cli.app, ["worker", "org/name", "--target", "other"]).exit_code == 2
 
 
 def test_help_shows_every_command_and_every_flag_in_full():
     for path, command in walk(typer.main.get_command(cli.app)):
-        page = CliRunner().invoke(cli.app, [*path, "--help"], catch_exceptions=False).output
+        page = CliRunner().invoke(cli.app, [*path, "--help-all"], catch_exceptions=False).output
         flags = [option.opts[0] for option in command.params if option.opts[0][0] == "-" and not option.hidden]
         for name in (*getattr(command, "commands", ()), *flags):
             assert f"\n  {name}" in page or f", {name} " in page, (path, name)
@@ -140,10 +138,4 @@ def test_help_shows_every_command_and_every_flag_in_full():
 
 
 def test_a_bare_dspark_shows_its_commands_by_topic():
-    assert "\nServe:\n  serve " in CliRunner().invoke(cli.app, []).output
-
-
-def test_the_engine_has_the_defaults_that_are_served():
-    machine, decoding = ModelOptions(max_context=EngineSettings().max_context), Decoding()  # else it follows the model
-    served = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
-    assert served == EngineSettings()
+    assert "\nEveryday commands:\n  serve " in CliRunner().invoke(cli.app, []).output

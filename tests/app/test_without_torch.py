@@ -11,7 +11,7 @@ import pytest
 from dspark.app import cli
 from dspark.app.doctor import machine as doctor
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import cores, roles
+from dspark.app.serving import cores, process_setup
 from dspark.errors import UserError
 from dspark.native import step_library
 from dspark.process import packages
@@ -107,5 +107,5 @@ def test_a_start_without_vector_kernels_warns(monkeypatch, caplog, usable, switc
     monkeypatch.setattr(step_library, "usable_instructions", lambda: usable)
     if not usable:
         monkeypatch.setattr(step_library, "library", lambda: None)
-    roles.prepare(ModelOptions("any"))
+    process_setup.prepare(ModelOptions("any"))
     assert said in caplog.text if said else not caplog.text

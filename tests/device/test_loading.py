@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import roles
+from dspark.app.serving import process_setup
 from dspark.drafters import draft_model
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
@@ -82,4 +82,4 @@ def test_a_role_refuses_what_needs_a_cpu_before_it_starts_anything(option):
         patch("dspark.app.serving.cores.prepare"),
         pytest.raises(ModelConfigError, match=f"^--{name} .* --device cuda:1"),
     ):
-        roles.prepare(replace(ModelOptions(device="cuda:1"), **option))
+        process_setup.prepare(replace(ModelOptions(device="cuda:1"), **option))

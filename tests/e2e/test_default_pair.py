@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 from dspark.app import cli, console
 from dspark.app.options.settings import Http, ModelOptions
-from dspark.app.serving import endpoints, roles
+from dspark.app.serving import endpoints, process_setup
 from dspark.app.serving.default_pair import EARLIER_NAME, TARGET, choose
 from dspark.startup.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
 from tests.e2e.served_model import serving
@@ -42,7 +42,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
     monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: tmp_path)
-    monkeypatch.setattr(roles, "prepare", prepare)
+    monkeypatch.setattr(process_setup, "prepare", prepare)
     CliRunner().invoke(cli.app, ["serve", *words])
     assert seen == [(target, quantization)]
 

@@ -24,8 +24,8 @@ import pytest
 import zmq
 from openai import OpenAI
 
-from dspark.app.options.settings import Http
-from dspark.app.serving import roles
+from dspark.app.options.settings import Http, ModelOptions
+from dspark.app.serving import standalone
 from dspark.app.serving.endpoints import ready_lines
 from dspark.app.serving.local_worker import LocalWorker, stop_all
 from dspark.lab.chaos.processes import process_state
@@ -38,7 +38,7 @@ from tests.processes import wait_until
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 240
 DEADLINE_MS = 300
-BUILD = roles.build_spark
+BUILD = standalone.build_spark
 
 
 @dataclass
@@ -122,11 +122,11 @@ def worker(packed_pair: TinyPair) -> Iterator[LocalWorker]:
 
 @pytest.fixture(scope="module")
 def endpoint(packed_pair: TinyPair, worker: LocalWorker) -> Iterator[RunningEndpoint]:
-    def build_hasty(machine: roles.ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
+    def build_hasty(machine: ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
         return BUILD(machine, speculative, worker, DEADLINE_MS)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(roles, "build_spark", build_hasty)
+        patch.setattr(standalone, "build_spark", build_hasty)
         yield from run_endpoint(packed_pair, worker.endpoint, packed_pair.speculative())
 
 
@@ -269,7 +269,7 @@ def pool(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Ite
     file = root / "workers"
     file.write_text("".join(f"{workers[name].endpoint}\n" for name in "ab"))
 
-    def build_pool(machine: roles.ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
+    def build_pool(machine: ModelOptions, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
         return BUILD(machine, speculative, worker, 5000, workers_file=file)
 
     for worker in workers.values():
@@ -278,7 +278,7 @@ def pool(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Ite
         for worker in workers.values():
             worker.wait_ready()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(roles, "build_spark", build_pool)
+            patch.setattr(standalone, "build_spark", build_pool)
             for endpoint in run_endpoint(packed_pair, None, packed_pair.speculative()):
                 yield Pool(endpoint, Pace(endpoint.spark.engine), file, workers)  # type: ignore[attr-defined]
     finally:

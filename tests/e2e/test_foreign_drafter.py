@@ -10,7 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.serving import roles
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import standalone
 from dspark.errors import UserError
 from dspark_proto.conformance import facts_from_file
 from tests.conftest import run_endpoint
@@ -27,7 +28,7 @@ def naming(path):
 
 
 def machine(pair):
-    return roles.ModelOptions(str(pair.target), "cpu", "fp32", 1, 4, 256)
+    return ModelOptions(str(pair.target), "cpu", "fp32", 1, 4, 256)
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +72,7 @@ def test_the_facts_of_a_checkpoint_stand_in_for_it(packed_pair, tiny_worker, tmp
 def test_a_verifier_reads_a_facts_file_without_the_conformance_harness(packed_pair, facts):
     verifier = """
 import sys
-from dspark.app.serving import roles
+from dspark.app.serving import verifier_setup
 from dspark.targets.source import open_target
 from dspark.startup.speculative import parse, resolve
 import dspark_spark.drafting.connect
@@ -85,7 +86,9 @@ print(drafter.config.target_layer_ids, [name for name in sys.modules if "conform
 def test_a_workers_file_names_a_facts_file(packed_pair, facts, peer):
     listed = facts.with_name("workers.txt")
     listed.write_text(f"{peer} facts.json\n")
-    engine = roles.build_spark(machine(packed_pair), packed_pair.speculative(), None, 2000, workers_file=listed).engine
+    engine = standalone.build_spark(
+        machine(packed_pair), packed_pair.speculative(), None, 2000, workers_file=listed
+    ).engine
     engine.start()
     try:
         assert engine.link.wait_up(60)
@@ -116,7 +119,7 @@ def test_a_wrong_field_is_named_at_the_start(packed_pair, facts, peer, tmp_path,
     document["compatibility"][field] = value
     (path := tmp_path / "wrong.json").write_text(json.dumps(document))
     with pytest.raises(UserError, match=f"wrong.json: .*{said}"):
-        roles.build_spark(machine(packed_pair), naming(path), peer, 2000)
+        standalone.build_spark(machine(packed_pair), naming(path), peer, 2000)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +145,7 @@ def test_a_file_saved_on_windows_reads_the_same(facts, tmp_path):
 
 
 def test_serve_says_that_it_cannot_start_such_a_drafter(packed_pair, facts):
-    starting = roles.one_local_worker(machine(packed_pair), naming(facts), restart=False)
+    starting = standalone.one_local_worker(machine(packed_pair), naming(facts), restart=False)
     with pytest.raises(UserError, match="dspark spark --worker"), starting:
         pass
 

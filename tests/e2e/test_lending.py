@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from dspark.random_models.tiny_gguf import write_gguf
-from dspark.startup.plan import MARGIN
+from dspark.startup.memory_use import MARGIN_BYTES
 from tests.launcher.hosts import Network
 from tests.processes import ROOT, Child, wait_until
 from tests.rpc_servers import rpc_children
@@ -91,7 +91,7 @@ def test_a_model_beyond_the_memory_limit_is_spread_and_outlasts_its_lender(hosts
         "--invite",
     )
     hosts.first.sh(LIMITED.format(3 << 20))
-    hosts.second.sh(LIMITED.format(MARGIN + (5 << 19)))
+    hosts.second.sh(LIMITED.format(MARGIN_BYTES + (5 << 19)))
     server = hosts.run(hosts.first, *words)
     code = server.wait_for(r"waiting for a lender\. .* dspark join (\S+) --lend")
     lender = hosts.run(hosts.second, "join", "10.77.0.1", code, "--lend")

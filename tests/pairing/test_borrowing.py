@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.app.joining import borrowing, lending
+from dspark.app.joining import borrowing, lending, paired_machines
 from dspark.app.options.settings import Joining, Lend, ModelOptions, Ranks
 from dspark.app.serving import placement
 from dspark.errors import UserError
@@ -14,7 +14,7 @@ from dspark.models.engines.llama_cpp.rpc import servers, wire
 from dspark.pairing.guest import Linked
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup import memory, spread
-from dspark.startup.plan import GIB
+from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import Task
 from tests.pairing.conftest import until
@@ -25,11 +25,9 @@ from tests.pairing.conftest import until
 def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
     machines, tmp_path, monkeypatch, capsys
 ):
-    machine = ModelOptions(
-        write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, slots=0, n_gpu_layers=AUTO_LAYERS
-    )
+    machine = ModelOptions(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, n_gpu_layers=AUTO_LAYERS)
     place, free = placement.place(Ranks()), [1 << 20]
-    monkeypatch.setattr(memory, "free_memory", lambda device, steady=False: free[0])
+    monkeypatch.setattr(memory, "free_memory", lambda device, total=False: free[0])
     monkeypatch.setattr(servers, "lenders", {})
 
     def described(host, **changes):
@@ -59,15 +57,13 @@ def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
 @pytest.mark.system
 @pytest.mark.usefixtures("with_llama_cpp")
 def test_a_lent_gpu_gets_no_drafter_and_the_first_machine_says_what_it_does(machines, tmp_path, monkeypatch):
-    machine = ModelOptions(
-        write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, slots=0, n_gpu_layers=AUTO_LAYERS
-    )
+    machine = ModelOptions(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, n_gpu_layers=AUTO_LAYERS)
     said, divisions = [], iter([None, [0], [3]])
     monkeypatch.setattr(wire, "IS_RAM", 0)  # as a GPU
     monkeypatch.setattr(servers, "lenders", {})
     monkeypatch.setattr(spread, "divide", lambda *_: next(divisions))
     monkeypatch.setattr(borrowing, "say", said.append)
-    monkeypatch.setattr(borrowing, "AGAIN_S", 0)
+    monkeypatch.setattr(borrowing, "RETRY_INTERVAL_S", 0)
     with lending.services(Lend(lend=True), machine) as services:
         host, lender = machines.paired(guest_services=services)
         name, arguments = host.guests[0].name, (machine, placement.place(Ranks()), host, Joining(lenders=1))
@@ -84,11 +80,14 @@ def test_a_lent_gpu_gets_no_drafter_and_the_first_machine_says_what_it_does(mach
 
 
 def test_options_of_lending_that_cannot_be_had_name_the_remedy(tmp_path, monkeypatch):
-    with pytest.raises(UserError, match="--lenders 1: no machine is paired: add --invite"):
-        borrowing.describe(ModelOptions(), placement.place(Ranks()), None, Joining(lenders=1))
+    with (
+        pytest.raises(UserError, match="--lenders 1: no machine is paired: add --invite"),
+        paired_machines.listen(Joining(lenders=1)),
+    ):
+        pass
     with (
         pytest.raises(UserError, match="--lenders: give the --secret-file"),
-        borrowing.hosting(Joining(lenders=1), None),
+        paired_machines.listen_with_secret(Joining(lenders=1), None),
     ):
         pass
     monkeypatch.setenv("DSPARK_LLAMA_CPP", "0")

@@ -17,7 +17,7 @@ from dspark.app.joining.joined import JoinClient
 from dspark.app.joining.offering import Offer
 from dspark.app.joining.task_cache import TaskCache
 from dspark.app.options.settings import Drafting, ModelOptions, Remembering
-from dspark.app.serving import roles
+from dspark.app.serving import standalone
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.mtp.stored import head_of, with_ends
 from dspark.hub import hub_api
@@ -51,10 +51,12 @@ class Two:
     def serve(self, target, speculative, options=OPTIONS, **drafting):
         self._serving.close()
         options, self.offer = replace(options, target=str(target)), Offer()
-        self.pair = roles.open_pair(options, json.dumps(speculative), lambda line: None)
+        self.pair = standalone.open_pair(options, json.dumps(speculative), lambda line: None)
         is_new = not self._machines.first.pairings()
         self.host = self._serving.enter_context(closing(self._machines.host({PIECE: self._counted}, invite=is_new)))
-        offered = self.offer.made_to(self.host, self.pair, options, Drafting(**drafting), Remembering())
+        offered = self.offer.made_to(
+            self.host, standalone.resolve_model(options, self.pair), Drafting(**drafting), Remembering()
+        )
         self._serving.enter_context(offered)
 
     def join(self):
@@ -210,7 +212,9 @@ def test_a_real_worker_answers_over_the_link_and_outlasts_the_hosts_restart(
         two.wait_for_phase("ready")
         address = two.host.endpoint_for(two.host.guests[0].key, DRAFTS)
         speculative = json.dumps({"model": str(packed_pair.drafter)})
-        engine = roles.build_spark(replace(OPTIONS, target=str(packed_pair.target)), speculative, address, 2000).engine
+        engine = standalone.build_spark(
+            replace(OPTIONS, target=str(packed_pair.target)), speculative, address, 2000
+        ).engine
         engine.start()
         try:
             assert engine.link.wait_up(60)

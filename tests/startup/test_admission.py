@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from dspark.app import cli
 from dspark.app.launcher import inspection
 from dspark.app.options.settings import ModelOptions, Ranks
-from dspark.app.serving import endpoints, roles
+from dspark.app.serving import endpoints, model_setup
 from dspark.app.serving.placement import place
 from dspark.hub import download, hollow_model
 from dspark.models.config import ModelConfigError
@@ -54,7 +54,7 @@ def memory(monkeypatch):
     """Sets what a machine has in all; next to nothing of it is free."""
 
     def set_to(size):
-        monkeypatch.setattr("dspark.startup.memory.free_memory", lambda device, steady=False: size if steady else 1)
+        monkeypatch.setattr("dspark.startup.memory.free_memory", lambda device, total=False: size if total else 1)
 
     return set_to
 
@@ -117,7 +117,7 @@ def test_a_worker_and_a_further_engine_admit_another_family(hub, tmp_path, no_we
         open_outline("org/Tiny:Q8_0")
     monkeypatch.setitem(ENGINES, "mamba", f"{__name__}:MambaEngine")
     with pytest.raises(DownloadBegins):
-        roles.open_engine(ModelOptions("org/Tiny:Q8_0", dtype="packed"))
+        model_setup.open_engine(ModelOptions("org/Tiny:Q8_0", dtype="packed"))
 
 
 def publish_large(hub, tmp_path):
@@ -156,9 +156,8 @@ def test_weights_must_fit_as_they_will_be_held(
 ):
     publish_large(hub, tmp_path)
     memory(gib * GIB)
-    monkeypatch.setattr(roles, "check_device", lambda device: None)
     with pytest.raises(ModelConfigError, match=refusal) if refusal else pytest.raises(DownloadBegins):
-        roles.open_engine(ModelOptions("org/Tiny", **{"dtype": "packed"} | options), place(Ranks(**ranks), {}))
+        model_setup.open_engine(ModelOptions("org/Tiny", **{"dtype": "packed"} | options), place(Ranks(**ranks), {}))
 
 
 def test_safetensors_are_counted_with_their_quantisation(hub, tmp_path, no_weights, memory, monkeypatch):
@@ -166,10 +165,10 @@ def test_safetensors_are_counted_with_their_quantisation(hub, tmp_path, no_weigh
     hub.files = {file.name: file.read_bytes() for file in write_packable_target(tmp_path / "packable").iterdir()}
     memory(0.4 * len(hub.files["model.safetensors"]))
     with pytest.raises(ModelConfigError, match=r"was not downloaded: .* give --quantization int") as refusal:
-        roles.open_engine(ModelOptions("org/Tiny", dtype="packed"))
+        model_setup.open_engine(ModelOptions("org/Tiny", dtype="packed"))
     advised = str(refusal.value).partition("--quantization ")[2][:4]
     with pytest.raises(DownloadBegins):
-        roles.open_engine(ModelOptions("org/Tiny", dtype="packed", quantization=advised))
+        model_setup.open_engine(ModelOptions("org/Tiny", dtype="packed", quantization=advised))
 
 
 @pytest.mark.parametrize("command", ["serve", "spark"])

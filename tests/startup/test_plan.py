@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import roles
+from dspark.app.serving import model_setup, standalone, unused_gpu
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import Loading
@@ -21,7 +21,9 @@ from dspark.models.engines.footprint import Footprint
 from dspark.native import step_library
 from dspark.random_models import random_gguf
 from dspark.startup import memory, steps
-from dspark.startup.plan import Memory, Wishes, make_plan
+from dspark.startup.memory_use import Memory
+from dspark.startup.plan import DrafterCost, DrafterFallback, make_plan
+from dspark.startup.request import AUTO, MemoryRequest
 from dspark.targets.source import open_target
 from dspark_workers.server import plan_drafter
 from tests.startup.large_model import GIB, LLAMA_8B, engine, pair_of
@@ -29,9 +31,16 @@ from tests.startup.large_model import GIB, LLAMA_8B, engine, pair_of
 compiled = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
 
 
-def planned(memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, beside=(), host_gib=1000, **wishes):
-    room = Memory(memory_gib * GIB) if device == "cpu" else Memory(host_gib * GIB, memory_gib * GIB)
-    return make_plan(engine(config, device, dtype).footprint(), room, Wishes(slots=slots, **wishes), beside)
+def planned(
+    memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, host_gib=1000, kv_cache_tokens=AUTO, **drafter
+):
+    free = Memory(memory_gib * GIB) if device == "cpu" else Memory(host_gib * GIB, memory_gib * GIB)
+    request = MemoryRequest(slots=slots, kv_cache_tokens=kv_cache_tokens, prefix_cache_gib=0)
+    return make_plan(engine(config, device, dtype).footprint(), free, request, DrafterCost(**drafter))
+
+
+def sizes_of(plan):
+    return plan.context.tokens, plan.slots, plan.kv_pool_tokens if plan.is_pool_shared else None
 
 
 def chosen(*arguments, **options):
@@ -39,14 +48,14 @@ def chosen(*arguments, **options):
 
 
 def with_context(machine, speculative="{}", place=None, workers=0):
-    return roles.fit(machine, roles.open_pair(machine, speculative, lambda line: None), place, workers)[0]
+    return model_setup.fit(machine, standalone.open_pair(machine, speculative, lambda line: None), place, workers)
 
 
 @pytest.fixture
 def asked(monkeypatch):
     """The arguments of each plan."""
     seen = []
-    monkeypatch.setattr(steps, "make_plan", lambda *arguments: seen.append(arguments) or make_plan(*arguments))
+    monkeypatch.setattr(steps, "make_plan", lambda *arguments: seen.append(arguments[:4]) or make_plan(*arguments))
     return seen
 
 
@@ -71,8 +80,8 @@ def test_on_torch_all_slots_that_are_given_fit_beside_the_weights(memory_gib, op
     [(1000, 131072, 8), (80, 131072, 2), (32, 65536, 1), (22, 32768, 1), (8, 2048, 1)],
 )
 def test_on_torch_the_context_comes_before_the_slots(memory_gib, tokens, slots):
-    plan = planned(memory_gib, slots_may_go=True)
-    assert (plan.context.tokens, plan.slots, plan.pool) == (tokens, slots, None)
+    plan = planned(memory_gib, slots=AUTO)
+    assert sizes_of(plan) == (tokens, slots, None)
 
 
 POOLED = Footprint(max_context=131072, weight_bytes=8 * GIB, position_bytes=128 << 10, cache_grows=True, pools=True)
@@ -80,7 +89,7 @@ POOLED = Footprint(max_context=131072, weight_bytes=8 * GIB, position_bytes=128 
 
 
 @pytest.mark.parametrize(
-    ("memory_gib", "state_gib", "wishes", "wanted"),
+    ("memory_gib", "state_gib", "requested", "wanted"),
     [
         (1000, 0, {}, (131072, 8, None)),
         (72, 0, {}, (131072, 8, 262144)),
@@ -90,26 +99,26 @@ POOLED = Footprint(max_context=131072, weight_bytes=8 * GIB, position_bytes=128 
         (4, 0, {}, (2048, 8, 2048)),
         (48, 1, {}, (131072, 4, 131072)),
         (24, 1, {}, (57344, 1, None)),
-        (20, 1, {"slots_may_go": False}, (24576, 8, 24576)),
-        (24, 0, {"context": 8192}, (8192, 8, None)),
-        (16, 0, {"context": 8192}, (8192, 8, 32768)),
+        (20, 1, {"slots": 8}, (24576, 8, 24576)),
+        (24, 0, {"max_context": 8192}, (8192, 8, None)),
+        (16, 0, {"max_context": 8192}, (8192, 8, 32768)),
         (72, 0, {"kv_cache_tokens": 200_000}, (131072, 8, 200_000)),
-        (16, 0, {"context": 8192, "kv_cache_tokens": 50_000}, (8192, 8, 50_000)),
-        (16, 0, {"context": 8192, "kv_cache_tokens": 200_000}, (8192, 8, 57344)),
+        (16, 0, {"max_context": 8192, "kv_cache_tokens": 50_000}, (8192, 8, 50_000)),
+        (16, 0, {"max_context": 8192, "kv_cache_tokens": 200_000}, (8192, 8, 57344)),
     ],
 )
-def test_one_request_may_use_the_whole_pool(memory_gib, state_gib, wishes, wanted):
+def test_one_request_may_use_the_whole_pool(memory_gib, state_gib, requested, wanted):
     own = replace(POOLED, slot_bytes=state_gib * GIB)
-    plan = make_plan(own, Memory(memory_gib * GIB), Wishes(**{"slots": 8, "slots_may_go": True} | wishes))
-    assert (plan.context.tokens, plan.slots, plan.pool) == wanted
+    plan = make_plan(own, Memory(memory_gib * GIB), MemoryRequest(**requested))
+    assert sizes_of(plan) == wanted
 
 
 @pytest.mark.parametrize(("memory_gib", "drops", "tokens"), [(30, False, 81920), (15, False, 32768), (14, True, 32768)])
-def test_a_drafter_comes_behind_32k_tokens_and_before_more(memory_gib, drops, tokens):
+def test_a_drafter_comes_after_32k_tokens_and_before_more(memory_gib, drops, tokens):
     drafter = Footprint(max_context=131072, weight_bytes=2 * GIB)
-    wishes = Wishes(slots=8, slots_may_go=True, drafter_may_go=True)
-    plan = make_plan(POOLED, Memory(memory_gib * GIB), wishes, [drafter])
-    assert (plan.drops_drafter, plan.context.tokens) == (drops, tokens)
+    cost = DrafterCost(workers=[drafter], is_optional=True, is_large=True)
+    plan = make_plan(POOLED, Memory(memory_gib * GIB), MemoryRequest(), cost)
+    assert (plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP, plan.context.tokens) == (drops, tokens)
 
 
 def test_no_plan_takes_more_than_there_is_or_less_with_more_memory():
@@ -119,20 +128,18 @@ def test_no_plan_takes_more_than_there_is_or_less_with_more_memory():
         own = replace(POOLED, pools=random.random() < 0.5, cache_grows=random.random() < 0.5, **sizes)
         own = replace(own, saved_state_bytes=own.slot_bytes)
         less, more = sorted(random.uniform(10, 100) * GIB for _ in range(2))
-        small, large = (
-            make_plan(own, Memory(m), Wishes(slots=8, slots_may_go=True, saved_gib=None)) for m in (less, more)
-        )
-        positions = (own.pools and small.pool) or small.slots * small.context.tokens
+        small, large = (make_plan(own, Memory(m), MemoryRequest()) for m in (less, more))
+        positions = (own.pools and small.kv_pool_tokens) or small.slots * small.context.tokens
         cache = positions * own.position_bytes + small.slots * own.slot_bytes
-        assert own.weight_bytes + cache + small.saved_gib * GIB <= less
+        assert own.weight_bytes + cache + small.prefix_cache_gib * GIB <= less
         assert small.context.tokens <= large.context.tokens
 
 
 def test_one_line_gives_the_plan():
-    assert str(planned(1000)) == "the context is 131,072 tokens, all that the model has; there are 8 slots"
-    assert str(make_plan(POOLED, Memory(24 * GIB), Wishes(slots=8, saved_gib=None))) == (
-        "the context is 65,536 of the model's 131,072 tokens, as memory allows (--max-context); 8 slots share 65,536 "
-        "tokens; up to 2 GiB keep prefixes beyond the slots"
+    assert str(planned(1000)) == "context: 131,072 tokens, the model's maximum; up to 8 requests at once"
+    assert str(make_plan(POOLED, Memory(24 * GIB), MemoryRequest(slots=8))) == (
+        "context: 65,536 of the model's 131,072 tokens, limited by free memory (see --max-context); up to 8 requests "
+        "at once, which share a KV cache of 65,536 tokens; prefix cache: up to 2 GiB of RAM"
     )
     assert chosen(1, replace(LLAMA_8B, max_context=512)).tokens == 512
 
@@ -150,16 +157,15 @@ def test_one_line_gives_the_plan():
 )
 def test_the_cache_gets_8_bits_before_the_context_is_below_16k(tmp_path, monkeypatch, capsys, tokens, options, wanted):
     random_gguf.write(file := tmp_path / "a.gguf", random_gguf.named("qwen3-30b-a3b", 1), "Q4_K_M", print, hollow=True)
-    machine = ModelOptions(**{"target": str(file), "dtype": "packed", "slots": 0} | options)
-    pair = roles.open_pair(machine, '{"method": "ngram"}')
+    machine = ModelOptions(**{"target": str(file), "dtype": "packed"} | options)
+    pair = standalone.open_pair(machine, '{"method": "ngram"}')
     own = pair.engine.footprint()
-    monkeypatch.setattr(
-        memory, "free_memory", lambda device, steady: own.weight_bytes + 2 * tokens * own.position_bytes
-    )
-    machine, pair = roles.fit(machine, pair)
+    monkeypatch.setattr(memory, "free_memory", lambda device, total: own.weight_bytes + 2 * tokens * own.position_bytes)
+    model = model_setup.fit(machine, pair)
+    machine, pair = model.child_options, model.pair
     assert (wanted[0] and machine.max_context, pair.engine.options.kv_cache_dtype) == wanted
     assert (machine.kv_cache_dtype, pair.engine.options.cache_bits) == (wanted[1], wanted[1].replace("f16", "auto"))
-    assert ("the cache has 8 bits" in capsys.readouterr().out) == (wanted[1] == "int8")
+    assert ("the KV cache has 8 bits" in capsys.readouterr().out) == (wanted[1] == "int8")
 
 
 @compiled
@@ -178,7 +184,7 @@ def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
     assert with_context(machine).max_context == own
     assert with_context(replace(machine, max_context=64)).max_context == 64
     first, second = capsys.readouterr().out.splitlines()
-    assert (f"{own:,} tokens, all" in first, "64 of the model's" in second) == (True, True)
+    assert (f"{own:,} tokens, the model's maximum" in first, "64 of the model's" in second) == (True, True)
     with pytest.raises(ModelConfigError, match=f"at most {own}"):
         with_context(replace(machine, max_context=own + 1))
 
@@ -190,8 +196,8 @@ def test_a_worker_takes_the_drafters_own(monkeypatch):
 
     def tokens(length, free, reach=0):
         spec = with_reach(own, reach)
-        monkeypatch.setattr(memory, "free_memory", lambda device, steady: free)
-        return plan_drafter(spec, Loading("cpu", "packed", 16, length)).context.tokens
+        monkeypatch.setattr(memory, "free_memory", lambda device, total: free)
+        return plan_drafter(spec, Loading("cpu", "packed", 16, length), chooses_context=not length).context.tokens
 
     assert [tokens(0, 64 * GIB), tokens(0, 1), tokens(100, 1)] == [8192, 2048, 100]
     assert tokens(0, 64 * GIB, reach=None) == 256
@@ -201,25 +207,25 @@ def test_the_taps_of_a_drafter_with_a_reach_do_not_shorten_the_context():
     def tokens(**taps):
         return chosen(60, device="cpu", slots=1, **taps).tokens
 
-    assert tokens(tap_bytes=10**6) < tokens(tap_bytes=10**6, tap_context=64) == tokens()
+    assert tokens(tap_bytes_per_token=10**6) < tokens(tap_bytes_per_token=10**6, max_tap_tokens=64) == tokens()
 
 
 @pytest.mark.parametrize(("slots", "tokens"), [(1, 24576), (2, 16384)])
 def test_a_worker_on_a_gpu_counts_the_slot_that_takes_the_padding(monkeypatch, slots, tokens):
     """The weights and the margin leave room for 49,152 tokens, and a little more."""
-    monkeypatch.setattr(memory, "free_memory", lambda device, steady: 23 * GIB)
+    monkeypatch.setattr(memory, "free_memory", lambda device, total: 23 * GIB)
     spec = SimpleNamespace(footprint=lambda options: engine().footprint())
-    assert plan_drafter(spec, Loading("cuda", "bf16", slots, 0)).context.tokens == tokens
+    assert plan_drafter(spec, Loading("cuda", "bf16", slots, 0), chooses_context=True).context.tokens == tokens
 
 
 def test_a_drafter_with_a_window_is_bounded_by_its_rotations():
     own = Footprint(max_context=1 << 20, weight_bytes=10 * GIB, table_bytes=4096, on_gpu=True)
-    assert make_plan(own, Memory(GIB, 25 * GIB), Wishes(slots=16)).context.tokens == 65536
+    assert make_plan(own, Memory(GIB, 25 * GIB), MemoryRequest(slots=16)).context.tokens == 65536
 
 
 def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
     def said(device):
-        roles.mention_gpu(ModelOptions(device=device))
+        unused_gpu.mention(ModelOptions(device=device))
         return capsys.readouterr().out
 
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -238,47 +244,49 @@ def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
 
 
 def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, asked):
-    assert [chosen(80, beside=[engine().footprint()] * count).tokens for count in (0, 1, 2)] == [32768, 12288, 5120]
+    assert [chosen(80, workers=[engine().footprint()] * count).tokens for count in (0, 1, 2)] == [32768, 12288, 5120]
     machine, speculative = (
         ModelOptions(str(sibling_pair.target), dtype="fp32"),
         json.dumps({"model": str(sibling_pair.drafter)}),
     )
-    two_gpus = SimpleNamespace(memories=lambda device: 2)
+    two_gpus = SimpleNamespace(device_count=lambda device: 2)
     with_context(machine, speculative, two_gpus, workers=3)
     with_context(machine, '{"method": "ngram"}', two_gpus, workers=3)
-    weight_bytes = roles.open_engine(replace(machine, target=str(sibling_pair.drafter))).weight_bytes()
-    assert [[one.weight_bytes for one in drafters] for *_, drafters in asked] == [[weight_bytes] * 6, []]
+    weight_bytes = model_setup.open_engine(replace(machine, target=str(sibling_pair.drafter))).weight_bytes()
+    assert [[one.weight_bytes for one in cost.workers] for *_, cost in asked] == [[weight_bytes] * 6, []]
 
 
 def test_a_dspark_drafter_counts_with_the_bytes_that_it_loads(tiny_pair, asked):
     with_context(ModelOptions(str(tiny_pair.target), dtype="fp32"), tiny_pair.speculative(), workers=1)
-    ((own, *_, (drafter,)),), target = asked, open_target(str(tiny_pair.target))
+    ((own, *_, cost),) = asked
+    (drafter,) = cost.workers
+    target = open_target(str(tiny_pair.target))
     stored = StoredDrafter(tiny_pair.drafter).with_embedding(target)
     assert drafter.weight_bytes == pytest.approx(sum(4 * math.prod(one.shape) for one in stored.values()), rel=0.02)
     assert 0 < drafter.position_bytes < own.position_bytes
 
 
 def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, asked):
-    assert [chosen(80, device="cpu", tap_bytes=size).tokens for size in (0, 80 << 10)] == [16384, 10240]
-    assert [chosen(80, tap_bytes=80 << 10, host_gib=gib).tokens for gib in (64, 8)] == [32768, 6144]
+    assert [chosen(80, device="cpu", tap_bytes_per_token=size).tokens for size in (0, 80 << 10)] == [16384, 10240]
+    assert [chosen(80, tap_bytes_per_token=80 << 10, host_gib=gib).tokens for gib in (64, 8)] == [32768, 6144]
     for caching in (False, True):
         with_context(
             ModelOptions(str(tiny_pair.target), dtype="fp32", enable_prefix_caching=caching), tiny_pair.speculative()
         )
     config = json.loads((tiny_pair.drafter / "config.json").read_text())
     token = 2 * config["hidden_size"] * len(config["target_layer_ids"])
-    assert [wishes.tap_bytes for _, _, wishes, _ in asked] == [token, 2 * token]
+    assert [cost.tap_bytes_per_token for *_, cost in asked] == [token, 2 * token]
 
 
 def with_memory(monkeypatch, gib, state_bytes=0, **options):
     """Context and memory for saved prefixes of an 8B model in bf16, whose weights take 15 GiB."""
-    monkeypatch.setattr(memory, "free_memory", lambda device, steady: gib * GIB)
-    machine = ModelOptions(dtype="bf16", **options)
+    monkeypatch.setattr(memory, "free_memory", lambda device, total: gib * GIB)
+    machine = ModelOptions(dtype="bf16", slots=8, **options)
     target = engine(LLAMA_8B, machine.device, "bf16")
     states = {"slot_bytes": state_bytes, "saved_state_bytes": state_bytes, "saves_states": state_bytes > 0}
     target.description = replace(target.description, **states)
-    machine, _ = roles.fit(machine, pair_of(target))
-    return machine.max_context, machine.prefix_cache_gib
+    model = model_setup.fit(machine, pair_of(target))
+    return model.max_context, model.prefix_cache_gib
 
 
 @pytest.mark.parametrize(
@@ -310,8 +318,8 @@ def test_a_recurrent_target_gets_memory_for_its_states_unasked(monkeypatch, opti
 
 def test_states_get_room_at_the_size_of_a_copy_and_not_of_a_slot():
     own = replace(engine().footprint(), slot_bytes=GIB, saved_state_bytes=GIB // 16)
-    wishes = Wishes(slots=8, kv_cache_tokens=4096, saved_gib=None)
-    assert make_plan(own, Memory(64 * GIB, 80 * GIB), wishes).saved_gib == 2.0
+    requested = MemoryRequest(slots=8, kv_cache_tokens=4096)
+    assert make_plan(own, Memory(64 * GIB, 80 * GIB), requested).prefix_cache_gib == 2.0
 
 
 @pytest.mark.parametrize("gib", [20, float("inf"), float("nan")])

@@ -8,9 +8,11 @@ import pytest
 from dspark.models.engines.device import RAM, RPC, Device
 from dspark.models.engines.footprint import Footprint, Offload, Part
 from dspark.startup import spread
-from dspark.startup.plan import GIB, MARGIN, Memory, Wishes, make_plan
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
+from dspark.startup.plan import make_plan
+from dspark.startup.request import MemoryRequest
 
-WISHES = Wishes(slots=4, slots_may_go=True)
+REQUEST = MemoryRequest()
 
 
 def device(gib, kind="gpu", backend=RPC):
@@ -39,7 +41,7 @@ def model(*gpus):
     ],
 )
 def test_gpus_are_filled_and_memories_share_the_rest(host, gpus, counts):
-    assert spread.divide(model(*gpus), host * GIB, WISHES) == counts
+    assert spread.divide(model(*gpus), host * GIB, REQUEST) == counts
 
 
 def test_no_division_overfills_a_machine_with_the_plan_that_follows():
@@ -47,21 +49,21 @@ def test_no_division_overfills_a_machine_with_the_plan_that_follows():
     for _ in range(200):
         gpus = [device(dice.uniform(0.5, 40), kind) for kind in (RAM, "gpu") if dice.random() < 0.7] or [device(30)]
         own, host = model(*gpus), dice.uniform(4, 40) * GIB
-        if counts := spread.divide(own, host, WISHES):
+        if counts := spread.divide(own, host, REQUEST):
             own = replace(own, offload=replace(own.offload, layers=sum(counts), split=tuple(counts)))
-            plan, divided = make_plan(own, Memory(host), WISHES), divided + 1
-            assert plan.takes.host <= host
-            cache = plan.takes.gpu - sum(counts) * GIB
+            plan, divided = make_plan(own, Memory(host), REQUEST), divided + 1
+            assert plan.peak_usage.host_bytes <= host
+            cache = plan.peak_usage.gpu_bytes - sum(counts) * GIB
             for gpu, count in zip(gpus, counts, strict=True):
-                assert not count or count * (GIB + cache / sum(counts)) <= gpu.free - MARGIN / 2
+                assert not count or count * (GIB + cache / sum(counts)) <= gpu.free - MARGIN_BYTES / 2
     assert 50 < divided < 200
 
 
 def test_a_card_adds_to_what_fits_and_shared_memory_does_not():
-    assert spread.needed_bytes(model(), WISHES) == 41.25 * GIB
-    assert spread.needed_bytes(model(), replace(WISHES, context=32768)) == 45 * GIB
+    assert spread.needed_bytes(model(), REQUEST) == 41.25 * GIB
+    assert spread.needed_bytes(model(), replace(REQUEST, max_context=32768)) == 45 * GIB
     has = [
-        spread.own_bytes(model(*gpus), 32 * GIB) / GIB
+        spread.local_capacity_bytes(model(*gpus), 32 * GIB) / GIB
         for gpus in ([], [device(24, backend="MTL")], [device(24, backend="CUDA")])
     ]
     assert has == [31, 31, 54]

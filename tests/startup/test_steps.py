@@ -1,17 +1,17 @@
 """Start-up runs one way: all is chosen and planned from headers, and only then are weights fetched from the hub."""
 
 import json
+import re
 import tempfile
-from dataclasses import replace
 
 import pytest
 
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import roles
+from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.models.config import ModelConfigError
 from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
-from dspark.startup.plan import Memory
+from dspark.startup.memory_use import Memory
 from dspark.startup.siblings import Sibling
 from dspark.startup.speculative import model_mark, parse
 from dspark.targets.identity import tokenizer_hash
@@ -30,7 +30,9 @@ def weights(hub):
 
 
 def fitted(speculative="{}", machine=MACHINE):
-    return roles.fit(machine, steps.choose(roles.describe(machine), parse(speculative), print), workers=1)[1]
+    return model_setup.fit(
+        machine, steps.choose(model_setup.describe(machine), parse(speculative), print), workers=1
+    ).pair
 
 
 def hello(pair):
@@ -43,7 +45,9 @@ def sibling(monkeypatch):
 
 
 @pytest.mark.parametrize("drafter", ["sibling", "head"])
-def test_nothing_is_downloaded_before_the_plan_and_all_is_whole_after_it(hub, tmp_path, monkeypatch, sibling, drafter):
+def test_nothing_is_downloaded_before_the_plan_and_all_is_whole_after_it(
+    hub, tmp_path, monkeypatch, capsys, sibling, drafter
+):
     if drafter == "head":
         publish(hub, tiny_hybrid.write(tmp_path / "hybrid"))
     monkeypatch.setattr(tempfile, "tempdir", str(scratch := tmp_path / "scratch"))
@@ -56,7 +60,8 @@ def test_nothing_is_downloaded_before_the_plan_and_all_is_whole_after_it(hub, tm
     pair = steps.download(pair, print)
     assert (len(weights(hub)), list(scratch.iterdir())) == (1 + (drafter == "sibling"), [])
     later = steps.download(fitted(), print)
-    assert (hello(pair), pair.plan.context) == (hello(later), later.plan.context)
+    contexts = re.findall(r"context: [^;]+", capsys.readouterr().out)
+    assert (hello(pair), contexts[0]) == (hello(later), contexts[1])
 
 
 def test_a_checkpoint_of_the_hub_waits_for_the_plan_too(hub, tiny_pair):
@@ -73,7 +78,10 @@ def test_the_headers_tell_which_drafter_ships_for_a_target(hub, tmp_path, monkey
     if as_gguf:
         write_gguf(original := tmp_path / "m-Q8_0.gguf")
         hub.files = {original.name: original.read_bytes()}
-    assert (model_mark(roles.describe(MACHINE).outline), weights(hub)) == (model_mark(open_outline(str(original))), [])
+    assert (model_mark(model_setup.describe(MACHINE).outline), weights(hub)) == (
+        model_mark(open_outline(str(original))),
+        [],
+    )
 
 
 def test_a_context_that_the_target_lacks_is_refused_before_its_download(hub):
@@ -82,24 +90,32 @@ def test_a_context_that_the_target_lacks_is_refused_before_its_download(hub):
     assert weights(hub) == []
 
 
-def test_copies_stand_in_for_a_chosen_drafter_whose_download_fails(hub, sibling, capsys):
+def test_prompt_lookup_replaces_a_chosen_drafter_whose_download_fails(hub, sibling, capsys):
     chosen, named = fitted(), fitted(json.dumps({"model": "org/Small"}))
     hub.answer = lambda request: (403, {}) if "/Small/" in request.path else None
     assert steps.download(chosen, print).speculative.copies_only
-    assert "copied from each request's own text instead, because the draft model org/Small" in capsys.readouterr().out
+    assert "from prompt lookup instead, because the draft model org/Small" in capsys.readouterr().out
     with pytest.raises(ModelConfigError, match="the draft model org/Small"):
         steps.download(named, print)
 
 
 def test_a_drafter_without_room_is_left_to_other_machines_if_there_are_any(hub, sibling):
-    def with_memory(pair, size):
-        options = roles.worker_options(MACHINE)
-        return steps.fit(pair, roles.wishes_of(MACHINE), print, options, 16, free=Memory(size))
+    def with_memory(pair, size, **more):
+        options = process_setup.draft_engine_options(MACHINE)
+        return steps.fit(
+            pair,
+            model_setup.memory_request(MACHINE),
+            print,
+            worker_options=options,
+            worker_count=16,
+            free=Memory(size),
+            **more,
+        )[0]
 
-    pair, size = steps.choose(roles.describe(MACHINE), parse("{}"), print), 2**36
+    pair, size = steps.choose(model_setup.describe(MACHINE), parse("{}"), print), 2**36
     while with_memory(pair, size).drafter:
         size = size * 9 // 10
-    remote = with_memory(replace(pair, has_others=True), size)
-    assert (remote.drafter, remote.drafts_here) == (pair.drafter, False)
-    with roles.local_workers(MACHINE, remote, 1, restart=False) as workers:
+    remote = with_memory(pair, size, has_remote_workers=True)
+    assert (remote.drafter, remote.drafts_locally) == (pair.drafter, False)
+    with worker_setup.local_workers(MACHINE, remote, 1, restart=False) as workers:
         assert workers == []

@@ -6,7 +6,7 @@ import pytest
 from gguf import GGUFValueType
 
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import endpoints, roles
+from dspark.app.serving import endpoints, model_setup
 from dspark.targets.source import open_target
 from tests.models.gguf_files import write_gguf
 
@@ -70,7 +70,7 @@ def test_a_gguf(tmp_path, capsys):
     loud |= {"tokenizer.ggml.add_space_prefix": True, "tokenizer.ggml.normalizer.lowercase": True}
     loud |= {"tokenizer.chat_template.tool_use": "x", "tokenizer.ggml.fim_pre_token_id": 0}
     path = gguf_with(tmp_path / "m.gguf", quiet | loud)
-    outline = roles.describe(ModelOptions(path, dtype="fp32")).outline
+    outline = model_setup.describe(ModelOptions(path, dtype="fp32")).outline
     endpoints.sampling_defaults(path, "auto", "{}", endpoints.ignored_by_tokenizer(outline))
     assert named(capsys) == set(loud)
 

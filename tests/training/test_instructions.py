@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.serving import roles
+from dspark.app.serving import standalone
 from dspark.training import run
 from dspark.training.held_out import PROMPT_SETS
 from dspark.training.instructions import OPEN, SEEDS, ModelWritten, filled
@@ -71,7 +71,7 @@ def test_near_copies(text, is_near):
 
 def test_the_command_keeps_every_benchmark_out(monkeypatch):
     given = []
-    monkeypatch.setattr(roles, "prepare_machine", lambda *arguments: None)
+    monkeypatch.setattr(standalone, "prepare_options", lambda *arguments: None)
     monkeypatch.setattr(run, "train", given.append)
     assert CliRunner().invoke(app, ["train", "--output", "nowhere"]).exit_code == 0
     near = NearCopies(given[0].excluded)

@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.serving import roles
+from dspark.app.serving import standalone
 from dspark.training import model_card, run
 
 
@@ -23,7 +23,7 @@ from dspark.training import model_card, run
 def test_the_command_makes_the_same_run(monkeypatch, words):
     seen = []
     monkeypatch.setattr(run, "train", seen.append)
-    monkeypatch.setattr(roles, "prepare_machine", lambda *_: None)
+    monkeypatch.setattr(standalone, "prepare_options", lambda *_: None)
     CliRunner().invoke(cli.app, ["train", "--output", "run", *shlex.split(words)], catch_exceptions=False)
     again = shlex.split(model_card.command(seen[0]).replace("\\\n", ""))
     CliRunner().invoke(cli.app, again[1:], catch_exceptions=False)

@@ -33,7 +33,8 @@ from dspark.process import certificates, device_health, garbage, logs
 from dspark.process.refusals import ModelNames
 from dspark.startup import memory
 from dspark.startup.drafter_choice import usual_drafter
-from dspark.startup.plan import Plan, Wishes, make_plan
+from dspark.startup.plan import Plan, make_plan
+from dspark.startup.request import AUTO, Auto, MemoryRequest, given_or
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
@@ -66,8 +67,8 @@ NO_SHORTLIST = "is no MTP head that dspark computes itself, and only those have 
 class WorkerSettings:
     """The settings of a worker process.
 
-    `slots` is the number of concurrent requests. `length` bounds the positions in a slot, and 0 derives that from the
-    drafter and the memory. `copy` enables prompt lookup. `security` protects the link: an address that other machines
+    `slots` is the number of concurrent requests. `length` bounds the positions in a slot, and `AUTO` derives that from
+    drafter and memory. `copy` enables prompt lookup. `security` protects the link: an address that other machines
     can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` also serves verifiers of wire version 1, which
     draft greedily and take tokens without distributions. `group` holds the ranks of a sharded drafter. An
     `answers_folder` implies `remember_answers`.
@@ -80,8 +81,8 @@ class WorkerSettings:
     dtype: str = "fp32"
     engine: str = "auto"
     slots: int = 16
-    length: int = 2048
-    kv_cache_tokens: int | None = None
+    length: int | Auto = 2048
+    kv_cache_tokens: int | Auto = AUTO
     threads: int = 2
     security: Security = field(default_factory=Security)
     parent_pid: int | None = None
@@ -123,7 +124,7 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
 
 
 def _loading(settings: WorkerSettings, spec: DrafterSpec) -> Loading:
-    length = min(settings.length, spec.max_context, spec.reach or spec.max_context)
+    length = min(given_or(settings.length, spec.max_context), spec.max_context, spec.reach or spec.max_context)
     return Loading(
         settings.device,
         settings.dtype,
@@ -139,7 +140,7 @@ def _loading(settings: WorkerSettings, spec: DrafterSpec) -> Loading:
         engine_options=settings.engine_options,
         shortlist=settings.draft_shortlist,
         turns=settings.draft_turns,
-        pool=settings.kv_cache_tokens,
+        pool=given_or(settings.kv_cache_tokens, None),
     )
 
 
@@ -160,12 +161,20 @@ def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
     return wanted
 
 
-def plan_drafter(spec: DrafterSpec, loading: Loading, memories: int = 1, *, steady: bool = False) -> Plan:
-    """Plan the drafter's memory, or raise UserError. `memories` and `steady` are passed to `memory_for`."""
-    own = spec.footprint(loading.options)
-    pool = loading.pool and max(loading.pool, loading.length)
-    wishes = Wishes(slots=loading.slots, context=loading.length, kv_cache_tokens=pool, spare_slots=int(own.on_gpu))
-    return make_plan(own, memory.memory_for([own], loading.device, memories, steady=steady), wishes)
+def plan_drafter(
+    spec: DrafterSpec, loading: Loading, *, chooses_context: bool, device_count: int = 1, total: bool = False
+) -> Plan:
+    """Plan the drafter's memory, or raise UserError. `device_count` and `total` are passed to `memory_for`."""
+    footprint = spec.footprint(loading.options)
+    min_pool_tokens = 1 if chooses_context else loading.length
+    request = MemoryRequest(
+        slots=loading.slots,
+        max_context=AUTO if chooses_context else loading.length,
+        kv_cache_tokens=max(loading.pool, min_pool_tokens) if loading.pool else AUTO,
+        prefix_cache_gib=0.0,
+        padding_slots=1 if footprint.on_gpu else 0,
+    )
+    return make_plan(footprint, memory.memory_for([footprint], loading.device, device_count, total=total), request)
 
 
 def follow(settings: WorkerSettings) -> None:
@@ -183,13 +192,16 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     option = replace(loading.options, role="draft model").needs_llama
     if option and not isinstance(spec, ModelSpec | GraphSpec):
         logger.warning("%s has no effect: llama.cpp computes GGUFs only, and not %s", option, spec.location)
-    plan = plan_drafter(spec, loading)
+    plan = plan_drafter(spec, loading, chooses_context=settings.length is AUTO)
     # A verifier with the same pool may exceed it by one step of each request.
-    pool = plan.pool + loading.slots * STEP_TOKENS if plan.pool and spec.footprint(loading.options).pools else None
+    has_pool = plan.is_pool_shared and spec.footprint(loading.options).pools
+    pool = plan.kv_pool_tokens + loading.slots * STEP_TOKENS if has_pool else None
     context = plan.context
     loading = replace(loading, length=plan.context.tokens, pool=pool)
-    if plan.layers is not None:
-        loading = replace(loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.layers))
+    if plan.gpu_layers and plan.gpu_layers.is_planned:
+        loading = replace(
+            loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.gpu_layers.offloaded)
+        )
     spec.download()
     if settings.parent_pid is None:  # `serve` has said it
         read = str(context)

@@ -56,7 +56,7 @@ def join(
     logs.start("join")
     device_source = context.get_parameter_source("device")
     is_device_given = device_source is not None and device_source.name != "DEFAULT"
-    options = llama_options.of_server(options, is_device_given, is_worker=True)
+    options = llama_options.apply_defaults(options, is_device_given, is_worker=True)
     arguments = words or []
     with lending.services(lend, options) as lending_services:
         store = lending.secret_store(lend, arguments) or Store()

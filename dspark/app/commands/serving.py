@@ -1,18 +1,18 @@
-"""`dspark serve`, `dspark spark` and `dspark worker`: the roles of a served model."""
+"""Implements `dspark serve`, `dspark spark` and `dspark worker`.
+
+`serve` runs a verifier together with its drafter. `spark` runs only the verifier, and `worker` only the drafter.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
-from dataclasses import asdict, replace
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from dspark.app import console
-from dspark.app.joining import borrowing, inviting, offering
 from dspark.app.options import binding, common, llama_options
 from dspark.app.options.settings import (
     Decoding,
@@ -27,62 +27,77 @@ from dspark.app.options.settings import (
     Shorthands,
     WorkerHttp,
 )
-from dspark.app.serving import cores, default_pair, endpoints, groups, link_keys, placement, roles
-from dspark.app.serving.local_worker import QUICKEST_SCHEME, LocalWorker, OwnWorkers
-from dspark.startup.capacity import WORKER_SLOTS
+from dspark.app.serving import (
+    default_pair,
+    endpoints,
+    groups,
+    link_keys,
+    model_setup,
+    placement,
+    process_setup,
+    unused_gpu,
+    worker_setup,
+)
+from dspark.app.serving.local_worker import QUICKEST_SCHEME
+from dspark.app.serving.model_setup import ResolvedModel
+from dspark.app.serving.placement import Place
+from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.errors import UserError
 from dspark_proto.transports.endpoint import completed
 
 if TYPE_CHECKING:
-    from dspark.pairing.host import Host
-    from dspark.startup.pair import Described, Pair
-    from dspark_spark.build import Spark
+    from dspark.app.joining.paired_machines import PairedMachines
+    from dspark.startup.pair import Described
     from dspark_spark.requests.defaults import SamplingDefaults
 
-Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
-Workers = Annotated[
-    int, typer.Option(min=0, max=16, help="How many worker processes to start. With 0, only other machines draft.")
+MAX_LOCAL_WORKERS = 16
+
+
+def _parse_worker_count(typed: str) -> int:
+    try:
+        count = int(typed)
+    except ValueError:
+        raise typer.BadParameter("give a number of processes; a worker's address goes with --worker") from None
+    if not 0 <= count <= MAX_LOCAL_WORKERS:
+        raise typer.BadParameter(f"give 0 to {MAX_LOCAL_WORKERS} processes")
+    return count
+
+
+ModelName = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
+WorkerCount = Annotated[
+    int,
+    typer.Option(
+        parser=_parse_worker_count,
+        metavar="COUNT",
+        help="How many local worker processes to start. With 0, only other machines draft.",
+    ),
 ]
-Addresses = Annotated[
+WorkerAddresses = Annotated[
     list[str] | None,
     typer.Option(help="The address of a worker, such as tcp://10.0.0.7:7777; repeat it for several."),
 ]
-_CACHE_TYPES = "kv_cache_dtype", "cache_type_k", "cache_type_v"
+WorkersFile = Annotated[
+    Path | None,
+    typer.Option(
+        help="A file with one worker on each line, as ADDRESS [DRAFTER_DIRECTORY]; '#' begins a comment. Only these "
+        "workers draft. It is read once a second: the worker of a new line joins, and that of a deleted line is "
+        "drained."
+    ),
+]
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    of_others = ["draft_reach", "curve_clients"]
-    app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=of_others))
+    worker_only = ["draft_reach", "curve_clients"]
+    app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=worker_only))
     app.command()(binding.command(spark, without=["curve_clients", "invite", *ModelOptions.DRAFT_ONLY]))
     verifier_only = ["curve_server_key", "access_log", *ModelOptions.TARGET_ONLY, *Ranks.SPARK_ONLY]
-    app.command()(binding.command(worker, defaults={"slots": WORKER_SLOTS}, without=verifier_only))
-
-
-def _is_given(context: typer.Context, parameter: str) -> bool:
-    source = context.get_parameter_source(parameter)
-    return source is not None and source.name != "DEFAULT"
-
-
-def _as_given(context: typer.Context, machine: ModelOptions, model: str | None) -> ModelOptions:
-    """The bare name of a model wins over a file's `target`, as every word on the command line does."""
-    machine = llama_options.of_server(machine, _is_given(context, "device"), is_worker=context.info_name == "worker")
-    if machine.kv_cache_dtype == "auto" and any(_is_given(context, name) for name in _CACHE_TYPES):
-        machine = replace(machine, kv_cache_dtype="f16")
-    if model is None:
-        return machine
-    source = context.get_parameter_source("target")
-    if source is not None and source.name == "COMMANDLINE":
-        raise typer.BadParameter(f"{model!r} names the target too: give one of them", param_hint="--target")
-    return replace(machine, target=model)
-
-
-def _with_open_slots(context: typer.Context, machine: ModelOptions) -> ModelOptions:
-    return machine if _is_given(context, "slots") else replace(machine, slots=0)
+    app.command()(binding.command(worker, without=verifier_only))
 
 
 def serve(
     context: typer.Context,
-    machine: ModelOptions,
+    parsed: ModelOptions,
     http: Http,
     decoding: Decoding,
     shorthands: Shorthands,
@@ -92,86 +107,97 @@ def serve(
     link: Link,
     ranks: Ranks,
     logs: Logs,
-    model: Model = None,
-    workers: Workers = 1,
+    model: ModelName = None,
+    workers: WorkerCount = 1,
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
-    worker: Addresses = None,
+    worker: WorkerAddresses = None,
+    workers_file: WorkersFile = None,
 ) -> None:
     """Serve a model over an OpenAI-compatible API, with its drafter on this machine or on another.
 
-    If you name no model, the default one is served with `--quantization int8` on a CPU. A machine that has joined, or
-    a --worker, drafts unless that measures clearly slower, and the server then ends its own drafter.
+    If you name no model, the default one is served with `--quantization int8` on a CPU. A paired machine, or a
+    --worker, takes over the drafting unless it measures clearly slower, and the local drafter is then stopped.
     """
-    decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
-    with_defaults = partial(default_pair.choose, speculative=decoding.speculative, is_given=partial(_is_given, context))
+
+    def is_given(parameter: str) -> bool:
+        return binding.is_given(context, parameter)
+
+    # 1. Read the options. A rank above 0 only follows rank 0.
+    speculative = shorthands.merge_into(decoding.speculative)
     place = placement.place(ranks)
-    machine = _as_given(context, machine, model)
+    requested = _read_model_options(context, parsed, model)
     logs.start(place.name("spark"))
-    if place.rank:
-        groups.follow_spark(place, with_defaults(machine, http)[0], link.secret_file)
+    if place.rank > 0:
+        requested, _ = default_pair.choose(requested, http, speculative, is_given)
+        groups.follow_verifier(place, requested, link.secret_file)
         return
+    if workers_file:
+        _refuse_other_drafters(worker, workers if is_given("workers") else 0, joining)
+        workers = 0
+    if not decoding.adaptive_depth and drafting.stop_below is None:
+        drafting = replace(drafting, stop_below=0.0)  # at a fixed depth the worker must not stop early either
+
+    # 2. Read the keys and bind the ports, so that a mistake shows before any download.
     security = link_keys.link_security(link)
     endpoint = endpoints.open_endpoint(http)
-    host = context.with_resource(inviting.hosting(joining, (offer := offering.Offer()).services))
-    if not (workers or worker or host):
+    paired = _listen_for_paired_machines(context, joining)
+    options = VerifierOptions(
+        decoding=replace(decoding, speculative=speculative),
+        drafting=drafting,
+        remembering=remembering,
+        link=link,
+        security=security,
+        worker_addresses=[completed(address) for address in worker or ()],
+        workers_file=workers_file,
+        tp_sampler=ranks.tp_sampler,
+        chat_template=endpoint.chat_template,
+    )
+    has_remote_workers = options.names_workers or paired is not None
+    if workers == 0 and not has_remote_workers:
         raise typer.BadParameter("0 leaves the drafts to others: add --invite or a --worker", param_hint="--workers")
-    endpoint = replace(endpoint, last_lines=partial(inviting.invitation_lines, host))
-    machine, http = with_defaults(machine, http)  # may download, so after the port is known to be free
-    endpoint = replace(endpoint, http=http)
-    all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
-    machine = roles.prepare(place.share_of(machine))
+    requested, http = default_pair.choose(requested, http, speculative, is_given)
+    endpoint = replace(endpoint, http=http, last_lines=paired.invitation_lines if paired else list)
+
+    # 3. Configure the process. Ranks divide the cores, but a worker gets all, since the ranks wait while it drafts.
+    worker_threads = process_setup.resolve_runtime(requested).threads
+    rank_options = place.share_of(requested)
+    process_setup.prepare(rank_options)
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-    machine, target = borrowing.describe(_with_open_slots(context, machine), place, host, joining)
-    start = partial(roles.start, workers=workers, has_workers=bool(worker) or None, has_others=bool(worker or host))
-    machine, pair = start(machine, target, decoding.speculative, place, shortlist=drafting.draft_shortlist)
-    roles.mention_gpu(machine, pair.engine)
-    run = partial(endpoints.serve_endpoint, defaults=_defaults(pair, http), tls=security.tls)
-    if not decoding.adaptive_depth and drafting.stop_below is None:
-        drafting = replace(drafting, stop_below=0.0)
-    context.with_resource(offer.made_to(host, pair, machine, drafting, remembering))
-    own = partial(roles.local_workers, restart=restart_worker, scheme=QUICKEST_SCHEME, remembering=remembering)
-    with own(replace(machine, threads=all_threads), pair, workers, drafting) as started:
-        roles.announce_loading(machine, pair.engine)
-        given: dict[str, Any] = {"security": security, "copy": drafting.copy, "chat_template": endpoint.chat_template}
-        load = partial(roles.load_spark, machine, decoding, link, pair, **given, **asdict(remembering))
-        inside = partial(roles.own_worker, machine, pair, drafting, remembering)
-        with_drafters = _with_drafters(load, started, inside, _addresses(worker, pair), host)
-        groups.serve(place, machine, pair.engine, link.secret_file, endpoint, with_drafters, run)
 
+    # 4. Choose the engine and the drafter, plan the memory, and download.
+    placed_options, target = _describe_target(rank_options, place, paired)
+    resolved = model_setup.resolve(
+        placed_options,
+        target,
+        speculative,
+        place,
+        workers=workers,
+        has_workers=True if options.names_workers else None,
+        has_remote_workers=has_remote_workers,
+        draft_shortlist=drafting.draft_shortlist,
+    )
+    sampling_defaults = _read_sampling_defaults(resolved, http)
 
-def _with_drafters(
-    load: Callable[..., Spark],
-    started: list[LocalWorker],
-    inside: Callable[[], object],
-    addresses: list[str],
-    host: Host | None,
-) -> Callable[..., Spark]:
-    starting = list(started)
-    own = OwnWorkers(started) if started else None
-    joined = None
-    if host is not None:
-        from dspark.app.joining.drafting_guests import DraftingGuests
-
-        joined = DraftingGuests(host)
-
-    def load_and_wait(**others: Any) -> Spark:
-        spark = load(worker=addresses, own=own or inside(), joined=joined, **others)
-        while starting:  # a group that restarts does not wait for workers again
-            starting.pop().wait_ready()
-        return spark
-
-    return load_and_wait
-
-
-def _addresses(worker: list[str] | None, pair: Pair, *, has_file: bool = False) -> list[str]:
-    if (worker or has_file) and pair.speculative.copies_only:
-        console.say("warning: copies need no drafter, so the workers are not asked")
-    return list(map(completed, worker or ()))
+    # 5. Start the drafters, which load while the target does, and serve.
+    list_paired_machines = None
+    if paired and not workers_file:
+        list_paired_machines = context.with_resource(paired.offer_drafting(resolved, options))
+    with worker_setup.local_workers(
+        replace(resolved.child_options, threads=worker_threads),
+        resolved.pair,
+        workers,
+        drafting,
+        restart=restart_worker,
+        scheme=QUICKEST_SCHEME,
+        remembering=remembering,
+    ) as local_workers:
+        verifier = Verifier(resolved, options, sampling_defaults, local_workers, list_paired_machines)
+        _run_verifier(verifier, place, endpoint)
 
 
 def spark(
     context: typer.Context,
-    machine: ModelOptions,
+    parsed: ModelOptions,
     http: Http,
     decoding: Decoding,
     shorthands: Shorthands,
@@ -180,76 +206,67 @@ def spark(
     joining: Joining,
     ranks: Ranks,
     logs: Logs,
-    model: Model = None,
-    worker: Addresses = None,
-    workers_file: Annotated[
-        Path | None,
-        typer.Option(
-            help="A file with one worker on each line, as ADDRESS [DRAFTER_DIRECTORY]; '#' begins a comment. It is "
-            "read once a second: the worker of a new line joins, and that of a deleted line is drained."
-        ),
-    ] = None,
+    model: ModelName = None,
+    worker: WorkerAddresses = None,
+    workers_file: WorkersFile = None,
     copy: common.Copy = True,
 ) -> None:
-    """Run the verifier: serve a model whose drafts come from workers elsewhere (`dspark worker`).
+    """Run only the verifier: serve a model whose drafts come from workers elsewhere (`dspark worker`).
 
-    Name the workers with --worker, or in a file that you may edit while this runs. Requests are shared out among them.
-    When a worker dies, its requests go on with another one, or without drafts until there is one.
+    Name the workers with --worker, or in a file that you may edit while this runs. Requests are balanced among them.
+    When a worker dies, its requests fail over to another one, or go on without drafts until there is one.
     """
-    decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
+    speculative = shorthands.merge_into(decoding.speculative)
     place = placement.place(ranks)
-    machine = _as_given(context, machine, model)
+    requested = _read_model_options(context, parsed, model)
     logs.start(place.name("spark"))
-    if place.rank:
-        groups.follow_spark(place, machine, link.secret_file)
+    if place.rank > 0:
+        groups.follow_verifier(place, requested, link.secret_file)
         return
-    machine = roles.prepare(place.share_of(machine))
+
+    rank_options = place.share_of(requested)
+    process_setup.prepare(rank_options)
     has_workers = bool(worker or workers_file)
-    target = None if has_workers else roles.describe(machine, place)
-    if (worker and workers_file) or (target and _needs_worker(target, decoding)):
+    target = None if has_workers else model_setup.describe(rank_options, place)
+    if (worker and workers_file) or (target and _needs_worker(target, speculative)):
         remedy = "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both"
         raise typer.BadParameter(remedy, param_hint="--worker")
     security = link_keys.link_security(link)
     endpoint = endpoints.open_endpoint(http)
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-    machine = _with_open_slots(context, machine)
-    host = context.with_resource(borrowing.hosting(joining, link.secret_file))
-    if host or not target:
-        machine, target = borrowing.describe(machine, place, host, joining)
-    machine, pair = roles.start(machine, target, decoding.speculative, place, has_workers=has_workers)
-    roles.mention_gpu(machine, pair.engine)
-    defaults = _defaults(pair, http)
-    addresses = _addresses(worker, pair, has_file=bool(workers_file))
-    roles.announce_loading(machine, pair.engine)
-    sources = {"worker": addresses, "workers_file": workers_file, "copy": copy, "chat_template": endpoint.chat_template}
-    load = partial(roles.load_spark, machine, decoding, link, pair, security=security, **sources, **asdict(remembering))
-    run = partial(endpoints.serve_endpoint, defaults=defaults, tls=security.tls)
-    groups.serve(place, machine, pair.engine, link.secret_file, endpoint, load, run)
 
+    lenders = None
+    if joining.lenders:
+        from dspark.app.joining import paired_machines
 
-def _defaults(pair: Pair, http: Http) -> SamplingDefaults:
-    on_disk = pair.target.located.on_disk
-    ignored = endpoints.ignored_by_tokenizer(pair.outline)
-    return endpoints.sampling_defaults(on_disk, http.generation_config, http.override_generation_config, ignored)
-
-
-def _needs_worker(target: Described, decoding: Decoding) -> bool:
-    from dspark.startup.drafter_choice import needs_worker
-    from dspark.startup.speculative import parse
-
-    return needs_worker(parse(decoding.speculative), target.located.name, target.outline)
+        lenders = context.with_resource(paired_machines.listen_with_secret(joining, link.secret_file))
+    if lenders or target is None:
+        rank_options, target = _describe_target(rank_options, place, lenders)
+    resolved = model_setup.resolve(rank_options, target, speculative, place, has_workers=has_workers)
+    options = VerifierOptions(
+        decoding=replace(decoding, speculative=speculative),
+        drafting=Drafting(copy=copy),
+        remembering=remembering,
+        link=link,
+        security=security,
+        worker_addresses=[completed(address) for address in worker or ()],
+        workers_file=workers_file,
+        tp_sampler=ranks.tp_sampler,
+        chat_template=endpoint.chat_template,
+    )
+    _run_verifier(Verifier(resolved, options, _read_sampling_defaults(resolved, http)), place, endpoint)
 
 
 def worker(
     context: typer.Context,
-    machine: ModelOptions,
+    parsed: ModelOptions,
     drafting: Drafting,
     remembering: Remembering,
     link: Link,
     ranks: Ranks,
     logs: Logs,
     http: WorkerHttp,
-    model: Model = None,
+    model: ModelName = None,
     drafter: Annotated[
         Path | None,
         typer.Option(
@@ -273,10 +290,99 @@ def worker(
     """
     place = placement.place(ranks)
     logs.start(place.name("worker"))
-    machine = roles.prepare(place.share_of(_as_given(context, machine, model)))
-    if parent_pid is None and not place.rank:
-        roles.mention_gpu(machine)
-    wire = Link() if place.rank else link  # a peer's host need not have the leader's keys
-    settings = roles.worker_settings(machine, drafting, wire, http, drafter, completed(listen), parent_pid, remembering)
-    turns = None if draft_turns is None else tuple(json.loads(draft_turns))
-    groups.draft(place, machine, link.secret_file, replace(settings, draft_turns=turns))
+    options = place.share_of(_read_model_options(context, parsed, model, is_worker=True))
+    process_setup.prepare(options)
+    if parent_pid is None and place.rank == 0:
+        unused_gpu.mention(options)
+    rank_link = link if place.rank == 0 else Link()  # only rank 0 talks to verifiers, so only its host needs the keys
+    settings = worker_setup.worker_settings(
+        options, drafting, rank_link, http, drafter, completed(listen), parent_pid, remembering
+    )
+    if draft_turns is not None:
+        settings = replace(settings, draft_turns=tuple(json.loads(draft_turns)))
+    groups.run_worker(place, options, link.secret_file, settings)
+
+
+def _read_model_options(
+    context: typer.Context, parsed: ModelOptions, model: str | None, *, is_worker: bool = False
+) -> ModelOptions:
+    """Complete the parsed options with the positional model name, and with defaults that depend on other options."""
+    options = llama_options.apply_defaults(parsed, binding.is_given(context, "device"), is_worker=is_worker)
+    if not is_worker and options.kv_cache_dtype == "auto":
+        cache_types = ("kv_cache_dtype", "cache_type_k", "cache_type_v")
+        if any(binding.is_given(context, name) for name in cache_types):
+            options = replace(options, kv_cache_dtype="f16")  # the planner must not quantise a type that is given
+    if model is None:
+        return options
+    # The positional name overrides a file's `target`, as everything on the command line does.
+    source = context.get_parameter_source("target")
+    if source is not None and source.name == "COMMANDLINE":
+        raise typer.BadParameter(f"{model!r} names the target too: give one of them", param_hint="--target")
+    return replace(options, target=model)
+
+
+def _refuse_other_drafters(addresses: list[str] | None, local_workers: int, joining: Joining) -> None:
+    """Refuse the options that ask for a drafter which --workers-file would leave unused."""
+    conflicts = {"--worker": addresses, "--workers": local_workers, "--invite": joining.invite and not joining.lenders}
+    for flag, value in conflicts.items():
+        if value:
+            raise typer.BadParameter(f"only the file's workers draft: leave out {flag}", param_hint="--workers-file")
+
+
+def _listen_for_paired_machines(context: typer.Context, joining: Joining) -> PairedMachines | None:
+    """Listen until the command ends, or return None if no other machine can connect."""
+    if joining == Joining() and not _has_pairings():
+        return None
+    from dspark.app.joining import paired_machines
+
+    return context.with_resource(paired_machines.listen(joining))
+
+
+def _has_pairings() -> bool:
+    from dspark.pairing.store import Store
+
+    try:
+        return bool(Store().pairings("guest"))
+    except UserError:
+        return True  # the attempt to listen then tells the user what is wrong with them
+
+
+def _describe_target(
+    options: ModelOptions, place: Place, paired: PairedMachines | None
+) -> tuple[ModelOptions, Described]:
+    """Describe the target. The returned options include any layers that are offloaded to paired machines."""
+    if paired is None:
+        return options, model_setup.describe(options, place)
+    return paired.describe_target(options, place)
+
+
+def _needs_worker(target: Described, speculative: str) -> bool:
+    from dspark.startup.drafter_choice import needs_worker
+    from dspark.startup.speculative import parse
+
+    return needs_worker(parse(speculative), target.located.name, target.outline)
+
+
+def _read_sampling_defaults(model: ResolvedModel, http: Http) -> SamplingDefaults:
+    target = model.pair.target
+    ignored_keys = endpoints.ignored_by_tokenizer(target.outline)
+    return endpoints.sampling_defaults(
+        target.located.on_disk, http.generation_config, http.override_generation_config, ignored_keys
+    )
+
+
+def _run_verifier(verifier: Verifier, place: Place, endpoint: endpoints.Endpoint) -> None:
+    """Load the target and serve it until a signal: over RPC servers, as rank 0 of a group, or alone."""
+    model = verifier.model
+    unused_gpu.mention(model.requested, model.pair.engine)
+    if verifier.options.names_workers and model.pair.speculative.copies_only:
+        console.say("warning: prompt lookup needs no drafter, so the workers are not asked")
+    model_setup.announce_loading(model)
+    if model.pair.engine.options.rpc:
+        from dspark.app.serving import rpc_recovery
+
+        rpc_recovery.serve(verifier, endpoint)
+    elif place.size > 1:
+        groups.lead_verifier(place, verifier, endpoint, verifier.options.link.secret_file)
+    else:
+        verifier.serve(verifier.load(), endpoint)

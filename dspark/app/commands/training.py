@@ -11,7 +11,7 @@ import typer
 from dspark.app import console
 from dspark.app.options import binding
 from dspark.app.options.common import Device, Quantization, Target, Threads
-from dspark.app.serving import roles
+from dspark.app.serving import standalone
 from dspark.process import device_health
 
 
@@ -112,14 +112,41 @@ def train(
     training: Training,
 ) -> None:
     """Train a drafter on answers that the target writes. To resume after an interruption, run it again."""
-    roles.prepare_machine(training.target, training.device, "fp32", training.threads, 1, 16, training.quantization)
+    standalone.prepare_options(training.target, training.device, "fp32", training.threads, 1, 16, training.quantization)
     device_health.check_device(training.device)
     from dspark.training import run
     from dspark.training.held_out import PROMPT_SETS
     from dspark.training.options import TrainOptions
 
     benchmarks = tuple(prompt for prompts in PROMPT_SETS.values() for prompt in prompts)
-    run.train(binding.fill(TrainOptions, training, output=output, excluded=benchmarks))
+    options = TrainOptions(
+        output=output,
+        excluded=benchmarks,
+        target=training.target,
+        device=training.device,
+        tokens=training.tokens,
+        blocks=training.blocks,
+        rounds=training.rounds,
+        prompts=training.prompts,
+        max_prompt=training.max_prompt,
+        layers=training.layers,
+        taps=training.taps,
+        block=training.block,
+        rank=training.rank,
+        draft_vocab=training.draft_vocab,
+        learning_rate=training.learning_rate,
+        rows=training.rows,
+        greedy_share=training.greedy_share,
+        initial=training.initial,
+        initial_target=training.initial_target,
+        renew_vocab=training.renew_vocab,
+        phrases=training.phrases,
+        compact=training.compact,
+        export=training.export,
+        quantization=training.quantization,
+        seed=training.seed,
+    )
+    run.train(options)
 
 
 def export(

@@ -1,4 +1,7 @@
-"""The first machine's side: `serve` listens for other machines only if it has invited one, or is paired with one."""
+"""Opens the server's port for paired machines, and prints the invitation for a new one.
+
+The port stays closed unless a machine is paired or invited.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,8 @@ if TYPE_CHECKING:
 def hosting(
     joining: Joining, services: Mapping[str, Service], on_change: Callable[[], None] = lambda: None
 ) -> Iterator[Host | None]:
-    """None if no machine can join. Raises UserError for what the options ask and cannot have."""
-    host = _open(joining, services, on_change)
+    """Listen during the block, or yield None if no machine can join. Raises UserError for unusable options."""
+    host = _open_host(joining, services, on_change)
     try:
         yield host
     finally:
@@ -30,7 +33,7 @@ def hosting(
                 host.close()
 
 
-def _open(joining: Joining, services: Mapping[str, Service], on_change: Callable[[], None]) -> Host | None:
+def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Callable[[], None]) -> Host | None:
     from dspark.pairing.places import read_place
     from dspark.pairing.store import Store
 
@@ -43,7 +46,9 @@ def _open(joining: Joining, services: Mapping[str, Service], on_change: Callable
     except UserError as error:
         raise UserError(f"--join-listen {error}") from None
     try:
-        if not (guests := (store := Store()).pairings("guest")) and not joining.invite:
+        store = Store()
+        guests = store.pairings("guest")
+        if not guests and not joining.invite:
             return None
         from dspark.pairing.host import Host
 
@@ -51,7 +56,8 @@ def _open(joining: Joining, services: Mapping[str, Service], on_change: Callable
     except UserError as error:
         if joining.invite or joining != Joining():
             raise
-        say(f"warning: paired machines cannot join this server: {error}")  # as a second server on one machine
+        # Nobody asked for pairing, so the server starts anyway. The usual cause is a second server on this machine.
+        say(f"warning: paired machines cannot join this server: {error}")
         return None
     if guests:
         say(f"paired machines may join at {place}: {', '.join(guest.name for guest in guests)}")
@@ -59,22 +65,24 @@ def _open(joining: Joining, services: Mapping[str, Service], on_change: Callable
     return host
 
 
-def invitation_lines(host: Host | None) -> list[str]:
-    """None once the code is used or too old."""
-    if host is None or (code := host.code) is None:
+def invitation_lines(host: Host) -> list[str]:
+    """Return the lines that tell the user how to join. There are none once the code is used or has expired."""
+    code = host.code
+    if code is None:
         return []
     from dspark.pairing.discovery import own_addresses
     from dspark.pairing.places import EVERYWHERE, PORT, Place
 
     place = host.place
     addresses = own_addresses() if place.host in (EVERYWHERE, "::") else [place.host]
-    typed = [address if place.port == PORT else str(Place(address, place.port)) for address in addresses]
+    hosts = [address if place.port == PORT else str(Place(address, place.port)) for address in addresses]
     if place.is_local:
-        return [f"On the other machine, run:  dspark join {typed[0]} {code}"]
-    named = (
-        f"{typed[0]} {code}" if len(typed) == 1 else f"HOST {code}, where HOST is {' or '.join(typed) or 'this one'}"
-    )
+        return [f"On the other machine, run:  dspark join {hosts[0]} {code}"]
+    if len(hosts) == 1:
+        arguments = f"{hosts[0]} {code}"
+    else:
+        arguments = f"HOST {code}, where HOST is {' or '.join(hosts) or 'this one'}"
     return [
         f"On the other machine, run:  dspark join {code}",
-        f"  The code is good once, for ten minutes. If that finds no machine, run: dspark join {named}",
+        f"  The code is good once, for ten minutes. If that finds no machine, run: dspark join {arguments}",
     ]

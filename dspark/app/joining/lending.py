@@ -11,6 +11,7 @@ from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.pairing.link import Service
 from dspark.pairing.shared_secret import VERIFIER, SecretStore, lender_name
+from dspark.startup.request import given_or
 from dspark_proto.join.messages import MEMORY
 
 TRUST_WARNING = (
@@ -34,7 +35,7 @@ def services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Service]]:
 
     if reason := llama_install.rpc_obstacle():
         raise UserError(f"--lend: {reason}")
-    threads = cores.choose(options.threads).threads
+    threads = cores.choose(given_or(options.threads, None)).threads
     device = "cpu" if options.n_gpu_layers == 0 else "auto"
     cache_gib = min(lend.lend_cache_gib, 2**30)  # the option may be infinite
     cache_bytes = int(cache_gib * 2**30)

@@ -18,8 +18,9 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from dspark import system
-from dspark.app.options.settings import Drafting, ModelOptions, Remembering
-from dspark.app.serving import roles
+from dspark.app.options.settings import Drafting, Remembering
+from dspark.app.serving import worker_setup
+from dspark.app.serving.model_setup import ResolvedModel
 from dspark.errors import UserError
 from dspark_proto.join.fields import PIECE, shown
 
@@ -57,19 +58,16 @@ class Offer:
         self._pieces_by_digest: dict[bytes | None, _PieceLocation] = {}
 
     @contextmanager
-    def made_to(
-        self, host: Host | None, pair: Pair, options: ModelOptions, drafting: Drafting, remembering: Remembering
-    ) -> Iterator[None]:
-        """Publish the task of drafting for `pair` in the background, as soon as a guest connects during the block.
+    def made_to(self, host: Host, model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> Iterator[None]:
+        """Publish the task of drafting for `model` in the background, as soon as a guest connects during the block.
 
-        The settings are those that a local worker would get. Without a `host`, nothing happens.
+        The settings are those that a local worker would get.
         """
         stop = threading.Event()
-        if host is not None:
-            # The thread builds the options, so that a value beyond the protocol's limits cannot stop the server.
-            build_options = partial(_build_task_options, pair, options, drafting, remembering)
-            arguments = (host, pair, build_options, stop)
-            threading.Thread(target=self._publish_when_needed, args=arguments, name="task", daemon=True).start()
+        # The thread builds the options, so that a value beyond the protocol's limits cannot stop the server.
+        build_options = partial(_build_task_options, model, drafting, remembering)
+        arguments = (host, model.pair, build_options, stop)
+        threading.Thread(target=self._publish_when_needed, args=arguments, name="task", daemon=True).start()
         try:
             yield
         finally:
@@ -168,15 +166,15 @@ def _send_range(connection: socket.socket, source: Source, offset: int, size: in
         connection.sendall(bytes(remaining_bytes))
 
 
-def _build_task_options(pair: Pair, options: ModelOptions, drafting: Drafting, remembering: Remembering) -> Options:
+def _build_task_options(model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> Options:
     """Return the options that a guest's worker must share with the host."""
     from dspark_proto.join.task import Options
 
-    drafting = roles.drafting_for(pair, drafting)
+    drafting = worker_setup.drafting_for(model.pair, drafting)
     return Options(
-        slots=options.slots,
-        max_context=options.max_context,
-        digest_whole_files=options.digest_whole_files,
+        slots=model.slots,
+        max_context=model.max_context,
+        digest_whole_files=model.requested.digest_whole_files,
         remember_answers=remembering.remember_answers or remembering.answers_folder is not None,
         no_copy=not drafting.copy,
         stop_below=drafting.stop_below,

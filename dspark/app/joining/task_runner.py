@@ -32,6 +32,7 @@ from dspark.errors import UserError
 from dspark.hub import download
 from dspark.pairing.guest import Linked
 from dspark.process import logs
+from dspark.startup.request import AUTO, Auto, given_or
 from dspark_proto.join.fields import shown
 from dspark_proto.join.messages import Status
 from dspark_proto.join.task import AS_GIVEN, AS_HEAD, File, Task
@@ -62,7 +63,7 @@ class DraftTaskRunner:
         self._open_stream = open_stream
         self._host = host
         self._ready_worker: LocalWorker | None = None
-        self._max_context = options.max_context or task.options.max_context
+        self._max_context: int | Auto = given_or(options.max_context, task.options.max_context or AUTO)
 
     @property
     def activity(self) -> Activity | None:

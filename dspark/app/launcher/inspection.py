@@ -47,7 +47,7 @@ from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import memory_limits
 from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import usual_drafter
-from dspark.startup.plan import Memory
+from dspark.startup.memory_use import Memory
 from dspark.startup.speculative import SHIPPED
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import DirectoryOutline, open_outline, weights_identity
@@ -159,7 +159,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     options = _options_of(demands)
     # `room` judges the ranks of a host together, after the download.
     if not located.files.is_whole and not (demands or {}).get("is_spread"):
-        host = memory.free_memory("cpu", steady=True)
+        host = memory.free_memory("cpu", total=True)
         card = max((card["total"] or host for card in nvidia.cards()), default=math.inf)
         admission.admit(steps.describe(located, options), Memory(ranks * host, ranks * card))
     source = located.download()

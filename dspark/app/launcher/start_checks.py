@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
-from dspark.app.options import binding, llama_options
+from dspark.app.options import llama_options
 from dspark.app.options.settings import Link, ModelOptions
-from dspark.app.serving import endpoints, link_keys
+from dspark.app.serving import endpoints, link_keys, process_setup
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, LLAMA, PACKED, Options
@@ -54,10 +54,10 @@ def _engine_options(service: Service) -> Options:
         if given.setdefault("engine", AUTO) not in (AUTO, LLAMA):
             raise UserError(f"--engine {given['engine']}: only {LLAMA} spreads a model over machines: leave it out")
         given["engine"] = LLAMA
-    machine = llama_options.of_server(ModelOptions(**given), "device" in given, is_worker=service.kind == WORKER)
+    machine = llama_options.apply_defaults(ModelOptions(**given), "device" in given, is_worker=service.kind == WORKER)
     if machine.dtype == "auto":
         machine = replace(machine, dtype="bf16" if service.on_gpu else "fp32" if machine.engine == "torch" else PACKED)
-    options = binding.fill(Options, machine, ranks=len(service.placements[0]))
+    options = replace(process_setup.engine_options(machine), ranks=len(service.placements[0]))
     if given.keys() - {"device"}:
         register.candidates(options, here=False)  # it brings numpy, which a launcher does without otherwise
     return options

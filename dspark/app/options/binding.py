@@ -1,6 +1,7 @@
-"""Ties the classes of `settings` to the command line, to `--config` files and to the roles' own settings.
+"""Turns the dataclasses of `settings` into command-line options and `--config` keys, and back into command lines.
 
-A field's annotation declares its option. Everything else follows by name, so no other place lists the options.
+A field's annotation declares its option. The parser knows nothing of `AUTO`: it reports None for such an option,
+and this module translates in both directions.
 """
 
 from __future__ import annotations
@@ -9,33 +10,40 @@ import copy
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_args, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, get_args, get_type_hints
 
 import typer
 
 from dspark.app.options import aliases, command_line
+from dspark.startup.request import AUTO, Auto
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
     from dspark.app.options.config_file import Value
 
-Settings = TypeVar("Settings", bound="DataclassInstance")
+PARSED_AUTO = "parsed_auto"
+"""The key, in a field's metadata, of the value that its option's parser returns for `auto`, if that is not None."""
 
 
 def command(
     run: Callable[..., None], *, defaults: Mapping[str, object] | None = None, without: Collection[str] = ()
 ) -> Callable[..., None]:
-    """`run` as a typer command: a parameter whose type is a dataclass becomes one option per field, and `--config` is
-    added. defaults: fields whose default is another one in this command. without: fields that it does not offer.
+    """Wrap `run` as a typer command with `--config`, and with one option for each field of its dataclass parameters.
+
+    `defaults` gives some fields another default in this command, and `without` names fields that it does not offer.
     """
+    defaults = defaults or {}
     declared = inspect.signature(run, eval_str=True).parameters.values()
     groups = {item.name: item.annotation for item in declared if dataclasses.is_dataclass(item.annotation)}
-    members = {name: list(_parameters(group, defaults or {}, without)) for name, group in groups.items()}
+    _check_field_names([*defaults, *without], groups.values())
+    members = {name: list(_parameters(group, defaults, without)) for name, group in groups.items()}
     parameters = [_keyword(item.name, item.annotation, item.default) for item in declared if item.name not in groups]
-    parameters += [_keyword("config", _Config, None), *(item for group in members.values() for item in group)]
+    parameters.append(_keyword("config", _Config, None))
+    for group_parameters in members.values():
+        parameters += group_parameters
 
     @functools.wraps(run)
     def with_settings(config: Path | None, **values: Any) -> None:
@@ -47,30 +55,40 @@ def command(
     return with_settings
 
 
-def fill(kind: type[Settings], *groups: DataclassInstance, **others: object) -> Settings:
-    """A role's settings: `others`, and every field that one of the groups has under the same name."""
-    wanted = [field.name for field in dataclasses.fields(kind)]
-    shared = {name: getattr(group, name) for group in groups for name in wanted if hasattr(group, name)}
-    return kind(**(shared | others))
+def is_given(context: typer.Context, parameter: str) -> bool:
+    """Return whether the command line or a `--config` file sets this parameter of the running command."""
+    source = context.get_parameter_source(parameter)
+    if source is None:
+        raise TypeError(f"`{context.info_name}` has no parameter {parameter!r}")
+    return source.name != "DEFAULT"
 
 
 def arguments(*groups: DataclassInstance, without: Collection[str] = ()) -> list[str]:
-    """The command line that gives a child process these settings."""
+    """Return the command line that gives a child process these settings, except the fields in `without`."""
+    _check_field_names(without, groups)
     words: list[str] = []
     for group in groups:
         for parameter in _parameters(type(group), {}, without):
             value = getattr(group, parameter.name)
             flag, opposite = _flags(parameter)
             if isinstance(value, bool):
-                words += [] if value == parameter.default else [flag if value else opposite]
-            elif value is not None:
+                if value != parameter.default:
+                    words.append(flag if value else opposite)
+            elif value is not None and value is not AUTO:
                 for item in value if isinstance(value, list) else [value]:
                     words += [flag, str(item)]
     return words
 
 
+def _check_field_names(names: Iterable[str], groups: Iterable[Any]) -> None:
+    """Raise TypeError for a name that is no field. mypy cannot check these strings after a field is renamed."""
+    unknown = set(names) - {field.name for group in groups for field in dataclasses.fields(group)}
+    if unknown:
+        raise TypeError(f"these are not fields of the settings: {', '.join(sorted(unknown))}")
+
+
 def file_defaults(context: typer.Context, section: Value) -> dict[str, object]:
-    """The values that a section of a file gives the options of a command, each checked by the option's own parser.
+    """Return the values that a section of a file gives a command's options, each checked by the option's parser.
 
     A key is any name of an option, with `-` or `_`. Raises UserError that names the line and the field.
     """
@@ -124,22 +142,33 @@ def _keyword(name: str, annotation: object, default: object) -> inspect.Paramete
 
 
 def _parameters(group: Any, defaults: Mapping[str, object], without: Collection[str]) -> Iterator[inspect.Parameter]:
-    """One parameter per field; `--help` shows them under the group's title."""
+    """Yield one parameter per field. `--help` shows them under the group's title."""
     hints = get_type_hints(group, include_extras=True)
     for field in dataclasses.fields(group):
         if field.name not in without:
             kind, shared = get_args(hints[field.name])
             option = copy.copy(shared)
             option.rich_help_panel = shared.rich_help_panel or group.TITLE
-            yield _keyword(field.name, Annotated[kind, option], defaults.get(field.name, field.default))
+            default = defaults.get(field.name, field.default)
+            if field.default is AUTO:
+                (number_type,) = set(get_args(kind)) - {Auto}
+                kind = number_type | None
+            if default is AUTO:
+                default = field.metadata.get(PARSED_AUTO)
+            yield _keyword(field.name, Annotated[kind, option], default)
 
 
 def _gather(group: Any, members: list[inspect.Parameter], values: dict[str, Any]) -> Any:
-    return group(**{member.name: values.pop(member.name) for member in members})
+    """Remove the group's options from the parsed `values`, and return them as an instance of the group."""
+    parsed = {member.name: values.pop(member.name) for member in members}
+    for field in dataclasses.fields(group):
+        if field.default is AUTO and parsed.get(field.name) == field.metadata.get(PARSED_AUTO):
+            parsed[field.name] = AUTO
+    return group(**parsed)
 
 
 def _flags(parameter: inspect.Parameter) -> tuple[str, str]:
-    """An option's flag, and the one that turns it off."""
+    """Return an option's flag, and the one that turns it off."""
     name = parameter.name.replace("_", "-")
     # Inside Annotated, typer keeps an option's first name in `default`.
     named = get_args(parameter.annotation)[1].default

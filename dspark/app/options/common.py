@@ -178,9 +178,8 @@ KvCacheDtype = Annotated[
         "it, int8 is taken only where f16 would leave a context below 16K. Other weights have a cache in --dtype.",
     ),
 ]
-Threads = Annotated[
-    int | None, typer.Option(min=1, help="The threads of each process; by default one for each fast physical core.")
-]
+THREADS_OPTION = typer.Option(min=1, help="The threads of each process; by default one for each fast physical core.")
+Threads = Annotated[int | None, THREADS_OPTION]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object instead of text.")]
 Speculative = Annotated[
     str,
@@ -194,15 +193,12 @@ Speculative = Annotated[
 MaxContext = Annotated[
     int, typer.Option(min=16, max=131072, help="The most tokens of a prompt and its answer together.")
 ]
-ServedContext = Annotated[
-    int,
-    typer.Option(
-        parser=_context,
-        metavar="TOKENS",
-        show_default="the model's own, as far as memory allows",
-        help="The most tokens of a prompt and its answer together, such as 8192 or 8K.",
-    ),
-]
+SERVED_CONTEXT_OPTION = typer.Option(
+    parser=_context,
+    metavar="TOKENS",
+    show_default="the model's own, as far as memory allows",
+    help="The most tokens of a prompt and its answer together, such as 8192 or 8K.",
+)
 Copy = Annotated[
     bool,
     typer.Option(

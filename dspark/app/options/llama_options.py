@@ -1,4 +1,4 @@
-"""What llama.cpp's options of a `ModelOptions` come to for the target and for a draft model."""
+"""Applies llama.cpp's rules for its options: their defaults, and which of them a draft model inherits."""
 
 from __future__ import annotations
 
@@ -8,49 +8,61 @@ from dspark.app.options.settings import ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS
 
 EVERY_LAYER = 9999
+"""The value of --n-cpu-moe for which --cpu-moe is short."""
 
 
-def of_server(machine: ModelOptions, device_is_given: bool, *, is_worker: bool = False) -> ModelOptions:
-    """With all that was left open. Who has asked for the CPU, or for a dtype, is not moved to llama.cpp's GPUs.
+def apply_defaults(options: ModelOptions, device_is_given: bool, *, is_worker: bool = False) -> ModelOptions:
+    """Return the options with the default GPU layers, and with --cpu-moe written as --n-cpu-moe.
 
-    As in llama.cpp, a draft model beside its target takes none of the target's values. On a worker, they are its own.
+    A worker's model is the draft model, so there the `-draft` options override the plain ones.
     """
-    usual = 0 if device_is_given and machine.device == "cpu" else AUTO_LAYERS if machine.dtype == "auto" else None
-    layers = AUTO_LAYERS if machine.rpc else usual
-    machine = replace(
-        machine,
-        n_gpu_layers=layers if machine.n_gpu_layers is None else machine.n_gpu_layers,
-        n_cpu_moe=EVERY_LAYER if machine.cpu_moe else machine.n_cpu_moe,
-        cpu_moe=False,
-    )
+    default_layers = _default_gpu_layers(options, device_is_given)
+    if options.n_gpu_layers is None:
+        options = replace(options, n_gpu_layers=AUTO_LAYERS if options.rpc else default_layers)
+    if options.cpu_moe:
+        options = replace(options, n_cpu_moe=EVERY_LAYER, cpu_moe=False)
     if is_worker:
-        return _with_draft_values(machine)
-    return replace(machine, n_gpu_layers_draft=usual) if machine.n_gpu_layers_draft is None else machine
+        return _apply_draft_options(options)
+    if options.n_gpu_layers_draft is None:
+        options = replace(options, n_gpu_layers_draft=default_layers)
+    return options
 
 
-def of_local_worker(machine: ModelOptions) -> ModelOptions:
-    """From the machine of the target."""
-    plain = ModelOptions()
-    return _with_draft_values(
-        replace(
-            machine,
-            n_gpu_layers=plain.n_gpu_layers,
-            n_cpu_moe=plain.n_cpu_moe,
-            cache_type_k=plain.cache_type_k,
-            cache_type_v=plain.cache_type_v,
-            tensor_split=plain.tensor_split if machine.rpc else machine.tensor_split,
-            rpc=plain.rpc,
-        )
+def for_local_worker(options: ModelOptions) -> ModelOptions:
+    """Return the options of a worker that a server starts.
+
+    As in llama.cpp, a draft model inherits neither the target's layer placement nor its KV cache types.
+    """
+    defaults = ModelOptions()
+    inherited = replace(
+        options,
+        n_gpu_layers=defaults.n_gpu_layers,
+        n_cpu_moe=defaults.n_cpu_moe,
+        cache_type_k=defaults.cache_type_k,
+        cache_type_v=defaults.cache_type_v,
+        tensor_split=defaults.tensor_split if options.rpc else options.tensor_split,
+        rpc=defaults.rpc,
     )
+    return _apply_draft_options(inherited)
 
 
-def _with_draft_values(machine: ModelOptions) -> ModelOptions:
-    layers = machine.n_gpu_layers_draft
-    experts = EVERY_LAYER if machine.cpu_moe_draft else machine.n_cpu_moe_draft
+def _default_gpu_layers(options: ModelOptions, device_is_given: bool) -> int | None:
+    """Return the default of --n-gpu-layers.
+
+    `AUTO_LAYERS` makes a GPU a reason to choose llama.cpp, which must not override a request for the CPU or a dtype.
+    """
+    if device_is_given and options.device == "cpu":
+        return 0
+    return AUTO_LAYERS if options.dtype == "auto" else None
+
+
+def _apply_draft_options(options: ModelOptions) -> ModelOptions:
+    gpu_layers = options.n_gpu_layers_draft
+    cpu_moe_layers = EVERY_LAYER if options.cpu_moe_draft else options.n_cpu_moe_draft
     return replace(
-        machine,
-        n_gpu_layers=machine.n_gpu_layers if layers is None else layers,
-        n_cpu_moe=machine.n_cpu_moe if experts is None else experts,
-        cache_type_k=machine.cache_type_k_draft or machine.cache_type_k,
-        cache_type_v=machine.cache_type_v_draft or machine.cache_type_v,
+        options,
+        n_gpu_layers=options.n_gpu_layers if gpu_layers is None else gpu_layers,
+        n_cpu_moe=options.n_cpu_moe if cpu_moe_layers is None else cpu_moe_layers,
+        cache_type_k=options.cache_type_k_draft or options.cache_type_k,
+        cache_type_v=options.cache_type_v_draft or options.cache_type_v,
     )

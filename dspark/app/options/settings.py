@@ -1,8 +1,11 @@
-"""The options of `serve`, `spark` and `worker`: one field each, with its type, bounds, help and default.
+"""Declares the options of `serve`, `spark`, `worker` and `join`: one field each, with its type, help and default.
 
-To add an option, add a field. It is then on the command line, in `--help` and in `--config` files, and it arrives in
-the field of the same name of the settings that its class names (see `binding`). Fields that benchmarks offer too take
-their declaration from `options`.
+These classes hold what the user has requested. A size that is left to dspark is `AUTO`, and what dspark then chooses
+is a `Runtime` or a `ResolvedModel` of `dspark.app.serving`.
+
+A new field appears on the command line, in `--help` and in `--config` files by itself (see `binding`). Pass it on by
+keyword where `dspark.app.serving` builds the settings of the verifier or the worker. Options that benchmarks offer too
+are declared in `common`.
 """
 
 from __future__ import annotations
@@ -16,19 +19,17 @@ from typing import Annotated, ClassVar, Literal
 from typer import Option
 
 from dspark.app.options import common
+from dspark.app.options.binding import PARSED_AUTO
 from dspark.errors import UserError
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES
 from dspark.process import logs
-from dspark.startup.capacity import VERIFIER_SLOTS
+from dspark.startup.capacity import VERIFIER_SLOTS, WORKER_SLOTS
+from dspark.startup.request import AUTO, Auto
 
 
 @dataclass(frozen=True, slots=True)
 class ModelOptions:
-    """For every role on one machine: the engines' `Options`, `EngineSettings`, `WorkerSettings` and local workers.
-
-    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `roles.fit` a context and
-    slots of 0, and a pool and a `prefix_cache_gib` of None.
-    """
+    """The model to run, and the hardware and memory that it may use, as the user has requested them."""
 
     TITLE: ClassVar[str] = "Model and machine"
     TARGET_ONLY: ClassVar[tuple[str, ...]] = (
@@ -51,14 +52,17 @@ class ModelOptions:
     target: common.Target = "embedded"
     device: common.Device = "cpu"
     dtype: common.Dtype = "auto"
-    threads: common.Threads = None
+    threads: Annotated[int | Auto, common.THREADS_OPTION] = AUTO
     slots: Annotated[
-        int,
+        int | Auto,
         Option(
-            min=1, max=256, help="How many requests decode at once. A verifier that is short of memory takes fewer."
+            min=1,
+            max=256,
+            show_default=f"up to {VERIFIER_SLOTS} as memory allows, and {WORKER_SLOTS} on a worker",
+            help="How many requests decode at once, by continuous batching.",
         ),
-    ] = VERIFIER_SLOTS
-    max_context: common.ServedContext = 0
+    ] = AUTO
+    max_context: Annotated[int | Auto, common.SERVED_CONTEXT_OPTION] = field(default=AUTO, metadata={PARSED_AUTO: 0})
     quantization: common.Quantization = "none"
     kv_cache_dtype: common.KvCacheDtype = "auto"
     engine: common.Engine = "auto"
@@ -74,46 +78,46 @@ class ModelOptions:
         bool, Option(help="Reuse the longest prefix of a prompt that an earlier request has computed.")
     ] = True
     kv_cache_tokens: Annotated[
-        int | None,
+        int | Auto,
         Option(
             min=1,
             show_default="as memory allows",
             help="The most tokens that the KV cache holds for all requests together. Beyond that, requests wait or "
             "are preempted; at a worker they wait for drafts.",
         ),
-    ] = None
+    ] = AUTO
     prefix_cache_gib: Annotated[
-        float | None,
+        float | Auto,
         Option(
             min=0,
-            help="The host memory, in GiB, that keeps cached prefixes which have lost their slot; 0 keeps none. By "
-            "default a quarter of what the weights and the cache leave, and at most 8; but with --kv-cache-tokens only "
-            "room for the states of a model that has them, such as Qwen3.5 or Gemma 4.",
+            help="The RAM, in GiB, for cached prefixes that were evicted from their slot; 0 keeps none. The default "
+            "is a quarter of what the weights and the KV cache leave, and at most 8. With --kv-cache-tokens, it "
+            "covers only the saved states of a model that has them, such as Qwen3.5 or Gemma 4.",
         ),
-    ] = None
+    ] = AUTO
     prefix_cache_dir: Annotated[
         Path | None,
         Option(
-            help="A folder in which cached prefixes outlast a restart. Users' text can be recovered from its files."
+            help="A folder that keeps cached prefixes across restarts. Users' text can be recovered from its files."
         ),
     ] = None
-    prefix_cache_dir_gib: Annotated[
-        float, Option(min=0, help="The most that the files of --prefix-cache-dir take, in GiB.")
-    ] = 16.0
+    prefix_cache_dir_gib: Annotated[float, Option(min=0, help="The size limit of --prefix-cache-dir, in GiB.")] = 16.0
     n_gpu_layers: Annotated[
         int | None,
         common.gpu_layers(
-            "How many layers go to the GPUs, counting the output head. 'auto' takes as many as fit, or none with "
-            "--device cpu."
+            "How many layers to offload to the GPUs, counting the output head. 'auto' takes as many as fit, or none "
+            "with --device cpu."
         ),
     ] = None
     tensor_split: common.TensorSplit = ""
     n_cpu_moe: Annotated[
-        int, common.of_llama("Keep the experts of the first N layers in the host's memory.", min=0, metavar="N")
+        int, common.of_llama("Keep the MoE experts of the first N layers in RAM.", min=0, metavar="N")
     ] = 0
-    cpu_moe: Annotated[bool, common.of_llama("Keep all experts in the host's memory.", "--cpu-moe")] = False
-    cache_type_k: Annotated[str, common.cache_type(f"The type of the cached keys: {', '.join(CACHE_TYPES)}.")] = "f16"
-    cache_type_v: Annotated[str, common.cache_type("The same for the cached values.")] = "f16"
+    cpu_moe: Annotated[bool, common.of_llama("Keep all MoE experts in RAM.", "--cpu-moe")] = False
+    cache_type_k: Annotated[str, common.cache_type(f"The type of the KV cache's keys: {', '.join(CACHE_TYPES)}.")] = (
+        "f16"
+    )
+    cache_type_v: Annotated[str, common.cache_type("The type of the KV cache's values.")] = "f16"
     flash_attn: Annotated[
         Literal["auto", "on", "off"], common.of_llama("Whether to use flash attention. Other engines ignore it.")
     ] = "auto"
@@ -146,7 +150,7 @@ class LogFormat(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Logs:
-    """For `dspark.process.logs`."""
+    """The level and the format of the log."""
 
     TITLE: ClassVar[str] = "Logs and monitoring"
 
@@ -166,7 +170,7 @@ class Logs:
 
 @dataclass(frozen=True, slots=True)
 class WorkerHttp:
-    """For `WorkerSettings`."""
+    """The HTTP port on which a worker reports its health and metrics."""
 
     TITLE: ClassVar[str] = Logs.TITLE
 
@@ -179,7 +183,7 @@ class WorkerHttp:
 
 
 class RequestGroups(StrEnum):
-    """How many groups of requests take turns on the link."""
+    """The number of request groups that alternate between drafting and verification."""
 
     AUTO = "auto"
     ONE = "1"
@@ -192,7 +196,7 @@ class RequestGroups(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Decoding:
-    """For `SparkSettings` and `EngineSettings`."""
+    """The verifier's side of speculative decoding."""
 
     TITLE: ClassVar[str] = "Speculation"
 
@@ -246,12 +250,13 @@ class Shorthands:
         ),
     ] = None
 
-    def added_to(self, speculative: str) -> str:
-        """Raises UserError for a field that has another value there."""
+    def merge_into(self, speculative: str) -> str:
+        """Return the --speculative-config with these options added. Raises UserError where the two disagree."""
         from dspark.startup.speculative import parse
 
-        given = {"model": self.drafter, "num_speculative_tokens": self.num_speculative_tokens}
-        if not (given := {name: value for name, value in given.items() if value is not None}):
+        values = {"model": self.drafter, "num_speculative_tokens": self.num_speculative_tokens}
+        given = {name: value for name, value in values.items() if value is not None}
+        if not given:
             return speculative
         fields = parse(speculative).model_dump(exclude_defaults=True)
         for name, value in given.items():
@@ -269,7 +274,7 @@ class WorkAhead(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Drafting:
-    """For `WorkerSettings`; `serve` hands them to its workers."""
+    """The worker's side of speculative decoding. `serve` passes these options to its workers."""
 
     TITLE: ClassVar[str] = "Speculation"
 
@@ -287,8 +292,8 @@ class Drafting:
             min=0,
             max=1,
             show_default="0.4; 0.55 with another tokenizer, 0.3 for an MTP head, 0 with --fixed-depth",
-            help="A draft model or an MTP head stops drafting once the chance that all its drafts are accepted is "
-            "below this.",
+            help="A draft model or an MTP head stops drafting once the probability that all its drafts are "
+            "accepted is below this.",
         ),
     ] = None
     draft_block_size: Annotated[
@@ -304,8 +309,8 @@ class Drafting:
         Option(
             min=0,
             show_default="32768 in a vocabulary of more than 65536",
-            help="An MTP head drafts from so many of the first token ids, the last ones, and those near the tokens of "
-            "the request's recent text. 0 takes the whole vocabulary.",
+            help="An MTP head drafts from this many of the first token ids, the last ones, and those near the tokens "
+            "of the request's recent text. 0 takes the whole vocabulary.",
         ),
     ] = None
     draft_reach: Annotated[
@@ -313,15 +318,15 @@ class Drafting:
         Option(
             min=0,
             show_default="the drafter's own",
-            help="The most tokens that the drafter reads of a long text; 0 is all. Give the verifiers the same as "
-            "draft_reach in --speculative-config.",
+            help="The draft context window: the most tokens of a long text that the drafter reads; 0 reads all. "
+            "Give the verifiers the same value as draft_reach in --speculative-config.",
         ),
     ] = None
 
 
 @dataclass(frozen=True, slots=True)
 class Remembering:
-    """For `SparkSettings` and `WorkerSettings`; `serve` hands them to its workers."""
+    """The use of earlier answers as a source of drafts, in the verifier and in its workers."""
 
     TITLE: ClassVar[str] = "Speculation"
 
@@ -343,7 +348,7 @@ class Remembering:
 
 @dataclass(frozen=True, slots=True)
 class Http:
-    """For `EndpointSettings`."""
+    """The address, the access rules, the limits and the request defaults of the HTTP endpoint."""
 
     TITLE: ClassVar[str] = "HTTP endpoint"
 
@@ -403,7 +408,7 @@ class Http:
         Literal["qwen3", "deepseek_r1", "mistral", "none"] | None,
         Option(
             show_default="as the chat template shows",
-            help="Which thought goes into a field of its own: a `<think>` block for `qwen3` and `deepseek_r1`, a "
+            help="How reasoning is separated from the answer: as a `<think>` block for `qwen3` and `deepseek_r1`, or a "
             "`[THINK]` block for `mistral`. With `none` it stays in the text.",
         ),
     ] = None
@@ -411,8 +416,8 @@ class Http:
         int,
         Option(
             min=-1,
-            help="How many tokens a thought may have where the request sets no budget: -1 is no limit, and 0 turns "
-            "thinking off for requests that do not turn it on.",
+            help="How many reasoning tokens are allowed where the request sets no budget: -1 is no limit, and 0 turns "
+            "reasoning off for requests that do not turn it on.",
         ),
     ] = -1
     default_chat_template_kwargs: Annotated[
@@ -451,7 +456,7 @@ class Http:
 
 @dataclass(frozen=True, slots=True)
 class Joining:
-    """For `inviting.hosting`."""
+    """The server's options for paired machines."""
 
     TITLE: ClassVar[str] = "A second machine"
     OFF: ClassVar[str] = "off"
@@ -463,8 +468,8 @@ class Joining:
         str,
         Option(
             metavar="HOST:PORT",
-            help="Where paired machines reach this one; an invitation takes the next port too. Without either, nothing "
-            "listens there. 'off' serves without them.",
+            help="The address at which paired machines connect; --invite uses the next port too. Nothing listens "
+            "there without a pairing or --invite. 'off' serves without paired machines.",
         ),
     ] = "0.0.0.0:7780"
     lenders: Annotated[
@@ -472,15 +477,15 @@ class Joining:
         Option(
             min=0,
             max=15,
-            help="Wait for so many machines with `dspark join --lend`, and spread the model over them unless this "
-            "machine's GPUs hold it. Those of `dspark spark` have its --secret-file in place of a pairing.",
+            help="Wait for this many machines that run `dspark join --lend`, and offload layers to them unless this "
+            "machine's GPUs hold the model. With `dspark spark`, they use its --secret-file instead of a pairing.",
         ),
     ] = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Lend:
-    """For `lending`."""
+    """The options with which a paired machine takes offloaded layers of the server's model."""
 
     TITLE: ClassVar[str] = "Lending memory"
 
@@ -493,7 +498,7 @@ class Lend:
         ),
     ] = False
     lend_cache_gib: Annotated[
-        float, Option(min=0, help="The most that weights take on this disk, in GiB, so that they are sent only once.")
+        float, Option(min=0, help="The size limit, in GiB, of the disk cache that saves receiving weights again.")
     ] = 64.0
     secret_file: Annotated[
         Path | None, Option(help="In place of a pairing: the secret of the `dspark spark --lenders` at HOST.")
@@ -505,7 +510,7 @@ class Lend:
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """For `SparkSettings` and `WorkerSettings`; `link_keys.link_security` reads the files."""
+    """The keys and wire versions of the link between verifier and worker."""
 
     TITLE: ClassVar[str] = "Link between verifier and worker"
 
@@ -538,7 +543,7 @@ class Link:
 
 
 class Backend(StrEnum):
-    """What carries the hidden rows of a group's ranks."""
+    """The transport over which ranks exchange hidden states."""
 
     AUTO = "auto"
     SHM = "shm"
@@ -548,7 +553,7 @@ class Backend(StrEnum):
 
 
 class Sampler(StrEnum):
-    """How a group's ranks share the head and the sampling."""
+    """The way in which ranks divide the output head and the sampling."""
 
     VOCABULARY = "vocabulary"
     REPLICATED = "replicated"
@@ -557,7 +562,7 @@ class Sampler(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Ranks:
-    """For `placement`, which also reads torchrun's variables."""
+    """The options of tensor parallelism. `placement` combines them with torchrun's variables."""
 
     TITLE: ClassVar[str] = "Tensor parallelism"
     SPARK_ONLY: ClassVar[tuple[str, ...]] = ("tp_sampler", "restart_group")

@@ -1,4 +1,4 @@
-"""What `dspark serve` starts when nothing is named.
+"""Chooses the model that `dspark serve` runs when the user names none.
 
 The other commands keep `embedded` as their default: a verifier and a worker of different releases must agree on it.
 """
@@ -9,45 +9,60 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from dspark.app import console
-from dspark.app.options import binding
 from dspark.app.options.settings import Http, ModelOptions
-from dspark.app.serving import cores
+from dspark.app.serving import process_setup
 from dspark.errors import UserError
-from dspark.models.engines.engine import LLAMA, Options
+from dspark.models.engines.engine import LLAMA
 
 TARGET = "HuggingFaceTB/SmolLM2-360M-Instruct"
 EARLIER_NAME = "smollm2-135m-instruct"
-"""Clients that were written for a bare `dspark serve` of an earlier release ask for this."""
+"""The model name that clients ask for if they were written for an earlier release's default."""
 
 
 def choose(
-    machine: ModelOptions, http: Http, speculative: str, is_given: Callable[[str], bool]
+    options: ModelOptions, http: Http, speculative: str, is_given: Callable[[str], bool]
 ) -> tuple[ModelOptions, Http]:
-    """is_given: whether the command line or a file names a parameter."""
-    from dspark.drafters.blocks import drafter_config, dspark_checkpoint
-    from dspark.drafters.register import kind_of
+    """Return the options completed for the default model, which is downloaded, or unchanged if a model is named.
+
+    `is_given` tells whether the user has set a parameter.
+    """
     from dspark.hub import hub
     from dspark.native import step_library
-    from dspark.startup.speculative import DEFAULT_DRAFTER, parse
+    from dspark.startup.speculative import DEFAULT_DRAFTER
 
     if is_given("target") or is_given("model"):
-        return machine, http
-    config = parse(speculative)
-    embedded = replace(machine, target="embedded")
-    if machine.engine == LLAMA or binding.fill(Options, machine).needs_llama:  # it reads only GGUFs
+        return options, http
+    engine_options = process_setup.engine_options(options)
+    embedded = replace(options, target="embedded")
+    needs_gguf = options.engine == LLAMA or engine_options.needs_llama
+    if needs_gguf or _names_drafter_of_other_target(speculative):
         return embedded, http
-    if config.enabled and config.model is not None and kind_of(config.model, config.method) is dspark_checkpoint:
-        named = drafter_config.read(hub.locate_drafter(config.model, drafter_config.from_json).download())
-        if named.tap_size != drafter_config.read(DEFAULT_DRAFTER).tap_size:  # trained without --target too
-            return embedded, http
     try:
         hub.locate(TARGET).download()
     except UserError as error:
         console.say(f"warning: serving the smaller --target embedded instead of {error}")
         return embedded, http
-    packed = cores.choose_dtype(machine.dtype, machine.device).startswith("packed") and step_library.library()
-    if packed and machine.engine in ("auto", "packed") and not is_given("quantization"):
-        machine = replace(machine, quantization="int8")
+
+    runs_packed = engine_options.packed and options.engine in ("auto", "packed") and step_library.library()
+    if runs_packed and not is_given("quantization"):
+        options = replace(options, quantization="int8")
     if not is_given("generation_config"):
         http = replace(http, generation_config=str(DEFAULT_DRAFTER))  # the hub's file leaves the temperature at 1
-    return machine, replace(http, served_model_name=http.served_model_name or [TARGET, EARLIER_NAME])
+    return options, replace(http, served_model_name=http.served_model_name or [TARGET, EARLIER_NAME])
+
+
+def _names_drafter_of_other_target(speculative: str) -> bool:
+    """Return whether the config names a DSpark checkpoint that does not fit the default model.
+
+    `dspark train` without --target trains for `embedded`, so such a drafter is served with that model.
+    """
+    from dspark.drafters.blocks import drafter_config, dspark_checkpoint
+    from dspark.drafters.register import kind_of
+    from dspark.hub import hub
+    from dspark.startup.speculative import DEFAULT_DRAFTER, parse
+
+    config = parse(speculative)
+    if not config.enabled or config.model is None or kind_of(config.model, config.method) is not dspark_checkpoint:
+        return False
+    named = drafter_config.read(hub.locate_drafter(config.model, drafter_config.from_json).download())
+    return named.tap_size != drafter_config.read(DEFAULT_DRAFTER).tap_size

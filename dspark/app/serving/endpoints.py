@@ -1,4 +1,4 @@
-"""The HTTP endpoint of a verifier: its port, its defaults of sampling, and serving until a signal."""
+"""Opens a verifier's HTTP endpoint, reads its request defaults, and serves it until a signal arrives."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 from dspark import __version__
 from dspark.app import interrupts
 from dspark.app.console import say
-from dspark.app.options import binding
 from dspark.app.options.common import DEFAULT_URL
 from dspark.app.options.settings import Http
 from dspark.app.serving import ports
@@ -32,25 +31,37 @@ if TYPE_CHECKING:
     from dspark.targets.outline import SourceOutline
     from dspark_proto.transports import TlsFiles
     from dspark_spark.build import Spark
+    from dspark_spark.http import EndpointSettings
     from dspark_spark.requests.defaults import SamplingDefaults
 
 
 LINK_WAIT_S = 10.0
+"""The longest wait for a first worker before the endpoint opens without one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where the HTTP endpoint will listen, and who may use it. last_lines: said after the ready lines."""
+    """An HTTP endpoint whose options are checked and whose port is bound, but which does not listen yet."""
 
     http: Http
     sockets: list[socket.socket]
     on_signal: Callable[[], None] = lambda: None
     chat_template: str = ""
     last_lines: Callable[[], list[str]] = list
+    """A function that returns further lines to print after the `ready_lines`."""
+
+    def duplicate(self, on_signal: Callable[[], None]) -> Endpoint:
+        """Return an endpoint on duplicates of the sockets, so that the port stays bound when its server closes them."""
+        return replace(self, sockets=[listener.dup() for listener in self.sockets], on_signal=on_signal)
+
+    def release_port(self) -> None:
+        """Close the sockets, so that new clients are refused during a drain instead of waiting."""
+        for listener in self.sockets:
+            listener.close()
 
 
 def open_endpoint(http: Http) -> Endpoint:
-    """Take the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
+    """Bind the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
 
     Raises UserError for a port that cannot be had, and for keys, origins and a template that cannot be used.
     """
@@ -65,7 +76,7 @@ def open_endpoint(http: Http) -> Endpoint:
 
 
 def read_chat_template(file: Path) -> str:
-    """Of --chat-template-file. Raises UserError."""
+    """Read and check the --chat-template-file. Raises UserError."""
     from dspark.models.config import ModelConfigError, read_text
     from dspark.models.text.chat_template import ChatTemplate
 
@@ -81,15 +92,15 @@ def read_chat_template(file: Path) -> str:
 
 
 def check_template_variables(typed: str) -> None:
-    """Of --default-chat-template-kwargs. Raises UserError."""
-    if typed != "{}":  # the import takes its time
+    """Check the --default-chat-template-kwargs. Raises UserError."""
+    if typed != "{}":  # the import is slow
         from dspark_spark.chat.manner import default_variables
 
         default_variables(typed)
 
 
 def typed_defaults(override: str) -> dict[str, object]:
-    """The fields of --override-generation-config. Raises UserError."""
+    """Parse the --override-generation-config. Raises UserError."""
     from dspark_spark.requests import defaults
 
     option = "--override-generation-config"
@@ -107,7 +118,7 @@ def typed_defaults(override: str) -> dict[str, object]:
 def read_sampling_defaults(
     target: str, generation_config: str, override: str
 ) -> tuple[SamplingDefaults, Mapping[str, object]]:
-    """What requests get that leave sampling parameters out, and the config that says so. Raises UserError."""
+    """Return the default sampling parameters, and the generation config that they come from. Raises UserError."""
     from dspark.targets.generation_config import generation_config as recommended
     from dspark_spark.requests import defaults
 
@@ -117,30 +128,30 @@ def read_sampling_defaults(
 
 
 def check_sampling_options(generation_config: str, override: str) -> None:
-    """As far as that needs no target, whose download takes long. Raises UserError."""
+    """Check the sampling defaults as far as possible before the target is downloaded. Raises UserError."""
     read_sampling_defaults("", "vllm" if generation_config == "auto" else generation_config, override)
 
 
 def sampling_defaults(
     target: str, generation_config: str, override: str, ignored: Sequence[str] = ()
 ) -> SamplingDefaults:
-    """`read_sampling_defaults`, said in one line. Another names the keys that have no effect, with those `ignored`."""
+    """Read and print the sampling defaults. Warn of the model's settings that have no effect, including `ignored`."""
     from dspark.targets import generation_config as configs
     from dspark.targets import ignored_keys
     from dspark_spark.requests.defaults import OBEYED
 
     chosen, config = read_sampling_defaults(target, generation_config, override)
-    is_own = generation_config in (configs.AUTO, configs.NOTHING)
-    own = config if is_own else configs.generation_config(configs.AUTO, target)
-    if keys := [*ignored_keys.of_sampling(config, OBEYED, own), *ignored]:
+    is_targets = generation_config in (configs.AUTO, configs.NOTHING)
+    target_config = config if is_targets else configs.generation_config(configs.AUTO, target)
+    if keys := [*ignored_keys.of_sampling(config, OBEYED, target_config), *ignored]:
         say(f"warning: these settings of the model's files are ignored: {', '.join(keys)}")
     changed = ", ".join(f"{name} {value}" for name, value in chosen.changed().items())
-    say(f"requests that name no sampling parameters get: {changed or 'the defaults of the API'}")
+    say(f"default sampling parameters: {changed or 'those of the API'}")
     return chosen
 
 
 def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
-    """The keys of a GGUF's tokenizer that have no effect."""
+    """Return the keys of a GGUF's tokenizer that have no effect."""
     from dspark.models.text.tokenizer import ChatTokenizer
     from dspark.targets import ignored_keys
     from dspark_spark.http.infill.marks import find_gap_marks
@@ -153,6 +164,35 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
     return ignored_keys.of_tokenizer(target.gguf.container, by_llama_cpp=by_llama_cpp, fills_gaps=fills_gaps)
 
 
+def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapping[str, object]) -> EndpointSettings:
+    """Return the settings of the HTTP application. Its fingerprint covers every default that can change an answer."""
+    from dspark_spark.http import EndpointSettings, fingerprint
+
+    changed: dict[str, object] = dict(defaults.changed())
+    if http.reasoning_budget != Http().reasoning_budget:
+        changed["reasoning_budget"] = http.reasoning_budget
+    if http.default_chat_template_kwargs != Http().default_chat_template_kwargs:
+        changed["default_chat_template_kwargs"] = http.default_chat_template_kwargs
+    facts = {**engine_facts, "defaults": changed} if changed else engine_facts
+    return EndpointSettings(
+        version=__version__,
+        system_fingerprint=fingerprint(__version__, facts),
+        defaults=defaults,
+        model_aliases=tuple(http.served_model_name or ())[1:],
+        api_key=http.api_key,
+        api_key_file=http.api_key_file,
+        allowed_host=http.allowed_host,
+        allowed_origins=http.allowed_origins,
+        max_requests=http.max_requests,
+        max_requests_per_key=http.max_requests_per_key,
+        requests_per_minute=http.requests_per_minute,
+        min_priority=http.min_priority,
+        reasoning_parser=http.reasoning_parser,
+        reasoning_budget=http.reasoning_budget,
+        default_chat_template_kwargs=http.default_chat_template_kwargs,
+    )
+
+
 def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None) -> None:
     """Run the engine and the HTTP endpoint until a signal; the first drains, the second ends at once.
 
@@ -160,24 +200,15 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     """
     from dspark_spark import ui
     from dspark_spark.engine.async_engine import EngineBridge
-    from dspark_spark.http import EndpointSettings, build_app, fingerprint
+    from dspark_spark.http import build_app
 
     if not spark.tokenizer.has_chat_template:
         say(
             "warning: the model has no chat template, so only /v1/completions works; "
             "if it is a chat model, name its template with --chat-template-file"
         )
-    of_chats = {name: getattr(endpoint.http, name) for name in ("reasoning_budget", "default_chat_template_kwargs")}
-    changed = defaults.changed() | {name: value for name, value in of_chats.items() if value != getattr(Http(), name)}
-    name, *aliases = endpoint.http.served_model_name or [spark.model_name]
-    settings = binding.fill(
-        EndpointSettings,
-        endpoint.http,
-        version=__version__,
-        system_fingerprint=fingerprint(__version__, spark.facts | ({"defaults": changed} if changed else {})),
-        defaults=defaults,
-        model_aliases=tuple(aliases),
-    )
+    name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else spark.model_name
+    settings = endpoint_settings(endpoint.http, defaults, spark.facts)
     bridge = EngineBridge(spark.engine, name, spark.facts | spark.group_facts)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
     for warning in app.state.warnings:
@@ -237,7 +268,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
 
 
 def announce(http: Http, model: str, *last_lines: str) -> None:
-    """Say where the endpoint listens, and before that whether no other machine reaches it although a name was given."""
+    """Print where the endpoint listens, with a warning if the --host name resolves to a loopback address."""
     from dspark_proto.transports.dialer import hides
     from dspark_proto.transports.endpoint import PLAIN_TCP, Address
 
@@ -252,22 +283,24 @@ def announce(http: Http, model: str, *last_lines: str) -> None:
 
 
 def ready_lines(http: Http, model: str) -> list[str]:
-    """They end the start. Programs wait for the first, whose second word is the endpoint's URL."""
+    """Return the last lines of a start. Programs wait for the first, whose second word is the endpoint's URL."""
     host = "127.0.0.1" if http.host in ("0.0.0.0", "::", "") else http.host
     url = f"http://{f'[{host}]' if ':' in host else host}:{http.port}"
     script = Path(sys.executable).with_name("dspark")  # `make serve` runs it from an environment that is not active
-    words = ["dspark" if shutil.which("dspark") or not script.is_file() else _short(script), "chat"]
-    words += ["--url", url] * (url != DEFAULT_URL)
-    words += (
-        ["--api-key-file", str(http.api_key_file)] if http.api_key_file else ["--api-key", "KEY"] * bool(http.api_key)
-    )
+    words = ["dspark" if shutil.which("dspark") or not script.is_file() else _shorten_path(script), "chat"]
+    if url != DEFAULT_URL:
+        words += ["--url", url]
+    if http.api_key_file:
+        words += ["--api-key-file", str(http.api_key_file)]
+    elif http.api_key:
+        words += ["--api-key", "KEY"]
     return [
-        f"ready: {url}" + " (open it in a browser to chat)" * http.ui,
+        f"ready: {url} (open it in a browser to chat)" if http.ui else f"ready: {url}",
         f"  in a terminal:   {shlex.join(words)}",
         f"  OpenAI clients:  {url}/v1",
         f"  the model:       {model}",
     ]
 
 
-def _short(path: Path) -> str:
+def _shorten_path(path: Path) -> str:
     return str(path.relative_to(Path.cwd()) if path.parent.parent.is_relative_to(Path.cwd()) else path)

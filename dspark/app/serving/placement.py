@@ -1,4 +1,4 @@
-"""Which rank of which group this process is, by its options or by torchrun's variables."""
+"""Works out which rank of a tensor-parallel group this process is, from its options or from torchrun's variables."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from dspark.app import systems
 from dspark.app.options.settings import ModelOptions, Ranks
 from dspark.app.serving import cores
 from dspark.errors import UserError
+from dspark.startup.request import AUTO
 
 MASTER_PORT = 29500
 _TORCHRUN = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
@@ -17,51 +18,53 @@ _TORCHRUN = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """local_rank, local_size: among the ranks of this node. starts_others: this process starts the rest of them.
-    port: 0 lets rank 0 take a free one. behind_agent: torchrun's own store has that port.
-    """
+    """This process's position in its rank group. Without tensor parallelism it is rank 0 of 1."""
 
     options: Ranks
     rank: int
     size: int
     local_rank: int
+    """The rank's number among the `local_size` ranks of its node."""
     local_size: int
     address: str
     port: int
+    """The port at which the ranks meet. With 0, rank 0 takes a free one."""
     starts_others: bool = False
-    behind_agent: bool = False
+    """Whether this process starts the other ranks of its node."""
+    port_is_torchruns: bool = False
+    """Whether torchrun's agent already listens on `port`, so that rank 0 must publish another one there."""
 
     @property
     def owns_group(self) -> bool:
         """Whether this process starts all other ranks, and so can start them again."""
         return self.starts_others and self.local_size == self.size
 
-    def memories(self, device: str) -> int:
-        """Over how many the model is spread: each GPU has its own, and the ranks on a host's CPUs share one."""
+    def device_count(self, device: str) -> int:
+        """Return how many separate memories hold the model: one for each GPU, or on CPUs one for each host."""
         return self.size // self.local_size if device == "cpu" else self.size
 
     def name(self, role: str) -> str:
-        """What its log calls this process."""
+        """Return this process's name in the log."""
         return f"{role} rank {self.rank}" if self.rank else role
 
-    def share_of(self, machine: ModelOptions) -> ModelOptions:
-        """The machine with this rank's cores and GPU. Raises UserError for a device that does not suit the group."""
+    def share_of(self, requested: ModelOptions) -> ModelOptions:
+        """Return the options with this rank's threads and GPU. Raises UserError for a device that does not suit."""
         if self.size == 1:
-            return machine
-        if self.options.distributed_backend == "nccl" and not machine.device.startswith("cuda"):
+            return requested
+        if self.options.distributed_backend == "nccl" and not requested.device.startswith("cuda"):
             raise UserError("--distributed-backend nccl needs --device cuda: on CPUs use auto")
-        threads = machine.threads
-        device = machine.device
-        if threads is None and "OMP_NUM_THREADS" not in os.environ:
+        threads = requested.threads
+        device = requested.device
+        if threads is AUTO and "OMP_NUM_THREADS" not in os.environ:
             threads = max(1, cores.choose().threads // self.local_size)
         kind, _, first = device.partition(":")
         if kind == "cuda" and (first.isdigit() or not first):
             device = f"cuda:{int(first or 0) + self.local_rank}"
-        return replace(machine, threads=threads, device=device)
+        return replace(requested, threads=threads, device=device)
 
 
 def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) -> Place:
-    """Raises UserError for options that contradict each other or the environment."""
+    """Return this process's place. Raises UserError for options that contradict each other or the environment."""
     if all(name in environment for name in _TORCHRUN) and environment["WORLD_SIZE"] != "1":
         systems.need_posix("a rank of torchrun")
         return _from_torchrun(options, environment)
@@ -117,5 +120,7 @@ def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> Pla
         if given and given != found:
             raise UserError(f"{flag} {given} contradicts {name}={environment[name]} in the environment: remove one")
     del environment["RANK"]  # or the workers that `serve` starts would take themselves for ranks
-    behind_agent = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    return Place(options, rank, size, local_rank, local_size, address.strip("[]"), port, behind_agent=behind_agent)
+    port_is_torchruns = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    return Place(
+        options, rank, size, local_rank, local_size, address.strip("[]"), port, port_is_torchruns=port_is_torchruns
+    )

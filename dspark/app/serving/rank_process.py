@@ -1,4 +1,4 @@
-"""A process as one rank: it starts the other ranks of its node, joins the group, and ends when the group does."""
+"""Runs a process as one rank: starts the other ranks of its node, joins the group, and exits when the group ends."""
 
 from __future__ import annotations
 
@@ -28,24 +28,30 @@ from dspark_proto.transports import memlock
 
 logger = logging.getLogger(__name__)
 
-_LEADER_GRACE_S, _FOLLOWER_GRACE_S = 4.0, 1.0
-"""How long a rank may take to end by itself once its group has. Rank 0 has clients to tell."""
+_FOLLOWER_GRACE_S = 1.0
+"""The time that a rank gets to exit by itself after its group has ended."""
+_LEADER_GRACE_S = 4.0
+"""The same time for rank 0, which must also tell its clients."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankProcess:
-    """command: the words after `dspark` that start another rank of this node, without the group's options."""
+    """Everything that this process needs to join its rank group."""
 
     place: Place
     command: list[str]
+    """The words after `dspark` that start another rank of this node, without the group's options."""
     device: str
     facts: dict[str, str]
+    """The settings and digests on which all ranks must agree."""
     secret: bytes = field(repr=False)
 
     @contextmanager
     def joined(self, is_stuck: Callable[[], bool] = lambda: True) -> Iterator[RankGroup]:
-        """A new group for the block's duration. If the block outlasts the group and `is_stuck`, the process exits:
-        nothing else ends a thread that hangs in a kernel.
+        """Join a new group for the duration of the block.
+
+        If the block outlasts the group and `is_stuck`, the process exits, because nothing else ends a thread that
+        hangs in a kernel.
         """
         options = self.place.options
         left = threading.Event()
@@ -59,7 +65,7 @@ class RankProcess:
             stack.callback(group.close)
             stack.callback(left.set)
             group.heartbeats.on_end(lambda why: threading.Thread(target=end_if_stuck, args=[why], daemon=True).start())
-            group.on_start = lambda: _started(group)
+            group.on_start = lambda: _on_group_start(group)
             group.on_idle = device_health.DeviceWatch(self.device).look
             with group.together(), device_health.blamed(self.device):
                 if self.device.startswith("cuda") and self.place.local_size < self.place.size:
@@ -78,9 +84,9 @@ class RankProcess:
             secret = secrets.token_bytes(32)
         listener = None
         if place.rank == 0:
-            listener = stack.enter_context(rendezvous.listen(place.address, 0 if place.behind_agent else port))
+            listener = stack.enter_context(rendezvous.listen(place.address, 0 if place.port_is_torchruns else port))
             port = listener.getsockname()[1]
-        if place.behind_agent:
+        if place.port_is_torchruns:
             from dspark.parallel.torch_backend import torchrun_port
 
             port = torchrun_port(place.address, place.port, port if listener else None, place.options.join_deadline_s)
@@ -100,7 +106,7 @@ class RankProcess:
 
     @contextmanager
     def _child(self, local_rank: int, port: int, secret: bytes) -> Iterator[subprocess.Popen[bytes]]:
-        """It reads the secret from its standard input, whose end later tells it that this process is gone."""
+        """Run another rank. It reads the secret from its standard input, and exits when that pipe closes."""
         options = replace(self.place.options, local_rank=local_rank, master_port=port)
         without = options.SPARK_ONLY if self.command[0] == "worker" else ()
         words = [*self.command, *binding.arguments(options, without=without), *logs.child_arguments()]
@@ -117,13 +123,16 @@ class RankProcess:
 
 
 def warn_of_memlock(cards: Path = Path("/sys/class/infiniband")) -> None:
-    """NCCL's own error says "unhandled system error", and no preflight looks into a pod or a unit."""
+    """Warn if the memlock limit is too low for RDMA.
+
+    NCCL itself says only "unhandled system error", and the launcher's preflight cannot see into a pod or systemd unit.
+    """
     limit = memlock.limit_bytes()
     if limit is not None and limit < 1 << 30 and any(cards.glob("*")):
         logger.warning("memlock is %d KiB, and NCCL needs more for RDMA: %s", limit >> 10, memlock.REMEDY)
 
 
-def _started(group: RankGroup) -> None:
+def _on_group_start(group: RankGroup) -> None:
     def leave_when_idle(_number: int, _frame: object) -> None:
         if group.leaving:
             raise SystemExit(0)

@@ -1,51 +1,53 @@
-"""Serves a model that has layers on RPC servers or lenders, and outlasts their loss."""
+"""Serves a model that has layers on RPC servers or lenders, and loads it again when one of them was lost.
+
+While the model is not loaded, a placeholder server answers 503 on the endpoint's port.
+"""
 
 from __future__ import annotations
 
-import gc
 import logging
 import threading
 import time
-from collections.abc import Callable
-from dataclasses import replace
 
 from dspark.app.serving import cores
 from dspark.app.serving.endpoints import Endpoint
+from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.process import logs
-from dspark_spark.build import Spark
 from dspark_spark.http.placeholder import StandIn
 
 logger = logging.getLogger(__name__)
 
-AGAIN_S, AFTER_FAILURE_S = 0.5, 15.0
-"""Between tries to reach a server; and behind a load that has failed, which is dear for both machines."""
+RECONNECT_INTERVAL_S = 0.5
+RELOAD_INTERVAL_S = 15.0
+"""The pause after a failed load, which is expensive for both machines."""
 
 
-def serve(rpc: str, endpoint: Endpoint, load: Callable[[], Spark], run: Callable[[Spark, Endpoint], None]) -> None:
-    """As `groups.serve`. What ends the first load ends the command; later ones are tried until they succeed."""
-    stand_in = StandIn(endpoint.sockets, restarts=True, origins=endpoint.http.allowed_origins or (), what="the model")
-    names = servers.names(rpc)
+def serve(verifier: Verifier, endpoint: Endpoint) -> None:
+    """Serve until a signal. An error in the first load ends the command, and later loads are retried."""
+    placeholder = StandIn(
+        endpoint.sockets, restarts=True, origins=endpoint.http.allowed_origins or (), what="the model"
+    )
+    names = servers.names(verifier.model.pair.engine.options.rpc)
     while True:
-        _wait_for(names, stand_in)
+        _wait_for_servers(names, placeholder)
         try:
-            _serve_epoch(names, endpoint, load, run, stand_in)
+            _serve_until_loss(names, verifier, endpoint, placeholder)
             return
         except (GroupBrokenError, UserError) as error:
-            if not stand_in.is_serving:
+            if not placeholder.is_serving:
                 raise
-            pause_s = AGAIN_S if isinstance(error, GroupBrokenError) else AFTER_FAILURE_S
-            _report(str(error), stand_in)  # only its text: a traceback would keep the weights
-        for _ in range(3):  # as in `groups.serve`
-            gc.collect()
+            pause_s = RECONNECT_INTERVAL_S if isinstance(error, GroupBrokenError) else RELOAD_INTERVAL_S
+            _report(str(error), placeholder)  # only its text: a traceback would keep the weights
+        free_unloaded_model()
         servers.close_all()
         cores.give_buffers_back()
         time.sleep(pause_s)
 
 
-def _wait_for(names: list[str], stand_in: StandIn) -> None:
-    """Also before the first load: a download of hours may lie between the plan and that."""
+def _wait_for_servers(names: list[str], placeholder: StandIn) -> None:
+    """Wait until every RPC server is connected. One may have left even before the first load, during the download."""
     while True:
         servers.close_all(but=servers.working())
         try:
@@ -53,42 +55,36 @@ def _wait_for(names: list[str], stand_in: StandIn) -> None:
                 servers.conduit(name)
             return
         except servers.AwayError as error:
-            if str(error) != stand_in.reason:
-                _report(str(error), stand_in)
-        time.sleep(AGAIN_S)
+            if str(error) != placeholder.reason:
+                _report(str(error), placeholder)
+        time.sleep(RECONNECT_INTERVAL_S)
 
 
-def _report(reason: str, stand_in: StandIn) -> None:
+def _report(reason: str, placeholder: StandIn) -> None:
     logger.error("%s; answering 503, and trying again", reason, extra=logs.event("rpc_lost"))
-    if stand_in.is_serving:
-        stand_in.reason = reason
+    if placeholder.is_serving:
+        placeholder.reason = reason
     else:
-        stand_in.start(reason)
+        placeholder.start(reason)
 
 
-def _serve_epoch(
-    names: list[str],
-    endpoint: Endpoint,
-    load: Callable[[], Spark],
-    run: Callable[[Spark, Endpoint], None],
-    stand_in: StandIn,
-) -> None:
+def _serve_until_loss(names: list[str], verifier: Verifier, endpoint: Endpoint, placeholder: StandIn) -> None:
+    """Load the model and serve it. Raises GroupBrokenError when an RPC server is lost."""
     conduits = [servers.conduit(name) for name in names]
-    spark = load()
+    spark = verifier.load()
     lock = threading.Lock()
     is_draining = False
-    stand_in.stop()
+    placeholder.stop()
 
     def on_signal() -> None:
         nonlocal is_draining
         is_draining = True
-        for one in endpoint.sockets:  # new clients are refused during the drain, not left waiting
-            one.close()
+        endpoint.release_port()
 
     def on_loss(reason: str) -> None:
         with lock:
-            if not (is_draining or stand_in.is_serving):
-                stand_in.start(reason)
+            if not (is_draining or placeholder.is_serving):
+                placeholder.start(reason)
         spark.engine.fail(GroupBrokenError(reason))
 
     try:
@@ -96,10 +92,10 @@ def _serve_epoch(
             conduit.on_loss = on_loss
             if conduit.lost:
                 on_loss(conduit.lost)
-        # A server closes its sockets; the port stays open from one epoch to the next.
-        run(spark, replace(endpoint, sockets=[one.dup() for one in endpoint.sockets], on_signal=on_signal))
+        verifier.serve(spark, endpoint.duplicate(on_signal))
     except SystemExit:
-        if not (lost := next((conduit.lost for conduit in conduits if conduit.lost), None)):
+        lost = next((conduit.lost for conduit in conduits if conduit.lost), None)
+        if not lost:
             raise
         if not is_draining:
             on_loss(lost)

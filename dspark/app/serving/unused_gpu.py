@@ -1,7 +1,8 @@
-"""The line for a role that computes on the CPU beside a GPU. Importing torch to ask would take seconds."""
+"""Tells the user when a model runs on the CPU although the machine has a GPU. It avoids the slow import of torch."""
 
 from __future__ import annotations
 
+from dspark.app.console import say
 from dspark.app.options.settings import ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine
 from dspark.models.engines.llama_cpp import llama_install
@@ -9,17 +10,24 @@ from dspark.process import nvidia, packages
 from dspark.targets.source import GgufSource
 
 
-def remark(machine: ModelOptions, engine: ModelEngine | None) -> str | None:
-    """engine: the target's, or None for a worker."""
+def mention(options: ModelOptions, engine: ModelEngine | None = None) -> None:
+    """Print the `remark`, if there is one."""
+    line = remark(options, engine)
+    if line:
+        say(line)
+
+
+def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
+    """Return why the GPU is unused and what would help, or None. `engine` is the target's, and None on a worker."""
     if engine is not None and engine.gpus:
         return None
     on_llama = engine is not None and engine.name == LLAMA
-    if on_llama and machine.n_gpu_layers not in (None, 0, AUTO_LAYERS):
+    if on_llama and options.n_gpu_layers not in (None, 0, AUTO_LAYERS):
         return f"warning: --n-gpu-layers has no effect, since llama.cpp finds no GPU: {why_none()}"
-    if machine.device != "cpu" or (engine is None and machine.n_gpu_layers and llama_install.built_for_gpus()):
+    if options.device != "cpu" or (engine is None and options.n_gpu_layers and llama_install.built_for_gpus()):
         return None
-    remedies = [] if on_llama else _with_torch()
-    if machine.n_gpu_layers == AUTO_LAYERS and llama_install.backend_here() is not llama_install.CPU:
+    remedies = [] if on_llama else _torch_remedies()
+    if options.n_gpu_layers == AUTO_LAYERS and llama_install.backend_here() is not llama_install.CPU:
         if engine is None or not isinstance(engine.source, GgufSource):
             remedies.append(f"the engine {LLAMA} runs a GGUF on it, as {llama_install.GUIDE} shows")
         elif not llama_install.built_for_gpus():
@@ -31,7 +39,7 @@ def remark(machine: ModelOptions, engine: ModelEngine | None) -> str | None:
 
 
 def why_none() -> str:
-    """For an installed llama.cpp that lists no GPU."""
+    """Explain why the installed llama.cpp lists no GPU."""
     if llama_install.built_for_gpus():
         return f"check the GPU's driver, as {llama_install.GUIDE} says"
     if llama_install.backend_here() is llama_install.CPU:
@@ -39,7 +47,7 @@ def why_none() -> str:
     return llama_install.advice()
 
 
-def _with_torch() -> list[str]:
+def _torch_remedies() -> list[str]:
     if nvidia.visible() in ([], ["-1"]) or not nvidia.cards():
         return []
     if (version := packages.torch_version()) is None:

@@ -18,7 +18,7 @@ from statistics import median
 
 from dspark import __version__, native, system
 from dspark.app.options.settings import Http, ModelOptions
-from dspark.app.serving import cores, default_pair, roles
+from dspark.app.serving import cores, default_pair, model_setup, process_setup
 from dspark.errors import UserError
 from dspark.lab.bench.perplexity import OWN_TEXT
 from dspark.lab.bench.streamed_completions import Answer, ask, call
@@ -42,8 +42,9 @@ def page(target: str | None, seconds: float, log: Log) -> str:
     The gain of drafts is measured with `target`, or with the default model if that is None. Raises UserError.
     """
     usual, _ = default_pair.choose(ModelOptions(default_pair.TARGET), Http(), "{}", lambda name: False)
-    engine = roles.open_engine(usual := roles.prepare(usual))
-    served = engine if target is None else roles.describe(ModelOptions(target, dtype=usual.dtype)).engine
+    process_setup.prepare(usual)
+    engine = model_setup.open_engine(usual)
+    served = engine if target is None else model_setup.describe(ModelOptions(target)).engine
     sections = {
         "The machine": as_markdown(_machine()),
         f"Speed by threads, with {_sizes(engine)}": as_markdown(_by_threads(engine, 0.3 * seconds, log)),

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from dspark.app.serving import roles
+from dspark.app.serving import standalone
 from dspark.errors import UserError
 from dspark.lab.bench.cases import QUESTION_TOKENS, TARGET_ONLY, WARM_UP_TOKENS, Case, Prompts
 from dspark.lab.bench.peer_servers import Capacity, DsparkServer
@@ -104,7 +104,7 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
 
 def _remote_arms(options: BenchOptions) -> list[Arm]:
     cores = split_cores()
-    drafter = roles.resolve_drafter(options.target, options.speculative)
+    drafter = standalone.resolve_drafter(options.target, options.speculative)
     if drafter is None:
         raise UserError(
             "--link-ms: these drafts need no worker, and so no link: name a drafter in --speculative-config"

@@ -26,7 +26,7 @@ from dspark.app.options.common import (
     Target,
     Threads,
 )
-from dspark.app.serving import roles
+from dspark.app.serving import process_setup, standalone
 from dspark.lab.commands.serving_bench import AdaptiveDepth, bench_features, bench_load, bench_prefixes, progress
 from dspark.process.signals import left_on_signals
 from dspark.random_models.published_sizes import MODELS
@@ -227,7 +227,7 @@ def bench_step(
     as_json: Json = False,
 ) -> None:
     """Time the target's passes from packed weights by batch size, beside a plain read of the weights."""
-    machine = roles.prepare_machine(target, "cpu", dtype, threads, 1, 16, quantization)
+    machine = standalone.prepare_options(target, "cpu", dtype, threads, 1, 16, quantization)
     from dspark.drafters.kind import Loading
     from dspark.lab.bench import mtp_round, step
     from dspark.lab.bench.perplexity import OWN_TEXT
@@ -287,14 +287,19 @@ def bench_deepseek_v4(
 ) -> None:
     """Measure the memory and the round of a worker with DeepSeek-V4's drafter on the CPU."""
     directory = checkpoint.expanduser().resolve()
-    machine = roles.prepare_machine(str(directory), "cpu", "auto", threads, 1, 16)
+    machine = standalone.prepare_options(str(directory), "cpu", "auto", threads, 1, 16)
     from dspark.lab.bench import deepseek_v4, step
     from dspark.random_models import random_v4
 
     if not (directory / "config.json").is_file():
         whole, tiny = (random_v4.FLASH_V41, random_v4.SMALL_V41) if v41 else (random_v4.FLASH, random_v4.SMALL)
         random_v4.write(directory, tiny if small else whole, progress)
-    typer.echo(step.shown(deepseek_v4.run(directory, rounds, machine.threads or 1, progress), as_json=as_json))
+    typer.echo(
+        step.shown(
+            deepseek_v4.run(directory, rounds, process_setup.resolve_runtime(machine).threads, progress),
+            as_json=as_json,
+        )
+    )
 
 
 def bench_rows(
@@ -343,16 +348,19 @@ def bench_overlap(
     as_json: Json = False,
 ) -> None:
     """Compare one request group with two that alternate, over links with 0 to 20 ms added to a round trip."""
-    machine = roles.prepare_machine(target, "cpu", "fp32", threads, 8, 512)
+    machine = standalone.prepare_options(target, "cpu", "fp32", threads, 8, 512)
     from dspark.lab.bench import overlap
 
-    with roles.one_local_worker(machine, speculative, restart=False, log=progress) as worker:
+    with standalone.one_local_worker(machine, speculative, restart=False, log=progress) as worker:
         if worker is None:
             raise typer.BadParameter("without a drafter in a worker there is nothing to overlap")
         worker.wait_ready()
         options = overlap.OverlapOptions(repetitions=repetitions, max_tokens=max_tokens)
         result = overlap.run(
-            lambda address: roles.build_spark(machine, speculative, address, 5000), worker.endpoint, options, progress
+            lambda address: standalone.build_spark(machine, speculative, address, 5000),
+            worker.endpoint,
+            options,
+            progress,
         )
     typer.echo(json.dumps(result, indent=1) if as_json else overlap.as_table(result))
 
@@ -367,7 +375,7 @@ def bench_acceptance(
     as_json: Json = False,
 ) -> None:
     """Measure acceptance and bytes per reply by how many entries of the draft distribution are sent."""
-    machine = roles.prepare_machine(target, "cpu", "fp32", threads, 1, 16)
+    machine = standalone.prepare_options(target, "cpu", "fp32", threads, 1, 16)
     from dspark.lab.bench import acceptance as acceptance_curve
 
     log = progress if as_json else console.say

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from dspark.app.options.common import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
-from dspark.app.serving import roles
+from dspark.app.serving import standalone
 from dspark.process import device_health
 
 
@@ -31,7 +31,7 @@ def perplexity(
     as_json: Json = False,
 ) -> None:
     """Measure the target's perplexity, to see what --dtype and --quantization cost in quality."""
-    machine = roles.prepare_machine(target, device, dtype, threads, 1, 16, quantization)
+    machine = standalone.prepare_options(target, device, dtype, threads, 1, 16, quantization)
     device_health.check_device(device)
     from dspark.lab.bench import perplexity as measure
 

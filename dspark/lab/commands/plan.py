@@ -10,7 +10,7 @@ from typer import Option
 
 from dspark.app.options.common import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
 from dspark.app.options.settings import Drafting
-from dspark.app.serving import roles
+from dspark.app.serving import standalone, worker_setup
 
 
 def bench_plan(
@@ -27,22 +27,24 @@ def bench_plan(
     as_json: Json = False,
 ) -> None:
     """Measure the inputs of `dspark plan`, and compare its predictions with other loads and links."""
-    machine = roles.prepare_machine(target, device, dtype, threads, 8, 256)
+    machine = standalone.prepare_options(target, device, dtype, threads, 8, 256)
     from dspark.lab.bench import plan as benchmark
 
     if simulated:
         result = benchmark.simulated()
     else:
         whole_chains = Drafting(stop_below=0.0)  # the model is of a fixed depth
-        pair = roles.open_pair(machine, speculative, lambda line: None)
-        with roles.local_workers(machine, pair, 1, whole_chains, restart=False, log=lambda line: None) as workers:
+        pair = standalone.open_pair(machine, speculative, lambda line: None)
+        with worker_setup.local_workers(
+            machine, pair, 1, whole_chains, restart=False, log=lambda line: None
+        ) as workers:
             drafter = pair.drafter
             if drafter is None:
                 raise typer.BadParameter("without a drafter in a worker there is nothing to plan")
             (worker,) = workers
             worker.wait_ready()
             result = benchmark.measured(
-                lambda relay: roles.build_spark(machine, speculative, relay, 5000),
+                lambda relay: standalone.build_spark(machine, speculative, relay, 5000),
                 worker.endpoint,
                 drafter,
                 repetitions,

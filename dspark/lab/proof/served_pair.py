@@ -25,8 +25,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest import mock
 
-from dspark.app.options.settings import Decoding, ModelOptions
-from dspark.app.serving import local_worker, roles
+from dspark.app.options.settings import Decoding, ModelOptions, Remembering
+from dspark.app.serving import local_worker, standalone
+from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.lab.chaos.endpoint_view import EndpointView, Metrics
 from dspark.lab.proof.observer import Observer
 from dspark.lab.proof.target_law import checked_dtype
@@ -299,7 +300,11 @@ def serve(
         with steady_depth(planner or SteadyPlanner):
             decoding = Decoding(config, deadline_ms, adaptive_depth=adaptive_depth)
             address = worker and worker.process.endpoint
-            spark = roles.load_spark(machine, decoding, worker=address, remember_answers=remembers)
+            remembering = Remembering(remember_answers=remembers)
+            verifier = VerifierOptions(
+                decoding=decoding, remembering=remembering, worker_addresses=[address] if address else []
+            )
+            spark = standalone.load_spark(machine, verifier)
         stack.enter_context(_observed(observer))
         stack.callback(spark.engine.stop)
         spark.engine.start()

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.app.launcher import inspection
-from dspark.app.serving import roles
+from dspark.app.serving import standalone
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
@@ -320,7 +320,7 @@ def test_what_cannot_work_is_refused_before_any_shard_comes(served):
     with pytest.raises(UserError, match="only runs in a worker"):
         dspark_checkpoint.read("org/Tiny", None)
     with pytest.raises(UserError, match="let vLLM serve it"):
-        roles.resolve_drafter("org/Tiny", "{}")  # the first step of `dspark serve`
+        standalone.resolve_drafter("org/Tiny", "{}")  # the first step of `dspark serve`
     index = Path(open_outline("org/Tiny").files.directory, "model.safetensors.index.json")
     index.write_text(index.read_text().replace("mtp.1.hc_ffn_fn", "other"))
     with pytest.raises(UserError, match=r"org/Tiny lacks the tensor mtp\.1\.hc_ffn_fn"):

@@ -9,7 +9,7 @@ from safetensors.torch import load_file, save_file
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import roles
+from dspark.app.serving import model_setup, standalone
 from dspark.drafters import draft_model
 from dspark.drafters.blocks.stored_drafter import target_head
 from dspark.drafters.mtp import companion
@@ -142,7 +142,7 @@ def test_verifier_worker_and_outline_agree_where_a_wrapper_misstates_its_tie(tmp
 )
 def test_the_limit_of_drafts_is_said_only_to_those_who_ask_for_more(dense, config, is_said):
     said = []
-    roles.open_pair(ModelOptions(str(dense), dtype="fp32"), json.dumps(config), said.append)
+    standalone.open_pair(ModelOptions(str(dense), dtype="fp32"), json.dumps(config), said.append)
     assert any("at most 24 drafts" in line for line in said) == is_said
 
 
@@ -166,7 +166,7 @@ def test_a_head_is_found_in_a_folder_of_heads_and_is_no_model(dense, tmp_path, m
     assert f"in the target's companion file {head}.gguf" in chosen(model)[1]
     assert of_worker(model, own)[2].digest == chosen(model)[0].config.digest
     with pytest.raises(ModelConfigError, match="is an MTP head and no model"):
-        roles.describe(ModelOptions(str(own), dtype="fp32"))
+        model_setup.describe(ModelOptions(str(own), dtype="fp32"))
 
 
 def test_a_head_in_a_repositorys_folder_of_heads_is_downloaded(dense, tmp_path, hub):  # noqa: F811
@@ -242,7 +242,9 @@ def test_a_companion_on_the_hub_is_planned_from_its_header(dense, tmp_path, hub,
     files = {"m-Q8_0.gguf": WITHOUT_HEAD, "mtp-m-Q8_0.gguf": HEAD_ALONE}
     hub.files = {name: write_gguf(dense, tmp_path / name, keep=keep).read_bytes() for name, keep in files.items()}
     machine = ModelOptions("org/Tiny:Q8_0", dtype="fp32")
-    _, pair = roles.fit(machine, steps.choose(roles.describe(machine), SpeculativeConfig(), print), workers=1)
+    pair = model_setup.fit(
+        machine, steps.choose(model_setup.describe(machine), SpeculativeConfig(), print), workers=1
+    ).pair
     assert (pair.drafter.config.place, hub.downloads) == ("companion file mtp-m-Q8_0.gguf", [])
     digest = steps.download(pair, print).drafter.config.digest
     assert (digest, hub.downloads) == (of_worker(str(tmp_path / "m-Q8_0.gguf"))[2].digest, list(files))

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import roles
+from dspark.app.serving import model_setup, standalone
 from dspark.drafters.mtp import network
 from dspark.drafters.mtp.stored import head_of, with_ends
 from dspark.models.engines.device import Device
@@ -19,21 +19,21 @@ from tests.startup.large_model import GIB, LLAMA_8B, engine, pair_of
 
 @pytest.fixture
 def planned(dense, monkeypatch, capsys):
-    """Plan for a target of 15 GiB whose head has 2.4 GiB in bf16. A plan returns its machine, pair and output."""
+    """Plan for a target of 15 GiB whose head has 2.4 GiB in bf16. A plan returns its model, pair and output."""
 
     def plan(gib, speculative="{}", workers=1, gpu_gib=0, **options):
-        real = roles.open_pair(ModelOptions(str(dense), dtype="fp32"), speculative, lambda line: None)
+        real = standalone.open_pair(ModelOptions(str(dense), dtype="fp32"), speculative, lambda line: None)
         head = replace(real.drafter, config=replace(real.drafter.config, sizes=replace(LLAMA_8B, layers=1)))
-        monkeypatch.setattr(memory, "free_memory", lambda device, steady: gib * GIB)
-        machine = ModelOptions(**{"dtype": "bf16", "device": "cuda", "slots": 0} | options)
+        monkeypatch.setattr(memory, "free_memory", lambda device, total: gib * GIB)
+        machine = ModelOptions(**{"dtype": "bf16", "device": "cuda"} | options)
         target = engine(LLAMA_8B, machine.device)
         if gpu_gib:  # as llama.cpp has it
             gpus = [Device("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]
             parts = [Part(n / 33 * target.weight_bytes(), n / 33) for n in range(34)]
             own = replace(target.footprint(), on_gpu=False, offload=Offload(gpus, parts))
             target.footprint = lambda: own
-        machine, pair = roles.fit(machine, pair_of(target, head, real.speculative, real.is_named), workers=workers)
-        return SimpleNamespace(machine=machine, pair=pair, said=capsys.readouterr().out)
+        model = model_setup.fit(machine, pair_of(target, head, real.speculative, real.is_named), workers=workers)
+        return SimpleNamespace(model=model, pair=model.pair, said=capsys.readouterr().out)
 
     return plan
 
@@ -44,12 +44,12 @@ def planned(dense, monkeypatch, capsys):
 def test_each_local_head_shortens_the_context(planned, gib, options):
     alone, beside = (planned(gib, workers=workers, **options) for workers in (0, 4 if "gpu_gib" in options else 1))
     assert beside.pair.drafter
-    assert beside.machine.max_context < alone.machine.max_context
+    assert beside.model.max_context < alone.model.max_context
 
 
 def test_a_head_on_llama_cpps_gpu_leaves_it_fewer_layers(planned):
     plans = [planned(20, '{"method": "mtp"}', workers, gpu_gib=19) for workers in (0, 1)]
-    assert plans[0].pair.plan.layers == 33 > plans[1].pair.plan.layers
+    assert plans[0].model.gpu_layers.offloaded == 33 > plans[1].model.gpu_layers.offloaded
 
 
 @pytest.mark.parametrize(

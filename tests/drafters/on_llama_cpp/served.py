@@ -2,16 +2,18 @@
 
 import json
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from unittest.mock import patch
 
 import numpy as np
 
-from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, Remembering, WorkerHttp
-from dspark.app.serving import roles
+from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, WorkerHttp
+from dspark.app.serving import model_setup, worker_setup
+from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence
+from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_workers import server
 from tests.drafters.on_llama_cpp.tiny import LETTERS
 from tests.processes import wait_until
@@ -71,25 +73,30 @@ def machine_of(target, **options):
 
 def started(target, config=None, workers=1, **options):
     machine = machine_of(target, **options)
-    return roles.start(machine, roles.describe(machine), json.dumps(config or {}), workers=workers)
+    return model_setup.resolve(machine, model_setup.describe(machine), json.dumps(config or {}), workers=workers)
 
 
 def worker_of(target, drafter, **options):
     machine, drafting = machine_of(target, **options), Drafting(stop_below=0.0)
-    settings = roles.worker_settings(machine, drafting, Link(), WorkerHttp(), drafter, "tcp://127.0.0.1:0", 1)
+    settings = worker_setup.worker_settings(machine, drafting, Link(), WorkerHttp(), drafter, "tcp://127.0.0.1:0", 1)
     return server.build(settings)
 
 
 @contextmanager
 def served(target, config=None, *, apart=False, worker=None, decoding=None, stop_below=0.0, **options):
     """At a fixed depth. apart: the drafter is a worker's, which loads its own weights. worker: this one drafts."""
-    machine, pair = started(target, config, workers=0 if apart else 1, **options)
+    model = started(target, config, workers=0 if apart else 1, **options)
+    pair = model.pair
     decoding = decoding or Decoding(draft_deadline_ms=600_000, adaptive_depth=False)
     worker = worker_of(target, pair.drafter.directory) if apart else worker
     with ExitStack() as stack:
-        own = None if worker else roles.own_worker(machine, pair, Drafting(stop_below=stop_below), Remembering())
-        address = worker and stack.enter_context(serving(worker))
-        spark = roles.load_spark(machine, decoding, pair=pair, worker=address, own=own)
+        addresses = [stack.enter_context(serving(worker))] if worker else []
+        if worker:
+            model = replace(model, pair=replace(pair, drafts_locally=False))
+        verifier = VerifierOptions(
+            decoding=decoding, drafting=Drafting(stop_below=stop_below), worker_addresses=addresses
+        )
+        spark = Verifier(model, verifier, SamplingDefaults()).load()
         stack.callback(spark.engine.link.close)
         wait_until(lambda: spark.engine.link.pump() or spark.engine.link.up)
         yield Served(spark, pair)

@@ -13,7 +13,8 @@ from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp import library
 from dspark.models.files.gguf_container import GgufContainer
-from dspark.startup.plan import MARGIN
+from dspark.startup.memory_use import MARGIN_BYTES
+from dspark.startup.plan import make_plan
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from dspark_workers import server
@@ -43,7 +44,7 @@ def test_no_file_is_loaded_twice_and_none_is_written(name, loads, files, monkeyp
 @pytest.mark.usefixtures("unprobed")
 def test_an_assistant_is_refused_by_name_in_a_worker_and_not_chosen_for_one(files):
     target, assistant = files("gemma")
-    pair = started(target)[1]
+    pair = started(target).pair
     for refused in (
         lambda: worker_of(target, assistant),
         lambda: worker_of(target, "mtp"),
@@ -52,7 +53,7 @@ def test_an_assistant_is_refused_by_name_in_a_worker_and_not_chosen_for_one(file
     ):
         with pytest.raises(UserError, match="is Gemma 4's assistant, which reads the target's cache"):
             refused()
-    assert started(target, workers=2)[1].drafter is None
+    assert started(target, workers=2).pair.drafter is None
 
 
 @pytest.mark.usefixtures("unprobed")
@@ -66,23 +67,23 @@ def test_the_head_of_qwen_has_one_identity_wherever_it_is_computed(qwen):
         identities.add(spec.compatibility(target, tokenizer_hash(target.tokenizer())))
     assert (kinds, len(identities)) == ([mtp, kind], 1)
     plain = {"cache_type_k": "f16", "cache_type_v": "f16", "cache_type_k_draft": None, "cache_type_v_draft": None}
-    assert started(qwen)[1].in_process.is_inside
-    assert isinstance(started(qwen, engine="packed", **plain)[1].drafter.config, mtp.MtpSpec)
+    assert started(qwen).pair.in_process.is_inside
+    assert isinstance(started(qwen, engine="packed", **plain).pair.drafter.config, mtp.MtpSpec)
 
 
 @pytest.mark.usefixtures("unprobed")
 def test_only_a_file_of_its_own_is_a_models_drafter(files, tmp_path):
     target = shutil.copy(files("dspark")[0], tmp_path)
     shutil.copy(files("dspark")[1], tmp_path / "dspark-other-F32.gguf")
-    assert started(target)[1].drafter is None
+    assert started(target).pair.drafter is None
     shutil.copy(files("dspark")[1], tmp_path / "dspark-llama-Q8_0.gguf")
-    assert str(started(target)[1].drafter.directory) == f"dspark:{target}"
+    assert str(started(target).pair.drafter.directory) == f"dspark:{target}"
 
 
 def test_a_drafter_that_llama_cpp_cannot_load_is_passed_over_unless_it_is_named(files, tmp_path, capsys):
     target, head = shutil.copy(files("step")[0], tmp_path), files("step")[1]
     rewritten(head, tmp_path / head.name, without=[f"blk.{tiny.LAYERS}.nextn.enorm.weight"])
-    assert started(target)[1].speculative.copies_only
+    assert started(target).pair.speculative.copies_only
     assert "warning: the target's own mtp drafter is not used, because llama.cpp cannot load" in capsys.readouterr().out
     with pytest.raises(UserError, match=r"nextn\.enorm"):
         started(target, {"method": "mtp"})
@@ -130,7 +131,7 @@ def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, fil
         monkeypatch.setattr(f"{module}.END_BYTES", 4096)
     monkeypatch.setattr(task_files, "own_folder", lambda name: tmp_path / name)
     target, own = files(name)[0], []
-    needs = started(target)[1].drafter.config.needs(open_outline(str(target)))
+    needs = started(target).pair.drafter.config.needs(open_outline(str(target)))
     for number, sources in enumerate(task_files.of_pair(target, needs, False)):
         for file, source in sources.items():
             data, whole = bytearray(file.size), source.read_bytes()
@@ -148,12 +149,29 @@ def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, fil
 def test_the_plan_counts_a_head_on_the_gpu_and_leaves_another_drafter_what_remains(files, monkeypatch):
     def plan(name, free, config=None):
         monkeypatch.setattr(library, "gpus", lambda: [Device("Vulkan0", "a card", "gpu", free, free, "Vulkan")])
-        return started(files(name)[0], config, n_gpu_layers=AUTO_LAYERS, n_gpu_layers_draft=AUTO_LAYERS)[1].plan
+        started(files(name)[0], config, n_gpu_layers=AUTO_LAYERS, n_gpu_layers_draft=AUTO_LAYERS)
+        return plans[-1]
+
+    plans = []
+    monkeypatch.setattr("dspark.startup.steps.make_plan", lambda *given: plans.append(make_plan(*given)) or plans[-1])
 
     tensors = GgufContainer(files("glm")[0]).tensors
     head = sum(one.n_bytes for name, one in tensors.items() if name.startswith(f"blk.{tiny.LAYERS}."))
     cache = 3 * (1024 + 96) * 2 * tiny.HEAD * 4 + 3 * 1024 * 512 * 2 * 4  # with the scores of two heads
-    assert plan("glm", 2 * MARGIN).takes.gpu - plan("glm", 2 * MARGIN, {"method": "suffix"}).takes.gpu == head + cache
-    assert [plan("glm", free).drops_drafter for free in (2 * MARGIN, 1.1 * MARGIN, MARGIN)] == [False, True, False]
-    assert [plan("dspark", free).draft_layers for free in (2 * MARGIN, 1.1 * MARGIN)] == [1, 0]
-    assert not plan("dspark", 1.1 * MARGIN).drops_drafter
+    assert (
+        plan("glm", 2 * MARGIN_BYTES).peak_usage.gpu_bytes
+        - plan("glm", 2 * MARGIN_BYTES, {"method": "suffix"}).peak_usage.gpu_bytes
+        == head + cache
+    )
+    assert [
+        plan("glm", free).drafter_fallback is not None for free in (2 * MARGIN_BYTES, 1.1 * MARGIN_BYTES, MARGIN_BYTES)
+    ] == [
+        False,
+        True,
+        False,
+    ]
+    assert [plan("dspark", free).draft_gpu_layers.offloaded for free in (2 * MARGIN_BYTES, 1.1 * MARGIN_BYTES)] == [
+        1,
+        0,
+    ]
+    assert not plan("dspark", 1.1 * MARGIN_BYTES).drafter_fallback is not None

@@ -8,8 +8,9 @@ import pytest
 
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
-from dspark.app.options.settings import Decoding, Drafting, Remembering
-from dspark.app.serving import roles
+from dspark.app.options.settings import Decoding
+from dspark.app.serving import process_setup
+from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp.network import widened
 from dspark.errors import UserError
@@ -20,6 +21,7 @@ from dspark.models.segments import FINAL_NORM, Segment
 from dspark.startup import drafter_choice
 from dspark.startup.siblings import Sibling
 from dspark.startup.speculative import parse
+from dspark_spark.requests.defaults import SamplingDefaults
 from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import Served, letters, machine_of, served, started, worker_of
 from tests.drafters.on_llama_cpp.tiny import rewritten
@@ -65,9 +67,8 @@ def test_a_drafter_whose_context_finds_no_memory_is_dropped_unless_it_is_named(f
         raise ModelConfigError("failed to allocate compute pp buffers")
 
     def load(config):
-        machine, pair = started(files("glm")[0], config)
-        own = roles.own_worker(machine, pair, Drafting(), Remembering())
-        return roles.load_spark(machine, Decoding(adaptive_depth=False), pair=pair, own=own)
+        options = VerifierOptions(decoding=Decoding(adaptive_depth=False))
+        return Verifier(started(files("glm")[0], config), options, SamplingDefaults()).load()
 
     def model(*words, make=library.Model, **how):
         assert not any(one() for one in models)  # the card has no room for two
@@ -92,7 +93,7 @@ def test_a_companion_that_does_not_arrive_leaves_the_target_served(files, hub, m
 
     hub.files = {file.name: file.read_bytes() for file in files("gemma")}
     monkeypatch.setattr(companion, "_on_hub", refuse)
-    pair = started("org/Tiny:F32")[1]
+    pair = started("org/Tiny:F32").pair
     assert (pair.speculative.copies_only, pair.drafter, pair.target.located.files.is_whole) == (True, None, True)
 
 
@@ -111,9 +112,12 @@ def test_verifier_and_worker_that_choose_apart_choose_as_earlier_releases_do(fil
 
 @pytest.mark.parametrize(("name", "rows"), [("glm", 512), ("gemma", 32), ("eagle3", 128), ("dspark", 128)])
 def test_the_plan_counts_the_scores_of_a_drafter_without_flash_attention(name, rows, files):
-    spec, heads = started(files(name)[0])[1].in_process, 2
+    spec, heads = started(files(name)[0]).pair.in_process, 2
     for flash, floats in (("off", heads * rows), ("auto", 0)):
-        assert spec.footprint(roles.worker_options(machine_of("", flash_attn=flash))).score_bytes == 4 * floats
+        assert (
+            spec.footprint(process_setup.draft_engine_options(machine_of("", flash_attn=flash))).score_bytes
+            == 4 * floats
+        )
 
 
 def test_the_copy_that_a_killed_worker_has_left_is_removed(files, tmp_path, monkeypatch):

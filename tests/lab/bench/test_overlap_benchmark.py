@@ -14,7 +14,8 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.app.serving import roles
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import standalone
 from dspark.app.serving.local_worker import LocalWorker, ReservedPort
 from dspark.errors import UserError
 from dspark.lab.bench import overlap
@@ -166,14 +167,14 @@ def test_the_hop_is_measured() -> None:
 
 def test_two_delays(packed_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlap, "WARM_UPS", 1)
-    machine = roles.ModelOptions(str(packed_pair.target), "cpu", "fp32", 1, 4, 256)
+    machine = ModelOptions(str(packed_pair.target), "cpu", "fp32", 1, 4, 256)
     log: list[str] = []
     options = OverlapOptions(delays_ms=(0.0, 5.0), concurrency=(1, 3), repetitions=1, max_tokens=10)
     engines = []
 
-    def build(endpoint: str) -> roles.Spark:
+    def build(endpoint: str):
         assert endpoint != tiny_worker.endpoint
-        engines.append(roles.build_spark(machine, packed_pair.speculative(), endpoint, 5000))
+        engines.append(standalone.build_spark(machine, packed_pair.speculative(), endpoint, 5000))
         return engines[-1]
 
     result = overlap.run(build, tiny_worker.endpoint, options, log.append)

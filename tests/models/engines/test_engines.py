@@ -12,7 +12,14 @@ from typer.testing import CliRunner
 from dspark.app import cli
 from dspark.app.doctor import machine as doctor
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import cores, endpoints, local_worker, roles
+from dspark.app.serving import (
+    cores,
+    endpoints,
+    local_worker,
+    model_setup,
+    process_setup,
+    standalone,
+)
 from dspark.errors import UserError
 from dspark.models.files import gguf_container
 from dspark.native import step_library
@@ -40,9 +47,7 @@ def unprepared(monkeypatch):
     ],
 )
 def test_the_first_engine_that_can_takes_it_and_loads_what_it_described(request, pair, options, chosen):
-    engine = roles.open_engine(
-        roles.prepare(ModelOptions(str(request.getfixturevalue(pair).target), threads=1, **options))
-    )
+    engine = model_setup.open_engine(ModelOptions(str(request.getfixturevalue(pair).target), threads=1, **options))
     model = engine.load(16)
     assert (engine.name, engine.dtype, type(model).__name__) == chosen
     assert model.description == replace(engine.description, layout=model.description.layout)
@@ -62,7 +67,7 @@ def test_the_first_engine_that_can_takes_it_and_loads_what_it_described(request,
 )
 def test_contradictions_are_refused_before_any_file_is_read(options, text):
     with pytest.raises(UserError, match=f"^{text}"):
-        roles.prepare(ModelOptions("no such target", **options))
+        process_setup.prepare(ModelOptions("no such target", **options))
 
 
 def test_doctor_lists_the_engines_and_a_file_of_options_names_one(monkeypatch, tmp_path):
@@ -78,14 +83,14 @@ def test_doctor_lists_the_engines_and_a_file_of_options_names_one(monkeypatch, t
 
 def test_a_named_engine_has_no_stand_in(tiny_pair):
     with pytest.raises(UserError, match=r"^--engine packed: .* multiples of 32"):
-        roles.open_engine(roles.prepare(ModelOptions(str(tiny_pair.target), engine="packed")))
+        model_setup.open_engine(ModelOptions(str(tiny_pair.target), engine="packed"))
 
 
 def test_a_draft_model_that_no_engine_takes_is_refused_as_a_draft_model(sibling_pair, tmp_path):
     config = json.loads((sibling_pair.drafter / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(config | {"attention_bias": True}))
     with pytest.raises(UserError, match=r"^the draft model .*attention_bias"):
-        roles.resolve_drafter(str(sibling_pair.target), json.dumps({"model": str(tmp_path)}))
+        standalone.resolve_drafter(str(sibling_pair.target), json.dumps({"model": str(tmp_path)}))
 
 
 def test_a_worker_runs_its_draft_model_on_the_named_engine(sibling_pair):

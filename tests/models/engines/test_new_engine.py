@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.options.settings import ModelOptions, Ranks
-from dspark.app.serving import roles
+from dspark.app.serving import model_setup, standalone
 from dspark.app.serving.placement import place
 from dspark.drafters import draft_model
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
@@ -30,7 +30,9 @@ from dspark.models.engines.register import ENGINES
 from dspark.models.segments import ForwardResult
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.random_models.gguf_writer import new_gguf
-from dspark.startup.plan import Memory, Wishes, make_plan
+from dspark.startup.memory_use import Memory
+from dspark.startup.plan import make_plan
+from dspark.startup.request import MemoryRequest
 from dspark.targets.source import GgufSource, open_target
 from dspark_proto import Lane
 
@@ -197,7 +199,7 @@ def test_it_runs_a_draft_model_in_a_worker(reciter, tmp_path):
 
 
 def test_a_draft_model_is_never_taken_back_too_far(reciter):
-    model = roles.open_engine(ModelOptions(reciter, dtype="packed")).load()
+    model = model_setup.open_engine(ModelOptions(reciter, dtype="packed")).load()
     contexts, dice = ModelContexts(model, 2, 400, rollback=ROLLBACK, copies_prefixes=False), random.Random(0)
     for _ in range(20):
         contexts.open(slot := dice.randrange(2), None)
@@ -212,7 +214,7 @@ def test_a_draft_model_is_never_taken_back_too_far(reciter):
 
 
 def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
-    target = roles.open_pair(ModelOptions(reciter, dtype="packed"), "{}").outline
+    target = standalone.open_pair(ModelOptions(reciter, dtype="packed"), "{}").outline
     drafter = draft_model.load(reciter, target, Loading("cpu", "packed", 1, 64))
     drafter.open(0, None)
     chain = Chain(0, 8, DraftPolicy(0, 1, Lane.RATIO), [0])
@@ -223,11 +225,11 @@ def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
 
 
 def test_the_context_is_planned_from_the_description(reciter):
-    engine = roles.open_engine(ModelOptions(reciter, dtype="packed"))
+    engine = model_setup.open_engine(ModelOptions(reciter, dtype="packed"))
 
     def tokens(**changes):
         engine.description = replace(engine.description, **changes)
-        return make_plan(engine.footprint(), Memory((1 + 4 * 8 * 17) << 20), Wishes(slots=8)).context.tokens
+        return make_plan(engine.footprint(), Memory((1 + 4 * 8 * 17) << 20), MemoryRequest(slots=8)).context.tokens
 
     assert tokens() == 16384  # a quarter of the memory beside the weights gives each slot 17 MiB
     assert tokens(slot_bytes=2 << 20) == 14336
@@ -242,28 +244,30 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
     )
     machine, said = ModelOptions(reciter, dtype="packed"), []
     with pytest.raises(ModelConfigError, match="the engine toy gives no taps: name a draft model"):
-        roles.open_pair(machine, json.dumps({"model": str(tmp_path)}))
+        standalone.open_pair(machine, json.dumps({"model": str(tmp_path)}))
     monkeypatch.setattr("dspark.startup.drafter_choice._usual", lambda *_, **__: (str(tmp_path), None))
     with pytest.raises(ModelConfigError, match="gives no taps"):
-        roles.open_pair(machine, "{}", has_workers=True)
-    pair = roles.open_pair(machine, "{}", said.append)
+        standalone.open_pair(machine, "{}", has_workers=True)
+    pair = standalone.open_pair(machine, "{}", said.append)
     assert (pair.drafter, pair.speculative.copies_only, "gives no taps" in said[-1]) == (None, True, True)
 
 
 def test_without_any_rollback_nothing_is_drafted(reciter, monkeypatch):
     monkeypatch.setattr(sys.modules[__name__], "ROLLBACK", 0)
-    pair = roles.open_pair(ModelOptions(reciter, dtype="packed"), json.dumps({"model": reciter}))
-    assert (pair.drafter, pair.copies(beside_drafter=True)) == (None, None)
+    pair = standalone.open_pair(ModelOptions(reciter, dtype="packed"), json.dumps({"model": reciter}))
+    assert (pair.drafter, pair.lookup_settings(beside_drafter=True)) == (None, None)
 
 
 def test_a_refusal_has_the_reason_of_every_engine(reciter, tmp_path):
     silent = ModelOptions(write_reciter(tmp_path / "silent.gguf", ""), dtype="packed")
     with pytest.raises(ModelConfigError, match=r"'reciter' is not .* \(engine packed and torch\); it has no story \("):
-        roles.open_engine(silent)
+        model_setup.open_engine(silent)
     with pytest.raises(ModelConfigError, match=r"^--engine toy: it has no story$"):
-        roles.open_engine(replace(silent, engine="toy"))
+        model_setup.open_engine(replace(silent, engine="toy"))
     with pytest.raises(ModelConfigError, match=r"^--tensor-parallel-size 2: the engine runs on one rank only"):
-        roles.open_engine(ModelOptions(reciter, dtype="packed", engine="toy"), place(Ranks(tensor_parallel_size=2), {}))
+        model_setup.open_engine(
+            ModelOptions(reciter, dtype="packed", engine="toy"), place(Ranks(tensor_parallel_size=2), {})
+        )
 
 
 def test_doctor_says_which_engine_serves_it(reciter):

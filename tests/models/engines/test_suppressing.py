@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import roles
+from dspark.app.serving import model_setup
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
@@ -104,7 +104,7 @@ def test_a_gguf_names_them(tmp_path, request, engine):
         request.getfixturevalue("with_llama_cpp")
     write_gguf(tmp_path / "m.gguf", lambda writer: writer.add_array("tokenizer.ggml.suppress_tokens", [7, 200]))
     machine = ModelOptions(str(tmp_path / "m.gguf"), dtype="packed", threads=1, engine=engine.replace("packed", "auto"))
-    model = roles.describe(machine).engine.load(16)
+    model = model_setup.describe(machine).engine.load(16)
     logits = model.forward(model.new_cache(1, 16), [Segment(0, 0, [1, 2, 3])]).logits
     assert np.argwhere(logits == -np.inf).tolist() == [[row, token] for row in range(3) for token in (7, 200)]
 

@@ -10,7 +10,7 @@ import pytest
 from dspark.startup.speculative import SpeculativeConfig, parse, resolve
 from dspark.targets.source import open_target
 from dspark_proto import ProposalReady
-from dspark_spark.build import SparkSettings, _drafts
+from dspark_spark.build import SparkSettings, _connect_drafters
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftLease
 from tests.conftest import TinyPair
@@ -68,8 +68,8 @@ def test_a_rank_offers_dense_staging_when_it_was_told_to(tiny_pair: TinyPair, de
     speculative = SpeculativeConfig.model_validate_json(tiny_pair.speculative(**fields))
     drafter = resolve(speculative, str(tiny_pair.target), source.config)
     assert drafter is not None
-    settings = SparkSettings(worker="tcp://127.0.0.1:9")
-    link, _ = _drafts(settings, drafter, source, source.tokenizer())
+    settings = SparkSettings(workers=["tcp://127.0.0.1:9"])
+    link, _ = _connect_drafters(settings, drafter, source, source.tokenizer())
     assert isinstance(link, DraftLink)
     try:
         assert link._connection.parameters.dense_rows is dense

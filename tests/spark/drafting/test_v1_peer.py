@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from dspark.app.serving import roles
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import standalone
 from dspark.errors import UserError
 from dspark_proto import Authentication, Lane, MessageType, WireVersion, decode_frame
 from dspark_proto.hello import Hello
@@ -231,9 +232,9 @@ def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
 
 
 def build_for(pair: TinyPair, endpoint: str, **changes: Any) -> Spark:
-    opened = roles.open_pair(roles.ModelOptions(str(pair.target), dtype="fp32", threads=1), pair.speculative(4))
+    opened = standalone.open_pair(ModelOptions(str(pair.target), dtype="fp32", threads=1), pair.speculative(4))
     engine = plain_settings(slots=2, max_context=128)
-    return build(opened, SparkSettings(worker=endpoint, draft_deadline_ms=5000, engine=engine, **changes))
+    return build(opened, SparkSettings(workers=[endpoint], draft_deadline_ms=5000, engine=engine, **changes))
 
 
 def pump(link: DraftLink) -> None:

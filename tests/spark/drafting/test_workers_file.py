@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dspark.app.serving import roles
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import standalone
 from dspark.errors import UserError
 from dspark_spark.build import Spark, SparkSettings, build
 from dspark_spark.drafting import workers_file
@@ -156,8 +157,13 @@ def test_it_looks_by_itself_until_it_is_stopped(told: Told, tmp_path: Path) -> N
 
 
 def build_with(pair: TinyPair, path: Path | None, worker: Sequence[str] = ()) -> Spark:
-    opened = roles.open_pair(roles.ModelOptions(str(pair.target), dtype="fp32", threads=1), pair.speculative(3))
-    return build(opened, SparkSettings(worker, path, engine=plain_settings(slots=2, max_context=128)))
+    opened = standalone.open_pair(ModelOptions(str(pair.target), dtype="fp32", threads=1), pair.speculative(3))
+    return build(
+        opened,
+        SparkSettings(
+            [worker] if isinstance(worker, str) else worker or (), path, engine=plain_settings(slots=2, max_context=128)
+        ),
+    )
 
 
 @pytest.fixture

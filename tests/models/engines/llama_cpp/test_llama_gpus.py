@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from dspark.app.doctor import machine as doctor
-from dspark.app.options import binding, llama_options
+from dspark.app.options import llama_options
 from dspark.app.options.settings import Drafting, Link, ModelOptions, WorkerHttp
-from dspark.app.serving import roles
+from dspark.app.serving import model_setup, process_setup, standalone, worker_setup
 from dspark.drafters.draft_model import REACH
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
@@ -21,7 +21,9 @@ from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import library, llama_install, offload
 from dspark.random_models.tiny_gguf import HEADS, LAYERS, write_gguf
 from dspark.startup import memory, plan
-from dspark.startup.plan import LEAST, MARGIN, Memory, Wishes, make_plan
+from dspark.startup.memory_use import MARGIN_BYTES, Memory
+from dspark.startup.plan import MIN_CONTEXT_TOKENS, make_plan
+from dspark.startup.request import MemoryRequest
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.step_times import PROFILED_ROWS
 from dspark_workers import server
@@ -53,7 +55,7 @@ def needs(engine, slots, tokens):
 
 def context_of(engine, host, slots, **changes):
     own = replace(engine.footprint(), cache_is_cleared=False, **changes)
-    return make_plan(own, Memory(host), Wishes(slots=slots)).context.tokens
+    return make_plan(own, Memory(host), MemoryRequest(slots=slots)).context.tokens
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +93,9 @@ def test_it_is_chosen_where_only_it_can_use_the_gpu(plug_in, embedded, backend, 
 )
 def test_beside_cuda_only_a_given_device_keeps_a_file_from_it(plug_in, tiny, embedded, device, floats, quantised):
     plug_in("CUDA", 8 * GIB)
-    options = binding.fill(Options, llama_options.of_server(ModelOptions(device=device or "cpu"), device is not None))
+    options = process_setup.engine_options(
+        llama_options.apply_defaults(ModelOptions(device=device or "cpu"), device is not None)
+    )
     assert [bool(offload.gpu_reason(one, options)) for one in (open_target(tiny), embedded)] == [floats, quantised]
 
 
@@ -147,25 +151,26 @@ def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded,
 def planned(tiny, capsys, **options):
     """The context, the layers of target and draft model, and the line before loading."""
     machine = ModelOptions(tiny, dtype="packed", slots=2, n_gpu_layers_draft=AUTO_LAYERS, **options)
-    machine, pair = roles.start(machine, roles.describe(machine), f'{{"model": "{tiny}"}}', workers=1)
-    roles.announce_loading(machine, pair.engine)
-    return machine.max_context, pair.engine.options.n_gpu_layers, machine.n_gpu_layers_draft, capsys.readouterr().out
+    model = model_setup.resolve(machine, model_setup.describe(machine), f'{{"model": "{tiny}"}}', workers=1)
+    model_setup.announce_loading(model)
+    draft_layers = model.child_options.n_gpu_layers_draft
+    return model.max_context, model.pair.engine.options.n_gpu_layers, draft_layers, capsys.readouterr().out
 
 
 def test_auto_takes_all_layers_then_the_context_then_the_drafters_layers(plug_in, tiny, capsys):
     plug_in("Vulkan", GIB)
     engine = register.choose(open_target(tiny), Options())
-    least, need, drafter = (needs(engine, 2, tokens) for tokens in (LEAST, 4096, 2 * REACH))
+    least, need, drafter = (needs(engine, 2, tokens) for tokens in (MIN_CONTEXT_TOKENS, 4096, 2 * REACH))
     every = LAYERS + 1
     for free, wanted in [
         (least[-1], (2048, every, 0)),
         (need[-1], (4096, every, 0)),
-        (need[-1] + MARGIN + drafter[3] - 1, (4096, every, 2)),  # each process has a margin
-        (2 * need[-1] + MARGIN, (4096, every, every)),
+        (need[-1] + MARGIN_BYTES + drafter[3] - 1, (4096, every, 2)),  # each process has a margin
+        (2 * need[-1] + MARGIN_BYTES, (4096, every, every)),
         (need[2], (4096, 2, 0)),
         (-1, (4096, 0, 0)),
     ]:
-        plug_in("Vulkan", math.ceil(MARGIN + free))
+        plug_in("Vulkan", math.ceil(MARGIN_BYTES + free))
         *found, said = planned(tiny, capsys, n_gpu_layers=AUTO_LAYERS, kv_cache_dtype="f16")
         assert tuple(found) == wanted
         assert f"{wanted[1]} of {every} layers on Vulkan0" in said
@@ -184,14 +189,17 @@ def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp
     _, head, with_mtp, *_, whole = offload.of(engine).parts
     assert (with_mtp.weight_bytes, with_mtp.cache) == (head.weight_bytes, 0)
     assert (whole.weight_bytes, whole.cache) == (plain[-2].weight_bytes, 1)
-    assert make_plan(engine.footprint(), Memory(GIB), Wishes(slots=1, context=16)).layers == LAYERS + 1
+    assert (
+        make_plan(engine.footprint(), Memory(GIB), MemoryRequest(slots=1, max_context=16)).gpu_layers.offloaded
+        == LAYERS + 1
+    )
 
 
 def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
     plug_in("Vulkan", 8 * GIB)
     usual, without = (register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off"))
     assert needs(without, 2, 4096)[-1] - needs(usual, 2, 4096)[-1] == 4096 * 512 * HEADS * 4
-    plug_in("Vulkan", int(MARGIN + needs(without, 2, 4095)[-1]))
+    plug_in("Vulkan", int(MARGIN_BYTES + needs(without, 2, 4095)[-1]))
     engines = [register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off")]
     assert [context_of(engine, GIB, 2) for engine in engines] == [4096, 3584]
     assert [context_of(engine, 2 * needs(usual, 2, 4096)[-1], 2, offload=None) for engine in engines] == [4096, 2048]
@@ -204,24 +212,24 @@ def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
 def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch, kind, layers, caches, workers):
     plug_in("Vulkan", 8 * GIB, kind=kind)
     machine = ModelOptions(tiny, dtype="packed", slots=8, max_context=4096, n_gpu_layers=layers, n_gpu_layers_draft=0)
-    pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
+    pair = standalone.open_pair(machine, f'{{"model": "{tiny}"}}')
     needed = (caches + workers) * 4096 * pair.engine.description.position_bytes
-    monkeypatch.setattr(memory, "free_memory", lambda device, steady: needed + 2 * pair.engine.weight_bytes())
-    assert roles.fit(machine, pair, workers=workers)[0].max_context == 4096
+    monkeypatch.setattr(memory, "free_memory", lambda device, total: needed + 2 * pair.engine.weight_bytes())
+    assert model_setup.fit(machine, pair, workers=workers).max_context == 4096
     if needed:
-        monkeypatch.setattr(memory, "free_memory", lambda device, steady: needed)
+        monkeypatch.setattr(memory, "free_memory", lambda device, total: needed)
         with pytest.raises(UserError, match=r"4,096 tokens for 8 requests .* GiB .*fewer --slots, .*--max-context"):
-            roles.fit(machine, pair, workers=workers)
+            model_setup.fit(machine, pair, workers=workers)
 
 
 def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatch):
-    monkeypatch.setattr(memory, "free_memory", lambda device, steady: 1 << 18)
+    monkeypatch.setattr(memory, "free_memory", lambda device, total: 1 << 18)
     machine = ModelOptions(tiny, dtype="packed", max_context=4096)
-    settings = roles.worker_settings(machine, Drafting(), Link(), WorkerHttp(), Path(tiny), "ipc://unused", None)
+    settings = worker_setup.worker_settings(machine, Drafting(), Link(), WorkerHttp(), Path(tiny), "ipc://unused", None)
     with pytest.raises(UserError, match="fewer --slots"):
         server.build(settings)
     machine = ModelOptions("embedded", dtype="packed", max_context=4096)
-    assert roles.fit(machine, roles.open_pair(machine, '{"method": "ngram"}'))[0].max_context == 4096
+    assert model_setup.fit(machine, standalone.open_pair(machine, '{"method": "ngram"}')).max_context == 4096
 
 
 def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, embedded, monkeypatch, caplog):
@@ -239,11 +247,11 @@ def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, em
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):
     plug_in("Vulkan", 8 * GIB)
     machine = ModelOptions(write_gguf(tmp_path / "tiny.gguf", "lfm2"), dtype="packed")
-    assert roles.fit(machine, roles.open_pair(machine, "{}"))[0].prefix_cache_gib > 0
+    assert model_setup.fit(machine, standalone.open_pair(machine, "{}")).prefix_cache_gib > 0
 
 
 def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):
-    plug_in("CUDA", MARGIN + 300, MARGIN + 600)
+    plug_in("CUDA", MARGIN_BYTES + 300, MARGIN_BYTES + 600)
     engines = (register.choose(open_target(tiny), Options(tensor_split=s)) for s in ("", "3,1", "0,1", "1"))
     assert [plan._room(offload.of(engine)) for engine in engines] == [900, 400, 600, 300]
 

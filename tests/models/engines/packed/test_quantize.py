@@ -10,7 +10,8 @@ import pytest
 import torch
 
 from dspark.app.options.settings import Decoding, ModelOptions
-from dspark.app.serving import roles
+from dspark.app.serving import standalone
+from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed import quantize
 from dspark.models.engines.packed.quantize import rows_in
@@ -70,7 +71,9 @@ def test_the_fingerprint_names_the_format(source: TargetSource) -> None:
     seen = set()
     for how in ("none", "int8", "int4"):
         machine = ModelOptions(str(source.path), dtype=PACKED, max_context=64, quantization=how)
-        facts = roles.load_spark(machine, Decoding('{"num_speculative_tokens": 0}')).facts
+        facts = standalone.load_spark(
+            machine, VerifierOptions(decoding=Decoding('{"num_speculative_tokens": 0}'))
+        ).facts
         assert facts["quantization"] == how
         seen.add(fingerprint("1", facts))
     assert len(seen) == 3

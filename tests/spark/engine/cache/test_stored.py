@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import roles
+from dspark.app.serving import model_setup
 from dspark.errors import UserError
 from dspark.lab.sim.toy_states import StrictStates
 from dspark_spark.build import SparkSettings, _prefix_files
@@ -367,4 +367,4 @@ def test_every_byte_of_the_weights_and_the_configuration_counts(tmp_path):
 def test_options_that_it_cannot_go_with_are_refused_before_anything_is_read(tmp_path, ranks, caching, other):
     machine = ModelOptions("no such model", enable_prefix_caching=caching, prefix_cache_dir=tmp_path)
     with pytest.raises(UserError, match=f"^--prefix-cache-dir does not work with --{other}"):
-        roles.describe(machine, SimpleNamespace(size=ranks))
+        model_setup.describe(machine, SimpleNamespace(size=ranks))

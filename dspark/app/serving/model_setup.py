@@ -1,0 +1,169 @@
+"""Turns the requested `ModelOptions` into a `ResolvedModel`, through the steps of `dspark.startup.steps`.
+
+Every function here raises UserError for a request that cannot be met.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from dspark.app.console import say
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import process_setup
+from dspark.errors import UserError
+from dspark.models.engines.engine import ModelEngine
+from dspark.process import packages
+from dspark.startup.request import AUTO, MemoryRequest
+
+if TYPE_CHECKING:
+    from dspark.app.serving.placement import Place
+    from dspark.startup.pair import Described, Pair
+    from dspark.startup.plan import GpuLayers
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResolvedModel:
+    """A target and its drafter, with the engine and every size decided."""
+
+    requested: ModelOptions
+    pair: Pair
+    slots: int
+    max_context: int
+    kv_pool_tokens: int | None
+    """The bound on the tokens of all slots together, or None if every slot can fill its context."""
+    prefix_cache_gib: float
+    gpu_layers: GpuLayers | None
+    """The target's layers on GPUs, or None if its engine cannot divide them."""
+    draft_gpu_layers: GpuLayers | None
+
+    @property
+    def child_options(self) -> ModelOptions:
+        """The options that make a local worker or another rank use these sizes instead of choosing its own."""
+        options = replace(
+            process_setup.pin_runtime(self.requested),
+            slots=self.slots,
+            max_context=self.max_context,
+            kv_cache_tokens=AUTO if self.kv_pool_tokens is None else self.kv_pool_tokens,
+            kv_cache_dtype=self.pair.engine.options.kv_cache_dtype,
+            prefix_cache_gib=self.prefix_cache_gib,
+        )
+        if self.draft_gpu_layers and self.draft_gpu_layers.is_planned:
+            return replace(options, n_gpu_layers_draft=self.draft_gpu_layers.offloaded)
+        return options
+
+
+def describe(options: ModelOptions, place: Place | None = None) -> Described:
+    """Locate the target and choose its engine, without downloading its weights."""
+    from dspark.startup import steps
+    from dspark.targets.source import locate
+
+    ranks = place.size if place else 1
+    if options.prefix_cache_dir is not None and (ranks > 1 or not options.enable_prefix_caching):
+        conflict = "--tensor-parallel-size above 1" if ranks > 1 else "--no-enable-prefix-caching"
+        raise UserError(f"--prefix-cache-dir does not work with {conflict}: leave one of them out")
+    engine_options = replace(process_setup.engine_options(options), ranks=ranks, role="verifier")
+    target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
+    if target.engine.name == "torch":  # a missing torch is reported now, and not after the download
+        chosen_by = f"--engine {options.engine}, --device {options.device}, {engine_options.dtype}"
+        packages.need_torch(f"{options.target} ({target.engine.passed_over or chosen_by})")
+    return target
+
+
+def resolve(
+    options: ModelOptions,
+    target: Described,
+    speculative: str,
+    place: Place | None = None,
+    *,
+    workers: int = 0,
+    has_workers: bool | None = None,
+    has_remote_workers: bool = False,
+    draft_shortlist: int | None = None,
+) -> ResolvedModel:
+    """Choose the drafter, plan the memory, and download both models.
+
+    `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
+    fit. `find_pair` explains `has_workers`.
+    """
+    from dspark.startup import steps
+    from dspark.startup.speculative import parse
+
+    llama_workers = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
+    pair = steps.choose(target, parse(speculative), say, has_workers=has_workers, local_workers=llama_workers)
+    model = fit(options, pair, place, workers, has_remote_workers)
+    return replace(model, pair=steps.download(model.pair, say, model.gpu_layers))
+
+
+def fit(
+    options: ModelOptions, pair: Pair, place: Place | None = None, workers: int = 0, has_remote_workers: bool = False
+) -> ResolvedModel:
+    """Plan the memory for a pair and its local `workers`."""
+    from dspark.startup import steps
+
+    fitted_pair, plan = steps.fit(
+        pair,
+        memory_request(options),
+        say,
+        worker_options=process_setup.draft_engine_options(options),
+        worker_count=workers,
+        has_remote_workers=has_remote_workers,
+        device_count=place.device_count(options.device) if place else 1,
+    )
+    return ResolvedModel(
+        requested=options,
+        pair=fitted_pair,
+        slots=plan.slots,
+        max_context=plan.context.tokens,
+        kv_pool_tokens=plan.kv_pool_tokens if plan.is_pool_shared else None,
+        prefix_cache_gib=plan.prefix_cache_gib,
+        gpu_layers=plan.gpu_layers,
+        draft_gpu_layers=plan.draft_gpu_layers,
+    )
+
+
+def memory_request(options: ModelOptions) -> MemoryRequest:
+    """Return what the options ask of the memory planner."""
+    return MemoryRequest(
+        slots=options.slots,
+        max_context=options.max_context,
+        kv_cache_tokens=options.kv_cache_tokens,
+        prefix_cache_gib=options.prefix_cache_gib,
+        enable_prefix_caching=options.enable_prefix_caching,
+        allows_int8_kv_cache=options.kv_cache_dtype == "auto" and options.max_context is AUTO,
+    )
+
+
+def open_engine(options: ModelOptions, place: Place | None = None) -> ModelEngine:
+    """Download the target and return its engine, without a drafter or a plan, as a rank above 0 needs it."""
+    from dspark.startup import steps
+
+    target = describe(options, place)
+    steps.admit(target, place.device_count(options.device) if place else 1)
+    return steps.download_target(target).engine
+
+
+def announce_loading(model: ResolvedModel) -> None:
+    """Tell the user which engine will compute the target, where, and what it cannot cache."""
+    requested = model.requested
+    engine = model.pair.engine
+    details = [f"{engine.name} engine"]
+    if engine.dtype != "packed":  # that is the default, and means the weights as the file stores them
+        details.append(engine.dtype)
+    if requested.quantization != "none":
+        details.append(f"quantised to {requested.quantization}")
+    offload = engine.footprint().offload if engine.gpus else None
+    if offload:
+        total = len(offload.parts) - 1
+        gpu_names = " and ".join(gpu.name for gpu in offload.gpus)
+        details.append(f"{total if offload.layers is None else offload.layers} of {total} layers on {gpu_names}")
+    elif engine.options.device != "cpu":
+        details.append(f"on {engine.options.device}")
+    threads = engine.options.threads
+    details.append("1 CPU thread" if threads == 1 else f"{threads} CPU threads")
+    say(f"loading the model {requested.target!r} ({', '.join(details)})")
+
+    if requested.enable_prefix_caching and not engine.description.copies_prefixes:
+        say(f"no prefix is cached, since the engine {engine.name} cannot copy this model's KV cache")
+    elif requested.enable_prefix_caching and not engine.description.saves_prefixes:
+        say(f"prefixes are cached in the slots only, since the engine {engine.name} cannot save this model's KV cache")

@@ -1,0 +1,76 @@
+"""Resolves the settings that depend only on the machine, dtype and threads, and configures the process for them."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+
+from dspark.app.options import llama_options
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import cores
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.native import step_library
+from dspark.startup.request import given_or
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Runtime:
+    """The resolved dtype and thread count of a process."""
+
+    dtype: str
+    threads: int
+
+
+def resolve_runtime(options: ModelOptions) -> Runtime:
+    """Return the requested dtype and threads, or those that suit this machine."""
+    return Runtime(
+        dtype=cores.choose_dtype(options.dtype, options.device, options.engine),
+        threads=cores.choose(given_or(options.threads, None)).threads,
+    )
+
+
+def pin_runtime(options: ModelOptions) -> ModelOptions:
+    """Return options that make a child process use this process's dtype and threads."""
+    runtime = resolve_runtime(options)
+    return replace(options, dtype=runtime.dtype, threads=runtime.threads)
+
+
+def prepare(options: ModelOptions) -> Runtime:
+    """Configure this process's threads and allocator. Call it before torch is imported.
+
+    Raises UserError for options that no engine accepts together, so that they are refused before any download.
+    """
+    cores.prepare(cores.choose(given_or(options.threads, None)))
+    register.candidates(engine_options(options))
+    slow_reason = step_library.why_slow() if options.device == "cpu" else None
+    if slow_reason:
+        logger.warning(slow_reason)
+    return resolve_runtime(options)
+
+
+def engine_options(options: ModelOptions) -> Options:
+    """Return the options by which a model engine is chosen and configured."""
+    runtime = resolve_runtime(options)
+    return Options(
+        engine=options.engine,
+        device=options.device,
+        dtype=runtime.dtype,
+        threads=runtime.threads,
+        quantization=options.quantization,
+        kv_cache_dtype=options.kv_cache_dtype,
+        n_gpu_layers=options.n_gpu_layers,
+        tensor_split=options.tensor_split,
+        n_cpu_moe=options.n_cpu_moe,
+        cache_type_k=options.cache_type_k,
+        cache_type_v=options.cache_type_v,
+        flash_attn=options.flash_attn,
+        rpc=options.rpc,
+    )
+
+
+def draft_engine_options(options: ModelOptions) -> Options:
+    """Return the engine options of a server's local drafter."""
+    return engine_options(llama_options.for_local_worker(options))

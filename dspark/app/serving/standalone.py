@@ -1,0 +1,113 @@
+"""Starts verifiers and workers without an HTTP server, for benchmarks, the proof and tests.
+
+These callers usually give every size themselves, so that their results do not depend on the machine's free memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dspark.app.console import say
+from dspark.app.options.settings import Decoding, Drafting, ModelOptions
+from dspark.app.serving import model_setup, process_setup, verifier_setup, worker_setup
+from dspark.app.serving.local_worker import LocalWorker
+from dspark.app.serving.model_setup import ResolvedModel
+from dspark.app.serving.verifier_setup import VerifierOptions
+from dspark.models.engines.engine import PACKED
+from dspark.startup.capacity import VERIFIER_SLOTS
+from dspark.startup.request import AUTO, given_or
+
+if TYPE_CHECKING:
+    from dspark.startup.pair import Pair
+    from dspark.startup.speculative import ResolvedDrafter
+    from dspark_spark.build import Spark
+
+
+def prepare_options(
+    target: str, device: str, dtype: str, threads: int | None, slots: int, max_context: int, quantization: str = "none"
+) -> ModelOptions:
+    """Configure this process for a command that has only some of the model options, and return all of them.
+
+    The prefix cache is off, because benchmarks time repeated prompts.
+    """
+    options = ModelOptions(
+        target=target,
+        device=device,
+        dtype=dtype,
+        threads=threads or AUTO,
+        slots=slots,
+        max_context=max_context,
+        quantization=quantization,
+        enable_prefix_caching=False,
+    )
+    process_setup.prepare(options)
+    return process_setup.pin_runtime(options)
+
+
+def open_pair(
+    options: ModelOptions, speculative: str, log: Callable[[str], None] = say, *, has_workers: bool | None = None
+) -> Pair:
+    """Choose the drafter and download both models, without a memory plan."""
+    from dspark.startup import steps
+    from dspark.startup.speculative import parse
+
+    requested = parse(speculative)
+    target = model_setup.describe(options)
+    steps.admit(target)
+    return steps.download(steps.choose(target, requested, log, has_workers=has_workers), log)
+
+
+def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
+    """Return the drafter that a --speculative-config selects for the target, or None if no worker is needed."""
+    return open_pair(ModelOptions(target, dtype=PACKED), speculative, lambda line: None).drafter
+
+
+def resolve_model(options: ModelOptions, pair: Pair) -> ResolvedModel:
+    """Return the model with the given sizes. The memory is planned only if the context is left to dspark."""
+    if options.max_context is AUTO:
+        return model_setup.fit(options, pair)
+    return ResolvedModel(
+        requested=options,
+        pair=pair,
+        slots=given_or(options.slots, VERIFIER_SLOTS),
+        max_context=options.max_context,
+        kv_pool_tokens=given_or(options.kv_cache_tokens, None),
+        prefix_cache_gib=given_or(options.prefix_cache_gib, 0.0),
+        gpu_layers=None,
+        draft_gpu_layers=None,
+    )
+
+
+@contextmanager
+def one_local_worker(
+    options: ModelOptions, speculative: str, *, restart: bool, log: Callable[[str], None] = say, copy: bool = True
+) -> Iterator[LocalWorker | None]:
+    """Run a worker process for the duration of the block. Yield None if the configuration needs none."""
+    pair = open_pair(options, speculative, log)
+    with worker_setup.local_workers(options, pair, 1, Drafting(copy=copy), restart=restart, log=log) as workers:
+        yield workers[0] if workers else None
+
+
+def load_spark(options: ModelOptions, verifier: VerifierOptions) -> Spark:
+    """Open the pair quietly, and load a verifier whose workers the caller has started."""
+    pair = open_pair(options, verifier.decoding.speculative, lambda line: None, has_workers=verifier.names_workers)
+    model = resolve_model(options, pair)
+    return verifier_setup.load_spark(model.pair, verifier_setup.spark_settings(model, verifier))
+
+
+def build_spark(
+    options: ModelOptions,
+    speculative: str,
+    worker: str | Sequence[str] | None,
+    deadline_ms: int,
+    workers_file: Path | None = None,
+) -> Spark:
+    """Load a verifier that drafts at a fixed depth. `worker` is one address, several, or None."""
+    decoding = Decoding(speculative=speculative, draft_deadline_ms=deadline_ms, adaptive_depth=False)
+    addresses = [worker] if isinstance(worker, str) else worker or ()
+    return load_spark(
+        options, VerifierOptions(decoding=decoding, worker_addresses=addresses, workers_file=workers_file)
+    )

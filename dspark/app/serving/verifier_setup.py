@@ -1,0 +1,158 @@
+"""Configures and loads the verifier (Spark) of a resolved model."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dspark.app.console import say
+from dspark.app.options.settings import Decoding, Drafting, Link, Remembering, Sampler
+from dspark.app.serving import endpoints, worker_setup
+from dspark.app.serving.local_worker import LocalWorker, OwnWorkers
+from dspark.app.serving.model_setup import ResolvedModel
+from dspark.process.device_health import check_device
+from dspark_proto.transports import Security
+from dspark_proto.transports.security import NO_SECURITY
+
+if TYPE_CHECKING:
+    from dspark.parallel.group import RankGroup
+    from dspark.startup.pair import Pair
+    from dspark_spark.build import Spark, SparkSettings
+    from dspark_spark.drafting.choice.machines import Joined
+    from dspark_spark.engine.engine import EngineSettings
+    from dspark_spark.requests.defaults import SamplingDefaults
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VerifierOptions:
+    """A verifier's options other than those of its model and its HTTP endpoint."""
+
+    decoding: Decoding
+    drafting: Drafting = field(default_factory=Drafting)
+    remembering: Remembering = field(default_factory=Remembering)
+    link: Link = field(default_factory=Link)
+    security: Security = NO_SECURITY
+    """The keys that were read from the files of `link`."""
+    worker_addresses: Sequence[str] = ()
+    workers_file: Path | None = None
+    tp_sampler: Sampler = Sampler.VOCABULARY
+    chat_template: str = ""
+
+    @property
+    def names_workers(self) -> bool:
+        """Whether the user has started workers for this verifier."""
+        return bool(self.worker_addresses or self.workers_file)
+
+
+class Verifier:
+    """Loads and serves a model. Both happen again after a rank or an RPC server was lost."""
+
+    def __init__(
+        self,
+        model: ResolvedModel,
+        options: VerifierOptions,
+        sampling_defaults: SamplingDefaults,
+        local_workers: Sequence[LocalWorker] = (),
+        list_paired_machines: Callable[[], Sequence[Joined]] | None = None,
+    ) -> None:
+        self.model = model
+        self.options = options
+        self.has_served = False
+        self._sampling_defaults = sampling_defaults
+        self._local_workers = OwnWorkers(list(local_workers)) if local_workers else None
+        self._starting_workers = list(local_workers)
+        self._list_paired_machines = list_paired_machines
+
+    def load(self, group: RankGroup | None = None) -> Spark:
+        """Load the target, as rank 0 of `group` if there is one. The first load also waits for the local workers."""
+        in_process = worker_setup.in_process_worker(self.model, self.options.drafting, self.options.remembering)
+        settings = replace(
+            spark_settings(self.model, self.options),
+            local_drafter=self._local_workers or in_process,
+            list_paired_machines=self._list_paired_machines,
+            group=group,
+        )
+        spark = load_spark(self.model.pair, settings)
+        while self._starting_workers:
+            self._starting_workers.pop().wait_ready()
+        return spark
+
+    def serve(self, spark: Spark, endpoint: endpoints.Endpoint) -> None:
+        """Answer requests until a signal arrives or the engine fails."""
+        self.has_served = True
+        endpoints.serve_endpoint(spark, endpoint, self._sampling_defaults, self.options.security.tls)
+
+
+def spark_settings(model: ResolvedModel, options: VerifierOptions) -> SparkSettings:
+    """Return the settings of a verifier that has no local drafter, paired machines or further ranks yet."""
+    from dspark_spark.build import SparkSettings
+
+    return SparkSettings(
+        engine=engine_settings(model, options.decoding),
+        workers=options.worker_addresses,
+        workers_file=options.workers_file,
+        draft_deadline_ms=options.decoding.draft_deadline_ms,
+        security=options.security,
+        allow_v1=options.link.allow_v1,
+        tp_sampler=options.tp_sampler,
+        prompt_lookup=options.drafting.copy,
+        chat_template=options.chat_template,
+        remember_answers=options.remembering.remember_answers,
+        answers_folder=options.remembering.answers_folder,
+        prefix_cache_dir=model.requested.prefix_cache_dir,
+        prefix_cache_dir_gib=model.requested.prefix_cache_dir_gib,
+    )
+
+
+def engine_settings(model: ResolvedModel, decoding: Decoding) -> EngineSettings:
+    """Return the settings of the verifier's scheduler and caches."""
+    from dspark_spark.engine.engine import EngineSettings
+
+    return EngineSettings(
+        slots=model.slots,
+        max_context=model.max_context,
+        kv_cache_tokens=model.kv_pool_tokens,
+        prefix_cache_gib=model.prefix_cache_gib,
+        enable_prefix_caching=model.requested.enable_prefix_caching,
+        audit_rate=decoding.audit_rate,
+        adaptive_depth=decoding.adaptive_depth,
+        request_groups=decoding.request_groups.number,
+    )
+
+
+def load_spark(pair: Pair, settings: SparkSettings) -> Spark:
+    """Load the target and open the links to its workers, each of which comes up by itself once it answers.
+
+    If an optional drafter in the target's process fails to load, the target is loaded again without it.
+    """
+    from dspark.startup.plan import DrafterFallback, choose_drafter_fallback
+    from dspark_spark.build import LocalDrafterError, build
+
+    check_device(pair.engine.options.device)
+    try:
+        return build(pair, settings)
+    except LocalDrafterError as error:
+        if pair.is_named or not pair.in_process:
+            raise
+        reason = f"the {pair.in_process.graph.form.value} does not load beside the target ({error})"
+
+    free_unloaded_model()
+    if choose_drafter_fallback(settings.has_remote_workers) is DrafterFallback.REMOTE_ONLY:
+        say(f"warning: only other machines will draft, because {reason}")
+    else:
+        pair = pair.with_prompt_lookup(reason, say)
+    engine_options = pair.engine.options
+    pair.engine.options = replace(engine_options, with_head=False)
+    try:
+        return build(pair, replace(settings, local_drafter=None))
+    finally:
+        pair.engine.options = engine_options  # a load after a lost RPC server tries the drafter again
+
+
+def free_unloaded_model() -> None:
+    """Free a model's weights before it is loaded again. Finalizers keep them alive through the first collections."""
+    for _ in range(3):
+        gc.collect()

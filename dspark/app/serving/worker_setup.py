@@ -1,0 +1,178 @@
+"""Configures and starts drafter workers: as child processes, inside the verifier's process, or as this process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dspark.app import interrupts
+from dspark.app.console import say
+from dspark.app.options import binding, llama_options
+from dspark.app.options.settings import Drafting, Link, ModelOptions, Remembering, WorkAhead, WorkerHttp
+from dspark.app.serving import connect_hint, link_keys, local_worker, process_setup
+from dspark.process import logs
+from dspark.process.device_health import check_device
+from dspark.startup.capacity import WORKER_SLOTS
+from dspark.startup.request import given_or
+from dspark_proto.transports.inproc import IN_PROCESS
+
+if TYPE_CHECKING:
+    from dspark.app.serving.model_setup import ResolvedModel
+    from dspark.startup.pair import Pair
+    from dspark.startup.speculative import ResolvedDrafter
+    from dspark_workers.in_process import InProcessWorker
+    from dspark_workers.server import WorkerSettings
+
+
+@contextmanager
+def local_workers(
+    options: ModelOptions,
+    pair: Pair,
+    count: int,
+    drafting: Drafting | None = None,
+    *,
+    restart: bool,
+    log: Callable[[str], None] = say,
+    scheme: str = "plain+tcp",
+    remembering: Remembering | None = None,
+) -> Iterator[list[local_worker.LocalWorker]]:
+    """Run `count` worker processes for the duration of the block, or none if the pair needs no such process.
+
+    The `scheme` of their links is TCP by default, so that a benchmark can put a relay in between.
+    """
+    check_device(options.device)
+    if pair.drafter is None or count == 0 or not pair.drafts_locally or pair.in_process:
+        if not pair.speculative.enabled:
+            log("speculation is off (num_speculative_tokens 0): no drafter is loaded")
+        elif pair.speculative.copies_only:
+            log("prompt lookup needs no drafter: no worker is started")
+        yield []
+        return
+
+    _check_loadable(pair.drafter, options)
+    drafting = drafting_for(pair, drafting or Drafting())
+    # This machine idles while other machines compute their layers, so the drafter can use that time for free.
+    has_remote_layers = bool(options.rpc)
+    if has_remote_layers and drafting.work_ahead is WorkAhead.AUTO:
+        drafting = replace(drafting, work_ahead=WorkAhead.ON)
+    arguments = binding.arguments(
+        llama_options.for_local_worker(options),
+        drafting,
+        remembering or Remembering(),
+        without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY,
+    )
+    arguments += ["--drafter", str(pair.drafter.directory), *logs.child_arguments()]
+    names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
+    workers = [
+        local_worker.LocalWorker(
+            arguments, restart=restart, log=log, name=name, scheme=scheme, gives_way=has_remote_layers
+        )
+        for name in names
+    ]
+    if count > 1:
+        log(f"starting the drafter workers, {count} processes")
+    try:
+        for worker in workers:
+            worker.start()
+        yield workers
+    finally:
+        with interrupts.ignored():
+            local_worker.stop_all(workers)
+
+
+def _check_loadable(drafter: ResolvedDrafter, options: ModelOptions) -> None:
+    """Raise ModelConfigError for a drafter that a worker could not load, before any process is started."""
+    from dspark.drafters.draft_model import ModelSpec
+    from dspark.drafters.on_llama_cpp.kind import GraphSpec
+    from dspark.drafters.register import kind_of
+
+    if isinstance(drafter.config, ModelSpec):
+        drafter.config.engine(process_setup.draft_engine_options(options))
+    elif not isinstance(drafter.config, GraphSpec):
+        kind_of(str(drafter.directory)).sizes(drafter.directory)
+
+
+def drafting_for(pair: Pair, drafting: Drafting) -> Drafting:
+    """Return the options with the draft context window and the block size that this verifier expects of a worker."""
+    drafting = replace(drafting, draft_reach=pair.speculative.draft_reach)
+    drafter = pair.drafter
+    if drafter and not drafter.in_passes and drafter.depth > drafter.config.usual_depth:
+        return replace(drafting, draft_block_size=drafting.draft_block_size or drafter.depth)
+    return drafting
+
+
+def in_process_worker(model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> InProcessWorker | None:
+    """Return a worker for a drafter that runs in the target's process, or None for any other drafter.
+
+    It is loaded with the target, so every load of the target needs a new one.
+    """
+    spec = model.pair.in_process
+    if spec is None:
+        return None
+    from dspark_workers.in_process import InProcessWorker
+
+    say(f"llama.cpp computes the {spec.graph.form.value} beside the target, in this process")
+    options = llama_options.for_local_worker(model.child_options)
+    settings = worker_settings(options, drafting, Link(), WorkerHttp(), spec.location, IN_PROCESS, None, remembering)
+    return InProcessWorker(settings, model.pair.outline, spec)
+
+
+def worker_settings(
+    options: ModelOptions,
+    drafting: Drafting,
+    link: Link,
+    http: WorkerHttp,
+    drafter: Path | None,
+    listen: str,
+    parent_pid: int | None,
+    remembering: Remembering | None = None,
+) -> WorkerSettings:
+    """Return the settings of a worker. Raises UserError for keys or a device that cannot be used."""
+    security = link_keys.link_security(link)
+    check_device(options.device)
+    from dspark_workers.server import WorkerSettings
+
+    runtime = process_setup.resolve_runtime(options)
+    remembering = remembering or Remembering()
+    return WorkerSettings(
+        endpoint=listen,
+        drafter=drafter,
+        parent_pid=parent_pid,
+        target=options.target,
+        device=options.device,
+        dtype=runtime.dtype,
+        threads=runtime.threads,
+        engine=options.engine,
+        engine_options=process_setup.engine_options(options),
+        slots=given_or(options.slots, WORKER_SLOTS),
+        length=options.max_context,
+        kv_cache_tokens=options.kv_cache_tokens,
+        digest_whole_files=options.digest_whole_files,
+        copy=drafting.copy,
+        work_ahead=drafting.work_ahead.value,
+        stop_below=drafting.stop_below,
+        draft_block_size=drafting.draft_block_size,
+        draft_shortlist=drafting.draft_shortlist,
+        draft_reach=drafting.draft_reach,
+        remember_answers=remembering.remember_answers,
+        answers_folder=remembering.answers_folder,
+        security=security,
+        allow_v1=link.allow_v1,
+        http_host=http.http_host,
+        http_port=http.http_port,
+    )
+
+
+def serve_drafts(settings: WorkerSettings) -> None:
+    """Run this process as a worker until SIGTERM."""
+    from dspark_workers.server import serve
+
+    def announce(endpoint: str) -> None:
+        say(f"{local_worker.READY_PREFIX}{endpoint}")
+        for line in connect_hint.lines(settings, endpoint):
+            print(logs.printable(line), flush=True)  # not wrapped: a command must be pasted as one line
+
+    serve(settings, announce)

@@ -1,0 +1,115 @@
+"""Computes how many bytes a model takes on the host and on the GPUs, for a given size of its KV cache.
+
+These are pure functions of a `Footprint`. They choose nothing: `plan` and `spread` do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from dspark.models.engines.footprint import Footprint, Offload, Part
+
+GIB = 1 << 30
+MARGIN_BYTES = GIB
+"""The VRAM that stays free on each GPU for a process's driver context and compute buffers, and for the desktop.
+
+It is an estimate: llama.cpp's own programs measure those buffers, and leave as much again.
+"""
+
+
+class Memory(NamedTuple):
+    """An amount of memory, summed over all ranks.
+
+    As a machine's free memory, `gpu_bytes` covers the GPUs that `--device` names. An `Offload` lists its own GPUs.
+    """
+
+    host_bytes: float
+    gpu_bytes: float = 0
+
+
+class CacheShape(NamedTuple):
+    """The size of a KV cache. `pool_tokens` bounds all slots together, in engines whose slots share a KV pool."""
+
+    slots: int
+    context_tokens: int
+    pool_tokens: int
+
+
+class Usage(NamedTuple):
+    """The bytes that one or more models take of one kind of memory."""
+
+    weight_bytes: float
+    kv_bytes: float
+
+    @property
+    def total_bytes(self) -> float:
+        return self.weight_bytes + self.kv_bytes
+
+
+def sum_usage(usages: Sequence[Usage]) -> Usage:
+    return Usage(sum(usage.weight_bytes for usage in usages), sum(usage.kv_bytes for usage in usages))
+
+
+def gpu_usage(model: Footprint, shape: CacheShape) -> Usage:
+    """Return what the model takes on all its GPUs together."""
+    return _usage(model, _gpu_part(model), shape, _gpu_count(model))
+
+
+def host_usage(model: Footprint, shape: CacheShape) -> Usage:
+    """Return what the model takes of the host's RAM, which includes its layers on a GPU with unified memory."""
+    on_gpus = _gpu_part(model)
+    dedicated_share = model.offload.apart if model.offload else 1
+    on_host = Part(model.weight_bytes - on_gpus.weight_bytes * dedicated_share, 1 - on_gpus.cache * dedicated_share)
+    usage = _usage(model, on_host, shape, device_count=1)
+    saved_state_bytes = shape.slots * model.states_per_slot * model.saved_state_bytes
+    return Usage(usage.weight_bytes, usage.kv_bytes + saved_state_bytes)
+
+
+def cached_tokens(model: Footprint, shape: CacheShape) -> int:
+    """Return how many tokens a full KV cache holds.
+
+    A step may exceed the KV pool by a few hundred tokens, which the margins cover.
+    """
+    all_slots_tokens = shape.slots * min(shape.context_tokens, model.max_context)
+    return min(all_slots_tokens, shape.pool_tokens) if model.pools else all_slots_tokens
+
+
+def gpu_overhead_bytes(model: Footprint) -> float:
+    """Return the VRAM that the model's process takes in addition to weights and KV cache."""
+    if not _gpu_part(model).weight_bytes:
+        return 0
+    return model.margins * MARGIN_BYTES * _gpu_count(model)
+
+
+def usable_vram_bytes(offload: Offload) -> float:
+    """Return the VRAM that can hold weights and KV cache, after one margin on each GPU.
+
+    Under --tensor-split the GPUs fill in fixed proportions, so the one that is full first limits the total.
+    """
+    free_bytes = [max(gpu.free - MARGIN_BYTES, 0) for gpu in offload.gpus]
+    shares = offload.split[: len(free_bytes)]
+    totals_when_full = (free * sum(shares) / share for free, share in zip(free_bytes, shares, strict=False) if share)
+    return min(totals_when_full, default=sum(free_bytes))
+
+
+def _gpu_count(model: Footprint) -> int:
+    return len(model.offload.gpus) if model.offload else 1
+
+
+def _gpu_part(model: Footprint) -> Part:
+    """Return the part of the model that the GPUs hold. Until the planner has placed the layers, all of them count."""
+    offload = model.offload
+    if offload:
+        return offload.parts[-1 if offload.layers is None else offload.layers]
+    return Part(model.weight_bytes, 1) if model.on_gpu else Part()
+
+
+def _usage(model: Footprint, part: Part, shape: CacheShape, device_count: int) -> Usage:
+    bytes_per_token = part.cache * model.position_bytes
+    if part.cache:
+        bytes_per_token += device_count * model.score_bytes
+    # A context that is shorter than the sliding window fills only part of the window's ring buffer.
+    ring_share = min(shape.context_tokens, model.max_context, model.ring) / model.ring if model.ring else 1
+    state_bytes = part.cache * (shape.slots * model.slot_bytes * ring_share + model.spare_bytes)
+    return Usage(part.weight_bytes, state_bytes + cached_tokens(model, shape) * bytes_per_token)

@@ -1,0 +1,40 @@
+"""Describes what a user asks of the memory planner: each size is either given, or left to dspark."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final, TypeVar
+
+Value = TypeVar("Value")
+Default = TypeVar("Default")
+
+
+class Auto(Enum):
+    """The type of `AUTO`. It is not a number, so mypy refuses a requested size where a resolved one is needed."""
+
+    AUTO = "auto"
+
+
+AUTO: Final = Auto.AUTO
+"""The value of a setting that the user leaves to dspark."""
+
+
+def given_or(requested: Value | Auto, default: Default) -> Value | Default:
+    """Return the user's value, or `default` if the setting was left to dspark."""
+    return default if isinstance(requested, Auto) else requested
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemoryRequest:
+    """The sizes that the user has requested, under the names of their options."""
+
+    slots: int | Auto = AUTO
+    max_context: int | Auto = AUTO
+    kv_cache_tokens: int | Auto = AUTO
+    prefix_cache_gib: float | Auto = AUTO
+    enable_prefix_caching: bool = True
+    allows_int8_kv_cache: bool = False
+    """Whether the planner may quantise the KV cache when memory is tight."""
+    padding_slots: int = 0
+    """Slots that take memory but serve no request. A worker on a GPU has one to pad its batches."""

@@ -1,0 +1,144 @@
+"""Every option reaches the settings of the process that uses it.
+
+The settings are built by keyword, so mypy finds a renamed field. These tests find a keyword that was left out.
+"""
+
+import subprocess
+import sys
+from dataclasses import fields, replace
+from pathlib import Path
+
+import pytest
+import typer
+
+from dspark.app import cli
+from dspark.app.options import binding
+from dspark.app.options.settings import (
+    Decoding,
+    Drafting,
+    Http,
+    Link,
+    ModelOptions,
+    Remembering,
+    RequestGroups,
+    WorkAhead,
+    WorkerHttp,
+)
+from dspark.app.serving import endpoints, process_setup, standalone, verifier_setup, worker_setup
+from dspark.app.serving.verifier_setup import VerifierOptions
+from dspark.startup.request import AUTO
+from dspark_spark.engine.engine import EngineSettings
+from dspark_spark.requests.defaults import SamplingDefaults
+
+
+def changed(group, **given):
+    """Return the group with a distinct value in every field, whatever its type."""
+    return group(**{field.name: f"the {field.name}" for field in fields(group)} | given)
+
+
+MODEL = changed(ModelOptions, threads=3, max_context=100, kv_cache_tokens=200)
+DECODING = changed(Decoding, request_groups=RequestGroups.TWO)
+DRAFTING = changed(Drafting, work_ahead=WorkAhead.ON)
+LINK = Link(allow_v1=True)
+
+
+def assert_arrived(settings, *groups):
+    names = {field.name for field in fields(settings)}
+    for group in groups:
+        expected = {field.name: str(getattr(group, field.name)) for field in fields(group) if field.name in names}
+        assert expected
+        assert {name: str(getattr(settings, name)) for name in expected} == expected
+
+
+def test_options_reach_the_model_engine():
+    assert_arrived(process_setup.engine_options(MODEL), MODEL)
+
+
+def test_options_reach_the_verifier():
+    options = changed(
+        VerifierOptions, decoding=DECODING, drafting=DRAFTING, remembering=changed(Remembering), link=LINK
+    )
+    settings = verifier_setup.spark_settings(standalone.resolve_model(MODEL, None), options)
+    assert_arrived(settings.engine, MODEL, DECODING)
+    assert_arrived(replace(settings, engine=MODEL.engine), MODEL, DECODING, LINK, options, options.remembering)
+    assert (settings.prompt_lookup, settings.workers) == (DRAFTING.copy, options.worker_addresses)
+
+
+def test_options_reach_the_worker(monkeypatch):
+    monkeypatch.setattr(worker_setup, "check_device", lambda device: None)
+    http, remembering = changed(WorkerHttp), changed(Remembering)
+    settings = worker_setup.worker_settings(MODEL, DRAFTING, LINK, http, Path("d"), "tcp://a:1", 1, remembering)
+    assert_arrived(settings, MODEL, DRAFTING, LINK, http, remembering)
+    assert settings.length == MODEL.max_context
+
+
+def test_options_reach_the_endpoint():
+    http = changed(Http, served_model_name=["name", "alias"])
+    settings = endpoints.endpoint_settings(http, SamplingDefaults(), {})
+    assert_arrived(settings, http)
+    assert settings.model_aliases == ("alias",)
+
+
+def test_the_engine_has_the_defaults_that_are_served():
+    model = standalone.resolve_model(ModelOptions(max_context=EngineSettings().max_context), None)
+    assert verifier_setup.engine_settings(model, Decoding()) == EngineSettings(prefix_cache_gib=0)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("", ModelOptions(threads=AUTO, slots=AUTO, max_context=AUTO, kv_cache_tokens=AUTO, prefix_cache_gib=AUTO)),
+        ("--max-context auto", ModelOptions()),
+        ("--prefix-cache-gib 0 --slots 8", ModelOptions(prefix_cache_gib=0, slots=8)),
+    ],
+)
+def test_only_a_size_that_is_left_open_is_auto(words, expected):
+    seen = []
+
+    def run(options: ModelOptions):
+        seen.append(options)
+
+    app = typer.Typer()
+    app.command()(binding.command(run))
+    app(words.split(), standalone_mode=False)
+    assert seen == [expected]
+
+
+def test_a_field_that_is_named_by_a_stale_string_is_refused():
+    with pytest.raises(TypeError, match="renamed_field"):
+        binding.arguments(ModelOptions(), without=["renamed_field"])
+
+
+@pytest.mark.parametrize(
+    ("words", "remedy"),
+    [
+        ("--workers tcp://10.0.0.7:7777", "address goes with --worker"),
+        ("--workers 17", "0 to 16"),
+        ("--workers-file f --worker a", "leave out --worker$"),
+        ("--workers-file f --workers 1", "leave out --workers"),
+        ("--workers-file f --invite", "leave out --invite"),
+    ],
+)
+def test_serve_explains_options_for_workers_that_do_not_go_together(words, remedy, monkeypatch):
+    monkeypatch.setattr("dspark.process.logs.configure", lambda *_: None)
+    with pytest.raises(typer.BadParameter, match=remedy):
+        typer.main.get_command(cli.app).main(["serve", *words.split()], standalone_mode=False)
+
+
+LIST_MODULES = """
+import sys
+from dspark.app import cli
+from dspark.app.serving import endpoints
+
+endpoints.serve_endpoint = lambda *_: print("modules:", *sys.modules)
+cli.main()
+"""
+
+
+@pytest.mark.system
+def test_plain_serving_imports_neither_the_launcher_nor_joining(packed_pair):
+    words = ["serve", packed_pair.target, "--port", "0", "--speculative-config", packed_pair.speculative()]
+    output = subprocess.run([sys.executable, "-c", LIST_MODULES, *words], capture_output=True, text=True, check=True)
+    modules = output.stdout.partition("modules:")[2].split()
+    assert "dspark_spark.build" in modules
+    assert [name for name in modules if name.startswith(("dspark.app.launcher", "dspark.app.joining"))] == []
