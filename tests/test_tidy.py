@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests import style
+
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = ("dspark", "proto", "workers", "spark")
 SOURCES = sorted(p for room in FOLDERS for p in (ROOT / room).rglob("*.py"))
@@ -106,6 +108,30 @@ def test_modules_say_what_they_are(path: Path) -> None:
         assert ast.get_docstring(tree), "a module head says what the module is for"
 
 
+@holds_for(SOURCES)
+def test_docstrings_open_by_saying_what_the_thing_is_or_does(path: Path) -> None:
+    assert [node.lineno for node in style.find_fragments(nodes(parsed(path), ast.Expr))] == []
+
+
+@holds_for(SOURCES)
+def test_nothing_computes_with_booleans(path: Path) -> None:
+    assert [node.lineno for node in style.find_boolean_arithmetic(nodes(parsed(path), ast.BinOp, ast.AugAssign))] == []
+
+
+@pytest.mark.parametrize(
+    ("find", "compressed", "plain"),
+    [
+        (style.find_fragments, '"machine: its options."', '"Download a drafter."'),
+        (style.find_fragments, '"Of the host."', '"Offload a layer."'),
+        (style.find_boolean_arithmetic, "workers * (shortlist is None)", "workers * (count or 1)"),
+        (style.find_boolean_arithmetic, "misses += not hit", "misses += 1"),
+    ],
+)
+def test_compressed_code_is_found(find, compressed: str, plain: str) -> None:
+    assert find(ast.walk(ast.parse(compressed)))
+    assert not find(ast.walk(ast.parse(plain)))
+
+
 def method_counts(trees: dict[str, ast.Module]) -> dict[str, int]:
     """Methods of every class, with those that it inherits from classes of ours. Properties count as attributes."""
     classes = [(file, node) for file, tree in trees.items() for node in nodes(tree, ast.ClassDef)]
@@ -194,6 +220,8 @@ def imported(path: Path) -> Iterator[str]:
     ("module", "used"),
     [
         ("dspark.app.cli", "dspark.lab.bench"),
+        ("dspark.app.serving.unused_gpu", "dspark.app.launcher.gpus"),
+        ("dspark.app.serving.model_setup", "dspark.app.joining.borrowing"),
         ("dspark_workers.server", "dspark_spark.build"),
         ("dspark.models.files.gguf_source", "dspark.models.engines.register"),
         ("dspark.models.engines.packed.target", "dspark.models.engines.on_torch.decoder"),
