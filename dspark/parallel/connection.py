@@ -21,7 +21,7 @@ class OutOfStepError(OSError):
 
 
 class Connection:
-    """Every method raises OSError. peer: the rank at the other end."""
+    """A connection to the rank `peer`. Sending and receiving raise OSError if they fail."""
 
     def __init__(self, connected: socket.socket, peer: int = 0) -> None:
         self.socket = connected
@@ -33,7 +33,7 @@ class Connection:
         self._write(MESSAGE, step, memoryview(msgspec.msgpack.encode(message)))
 
     def receive(self, decoder: msgspec.msgpack.Decoder[Message], step: int = 0, limit: int = 1 << 16) -> Message:
-        """limit: of its bytes."""
+        """Receive and decode the message of `step`, which may have at most `limit` bytes."""
         length = self._read_header(MESSAGE, step)
         if length > limit:
             raise OutOfStepError(f"it sent a message of {length} bytes")

@@ -1,8 +1,9 @@
-"""The ranks of one model, seen from one of them: rank 0 announces a plan, and all run its collectives.
+"""One rank's view of a tensor-parallel group.
 
-Plans are numbered, and a collective carries that number and its size, so a rank that is out of step is found at once.
-Between plans the other ranks sleep on their connection, never in a collective. Nothing is repaired: after any failure
-every call raises GroupBrokenError on every rank.
+Rank 0 broadcasts a *plan*, which describes one step of work, and all ranks then run that step's collectives. Plans are
+numbered, and a collective carries that number and its size, so a rank that is out of step is found at once. Between
+plans the other ranks sleep on their connection, never in a collective. Nothing is repaired: after any failure, every
+call raises GroupBrokenError on every rank.
 """
 
 from __future__ import annotations
@@ -35,18 +36,19 @@ Array = TypeVar("Array", bound=NDArray[Any])
 Plan = TypeVar("Plan")
 Result = TypeVar("Result")
 
-_FITS_SOCKET = 16 << 10
+_SOCKET_BUFFER_BYTES = 16 << 10
 """Bytes that both ends can send before either reads."""
-_LONGEST_PLAN = 1 << 31
+_MAX_PLAN_BYTES = 1 << 31
 _IDLE_S = 1.0
 _REASON_S = 0.5
 _LATE_REASON_S = 5.0
 
 
 class RankGroup:
-    """Call `connect`, load the model, then `start`. One thread at a time may compute.
+    """The ranks that compute one model. Call `connect`, load the model, and then call `start`.
 
-    leaving: set it to make `plans` end as soon as rank 0 has no work, unless rank 0 is draining and will end it.
+    One thread at a time may compute. Set `leaving` to make `plans` end as soon as rank 0 has no work. That has no
+    effect while rank 0 is draining, since it will then end the group itself.
     """
 
     def __init__(
@@ -74,9 +76,9 @@ class RankGroup:
         self.heartbeats.on_end(self._interrupt)
 
     def connect(self, backend: str, device: str) -> None:
-        """Choose what carries hidden rows: auto, shm, tcp, gloo or nccl. Raises UserError where shm cannot be had."""
+        """Choose the backend for hidden states: auto, shm, tcp, gloo or nccl. Raises UserError if shm fails."""
         route = self._work[0].socket
-        is_local = self._all(route.getsockname()[0] == route.getpeername()[0])
+        is_local = self._vote(route.getsockname()[0] == route.getpeername()[0])
         if backend == "shm" or (is_local and backend != "tcp"):
             self._share_memory()
         if backend == "shm" and self._shared is None:
@@ -88,7 +90,7 @@ class RankGroup:
         if backend in ("gloo", "nccl"):
             from dspark.parallel.torch_backend import TorchBackend
 
-            self._all(True)  # importing torch can take longer than a step may
+            self._vote(True)  # importing torch can take longer than a step may
             with self.together():
                 self._torch = TorchBackend(
                     backend, self.rank, self.size, route, lambda n: int(self.broadcast(np.array([n]), 0)[0]), device
@@ -97,7 +99,7 @@ class RankGroup:
 
     def start(self) -> None:
         """Wait until all ranks have loaded. From here on the step deadline holds."""
-        self._all(True)
+        self._vote(True)
         self.heartbeats.expect_within(self._step_deadline_s)
         for connection in self._work:
             connection.socket.settimeout(self._step_deadline_s)
@@ -114,7 +116,7 @@ class RankGroup:
 
     @contextmanager
     def together(self, plan: object = None) -> Iterator[None]:
-        """For work that all ranks do: an exception on one ends the group. plan: what rank 0 first tells the others."""
+        """Wrap work that all ranks do, so that an exception on one ends the group. Rank 0 first sends out `plan`."""
         try:
             if plan is not None:
                 self._leading = True
@@ -132,8 +134,9 @@ class RankGroup:
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Around all that another rank does. Rank 0 does not wait for the others when it stops, so its stop can find
-        them anywhere, also in the middle of a plan: it ends the block, and is no error.
+        """Wrap all the work of a rank other than 0, so that a normal stop of rank 0 ends the block without an error.
+
+        Rank 0 does not wait for the others when it stops, so they may be in the middle of a plan.
         """
         try:
             with self.together():
@@ -150,7 +153,7 @@ class RankGroup:
             while (has_come := selector.select(_IDLE_S)) or not self.leaving or self.heartbeats.draining:
                 if has_come:
                     self._next_step()
-                    yield self._over(leader, partial(leader.receive, limit=_LONGEST_PLAN), decoder)
+                    yield self._over(leader, partial(leader.receive, limit=_MAX_PLAN_BYTES), decoder)
                 else:
                     self.on_idle()
 
@@ -162,7 +165,7 @@ class RankGroup:
                 self._break(rank, f"diverged in step {self.step}: it has another {what} than rank 0")
 
     def check(self) -> None:
-        """Raises GroupBrokenError once the group has ended."""
+        """Raise GroupBrokenError if the group has ended."""
         if self._shared is not None and (state := self._shared.state).status:
             late = f"did not answer within {self._step_deadline_s:g} s"
             self._break(state.at_fault, late if state.status == shared_memory.LATE else f"diverged in step {self.step}")
@@ -219,11 +222,11 @@ class RankGroup:
             self._break(self.rank, f"lost the others in {self.backend}: {error}")
 
     def _gather_over_tcp(self, parts: NDArray[Any]) -> None:
-        """Through rank 0. Between two ranks small parts cross on the way, in half a round trip."""
+        """All-gather `parts` through rank 0. Two ranks send small parts simultaneously, in half a round trip."""
         if not parts.size:
             return
         views = [part.data for part in parts.reshape(self.size, -1).view(np.uint8)]
-        sends_first = self.rank > 0 or len(views[0]) <= _FITS_SOCKET
+        sends_first = self.rank > 0 or len(views[0]) <= _SOCKET_BUFFER_BYTES
         for connection in self._work if sends_first else ():
             self._over(connection, connection.send_array, views[self.rank])
         for rank, view in enumerate(views):
@@ -235,8 +238,8 @@ class RankGroup:
                 if rank != connection.peer:
                     self._over(connection, connection.send_array, views[rank])
 
-    def _all(self, vote: bool) -> bool:
-        """Over TCP, where the load deadline holds."""
+    def _vote(self, vote: bool) -> bool:
+        """Wait for all ranks, and return whether all voted True. This uses TCP, where the load deadline applies."""
         votes = np.full(self.size, vote)
         self._gather_over_tcp(votes)
         return bool(votes.all())
@@ -249,7 +252,7 @@ class RankGroup:
                 if is_my_turn:
                     with suppress(OSError):
                         shared = shared_memory.SharedMemory(path, self.rank, self.size, self._step_deadline_s)
-                if self._all(shared is not None):
+                if self._vote(shared is not None):
                     self._shared = shared
         finally:
             if self.rank == 0:
@@ -275,7 +278,7 @@ class RankGroup:
             self._break(connection.peer, late if isinstance(error, TimeoutError) else f"is lost: {error}")
 
     def _await_reason(self, *, timed_out: bool) -> None:
-        """The control connection may know better who is at fault; a rank that has ended or died always shows there."""
+        """Wait for the heartbeats to name the rank at fault. They always reveal one that has stopped or died."""
         self.heartbeats.ended.wait(_REASON_S if timed_out else _LATE_REASON_S)
 
     def _break(self, rank: int, what: str) -> NoReturn:

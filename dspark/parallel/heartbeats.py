@@ -23,17 +23,17 @@ _DRAINING_BEAT = b"\r"
 
 
 class Heartbeats:
-    """silence_s: how long a rank may be silent. reason: why the group has ended; None while it lives.
-    draining: rank 0 sets it once it is finishing its last requests, and the others learn it with the next beat.
-    computing: since when this rank waits for collectives that have no deadline of their own; None while it does not.
-    """
+    """Watches the other ranks, and ends the group if one is silent for longer than `silence_s`."""
 
     def __init__(self, meeting: Meeting, silence_s: float, system: System) -> None:
         self.silence_s = silence_s
         self.draining = False
+        """Whether rank 0 is finishing its last requests. The other ranks learn it from the next heartbeat."""
         self._system = system
         self.reason: str | None = None
+        """Why the group has ended, or None while it is alive."""
         self.computing: float | None = None
+        """The time since which this rank has waited for collectives without a deadline of their own, or None."""
         self.ended = system.flag()
         self._hosts = meeting.hosts
         self._connections = meeting.heartbeats
@@ -73,7 +73,7 @@ class Heartbeats:
             self._listeners.pop(0)(reason)
 
     def close(self) -> None:
-        """After `end`."""
+        """Wait for the thread, and close the connections. Call `end` first."""
         self._join()
         for connection in self._connections:
             connection.socket.close()

@@ -35,7 +35,7 @@ _RETRY_S = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Applicant:
-    """What a rank brings to the rendezvous. facts: what must be equal on all ranks, by the name that users know."""
+    """One rank's settings for the rendezvous. `facts` must be equal on all ranks, and have names that users know."""
 
     rank: int
     size: int
@@ -46,7 +46,10 @@ class Applicant:
 
 @dataclass(frozen=True, slots=True)
 class Meeting:
-    """Rank 0 has connections to all others, in rank order; they have one of each kind. hosts: names, by rank."""
+    """The result of the rendezvous: each rank's host name, and the connections for work and for heartbeats.
+
+    Rank 0 has connections to all other ranks, in rank order. Each other rank has one of each kind, to rank 0.
+    """
 
     rank: int
     epoch: str
@@ -93,7 +96,10 @@ def listen(address: str, port: int) -> socket.socket:
 
 
 def _listen_by_name(name: str, port: int) -> socket.socket:
-    """Other hosts may know a name better: Debian maps its own to 127.0.1.1, and a pod's appears late."""
+    """Listen on the address of `name`, or on all addresses if the name does not resolve to a usable one here.
+
+    Other hosts may still resolve it: Debian maps its own name to 127.0.1.1, and a pod's name appears late.
+    """
     try:
         family, *_, address = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)[0]
         if name == "localhost" or not ipaddress.ip_address(address[0]).is_loopback:
@@ -106,7 +112,7 @@ def _listen_by_name(name: str, port: int) -> socket.socket:
 
 
 def gather(listener: socket.socket, me: Applicant, check: Callable[[], None] = lambda: None) -> Meeting:
-    """As rank 0, wait for all others. check: raises when waiting has become pointless.
+    """Wait on rank 0 until all other ranks have joined. `check` is polled, and may raise to abort the wait.
 
     Raises UserError for ranks that differ, GroupBrokenError that names those that did not come.
     """
@@ -127,7 +133,7 @@ def gather(listener: socket.socket, me: Applicant, check: Callable[[], None] = l
                     "compare --master-addr and --master-port on all nodes, or raise --join-deadline-s"
                 )
             with suppress(TimeoutError, ConnectionError):
-                # In a thread: a port probe that says nothing must not hold up the ranks behind it.
+                # In a thread: a port probe that says nothing must not hold up the ranks after it.
                 threading.Thread(target=_greet, args=(listener.accept()[0], epoch, me, greeted), daemon=True).start()
             while not greeted.empty():
                 _admit(*greeted.get(), arrived, me)
@@ -203,7 +209,7 @@ def _proof(me: Applicant, prover: int, nonce: bytes) -> bytes:
 
 
 def join(address: str, port: int, me: Applicant) -> Meeting:
-    """As another rank, try name and port until rank 0 answers. Raises as `gather` does."""
+    """Connect another rank to rank 0, retrying until the deadline. Raises the same errors as `gather`."""
     until = time.monotonic() + me.deadline_s
     while True:
         try:

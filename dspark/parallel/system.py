@@ -20,7 +20,7 @@ class Flag(Protocol):
 
 
 class System:
-    """The real one. The simulator gives a group another, so that the same code runs in virtual time."""
+    """The real operating system. The simulator substitutes its own, so that the same code runs in virtual time."""
 
     def now_s(self) -> float:
         return time.monotonic()
@@ -32,7 +32,7 @@ class System:
         return selectors.DefaultSelector()
 
     def spawn(self, work: Callable[[], None], name: str) -> Callable[[], object]:
-        """Run `work` beside the caller; returns what waits for its end."""
+        """Run `work` in a thread, and return a function that waits for its end."""
         thread = threading.Thread(target=work, name=name, daemon=True)
         thread.start()
         return thread.join

@@ -33,20 +33,22 @@ def torchrun_port(address: str, port: int, own: int | None, deadline_s: float) -
 
 
 class TorchBackend:
-    """route: a connection of the group. Its addresses are known to work, unlike that of the host's name.
-    from_leader: gives every rank the number that rank 0 passes. Methods raise RuntimeError.
+    """A process group of NCCL or gloo, whose methods raise RuntimeError if they fail.
+
+    `route` is an existing connection of the group. Its addresses are known to work, unlike that of the host's name.
+    `from_leader` broadcasts a number from rank 0.
     """
 
     def __init__(
         self, name: str, rank: int, size: int, route: socket.socket, from_leader: Callable[[int], int], device: str
     ) -> None:
-        own, other = (end[0].removeprefix("::ffff:") for end in (route.getsockname(), route.getpeername()))
+        local_ip, peer_ip = (end[0].removeprefix("::ffff:") for end in (route.getsockname(), route.getpeername()))
         if rank == 0:
-            listener = rendezvous.listen(own, 0)
+            listener = rendezvous.listen(local_ip, 0)
             port = from_leader(listener.getsockname()[1])
-            store = dist.TCPStore(own, port, size, True, _CONNECT, master_listen_fd=listener.detach())
+            store = dist.TCPStore(local_ip, port, size, True, _CONNECT, master_listen_fd=listener.detach())
         else:
-            store = dist.TCPStore(other, from_leader(0), size, False, _CONNECT)
+            store = dist.TCPStore(peer_ip, from_leader(0), size, False, _CONNECT)
         if name == "nccl":
             # Else NCCL's watchdog ends the process at an error, before the group can name the rank and form anew.
             # torchrun sets the variable too. The deadline is kept by `Heartbeats.computing`.
@@ -58,7 +60,7 @@ class TorchBackend:
         else:
             # No public name binds gloo to an address. pyproject.toml admits only releases of torch that have these.
             options = dist.ProcessGroupGloo._Options()
-            options._devices = [dist.ProcessGroupGloo.create_device(hostname=own)]
+            options._devices = [dist.ProcessGroupGloo.create_device(hostname=local_ip)]
             options._timeout = _CONNECT
             self._group = dist.ProcessGroupGloo(store, rank, size, options)
         self._name = name
@@ -70,12 +72,12 @@ class TorchBackend:
         self._group.set_timeout(timedelta(seconds=seconds))
 
     def gather(self, memory: np.ndarray) -> None:
-        """Of equal parts, this rank's is there; the others are filled in."""
+        """All-gather in place. `memory` has an equal part for each rank, of which this rank's is already filled."""
         parts = list(torch.from_numpy(memory).chunk(self._size))
         self._group.allgather([parts], [parts[self._rank]]).wait()
 
     def sum(self, values: Tensor) -> Tensor:
-        """In place."""
+        """All-reduce `values` in place."""
         if self._name == "nccl" or self._size == 2:
             self._group.allreduce([values]).wait()
             return values
@@ -85,6 +87,6 @@ class TorchBackend:
         return values.copy_(sum(others, first))
 
     def interrupt(self) -> None:
-        """NCCL does not notice a dead peer; gloo does, or runs into its deadline."""
+        """Abort NCCL, which does not notice a dead peer. gloo does notice it, or runs into its deadline."""
         if self._name == "nccl":
             self._group.abort()

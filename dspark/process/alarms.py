@@ -1,4 +1,4 @@
-"""Alarms of a process: conditions that no request shows. Each is a series of `dspark:alarm` and two lines of log."""
+"""Reports problems that no request reveals, as the gauge `dspark:alarm` and with a log line at their start and end."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ logger = logging.getLogger(__name__)
 
 
 class Alarms:
-    """Safe from any thread. `raised` maps names to reasons; it is replaced, never changed, so readers need no lock."""
+    """The alarms of a process, which any thread may set.
+
+    `raised` maps names to reasons. It is replaced and never mutated, so readers need no lock.
+    """
 
     def __init__(self, registry: CollectorRegistry, names: Iterable[str] = ()) -> None:
         self.registry = registry

@@ -1,4 +1,4 @@
-"""The file of API keys that the endpoint accepts; needs nothing heavy, so that a bad one is refused at once."""
+"""Reads the API keys that the server accepts. It imports nothing heavy, so that a bad file is refused at once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class NoKeyError(UserError):
 
 
 def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
-    """The keys or their hashes, one a line; `#` begins a comment where a line begins or behind white space.
+    """Return the keys or their hashes, one per line. A `#` at a line's start or after white space begins a comment.
 
     Raises UserError, which names the option, also when there is no key: an endpoint that was meant to be guarded must
     not start open.
@@ -42,7 +42,7 @@ def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
 
 
 def key_to_send(path: Path) -> str:
-    """For a client's --api-key-file, which may be the server's. Raises UserError."""
+    """Return the first unhashed key of a client's --api-key-file, which may be the server's file. Raises UserError."""
     for key in read_api_keys(path, "--api-key-file"):
         if not key.startswith(_HASHED):
             return key
@@ -50,7 +50,10 @@ def key_to_send(path: Path) -> str:
 
 
 def check_api_key(key: str, where: str = "--api-key") -> None:
-    """Raises UserError, without the key. An empty one is mostly a variable that the shell did not know."""
+    """Raise UserError for an empty key or a malformed hash, without quoting it.
+
+    An empty key usually comes from a shell variable that is not set.
+    """
     if not key.strip():
         raise UserError(f"{where}: the key is empty: give one, or leave the option out")
     if key.startswith(_HASHED) and not re.fullmatch("[0-9a-fA-F]{64}", key.strip().removeprefix(_HASHED)):
@@ -67,7 +70,7 @@ def read_key_digests(path: Path) -> tuple[bytes, ...]:
 
 
 def key_digests(keys: Iterable[str]) -> tuple[bytes, ...]:
-    """Of keys that `check_api_key` has passed."""
+    """Return the SHA-256 digest of each key. The keys must have passed `check_api_key`."""
     return tuple(
         bytes.fromhex(key.removeprefix(_HASHED)) if key.startswith(_HASHED) else digest(key.strip().encode())
         for key in keys
@@ -83,7 +86,7 @@ class KeyFile:
         self._digests = read_key_digests(path)
 
     def digests(self) -> tuple[bytes, ...]:
-        """Those of the last version that could be read. Deleting the last key revokes it like any other."""
+        """Return the digests of the file's last readable version. Deleting the last key revokes it like any other."""
         version = self._stat()
         if version != self._version:
             self._version = version

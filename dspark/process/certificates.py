@@ -1,4 +1,4 @@
-"""When the link's TLS certificates end: a warning 30 days ahead, since an expired one shows only at a reconnect."""
+"""Warns 30 days before the link's TLS certificates expire, since an expired one is noticed only at a reconnect."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
 
 
 def first_end(files: TlsFiles) -> tuple[datetime, Path] | None:
-    """The earliest end among this side's certificates and authorities, and its file."""
+    """Return the earliest expiry among this side's certificates and authorities, and the file that has it."""
     ends: list[tuple[datetime, Path]] = []
     for path in (files.certificate, files.ca):
         with suppress(OSError, ValueError, IndexError):  # the transport reports files that cannot be used
@@ -57,7 +57,7 @@ def first_end(files: TlsFiles) -> tuple[datetime, Path] | None:
 
 
 def warning(end: datetime, whose: object) -> str | None:
-    """What to tell the operator about a certificate; None while its end is far."""
+    """Return a warning for the operator if a certificate expires soon or has expired, and otherwise None."""
     left = end - datetime.now(UTC)
     if left > NOTICE:
         return None
@@ -74,20 +74,20 @@ def watched(files: TlsFiles | None, alarms: Alarms) -> Iterator[None]:
     from prometheus_client import Gauge
 
     gauge = Gauge("dspark:certificate_end_timestamp_seconds", "First end of a certificate", registry=alarms.registry)
-    over = threading.Event()
+    stop = threading.Event()
 
-    def look() -> None:
+    def check() -> None:
         if found := first_end(files):
             gauge.set(found[0].timestamp())
             alarms.set(ALARM, warning(*found))
 
-    def keep_looking() -> None:
-        while not over.wait(LOOK_EVERY_S):
-            look()
+    def check_periodically() -> None:
+        while not stop.wait(LOOK_EVERY_S):
+            check()
 
-    look()
-    threading.Thread(target=keep_looking, name="dspark-certificates", daemon=True).start()
+    check()
+    threading.Thread(target=check_periodically, name="dspark-certificates", daemon=True).start()
     try:
         yield
     finally:
-        over.set()
+        stop.set()

@@ -1,7 +1,7 @@
-"""Tells a GPU that has failed for good from an error that costs one request.
+"""Distinguishes a GPU that has failed permanently from an error that affects only one request.
 
-After an illegal access, an assertion in a kernel or the loss of the card, every later call of the process fails, and
-only a new process helps. An exception's type and text do not say which kind it is, so the device is asked.
+After an illegal memory access, an assertion in a kernel or the loss of the GPU, every later CUDA call fails, and only a
+new process helps. An exception's type and text do not say which case it is, so a tiny computation probes the device.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from dspark.process import packages
 logger = logging.getLogger(__name__)
 
 IDLE_S = 5.0
-"""How long a device may go without work before it is asked, so that no request has to find out."""
+"""How long a device may be idle before it is probed, so that no request has to discover a failure."""
 DOUBT_S = 0.1
-"""The shortest time between two questions: each waits for the device, and a full worker refuses steps all the time."""
+"""The minimum time between two probes. Each synchronizes the device, and a full worker refuses steps all the time."""
 
 
 def check_device(device: str) -> None:
-    """Raises UserError where torch cannot use `device`."""
+    """Raise UserError if torch cannot use `device`."""
     if device == "cpu":
         return
     packages.need_torch(f"--device {device}")
@@ -39,27 +39,30 @@ def check_device(device: str) -> None:
 
 
 def is_out_of_memory(error: Exception) -> bool:
-    """In the words of Python, of torch's allocators, of CUDA and of cuBLAS."""
+    """Return whether `error` is an out-of-memory error of Python, torch's allocators, CUDA or cuBLAS."""
     return isinstance(error, MemoryError) or any(
         text in str(error) for text in ("out of memory", "can't allocate memory", "CUBLAS_STATUS_ALLOC_FAILED")
     )
 
 
-def if_memory_allows(copy: Callable[..., object], *arguments: object) -> Any:
-    """For a copy that only saves time: its result, True in place of None, or None if memory does not suffice."""
+def if_memory_allows(transfer: Callable[..., object], *arguments: object) -> Any:
+    """Run a KV transfer that only saves time, and return None if it runs out of memory.
+
+    Otherwise return its result, with True in place of None.
+    """
     try:
-        result = copy(*arguments)
+        result = transfer(*arguments)
     except (MemoryError, RuntimeError) as error:
         if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
             raise
-        logger.warning("no memory is left to copy a prefix, so it is computed again: give less --prefix-cache-gib")
+        logger.warning("out of memory in a KV transfer, so a prefix is computed again: lower --prefix-cache-gib")
         return None
     return True if result is None else result
 
 
 @contextmanager
 def memory_explained() -> Iterator[None]:
-    """torch's error for memory that does not suffice becomes UserError."""
+    """Turn an out-of-memory error of torch in the block into a UserError that names the remedies."""
     try:
         yield
     except RuntimeError as error:
@@ -73,7 +76,7 @@ def memory_explained() -> Iterator[None]:
 
 
 def check(device: str) -> None:
-    """Raises DeviceFailedError if the smallest computation fails twice: an error that passes is reported only once."""
+    """Probe `device`, and raise DeviceFailedError if that fails twice. CUDA reports a transient error only once."""
     if not device.startswith("cuda"):
         return
     import torch
@@ -94,7 +97,7 @@ def check(device: str) -> None:
 
 @contextmanager
 def blamed(device: str) -> Iterator[None]:
-    """An exception that ends the block becomes DeviceFailedError if the device is gone."""
+    """Probe `device` if the block raises an exception, and raise DeviceFailedError instead if the device has failed."""
     try:
         yield
     except (UserError, DeviceFailedError):
@@ -105,23 +108,23 @@ def blamed(device: str) -> Iterator[None]:
 
 
 class DeviceWatch:
-    """For the thread that computes. It asks the device after a failure and when idle, never between good rounds."""
+    """Probes the device from the compute thread, after a failure and when idle, but never between successful rounds."""
 
     def __init__(self, device: str, now_s: Callable[[], float] = time.perf_counter) -> None:
         self._device = device
         self._now_s = now_s
         self._successes = self._failures = 0
-        self._asked_s = self._alive_s = now_s()
+        self._probed_at_s = self._alive_at_s = now_s()
 
     def look(self, successes: int = 0, failures: int = 0) -> None:
-        """Call it in every turn of the loop, with totals of its work. Raises DeviceFailedError."""
+        """Probe the device if that is due. Call it in every step, with running totals. Raises DeviceFailedError."""
         now = self._now_s()
         if successes != self._successes:
             self._successes = successes
-            self._alive_s = now
-        is_doubted = failures != self._failures and now - self._asked_s >= DOUBT_S
-        if is_doubted or now - self._alive_s >= IDLE_S:
+            self._alive_at_s = now
+        is_suspect = failures != self._failures and now - self._probed_at_s >= DOUBT_S
+        if is_suspect or now - self._alive_at_s >= IDLE_S:
             self._failures = failures
-            self._asked_s = now
-            self._alive_s = now
+            self._probed_at_s = now
+            self._alive_at_s = now
             check(self._device)

@@ -1,4 +1,4 @@
-"""What a process loads at its start stays: the collector of cycles leaves it out, and it lies in huge pages."""
+"""Tunes Python's garbage collector. Objects that are loaded at start-up are frozen, and moved into huge pages."""
 
 from __future__ import annotations
 
@@ -11,33 +11,37 @@ from itertools import chain
 
 from dspark.process import huge_pages
 
-_USUAL_THRESHOLD = gc.get_threshold()
+_DEFAULT_THRESHOLD = gc.get_threshold()
 _LOADING_THRESHOLD = 20_000
 
 
 @contextmanager
 def whole_process() -> Iterator[None]:
-    """Around all that a command does. Collecting would take a fifth of its imports' time, and again at the exit."""
-    atexit.register(_leave_to_the_system)
+    """Collect rarely while a command starts, and skip the collection at exit. Wrap the whole command in this.
+
+    Collecting would take a fifth of the import time, and as long again at exit.
+    """
+    atexit.register(_skip_final_collection)
     gc.set_threshold(_LOADING_THRESHOLD)
     try:
         yield
     finally:
-        gc.set_threshold(*_USUAL_THRESHOLD)
+        gc.set_threshold(*_DEFAULT_THRESHOLD)
 
 
-def _leave_to_the_system() -> None:
+def _skip_final_collection() -> None:
     if "triton" not in sys.modules:  # whose bindings print pages about leaks where objects stay frozen
         gc.freeze()
 
 
 @contextmanager
 def only_new_objects() -> Iterator[None]:
-    """A full collection would walk through every module and the tokenizer, and stop all streams for 80 ms or more.
+    """Freeze all existing objects during the block, so that the collector scans only new ones.
 
-    Afterwards it sees everything again, since a rank group that starts anew must free its old model.
+    A full collection would walk through every module and the tokenizer, and stall all streams for 80 ms or more. The
+    objects are unfrozen afterwards, because a rank group that restarts must free its old model.
     """
-    gc.set_threshold(*_USUAL_THRESHOLD)  # short collections, between rounds
+    gc.set_threshold(*_DEFAULT_THRESHOLD)  # short collections, between rounds
     gc.collect(1)
     into_huge_pages()
     gc.freeze()

@@ -28,7 +28,7 @@ def collapse(addresses: Iterable[int]) -> None:
 
 
 def prefer(mappings: Iterable[range]) -> None:
-    """What is first written in these mappings from now on gets huge pages."""
+    """Request huge pages for the parts of `mappings` that have not been written yet."""
     _advise(mappings, _MADV_HUGEPAGE)
 
 

@@ -16,38 +16,40 @@ PERIOD_S = 1.0
 
 
 class Line:
-    """It needs only a carriage return, which every terminal knows."""
+    """The status line. It is redrawn with only a carriage return, which every terminal supports."""
 
     def __init__(self, terminal: TextIO) -> None:
         self._terminal = terminal
         self._lock = threading.RLock()
         self._shown = ""
-        self._is_free = True  # no other line is half written
+        self._at_line_start = True  # no other line is half written
 
     def draw(self, text: str) -> None:
-        """A line that wrapped could not be rewritten, so it is cut."""
+        """Show `text`, truncated to the terminal's width because a wrapped line could not be redrawn."""
         text = "".join(one if " " <= one <= "~" else "?" for one in text)[: shutil.get_terminal_size().columns - 1]
         with self._lock, suppress(OSError, ValueError):  # the terminal has closed
             # A job in the background would write over what the user is typing.
-            if text != self._shown and self._is_free and system.is_in_foreground(self._terminal.fileno()):
+            if text != self._shown and self._at_line_start and system.is_in_foreground(self._terminal.fileno()):
                 self._terminal.write(f"\r{' ' * len(self._shown)}\r{text}")
                 self._terminal.flush()
                 self._shown = text
 
     def write_above(self, stream: TextIO, text: str) -> int:
-        """stream: one that goes to the same terminal."""
+        """Write `text` above the status line, to a `stream` that goes to the same terminal."""
         with self._lock:
             shown = self._shown
             self.draw("")
             written = stream.write(text)
             stream.flush()
-            self._shown, self._is_free = "", text.endswith("\n") if text else self._is_free
+            self._shown = ""
+            if text:
+                self._at_line_start = text.endswith("\n")
             self.draw(shown)
             return written
 
 
 class _Above:
-    """Stands for a stream while the line is shown."""
+    """A replacement for stdout or stderr that writes above the status line."""
 
     def __init__(self, stream: TextIO, line: Line) -> None:
         self._stream = stream

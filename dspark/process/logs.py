@@ -21,8 +21,9 @@ from typing import Any, NoReturn
 
 ACCESS = "dspark_spark.http.access"
 ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
-BURST, WINDOW_S = 3, 60.0
-"""So many like lines are written at once; further ones become one line at the end of the window."""
+WINDOW_S = 60.0
+BURST = 3
+"""The number of similar lines that are written at once. Further ones are summed up at the end of the window."""
 QUEUE_LINES = 10_000
 FLUSH_S = 2.0
 
@@ -78,7 +79,8 @@ class Repeats:
         summaries = []
         for key, record in self._held.items():
             count = self._seen[key] - BURST
-            message = f"{record.getMessage()} (repeated {count} time{'s' * (count > 1)})"
+            times = "times" if count > 1 else "time"
+            message = f"{record.getMessage()} (repeated {count} {times})"
             changes = {"msg": message, "args": (), "exc_info": None, "fields": {**_fields(record), "repeats": count}}
             summaries.append(logging.makeLogRecord(vars(record) | changes))
         self._seen = Counter(dict.fromkeys(self._held, BURST))

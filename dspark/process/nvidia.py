@@ -11,7 +11,10 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def cards() -> list[dict[str, Any]]:
-    """index, uuid, and total and free bytes. Both are None where a GPU has the host's memory, as on a DGX Spark."""
+    """Return the `index`, the `uuid`, and the `total` and `free` bytes of VRAM of each GPU.
+
+    Both sizes are None for a GPU that shares the host's memory, as on a DGX Spark.
+    """
     if not shutil.which("nvidia-smi"):
         return []
     query = ["nvidia-smi", "--query-gpu=index,uuid,memory.total,memory.free", "--format=csv,noheader,nounits"]
@@ -28,10 +31,10 @@ def _bytes(mebibytes: str) -> int | None:
 
 
 def names_in(setting: str) -> list[str]:
-    """Of a value of CUDA_VISIBLE_DEVICES."""
+    """Split a value of CUDA_VISIBLE_DEVICES into its indices or UUIDs."""
     return setting.replace(",", " ").split()
 
 
 def visible() -> list[str]:
-    """The names of those that this process may use, in CUDA's order."""
+    """Return the indices or UUIDs of the GPUs that this process may use, in CUDA's order."""
     return names_in(os.environ[VISIBLE]) if VISIBLE in os.environ else [card["index"] for card in cards()]

@@ -1,4 +1,4 @@
-"""The origins of the web pages that may use the endpoint; needs nothing heavy, so that a bad one is refused at once."""
+"""Parses the allowed CORS origins. It imports nothing heavy, so that a bad origin is refused at once."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from dspark.errors import UserError
 
 _NAME = r"[a-z0-9_.-]+"
 _ORIGIN = re.compile(rf"([a-z][a-z0-9+.-]*)://(\*|(?:\*\.)?{_NAME}|\[[0-9a-f:.]+\])(?::(\*|[0-9]{{1,5}}))?/?")
-_USUAL_PORTS = {"http": "80", "https": "443"}
-"""Browsers leave them out."""
+_DEFAULT_PORTS = {"http": "80", "https": "443"}
+"""The ports that browsers omit from an origin."""
 
 
 def origin_pattern(values: Iterable[str]) -> re.Pattern[str] | None:
-    """It matches a whole `Origin` header; None if no origin is allowed. Raises UserError.
+    """Return a pattern for the whole `Origin` header, or None if no origin is allowed. Raises UserError.
 
-    values: of `--allowed-origins`, each an origin, several between commas, or a JSON list as vLLM takes it.
+    `values` come from --allowed-origins. Each is one origin, a comma-separated list, or a JSON list as vLLM takes it.
     """
     patterns = [_pattern(origin.strip()) for value in values for origin in _listed(value)]
     return re.compile("|".join(patterns), re.IGNORECASE | re.ASCII) if patterns else None
@@ -45,5 +45,10 @@ def _pattern(origin: str) -> str:
             "http://localhost:3000; * may stand for the port, the host, its subdomains or the whole origin"
         )
     scheme, host, port = found.groups()
-    ending = "" if port in (None, _USUAL_PORTS.get(scheme)) else "(?::[0-9]+)?" if port == "*" else f":{port}"
-    return re.escape(f"{scheme}://{host}").replace(r"\*", _NAME) + ending
+    if port in (None, _DEFAULT_PORTS.get(scheme)):
+        port_pattern = ""
+    elif port == "*":
+        port_pattern = "(?::[0-9]+)?"
+    else:
+        port_pattern = f":{port}"
+    return re.escape(f"{scheme}://{host}").replace(r"\*", _NAME) + port_pattern

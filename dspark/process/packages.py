@@ -24,12 +24,12 @@ def has(module: str) -> bool:
 
 
 def torch_version() -> str | None:
-    """Importing torch to ask would take seconds."""
+    """Return torch's version from its metadata, since an import would take seconds. Return None if it is missing."""
     return metadata.version("torch") if has("torch") else None
 
 
 def pip(verb: str, *words: str) -> list[str]:
-    """The environments of `uv tool` have no pip."""
+    """Return a pip command for this environment. It uses uv if pip is missing, as in the environments of `uv tool`."""
     if not has("pip") and (uv := shutil.which("uv")):
         return [uv, "pip", verb, "--python", sys.executable, *(one for one in words if one not in _ONLY_OF_PIP)]
     return [sys.executable, "-P", "-m", "pip", verb, *words]
@@ -39,7 +39,7 @@ _ONLY_OF_PIP = ("--no-warn-conflicts", "--yes")
 
 
 def as_typed(words: Sequence[str]) -> str:
-    """For a user's shell. Those of Windows know no single quotes, and take < and > for themselves too."""
+    """Quote a command for the user's shell. Windows' shells have no single quotes, and also interpret < and >."""
     if system.IS_POSIX:
         return shlex.join(words)
     return " ".join(f'"{word}"' if set(word) & set("<>") else subprocess.list2cmdline([word]) for word in words)
@@ -50,10 +50,16 @@ def install_command(*words: str) -> str:
 
 
 def torch_command() -> str:
-    """The usual build of torch has 3 GB of CUDA on Linux, and none on Windows."""
-    has_card = bool(shutil.which("nvidia-smi"))
-    build = "cpu" if system.IS_LINUX and not has_card else "cu130" if has_card and not system.IS_POSIX else None
-    return install_command(TORCH, *(["--index-url", f"{TORCH_INDEX}/{build}"] if build else []))
+    """Return the command that installs the right build of torch for this machine.
+
+    The default build brings 3 GB of CUDA on Linux, and no CUDA on Windows.
+    """
+    has_gpu = bool(shutil.which("nvidia-smi"))
+    if system.IS_LINUX and not has_gpu:
+        return install_command(TORCH, "--index-url", f"{TORCH_INDEX}/cpu")
+    if has_gpu and not system.IS_POSIX:
+        return install_command(TORCH, "--index-url", f"{TORCH_INDEX}/cu130")
+    return install_command(TORCH)
 
 
 def _without_torch(what: str) -> UserError:
@@ -61,7 +67,7 @@ def _without_torch(what: str) -> UserError:
 
 
 def need_torch(what: str) -> None:
-    """Raises UserError where it is missing."""
+    """Raise UserError if torch is not installed. `what` names the feature that needs it."""
     if not has("torch"):
         raise _without_torch(what)
 

@@ -1,4 +1,4 @@
-"""A failed handshake in words that both ends log: what differs, and what to do about it."""
+"""Explains a failed handshake between a verifier and a worker, for both logs: what differs, and how to fix it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from dspark_proto.negotiation import (
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
 PROBE_OFFER = SLOTS_MAX, IN_FLIGHT_MIN
-"""Its slots and rounds in flight, which tell it when it names real models: a verifier has a round for each slot."""
+"""The slots and rounds in flight that `dspark check` offers.
+
+They identify it even when it names real models, because a verifier offers a round for each slot.
+"""
 
 NO_ANSWER = "it does not answer: check that the worker is not stopped, and that both ends name the same scheme"
 NO_CONNECTION = "no connection comes about: check the host's name, the address and the firewall"
@@ -32,8 +35,8 @@ _REMEDIES = {
     ErrorCode.BAD_VERSION: "they share no wire version: upgrade the older one, or give the newer one --allow-v1",
     ErrorCode.DRAINING: "the worker is shutting down",
 }
-_OF_TARGET = ("vocab_size", "target_identity", "tokenizer_hash", "tap_width")
-_OF_DRAFTER = ("token_map_hash", "draft_identity", "tap_layers", "tap_dtype", "draft_layout")
+_TARGET_FIELDS = ("vocab_size", "target_identity", "tokenizer_hash", "tap_width")
+_DRAFTER_FIELDS = ("token_map_hash", "draft_identity", "tap_layers", "tap_dtype", "draft_layout")
 _SAME_DRAFTER = "give both the same --drafter"
 _SHOWN = REMARK_AFTER
 _WHOLE_FILES = "digest-whole-files:"
@@ -43,7 +46,10 @@ _DEFAULT_TARGETS = {
     "eb8b8eec5eb31c264cf417bac821b2d2a81de32f4689b00de204ef31f0d48b8b": "embedded (SmolLM2-135M-Instruct)",
     "e905a1ee9ef0ddaf67c3520f005b2e19ed40653eea7dc25f08b85ad70172c642": "HuggingFaceTB/SmolLM2-360M-Instruct",
 }
-"""By their identity, for verifiers that send no `introduction`. `worker` and `serve` begin with different ones."""
+"""The names of the default targets by their identity, for verifiers that send no `introduction`.
+
+`dspark worker` and `dspark serve` have different defaults.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +61,10 @@ class ModelNames:
 
 
 def remark(ours: Compatibility, theirs: Compatibility, names: ModelNames) -> str:
-    """What a worker adds to its refusal. That names the first difference only, and the drafter comes before the target.
+    """Return the remark on its target that a worker adds to a REJECT.
 
-    Empty where the digests of the weights are of different kinds, and so say nothing.
+    A REJECT names only the first difference, and the drafter is compared before the target. The remark is empty if the
+    two ends digest their weights in different ways, because the digests then say nothing.
     """
     if (_WHOLE_FILES in ours.target_identity) != (_WHOLE_FILES in theirs.target_identity):
         return ""
@@ -83,33 +90,48 @@ def introduced(theirs: Compatibility) -> str:
     return theirs.draft_identity.removeprefix(_OTHER_TARGET) if theirs.draft_identity.startswith(_OTHER_TARGET) else ""
 
 
-def explain_to_worker(code: ErrorCode, found: Mismatch, names: ModelNames, said: str, theirs: str, name: str) -> str:
-    """said: its `remark`. theirs: the identity of the verifier's target. name: what that is called, if it is known."""
-    if not said.startswith(_OTHER_TARGET):
-        return explain(code, found.field, found.local, found.peer, names, same_target=bool(said))
-    if name == names.target:
-        return _other_target(name, names)
-    name = _DEFAULT_TARGETS.get(theirs) or name or f"another (digest {theirs[:_SHOWN]}; its log names it)"
-    ours = said.removeprefix(_OTHER_TARGET)
+def explain_to_worker(
+    code: ErrorCode, found: Mismatch, names: ModelNames, sent_remark: str, peer_identity: str, peer_name: str
+) -> str:
+    """Explain for the worker's log why it has refused a verifier.
+
+    `sent_remark` is the worker's `remark`. `peer_identity` and `peer_name` describe the verifier's target, and the name
+    is empty if it is unknown.
+    """
+    if not sent_remark.startswith(_OTHER_TARGET):
+        return explain(code, found.field, found.local, found.peer, names, same_target=bool(sent_remark))
+    if peer_name == names.target:
+        return _other_target(peer_name, names)
+    name = (
+        _DEFAULT_TARGETS.get(peer_identity)
+        or peer_name
+        or f"another (digest {peer_identity[:_SHOWN]}; its log names it)"
+    )
+    ours = sent_remark.removeprefix(_OTHER_TARGET)
     return f"its target is {name}, and this worker's is {ours}: give both the same --target"
 
 
 def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelNames, same_target: bool = False) -> str:
-    """With the protocol's code and values only where no names say what differs. `here` may end with a `remark`."""
-    here, _, said = (here, "", "") if here in (DRAFTER_NEEDS_2_1, DRAFTER_NEEDS_2_2) else here.partition(REMARK)
-    if said.startswith(_OTHER_TARGET):
-        return _other_target(said.removeprefix(_OTHER_TARGET), names)
+    """Explain a mismatch in `field`, whose values at the two ends are `here` and `there`.
+
+    `here` may end with a `remark`. The error code and the values are shown only if no model name explains the mismatch.
+    """
+    worker_remark = ""
+    if here not in (DRAFTER_NEEDS_2_1, DRAFTER_NEEDS_2_2):
+        here, _, worker_remark = here.partition(REMARK)
+    if worker_remark.startswith(_OTHER_TARGET):
+        return _other_target(worker_remark.removeprefix(_OTHER_TARGET), names)
     if code is ErrorCode.BAD_VERSION and (remedy := _other_kind(here, there, names)):
         return remedy
     if code in _REMEDIES:
         return _REMEDIES[code]
     if (_WHOLE_FILES in here) != (_WHOLE_FILES in there):
         return "only one end has --digest-whole-files: give it to both or to neither"
-    if field in _OF_DRAFTER and (said or same_target):
-        return _other_drafter(said or _SAME_TARGET, names)
-    if field in _OF_TARGET:
+    if field in _DRAFTER_FIELDS and (worker_remark or same_target):
+        return _other_drafter(worker_remark or _SAME_TARGET, names)
+    if field in _TARGET_FIELDS:
         remedy = f"its target is not {names.target or 'ours'}: give both the same --target"
-    elif field in _OF_DRAFTER:
+    elif field in _DRAFTER_FIELDS:
         remedy = _other_drafter("", names)
     else:
         remedy = "their terms differ: run the same release on both"
@@ -123,13 +145,12 @@ def _other_target(theirs: str, names: ModelNames) -> str:
     return f"its target is {theirs}, and ours is {names.target or 'another'}: give both the same --target"
 
 
-def _other_drafter(said: str, names: ModelNames) -> str:
+def _other_drafter(worker_remark: str, names: ModelNames) -> str:
     ours = names.drafter or "ours"
-    theirs = said.removeprefix(_SAME_TARGET)
-    if said:
-        return (
-            f"the target is the same, but its drafter is {theirs + ', and ' * bool(theirs)}not {ours}: {_SAME_DRAFTER}"
-        )
+    theirs = worker_remark.removeprefix(_SAME_TARGET)
+    if worker_remark:
+        difference = f"{theirs}, and not {ours}" if theirs else f"not {ours}"
+        return f"the target is the same, but its drafter is {difference}: {_SAME_DRAFTER}"
     # A worker of an earlier release, or of another make, does not say whether the targets agree.
     target = names.target or "ours"
     return f"its drafter is not {ours}: see first that its --target is {target} too, and if so, {_SAME_DRAFTER}"
@@ -155,5 +176,5 @@ def _other_kind(here: str, there: str, names: ModelNames) -> str:
 
 
 def is_about_keys(trouble: str) -> bool:
-    """Whether a transport's trouble is that one end does not accept the other, which no waiting mends."""
+    """Return whether a transport's error says that one end rejects the other's key, which no retry can fix."""
     return any(word in trouble for word in ("--curve-", "--tls-", "certificate"))

@@ -1,4 +1,4 @@
-"""Writes to files that other processes read meanwhile, as the ranks and workers of a host do that start together."""
+"""Writes files atomically, because the ranks and workers of a host start together and read each other's files."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from pathlib import Path
 
 
 def put(path: Path, make: Callable[[Path], object]) -> None:
-    """A reader finds the old file or the whole new one. make: creates it under the name it is given. Raises OSError."""
+    """Replace `path` atomically with the file that `make` creates at a temporary path. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    own = path.with_name(f".{uuid.uuid4().hex}")  # hosts that share a cache can have equal process ids
+    temporary = path.with_name(f".{uuid.uuid4().hex}")  # hosts that share a cache can have equal process ids
     try:
-        make(own)
-        own.replace(path)
+        make(temporary)
+        temporary.replace(path)
     finally:
-        own.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
 def put_bytes(path: Path, content: bytes) -> None:
-    put(path, lambda own: own.write_bytes(content))
+    put(path, lambda temporary: temporary.write_bytes(content))

@@ -12,7 +12,7 @@ from dspark.system import termination_signals
 
 @contextmanager
 def left_on_signals() -> Iterator[None]:
-    """The `termination_signals` leave the block as an interrupt does, so that its owner can stop the children."""
+    """Raise SystemExit in the block when a termination signal arrives, so that the caller can stop its children."""
 
     def leave(number: int, frame: object) -> None:
         for one in numbers:  # a terminal and its shell each send one, and the second must not cut the stopping short

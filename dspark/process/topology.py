@@ -15,71 +15,85 @@ from typing import NamedTuple
 from dspark import system
 from dspark.process.control_groups import own_groups
 
-SAME_KIND = 0.8
-"""Cores of one kind differ by a tenth in their clocks, and efficiency cores by a quarter or more."""
+MIN_RELATIVE_SPEED = 0.8
+"""The fraction of the fastest core's speed from which a core counts as equally fast.
+
+Cores of one kind differ by a tenth in their clocks, and efficiency cores by a quarter or more.
+"""
 
 
 class Core(NamedTuple):
-    """cpus: its threads that this process may run on. speed: in any unit that is the same for all cores."""
+    """A physical core.
+
+    `cpus` are its logical CPUs that this process may run on. `speed` has any unit that is the same for all cores.
+    """
 
     cpus: tuple[int, ...]
     speed: float = 1
 
 
 def usual_threads() -> int:
-    """A quota counts as that many cores: more threads would only be stopped in the middle of a product."""
+    """Return the default number of compute threads, which is one for each of the fastest cores.
+
+    A CPU quota caps it, because more threads would only be throttled in the middle of a matrix product.
+    """
     count = len(fastest(cores()))
     return min(count, cpu_quota() or count)
 
 
 def cores() -> list[Core]:
-    """Those that this process may use."""
+    """Return the physical cores that this process may use."""
     allowed = system.allowed_cpus()
     if records := system.core_records():
-        return of_windows(records, allowed)
+        return parse_windows_cores(records, allowed)
     if physical := system.sysctl("hw.physicalcpu"):  # a Mac does not say which is which
         fast = system.sysctl("hw.perflevel0.physicalcpu") or physical
-        return [Core((number,), number < fast) for number in range(physical)]
-    return of_linux(Path("/sys/devices"), allowed)
+        return [Core((number,), speed=1 if number < fast else 0) for number in range(physical)]
+    return read_linux_cores(Path("/sys/devices"), allowed)
 
 
-def fastest(every: Collection[Core]) -> list[Core]:
-    best = max(core.speed for core in every)
-    return [core for core in every if core.speed >= SAME_KIND * best]
+def fastest(candidates: Collection[Core]) -> list[Core]:
+    best = max(core.speed for core in candidates)
+    return [core for core in candidates if core.speed >= MIN_RELATIVE_SPEED * best]
 
 
-def of_linux(devices: Path, allowed: Collection[int]) -> list[Core]:
-    """Where nothing is known, each CPU is a core, and all are alike."""
+def read_linux_cores(devices: Path, allowed: Collection[int]) -> list[Core]:
+    """Read the cores from sysfs. Without information there, each CPU counts as a core, and all are equally fast."""
     folders = {cpu: devices / f"system/cpu/cpu{cpu}" for cpu in sorted(allowed)}
     # The clock of Intel's efficiency cores can be near that of the others.
-    performance = _numbers(devices / "cpu_core/cpus")
-    speeds: list[float] = [cpu in performance for cpu in folders]
+    performance = _read_numbers(devices / "cpu_core/cpus")
+    speeds: list[float] = [1 if cpu in performance else 0 for cpu in folders]
     for name in ("cpu_capacity", "cpufreq/cpuinfo_max_freq"):
-        stated = [max(_numbers(folder / name), default=0) for folder in folders.values()]
+        stated = [max(_read_numbers(folder / name), default=0) for folder in folders.values()]
         if len(set(speeds)) == 1 and all(stated):
             speeds = list(stated)
     found: dict[int, Core] = {}
     for (cpu, folder), speed in zip(folders.items(), speeds, strict=True):
-        first = min(_numbers(folder / "topology/thread_siblings_list"), default=cpu)
+        first = min(_read_numbers(folder / "topology/thread_siblings_list"), default=cpu)
         found[first] = Core((*found.get(first, Core(())).cpus, cpu), speed)
     return list(found.values())
 
 
-def _numbers(file: Path) -> list[int]:
-    """Of a list such as 0-3,8; none if there is no such file."""
+def _read_numbers(file: Path) -> list[int]:
+    """Read a sysfs list such as 0-3,8. Return no numbers if the file is missing."""
     with suppress(OSError, ValueError):
         spans = (span.split("-") for span in file.read_text("ascii").split(","))
         return [number for span in spans for number in range(int(span[0]), int(span[-1]) + 1)]
     return []
 
 
-def of_windows(records: bytes, allowed: Collection[int]) -> list[Core]:
-    """records: see `system.core_records`. An affinity covers one group of 64 CPUs, and counts only if it lacks some."""
+def parse_windows_cores(records: bytes, allowed: Collection[int]) -> list[Core]:
+    """Parse the result of `system.core_records`.
+
+    The affinity `allowed` covers only one group of 64 CPUs, so it is applied only if it excludes some of them.
+    """
     found = []
     offset = 0
     while offset < len(records):
-        size, kind, mask, group = struct.unpack_from("<4xIxB22xQH", records, offset)
-        found.append(Core(tuple(64 * group + bit for bit in range(64) if mask >> bit & 1), 2**kind))
+        # Size, EfficiencyClass (higher is faster), and the Mask and Group of the first GROUP_AFFINITY.
+        size, efficiency_class, mask, group = struct.unpack_from("<4xIxB22xQH", records, offset)
+        cpus = tuple(64 * group + bit for bit in range(64) if mask >> bit & 1)
+        found.append(Core(cpus, speed=2**efficiency_class))
         offset += size
     if len(allowed) >= sum(cpu < 64 for core in found for cpu in core.cpus):
         return found
@@ -87,12 +101,13 @@ def of_windows(records: bytes, allowed: Collection[int]) -> list[Core]:
     return [core for core in within if core.cpus]
 
 
-def cpu_quota(own: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys/fs/cgroup")) -> int | None:
+def cpu_quota(membership_file: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys/fs/cgroup")) -> int | None:
     """Whole cores, at least one, of the strictest quota of a container, Slurm or systemd; None without any."""
     quotas = []
-    for folder in own_groups("cpu", own, root):
+    for folder in own_groups("cpu", membership_file, root):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):  # the other version, or "max"
                 quota, period = map(int, " ".join((folder / name).read_text("ascii") for name in names).split())
-                quotas += [max(1, quota // period)] * (quota > 0)
+                if quota > 0:
+                    quotas.append(max(1, quota // period))
     return min(quotas, default=None)

@@ -52,11 +52,11 @@ class Authentication:
         return nonce
 
     def proven(self, hello: Hello, drafter_nonce: bytes) -> Hello:
-        """``hello``, whose ``auth`` is the verifier's nonce alone, with the verifier's proof behind it."""
+        """``hello``, whose ``auth`` is the verifier's nonce alone, with the verifier's proof after it."""
         return replace(hello, auth=hello.auth + self._proof(VERIFIER_LABEL, hello, drafter_nonce))
 
     def verifier_is_genuine(self, hello: Hello, challenged: Hello, drafter_nonce: bytes) -> bool:
-        """Whether ``hello`` is ``challenged``, the HELLO that got ``drafter_nonce``, with the right proof behind it."""
+        """Whether ``hello`` is ``challenged``, the HELLO that got ``drafter_nonce``, with the right proof after it."""
         repeats = replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES]) == challenged
         proof = self._proof(VERIFIER_LABEL, challenged, drafter_nonce)
         return hmac.compare_digest(hello.auth[AUTH_NONCE_BYTES:], proof) and repeats

@@ -131,7 +131,10 @@ def _arguments(record: type[Facts | Compatibility], given: dict[str, Any], prefi
 
 
 def _converted(name: str, value: Any) -> Any:
-    """Raises ``ValueError`` that says what the value must be. `Compatibility` checks its own numbers and texts."""
+    """Convert the JSON value of the field ``name``, or raise a ``ValueError`` that says what it must be.
+
+    `Compatibility` checks its own numbers and texts.
+    """
     if name in _IDS:
         known = {int(member): member for member in _IDS[name]}
         _need(type(value) is int and value in known, " or ".join(f"{n} ({one.name})" for n, one in known.items()))

@@ -69,6 +69,6 @@ NO_COMMIT: Final = U8_MAX
 """``accepted_count`` of a STEP item that carries no commit."""
 
 FINAL_NORM: Final = U16_MAX
-"""In ``tap_layers``: the tap behind the target's final norm, which only version 2.2 has."""
+"""The entry of ``tap_layers`` that names the tap after the target's final norm. Only version 2.2 has it."""
 
 NANOSECONDS_PER_MS: Final = 1_000_000

@@ -310,7 +310,7 @@ class Reset(Message):
 @compiled
 @dataclass(frozen=True, slots=True)
 class Cancel(Message):
-    """As RESET, but the slot stays dormant until a RESET follows."""
+    """Ends a generation as RESET does, but the slot stays dormant until a RESET follows."""
 
     session: int
     cause: Cause

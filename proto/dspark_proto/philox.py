@@ -49,7 +49,7 @@ class DrawKey:
         return philox4x32(counter, (self.seed & _WORD, self.seed >> 32 & _WORD))
 
     def uniform(self) -> int:
-        """u: 24 bits."""
+        """Return the standard's uniform number u, which has 24 bits."""
         return self.words()[0] >> 8
 
 

@@ -54,15 +54,15 @@ class Keyed(Protocol):
 
     @property
     def slot(self) -> int:
-        """See :class:`Key`."""
+        """The slot of the :class:`Key`."""
 
     @property
     def generation(self) -> int:
-        """See :class:`Key`."""
+        """The generation of the :class:`Key`."""
 
     @property
     def round(self) -> int:
-        """See :class:`Key`."""
+        """The round of the :class:`Key`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,7 +49,7 @@ class WireVersion(IntEnum):
 
     @property
     def text(self) -> str:
-        """As people write it: ``2.1``."""
+        """The version in dotted form, such as ``2.1``."""
         return version_text(self)
 
 

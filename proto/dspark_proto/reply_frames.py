@@ -29,7 +29,7 @@ from .rows import Columns, ReplyLayout, check_columns, fill_rows, write_records
 class _RowFrame:
     """One encoded ROW: views of its bodies without padding, and where its control has their checksums.
 
-    ``blank`` is all that comes before the bodies, ``padding`` the zeros behind each; ``plan`` is what the compiled
+    ``blank`` is all that comes before the bodies, ``padding`` the zeros after each; ``plan`` is what the compiled
     codec has to know to fill it.
     """
 
@@ -130,7 +130,7 @@ def blank_row(layout: ReplyLayout, session: int, epoch: int, checksum: Checksum,
 
 
 def _plan(prefix: Prefix, row: Row, frame_bytes: int, checksums: tuple[slice, ...]) -> Blank:
-    """See :data:`Blank`."""
+    """Return the sizes and offsets with which the compiled codec fills in this ROW frame."""
     start = frame_bytes - prefix.body_bytes
     places: list[int] = []
     for body, checksum in zip(row.bodies, checksums, strict=True):

@@ -136,7 +136,8 @@ class Staging:
         for lease in self.leases:
             if wanted <= 0:
                 break
-            wanted -= lease.state is LeaseState.FREE
+            if lease.state is LeaseState.FREE:
+                wanted -= 1
         return wanted <= 0
 
     def take(self, key: Key, layout: ReplyLayout) -> Lease:

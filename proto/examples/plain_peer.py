@@ -255,8 +255,13 @@ class Peer:
             return encode("REJECT", NO_KEY, [self.epoch, epoch, serial, CODES[str(refusal)], *difference])
         agreed = [min(pair) for pair in zip(CAPACITIES, offered, strict=True)]
         slots, self.depth, self.support, _, self.credit, self.heartbeat_ms, _ = agreed
-        self.verifier, self.slots, self.rows, self.announced = epoch, [Slot() for _ in range(slots)], 0, self.credit
-        self.vocab, self.lanes, self.tap_dtype = terms["vocab_size"], terms["lanes"], terms["tap_dtype"]
+        self.verifier = epoch
+        self.slots = [Slot() for _ in range(slots)]
+        self.rows = 0
+        self.announced = self.credit
+        self.vocab = terms["vocab_size"]
+        self.lanes = terms["lanes"]
+        self.tap_dtype = terms["tap_dtype"]
         self.tap_entries = len(terms["tap_layers"]) * terms["tap_width"]
         self.checksum = 2 if checksums & 2 else 1
         self.both = version == V2_2  # token ids travel beside all taps
@@ -306,7 +311,11 @@ class Peer:
         require(1 <= support <= self.support, "SUPPORT_OUT_OF_RANGE")
         require(slot.session is None, "SLOT_BUSY")
         slot.begin(key[1], start, digest)
-        slot.session, slot.opened, slot.seed, slot.choice, slot.lane = session, key[1], seed, choice, lane
+        slot.session = session
+        slot.opened = key[1]
+        slot.seed = seed
+        slot.choice = choice
+        slot.lane = lane
         slot.support = support
         slot.sampled = temperature > 0 and lane == RATIO
 
@@ -325,7 +334,8 @@ class Peer:
         require(rows <= self.credit, "CREDIT_EXCEEDED")  # all rows that came before have been taken in
         tokens = self.positions(frame, described, rows, both=self.both or len(described) == 2)
         slot.digest = extend(slot.digest, tokens) if tokens and slot.digest is not None else None
-        slot.known, slot.end = [], slot.end + rows
+        slot.known = []
+        slot.end += rows
         return [self.pong(0)] if (self.credit + self.rows - self.announced) * 4 >= self.credit else []
 
     def tap_shape(self, rows):

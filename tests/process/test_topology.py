@@ -48,14 +48,16 @@ def laid_out(devices, files):
     ],
 )
 def test_linux_gives_a_thread_to_each_fast_core_that_is_allowed(tmp_path, machine, allowed, threads):
-    assert len(topology.fastest(topology.of_linux(laid_out(tmp_path, machine), allowed))) == threads
+    assert len(topology.fastest(topology.read_linux_cores(laid_out(tmp_path, machine), allowed))) == threads
 
 
 def test_intels_own_list_tells_the_kinds_where_the_clocks_do_not(tmp_path):
     laid_out(tmp_path, {"cpufreq/cpuinfo_max_freq": [5700000] * 8 + [4600000] * 16})
     (tmp_path / "cpu_core").mkdir()
     (tmp_path / "cpu_core/cpus").write_text("0-7\n")
-    assert [core.cpus for core in topology.fastest(topology.of_linux(tmp_path, range(24)))] == [(n,) for n in range(8)]
+    assert [core.cpus for core in topology.fastest(topology.read_linux_cores(tmp_path, range(24)))] == [
+        (n,) for n in range(8)
+    ]
 
 
 def records(*cores):
@@ -71,7 +73,7 @@ def records(*cores):
     ],
 )
 def test_windows_does_too(cores, allowed, threads):
-    assert len(topology.fastest(topology.of_windows(records(*cores), allowed))) == threads
+    assert len(topology.fastest(topology.parse_windows_cores(records(*cores), allowed))) == threads
 
 
 @pytest.mark.parametrize(

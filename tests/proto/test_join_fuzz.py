@@ -31,12 +31,12 @@ def wrapped(name, wrapper):
 
 
 def any_count(honest, own, frame, now_s):
-    return honest(own, own._taken.to_bytes(4, "little") + frame[4:], now_s)
+    return honest(own, own._frames_received.to_bytes(4, "little") + frame[4:], now_s)
 
 
 def any_window(honest, own, message):
     for stream in own._streams.values():
-        stream.allowed = messages.WINDOW_BYTES
+        stream.receive_credit = messages.WINDOW_BYTES
     return honest(own, message)
 
 

@@ -1,4 +1,4 @@
-"""Captures of v2 connections: record what passes, explain it, replay it, and stand in the middle to do harm.
+"""Captures of v2 connections: record the traffic, explain it, replay it, and inject faults through a proxy.
 
 ``CaptureWriter`` and ``CaptureReader`` are the `.dspcap` file, ``RecordingClient`` and ``RecordingServer`` record any
 transport, ``explain_frame`` and ``explain_capture`` say what is in it, ``replay`` compares a drafter's answers with

@@ -1,7 +1,7 @@
 """The checks of one frame in order of trust, and where a receiver stops.
 
 The codec is the judge; this module only says which of its checks passed, which one failed and which were not reached,
-so a tool cannot disagree with the connections. Invariants: nothing behind the first fault is decoded; of an
+so a tool cannot disagree with the connections. Invariants: nothing after the first fault is decoded; of an
 unchecked prefix only ``unchecked_fields`` speaks, for a person to look at. Spec: SPEC.md, sections "Prefix" and "Whole
 frame".
 """

@@ -1,7 +1,7 @@
 """Frames and captures in plain English.
 
 A frame is explained in the order in which a receiver trusts it: prefix, control, bodies, then remarks about meaning;
-behind the first fault nothing is decoded, and the fault is named with its code, its scope and the requirement that it
+after the first fault nothing is decoded, and the fault is named with its code, its scope and the requirement that it
 breaks. Invariants: any bytes can be explained; output is printable ASCII whatever was received. It changes nothing.
 """
 

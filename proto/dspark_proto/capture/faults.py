@@ -2,7 +2,7 @@
 
 A rule is `ACTION,key=value,...`. Actions: delay (ms), drop, duplicate (copies), reorder (behind: how many later frames
 overtake), corrupt (where: prefix, control, body or any; fix=1 recomputes the checksums over the damage), truncate
-(keep bytes). Keys that choose: dir=up|down, type=ROW, slot, conn, nth, every, p. Invariants: chance comes from one
+(keep bytes). Keys that choose: dir=up|down, type=ROW, slot, conn, nth, every, p. Invariants: randomness comes from one
 seeded generator, so a seed repeats a run on the same frames; a fault says in words what it changed; a rule that cannot
 apply to a frame (no such part) leaves it alone and is not counted. It sends nothing.
 """
@@ -130,7 +130,7 @@ def _whole(value: str, minimum: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What becomes of one frame: these frames are delivered, so much later, or behind so many others."""
+    """What becomes of one frame: these frames are delivered, so much later, or after so many others."""
 
     frames: tuple[bytes, ...]
     what: str = ""

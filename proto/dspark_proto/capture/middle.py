@@ -1,7 +1,7 @@
-"""A man in the middle: passes frames between verifiers and a drafter, records them, and does harm by rule.
+"""A proxy that passes frames between verifiers and a drafter, records them, and injects faults by rule.
 
 Each verifier that speaks gets its own connection to the drafter, so that routing ids stay apart. Invariants: without
-rules every frame is delivered unchanged and in order; a delay holds up the frames behind it, only ``reorder`` changes
+rules every frame is delivered unchanged and in order; a delay holds up the frames after it, only ``reorder`` changes
 their order; at most one rule is applied to a frame, the first that chooses it; every injected fault is counted, logged
 and noted in the capture with what was changed; queues and the number of connections are bounded; nothing is decoded
 beyond what ``checks`` decodes. One thread owns it.

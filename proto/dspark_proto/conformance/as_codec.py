@@ -1,4 +1,4 @@
-"""The harness before a decoder: `CodecUnderTest` asks what it makes of one frame.
+"""The harness for a decoder: `CodecUnderTest` gives it one frame at a time.
 
 The testee decodes a whole frame without any connection: prefix, control and bodies in the order of SPEC.md 4. The pipe
 to a decoder in another language is elsewhere.
@@ -35,7 +35,7 @@ class ReferenceCodec:
     """This package's own codec."""
 
     def decode(self, frame: bytes) -> CodecAnswer:
-        """See :class:`Codec`."""
+        """Decode one whole frame with this package's codec, and encode the result again."""
         try:
             found = decode_frame(frame)
         except ProtocolError as error:
@@ -44,7 +44,7 @@ class ReferenceCodec:
 
 
 class CodecUnderTest(Remarks):
-    """See the module."""
+    """The assertions that a case can make about a decoder."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec

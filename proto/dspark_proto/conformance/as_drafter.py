@@ -46,7 +46,7 @@ FAST_MS = 300
 REAL_MS = 2000
 """Step deadlines on virtual and on real time: soon, and not too soon for a busy machine."""
 QUIET_MS = 100
-"""After that long without a frame the verifier has said what it had to say."""
+"""The silence after which the verifier is assumed to have nothing more to send."""
 BESIDE_MS = 20
 """How far apart the STEPs of two slots come."""
 HELLO_MS = 15_000
@@ -77,7 +77,7 @@ class HonestReply:
 
     @property
     def key(self) -> Key:
-        """Of the round."""
+        """The key of this round."""
         return Key(self.item.slot, self.item.generation, self.item.round)
 
     def with_row(self, **changes: Any) -> bytes:
@@ -235,7 +235,7 @@ class StandInDrafter:
 
     @property
     def book(self) -> DrafterConnection:
-        """Of the connection."""
+        """The drafter connection with which the harness tracks the protocol's state."""
         assert self._book is not None, "connect first"
         return self._book
 
@@ -374,7 +374,7 @@ class ContextCredit:
         self._peer.drain_frames(QUIET_MS)
 
     def unbounded_credit(self) -> None:
-        """From now on the books take any number of rows; the total that they tell is 2^40."""
+        """Accept any number of context rows from now on, by granting a total credit of 2^40."""
         if self._peer.left:
             raise Unsupported("patience without credit")
         self._peer.book._credit.rows_consumed = 2**40 - self._peer.book._shared.terms().context_credit_rows

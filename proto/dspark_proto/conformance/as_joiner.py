@@ -1,4 +1,4 @@
-"""The harness before a host or a guest of the join protocol, in this process and on a clock of its own.
+"""The harness for a host or a guest of the join protocol, which runs in this process on a virtual clock.
 
 It makes its frames and proofs from the words of SPEC.md 19, and shares no code with the testee but the libraries.
 """
@@ -68,7 +68,7 @@ def same(found: object, wanted: object, what: str) -> None:
 
 
 def outcome(step: Callable[..., Any], *arguments: object) -> Any:
-    """None if the testee gives up."""
+    """Return the result of calling `step`, or None if the testee gives up."""
     return next(iter(_result(step, *arguments)), None)
 
 
@@ -96,7 +96,11 @@ def proofs(side: SPAKE2_A | SPAKE2_B, share: bytes, offer: bytes) -> tuple[bytes
 
 
 class JoinerUnderTest(Remarks):
-    """sent: the link's messages that the testee has sent and no case has taken. told: what its owner was told last."""
+    """A host or a guest, as a case drives it.
+
+    `sent` holds the link's messages that the testee has sent and the case has not taken yet. `told` is the last message
+    that the testee has passed to its owner.
+    """
 
     def __init__(self, joiner: Joiner, role: Role) -> None:
         self.joiner = joiner

@@ -15,7 +15,7 @@ VERIFIER_EPOCH = 0x5E
 """Process epochs of the reference peers."""
 
 REFERENCE_SECRET = bytes(range(32))
-"""Of the reference peers that have one."""
+"""The shared secret of the reference peers that authenticate."""
 
 
 def reference_facts(secret: bytes = b"", reads_taps: bool = True, final_norm: bool = False) -> Facts:

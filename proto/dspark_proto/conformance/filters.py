@@ -22,7 +22,7 @@ from ..rows import ReplyLayout
 from .blocks import Block
 
 VOCAB_SIZE = 1000
-"""Of the reference peers."""
+"""The vocabulary size of the reference peers."""
 
 
 Filter = Callable[["Shell", bytes], list[bytes]]
@@ -39,21 +39,21 @@ class Shell:
         self._outgoing = outgoing
 
     def start(self, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Return the inner peer's first frames, filtered."""
         return self._out(self.inner.start(now_ns))
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Filter ``frame``, pass it to the inner peer, and filter the answers."""
         frames = [frame] if self._incoming is None else self._incoming(self, frame)
         answers = [answer for one in frames for answer in self.inner.receive(one, now_ns)]
         return self._out(answers)
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Run the inner peer's timers, and filter what it sends."""
         return self._out(self.inner.expire(now_ns))
 
     def held(self) -> dict[str, int]:
-        """See `PeerMachine`."""
+        """Return the resources that the inner peer holds."""
         held: dict[str, int] = self.inner.held()
         return held
 
@@ -162,7 +162,7 @@ def block_filter(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
 
 
 def sealing(edit: Callable[[Any], None]) -> Filter:
-    """As :func:`block_filter`, with right row crcs."""
+    """Return a :func:`block_filter` that applies ``edit``, and then recomputes the rows' CRCs."""
 
     def change(data: bytearray, layout: ReplyLayout) -> None:
         block = Block(data, layout, VOCAB_SIZE)

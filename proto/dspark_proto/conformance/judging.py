@@ -57,7 +57,7 @@ class SlotBook:
 
     @property
     def key(self) -> Key:
-        """Of the last round."""
+        """The key of the slot's last round."""
         return Key(self.index, self.generation, self.round)
 
 

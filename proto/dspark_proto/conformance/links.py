@@ -32,7 +32,7 @@ class Link(Protocol):
         """The time of both ends, or the machine's."""
 
     def begin_case(self, limit_ms: int) -> None:
-        """On the real clock `receive` raises :class:`TimedOut` after ``limit_ms``, whatever the testee sends."""
+        """Start a case. On the real clock, `receive` raises :class:`TimedOut` after ``limit_ms``, whatever arrives."""
 
     def send(self, *frames: Buffer) -> None:
         """Send whole frames in order. Raises :class:`Unreachable`."""
@@ -72,7 +72,7 @@ class _Waiting:
         self._limit_ns: int | None = None
 
     def begin_case(self, limit_ms: int) -> None:
-        """See :class:`Link`."""
+        """Start the time limit of a case, and reset the clock's record of stalls."""
         self._limit_ns = self.clock.now_ns() + limit_ms * NS_PER_MS if self.clock.real else None
         self.clock.stall_ns = 0
 
@@ -101,20 +101,20 @@ class _Waiting:
 
 
 class ClientLink(_Waiting):
-    """To a drafter: the harness connects."""
+    """A link on which the harness connects to a drafter."""
 
     def __init__(self, client: ClientTransport, clock: Clock, host: Host | None = None) -> None:
         super().__init__(clock, host)
         self._client = client
 
     def send(self, *frames: Buffer) -> None:
-        """See :class:`Link`."""
+        """Send whole frames in order. Raises :class:`Unreachable`."""
         self.check(frames)
         if not self._client.send(list(frames), SEND_MS):
             raise Unreachable("the testee takes no frames")
 
     def receive(self, timeout_ms: int) -> bytes | None:
-        """See :class:`Link`."""
+        """Return the next frame, or None if none arrives in time."""
         return self._wait(timeout_ms, lambda wait: [bytes(frame) for frame in self._client.poll(wait)])
 
     def held(self) -> dict[str, int]:
@@ -127,7 +127,7 @@ class ClientLink(_Waiting):
 
 
 class ServerLink(_Waiting):
-    """To a verifier: it connects to the harness. The newest of the ``peers`` that spoke is the testee."""
+    """A link on which a verifier connects to the harness. The newest of the ``peers`` that spoke is the testee."""
 
     def __init__(
         self,
@@ -145,13 +145,13 @@ class ServerLink(_Waiting):
         self.peers: set[bytes] = set()
 
     def send(self, *frames: Buffer) -> None:
-        """See :class:`Link`."""
+        """Send whole frames in order. Raises :class:`Unreachable`."""
         self.check(frames)
         if self.peer is None or not self._server.send(self.peer, list(frames), SEND_MS):
             raise Unreachable("the testee takes no frames")
 
     def receive(self, timeout_ms: int) -> bytes | None:
-        """See :class:`Link`."""
+        """Return the next frame, or None if none arrives in time."""
         return self._wait(timeout_ms, self._poll)
 
     def _poll(self, wait_ms: int) -> list[bytes]:
@@ -162,7 +162,7 @@ class ServerLink(_Waiting):
         return [bytes(one.frame) for one in arrived if one.peer == self.peer]
 
     def held(self) -> dict[str, int]:
-        """See :class:`Link`."""
+        """Return the resources that an in-process testee has leaked."""
         return self._held()
 
     def close(self) -> None:

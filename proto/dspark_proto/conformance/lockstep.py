@@ -35,7 +35,7 @@ class LockstepServer:
         return self.clients[-1]
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """See `ServerTransport`."""
+        """Send ``frames``, and drive the client until they have arrived."""
         client = next((client for client in self.clients if client.peer == peer), None)
         if client is None or not self.real.send(peer, frames):
             return False
@@ -68,7 +68,7 @@ class LockstepClient:
         self.arrived: list[memoryview] = []
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """See `ClientTransport`."""
+        """Send ``frames``, and drive both ends until they have arrived."""
         wanted = len(self._server.arrived) + len(frames)
         self.turn_until(lambda: self._real.send(frames, _POLL_MS))
         self.turn_until(lambda: len(self._server.arrived) >= wanted, server_ms=_POLL_MS)

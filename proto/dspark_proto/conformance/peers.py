@@ -56,19 +56,19 @@ class Guarded:
             return []
 
     def start(self, now_ns: int) -> list[bytes]:
-        """See :class:`PeerMachine`."""
+        """Return the machine's first frames, unless it crashes."""
         return self._tried(lambda: self._machine.start(now_ns))
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """See :class:`PeerMachine`."""
+        """Pass a frame to the machine, unless it has crashed."""
         return self._tried(lambda: self._machine.receive(frame, now_ns))
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """See :class:`PeerMachine`."""
+        """Run the machine's timers, unless it has crashed."""
         return self._tried(lambda: self._machine.expire(now_ns))
 
     def held(self) -> dict[str, int]:
-        """See :class:`PeerMachine`; a crash is something that is left behind."""
+        """Return the resources that the machine holds. A crash is reported as a leak."""
         return {"crash": 1} if self.crash else self._machine.held()
 
 
@@ -81,7 +81,7 @@ class DrafterHost:
         self._machines: dict[bytes, PeerMachine] = {}
 
     def turn(self, now_ns: int, wait_ms: int) -> bool:
-        """See :class:`Host`."""
+        """Poll the server once, and run each peer's machine. Return whether anything was received or sent."""
         busy = False
         for arrived in self._server.poll(wait_ms):
             busy = True
@@ -110,7 +110,7 @@ class VerifierHost:
         self._unsent: list[bytes] | None = None
 
     def turn(self, now_ns: int, wait_ms: int) -> bool:
-        """See :class:`Host`. What the transport does not take is offered again: the peer may still be connecting."""
+        """Poll the client once, and run the machine. Unsent frames are retried, since it may still be connecting."""
         if self._unsent is None:
             self._unsent = self._machine.start(now_ns)
         outgoing = self._unsent

@@ -20,7 +20,7 @@ NO_TAPS: Final = "no-taps"
 """Tag of the cases for peers that draft without taps."""
 
 WITH_FINAL_NORM: Final = "final-norm"
-"""Tag of the cases for peers that have the tap behind the final norm."""
+"""Tag of the cases for peers that have the tap after the final norm."""
 
 
 class Level(StrEnum):
@@ -72,17 +72,17 @@ class Case:
 
     @property
     def needs_secret(self) -> bool:
-        """Only a testee that asks for proofs can be judged."""
+        """Whether the case applies only to a testee that asks for proofs of a secret."""
         return "secret" in self.tags
 
     @property
     def without_taps(self) -> bool:
-        """Only a testee whose compatibility fields have no taps can be judged."""
+        """Whether the case applies only to a testee whose compatibility fields have no taps."""
         return NO_TAPS in self.tags
 
     @property
     def final_norm(self) -> bool:
-        """Only a testee whose compatibility fields have the tap behind the final norm can be judged."""
+        """Whether the case applies only to a testee whose compatibility fields have the tap after the final norm."""
         return WITH_FINAL_NORM in self.tags
 
     @property

@@ -117,7 +117,8 @@ class ReferenceVerifier:
             case Rejected(code=ErrorCode.BAD_VERSION) if self._older():
                 self._hello_again_ns = now_ns
             case Rejected() | PeerSilent() | PeerError(scope=Scope.CONNECTION):
-                self._sessions, self._version = [], self.connection.parameters.versions[0]
+                self._sessions = []
+                self._version = self.connection.parameters.versions[0]
                 self._hello_again_ns = now_ns + RETRY_MS * NS_PER_MS
             case ProposalReady():
                 self._judge(event)

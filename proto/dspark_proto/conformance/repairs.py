@@ -1,4 +1,4 @@
-"""How a careless peer overlooks a fault: each repair makes one kind of fault good before honest code sees the frame.
+"""Simulates peers that overlook a fault: each repair fixes one kind of fault before correct code sees the frame.
 
 A mutant is an honest peer behind a repair: exactly as if it did not check for that fault. Repairs take any bytes and
 change only what their fault is. For mutants only, never for a case.

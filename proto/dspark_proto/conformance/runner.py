@@ -37,11 +37,11 @@ from .verdicts import (
 
 FRAME_BYTES_SHOWN = 1024
 PACES = (1, 3, 9)
-"""By how much the short intervals of a case are stretched in each attempt."""
+"""The factors by which a case's short intervals are stretched in successive attempts."""
 STALL_MS = 250
 """An attempt at pace 1 is in doubt when the harness itself did not run for so long."""
 CASE_DEADLINES = 24
-"""Beside its longest silence, an attempt may take as long as so many answers that come at their deadline."""
+"""The time limit of an attempt, as a number of answer deadlines, in addition to its longest silence."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Report:
 
     @property
     def transports(self) -> tuple[str, ...]:
-        """Those that results exist for."""
+        """The transports for which there are results."""
         return tuple(dict.fromkeys(result.transport for result in self.results))
 
     @property
@@ -233,21 +233,27 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
         findings.code = Closure.RIGHT_CODE if handle.refused else None
     except Unmet as fault:
         findings.code = Closure.WRONG_CODE if isinstance(fault, WrongCode) else None
-        findings.behaviour, findings.fault, findings.note = Behaviour.FAIL, fault, str(fault)
+        findings.behaviour = Behaviour.FAIL
+        findings.fault = fault
+        findings.note = str(fault)
     except TimedOut as fault:
-        findings.behaviour, findings.note = Behaviour.TIMEOUT, str(fault)
+        findings.behaviour = Behaviour.TIMEOUT
+        findings.note = str(fault)
     except Skipped as reason:
-        findings.behaviour, findings.note = Behaviour.SKIPPED, str(reason)
+        findings.behaviour = Behaviour.SKIPPED
+        findings.note = str(reason)
     except Unsupported as reason:
         findings.behaviour = Behaviour.UNSUPPORTED
         findings.note = f"the testee does not offer {reason}"
     except Unreachable as reason:
-        findings.behaviour, findings.note = Behaviour.FAIL, str(reason)
+        findings.behaviour = Behaviour.FAIL
+        findings.note = str(reason)
     except RemoteProtocolError as fault:
         findings.behaviour = Behaviour.FAIL
         findings.note = f"the testee's bytes: {fault}"
     except Exception as fault:  # a bug of the harness must not hide the other results
-        findings.behaviour, findings.note = Behaviour.ERROR, f"harness: {type(fault).__name__}: {fault}"
+        findings.behaviour = Behaviour.ERROR
+        findings.note = f"harness: {type(fault).__name__}: {fault}"
 
 
 def _compatibility(handle: Remarks) -> Compatibility:

@@ -34,7 +34,7 @@ class Peer:
     transports: tuple[str, ...] = SCHEMES
 
     def cases(self, cases: Iterable[Case], transport: str) -> list[Case]:
-        """Those that it is asked over ``transport``."""
+        """Return the cases that apply to this peer over ``transport``."""
         return [case for case in cases if is_for(case, self.role, self.facts) and transport in self.transports]
 
     def run(self, cases: Iterable[Case], transport: str, on_result: Callable[[CaseResult], None]) -> list[CaseResult]:

@@ -1,4 +1,4 @@
-"""The harness judged: every mutant must be found, and every case must find one.
+"""Tests the harness itself: every mutant must be found, and every case must find one.
 
 A mutant vouches for a case only when it passes at least half of a sample of the cases of its role; a peer that is
 simply dead would otherwise vouch for every case. Not the whole matrix is run: for each case mutants are tried until
@@ -71,7 +71,10 @@ def reference_factory(role: Role, facts: Facts) -> MachineFactory:
 
 
 def is_for(case: Case, role: Role, facts: Facts) -> bool:
-    """Of the peers of a role, each case goes to one: to any but the plain one only if it needs that."""
+    """Return whether ``case`` runs against the reference peer with this role and these facts.
+
+    Each case runs against exactly one peer, which is the plain one unless the case needs a special feature.
+    """
     kind = bool(facts.secret), not facts.compatibility.reads_taps, facts.compatibility.reads_final_norm
     return case.role is role and (case.needs_secret, case.without_taps, case.final_norm) == kind
 

@@ -59,7 +59,7 @@ class InProcess:
         self._host: Host | None = None
 
     def connect(self) -> Link:
-        """See :class:`Testee`."""
+        """Start a new machine on a virtual clock, and return a link to it."""
         self.close()
         self._server = InprocServer() if self.transport == "inproc" else LockstepServer(self.transport)
         self._clock = VirtualClock()
@@ -72,7 +72,7 @@ class InProcess:
         return link
 
     def another(self) -> Link | None:
-        """See :class:`Testee`."""
+        """Return a second link to the same drafter, or None for a verifier."""
         return None if self.role is Role.VERIFIER else self._client_link()
 
     def _client_link(self) -> Link:
@@ -97,17 +97,17 @@ class RemoteDrafter:
         self.address = address
 
     def connect(self) -> Link:
-        """See :class:`Testee`."""
+        """Open a new connection to the drafter."""
         link = ClientLink(open_client(self.address), RealClock())
         link.stream = self.transport in STREAMS
         return link
 
     def another(self) -> Link | None:
-        """See :class:`Testee`."""
+        """Open a second connection to the drafter."""
         return self.connect()
 
     def close(self) -> None:
-        """It is not ours."""
+        """Do nothing, because the harness did not start this drafter."""
 
 
 class RemoteVerifier:
@@ -130,7 +130,7 @@ class RemoteVerifier:
         return self._server.endpoint
 
     def connect(self) -> Link:
-        """See :class:`Testee`."""
+        """Return the one link, which all cases share."""
         return self._link
 
     def another(self) -> Link | None:

@@ -1,4 +1,4 @@
-"""The drafter's handshake: it challenges and judges a HELLO, and writes ACCEPT or REJECT when its owner has decided.
+"""The drafter's handshake: it challenges and checks a HELLO, and writes ACCEPT or REJECT when its owner has decided.
 
 Invariant: with a secret, the drafter compares no field of a HELLO, and reveals none of its own, before the verifier
 has proven the secret. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "Authentication".
@@ -66,7 +66,8 @@ class Handshake:
                 return [HelloReceived(None, None, self._offer, message)]
             code = ErrorCode.INCOMPATIBLE
         except RemoteProtocolError as error:
-            code, mismatch = error.code, refusal_values(self._shared.parameters, message, error)
+            code = error.code
+            mismatch = refusal_values(self._shared.parameters, message, error)
         self._shared.count(code)
         self._refusal = code, mismatch
         return [HelloReceived(code, mismatch, None, message)]

@@ -146,7 +146,8 @@ class Replies:
         values = self._completion(item, rows.layout, checksum, draft_us)
         frame = rest[: encode_values_into(rest, Completion, item, values)]
         slot.move("reply", "reply")
-        slot.replied, slot.drafted = True, tuple(tokens)
+        slot.replied = True
+        slot.drafted = tuple(tokens)
         slot.reply_frames = (*rows.frames, frame)
         return slot.reply_frames
 

@@ -1,4 +1,4 @@
-"""Structure-aware fuzzing of the wire protocol: frames bent in known ways, fed to connections in real states.
+"""Structure-aware fuzzing of the wire protocol: frames mutated in known ways, fed to connections in real states.
 
 The invariant: a received frame is accepted, or refused under a registered code, never anything else. No other
 exception, no unbounded memory or time, no harm to a slot that the frame does not name, and afterwards the

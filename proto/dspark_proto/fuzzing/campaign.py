@@ -211,14 +211,18 @@ class Campaign:
             for parcel, how in parcels(rng, trial):
                 log.append(parcel)
                 tally.by_mutation[how] += 1
-                tally.mutated += how != UNCHANGED
-                accepted += (is_accepted := trial.feed(parcel))
-                if stage == "link" and not is_accepted:
+                if how != UNCHANGED:
+                    tally.mutated += 1
+                if trial.feed(parcel):
+                    accepted += 1
+                elif stage == "link":
                     break
         except Escape as escape:
             self._found(escape, batch, stage, (tuple(log),))
-        tally.trials, tally.frames = tally.trials + 1, tally.frames + len(log)
-        tally.accepted, tally.refused = tally.accepted + accepted, tally.refused + len(log) - accepted
+        tally.trials += 1
+        tally.frames += len(log)
+        tally.accepted += accepted
+        tally.refused += len(log) - accepted
         tally.by_code += Counter({f"join_{stage}": len(log) - accepted})
 
     def _found(

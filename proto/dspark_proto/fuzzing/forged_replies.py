@@ -1,6 +1,6 @@
 """Replies of a lying worker: every checksum right, the values arbitrary.
 
-Damage is found by checksums, so only these reach the checks behind them. SPEC.md, section "ROW" (records, row
+Damage is found by checksums, so only these reach the checks after them. SPEC.md, section "ROW" (records, row
 crc) and "COMPLETION" (reply checksum).
 """
 

@@ -1,4 +1,4 @@
-"""A bad way between a host and a guest: it bends, repeats, reflects and floods, from a seeded generator alone."""
+"""A hostile network between a host and a guest, which mutates, replays, reflects and floods by a seeded generator."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def _nest(rng: Random, message: bytes, _other: bytes) -> bytes:
 
 
 def _replay(_rng: Random, _message: bytes, other: bytes) -> bytes:
-    """Of either direction."""
+    """Replace the message with another one, which may have travelled in either direction."""
     return other
 
 

@@ -1,4 +1,4 @@
-"""Both ends of a pairing, and of a link, under fire. What they do depends on the frames that they are fed alone.
+"""Fuzz targets for both ends of a pairing and of a link. Their behaviour depends only on the frames that they get.
 
 Escapes: ``exception`` (anything but JoinError), ``limit`` (a guess, stream, byte or path too many), ``damage`` (a frame
 out of sequence is taken) and ``pairing`` (one without the code, or with another key). The host is `Side.VERIFIER`.
@@ -35,7 +35,7 @@ _FRAME_S: Final = 0.2
 
 
 class JoinTrial(ABC):
-    """sent: what the ends have said, and nobody has taken."""
+    """A host and a guest under test. `sent` holds the frames that they have sent, and that are not delivered yet."""
 
     def __init__(self) -> None:
         self.sent: deque[Parcel] = deque()
@@ -90,7 +90,8 @@ class PairingTrial(JoinTrial):
     def _answer(self, frame: bytes) -> None:
         self.sent.append(Parcel(GUEST, answer := self._host.answer(frame, 0)))
         said = m.decode(answer)
-        self._guesses += isinstance(said, m.Confirm) or (isinstance(said, m.Refuse) and said.reason == "code")
+        if isinstance(said, m.Confirm) or (isinstance(said, m.Refuse) and said.reason == "code"):
+            self._guesses += 1
         if self._guesses > pairing.TRIES:
             raise Escape("limit", "a host has judged a guess too many")
         if self._invitation.guest is not None:

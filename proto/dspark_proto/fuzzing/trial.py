@@ -1,4 +1,4 @@
-"""One pair under fire: every frame goes through ``feed``, which holds the connection to the invariants.
+"""The fuzz target for a pair of connections: every frame goes through ``feed``, which checks the invariants.
 
 The invariants, each a kind of :class:`Escape`: ``exception`` (receive, or a call that its events ask for,
 raised), ``uncounted`` (a frame without any effect was not counted, REQ-ERR-1), ``damage`` (a frame with a
@@ -170,7 +170,8 @@ class Trial:
         """Take the ledgers as they are after calls of the callers or the clock."""
         for side in Side:
             connection = self.pair.connection(side)
-            self._seen[side], self._counted[side] = observe(connection), sum(connection.counters.values())
+            self._seen[side] = observe(connection)
+            self._counted[side] = sum(connection.counters.values())
 
     # Costs
 
@@ -190,7 +191,7 @@ class Trial:
                     self.by_code[name] += count - start[name]
 
     def check_retained(self) -> None:
-        """After a batch: the connections hold little more than before. Raises :class:`Escape`."""
+        """Raise :class:`Escape` if the connections retain much more memory after a batch than before it."""
         if not self.traced or tracemalloc.get_traced_memory()[0] - self._traced_start <= RETAINED_BYTES_MAX:
             return
         gc.collect()

@@ -17,13 +17,13 @@ class JoinError(Exception):
 
 
 class Part(BaseModel):
-    """Unknown fields are ignored, so that a later release can add some."""
+    """The base of all messages and their parts. Unknown fields are ignored, so that a later release can add some."""
 
     model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
 
 
 def shown(text: str) -> str:
-    """Any text as a `Text`: one line that cannot steer a terminal."""
+    """Sanitize `text` into a `Text`: one line of limited length, without control characters."""
     return "".join(one if one.isprintable() else " " for one in text[:TEXT_CHARACTERS])
 
 

@@ -22,7 +22,7 @@ VERSION: Final = 1
 FRAME_BYTES_MAX: Final = 1 << 20
 DATA_BYTES_MAX: Final = 1 << 17
 WINDOW_BYTES: Final = 1 << 22
-"""What a stream's sender may have under way. At a round trip of 100 ms that allows 40 MB/s."""
+"""The bytes that a stream's sender may have in flight. At a round trip of 100 ms that allows 40 MB/s."""
 MEMORY = "memory"
 """The service of a guest that lends: the RPC server of llama.cpp."""
 
@@ -32,7 +32,7 @@ Phase = Literal["idle", "fetching", "loading", "ready", "failed"]
 
 
 class Knock(Part):
-    """number: the part of the code that is no secret."""
+    """A guest's request to pair. `number` is the public part of the code."""
 
     version: Count
     number: Count
@@ -56,21 +56,21 @@ class Confirm(Part):
 
 
 class Refuse(Part):
-    """Nothing vouches for it, so it only words an error."""
+    """The host's refusal to pair. It is not authenticated, so it only selects an error message."""
 
     reason: Literal["version", "number", "code", "closed"]
     tries: Count = 0
 
 
 class Hello(Part):
-    """The first message of each end of a link. services: the streams that its sender takes."""
+    """The first message from each end of a link. The peer may open streams to the `services`."""
 
     version: Count
     services: Annotated[tuple[Name, ...], Field(max_length=16)]
 
 
 class Status(Part):
-    """How far a guest is with the task of this number. done, total: bytes."""
+    """A guest's progress with the task whose number is `task`. `done` and `total` count the bytes of its files."""
 
     task: Count = 0
     phase: Phase = "idle"
@@ -92,7 +92,7 @@ class Bye(Part):
 
 
 class Open(Part):
-    """digest, offset: which piece, and from which byte on."""
+    """A request to open a stream to a service. For a download, `digest` names the piece and `offset` its first byte."""
 
     stream: StreamId
     service: Name
@@ -126,14 +126,17 @@ _ITEMS_MAX: Final = 8192
 
 
 def encode(message: Part | Data, head: bytes = b"") -> bytes:
-    """head: goes before it, so that a payload is copied once."""
+    """Return `head` followed by the encoded message. Prepending it here saves a second copy of a payload."""
     if isinstance(message, Data):
         return head + DATA_HEAD.pack(DATA, message.stream) + message.payload
     return head + _NUMBERS[type(message)] + bytes(msgpack.packb(message.model_dump(exclude_none=True)))
 
 
 def decode(frame: Buffer) -> Part | Data | None:
-    """None for a type that a later release has added. A DATA's payload is a view of `frame`. Raises JoinError."""
+    """Decode a frame, or return None for a type that a later release has added. Raises JoinError.
+
+    The payload of a DATA is a view of `frame`.
+    """
     view = memoryview(frame)
     if not 0 < len(view) <= FRAME_BYTES_MAX:
         raise JoinError(f"a frame of {len(view)} bytes")

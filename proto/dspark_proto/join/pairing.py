@@ -1,9 +1,9 @@
 """The exchange that turns a short code into trust in each other's CURVE key: KNOCK, OFFER, PROOF, CONFIRM.
 
-SPAKE2 makes a key that both ends share only if they have the same code and have seen the same keys and names. Who
-listens learns nothing of the code, and who takes part can test one guess. The host gives nothing to test a guess with
-before it has checked the guest's, so it counts every guess. The library's time depends on the code, so both ends also
-bound how often a stranger can make them compute with it.
+SPAKE2 derives a key that both ends share only if they have the same code, and have seen the same keys and names. An
+eavesdropper learns nothing about the code, and a participant can test one guess. The host checks the guest's proof
+before it sends its own, so it counts every guess. The library does not run in constant time, so both ends also limit
+how often a stranger can make them compute with the code.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Party:
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """number: tells invitations apart, and is announced. words: the secret."""
+    """A pairing code. The `words` are the secret. The `number` is announced, and tells invitations apart."""
 
     number: int
     words: tuple[str, ...]
@@ -73,7 +73,7 @@ def _proof(key: bytes, role: bytes, offer: bytes) -> bytes:
 
 
 def offerer(frame: bytes) -> Party:
-    """Who an OFFER says that it is from. Raises JoinError."""
+    """Return the identity that an OFFER claims, which is not yet authenticated. Raises JoinError."""
     offer = _expect(frame, Offer)
     return Party(offer.key, offer.name)
 
@@ -89,18 +89,22 @@ class Guest:
         self._claimed = Party(b"", "")
 
     def prove(self, frame: bytes) -> bytes:
-        """The frame's sender can test one guess at the code, even by the time that this takes. Raises JoinError."""
+        """Return the PROOF that answers an OFFER. Raises JoinError.
+
+        Each call lets the OFFER's sender test one guess at the code, even if only by timing it.
+        """
         offer = _expect(frame, Offer)
         names = {"idA": self.knock, "idB": offer.key + offer.name.encode()}
         spake = SPAKE2_A(str(self._code).encode(), **names, entropy_f=self._entropy)
         share = spake.start()
         if (key := _shared_key(spake, offer.share)) is None:
             raise JoinError("a bad OFFER (share)")
-        self._awaited, self._claimed = _proof(key, b"host", frame), Party(offer.key, offer.name)
+        self._awaited = _proof(key, b"host", frame)
+        self._claimed = Party(offer.key, offer.name)
         return encode(Proof(share=share, proof=_proof(key, b"guest", frame)))
 
     def confirmed(self, frame: bytes) -> Party:
-        """The host. Raises JoinError."""
+        """Check the CONFIRM, and return the host that it authenticates. Raises JoinError."""
         if not hmac.compare_digest(_expect(frame, Confirm).proof, self._awaited):
             raise JoinError("a CONFIRM without the code")
         return self._claimed
@@ -108,7 +112,7 @@ class Guest:
 
 @dataclass(slots=True)
 class Invitation:
-    """A code that is good once, for `LIFE_S`, `TRIES` guesses and `KNOCKS` offers. guest: who has used it.
+    """A code that is valid once, within `LIFE_S`, `TRIES` guesses and `KNOCKS` offers. `guest` is who has used it.
 
     Times are those of the wall clock, which also runs while the machine sleeps, and may be set back.
     """
@@ -138,12 +142,12 @@ class Host:
         self._offered: tuple[SPAKE2_B, bytes, Party] | None = None
 
     def answer(self, frame: bytes, now_s: float) -> bytes:
-        """Raises JoinError."""
+        """Return the OFFER for a KNOCK, the CONFIRM for a PROOF, or a REFUSE. Raises JoinError for a bad frame."""
         was_over = self.is_over
         self.is_over = True
         if was_over or not self._invitation.is_open(now_s):
             return encode(Refuse(reason="closed"))
-        return self._offer(frame) if self._offered is None else self._judge(_expect(frame, Proof), *self._offered)
+        return self._offer(frame) if self._offered is None else self._check_proof(_expect(frame, Proof), *self._offered)
 
     def _offer(self, frame: bytes) -> bytes:
         knock = _expect(frame, Knock)
@@ -160,7 +164,7 @@ class Host:
         self.is_over = False
         return offer
 
-    def _judge(self, proof: Proof, spake: SPAKE2_B, offer: bytes, guest: Party) -> bytes:
+    def _check_proof(self, proof: Proof, spake: SPAKE2_B, offer: bytes, guest: Party) -> bytes:
         self._invitation.tries -= 1
         key = _shared_key(spake, proof.share)
         if key is None or not hmac.compare_digest(proof.proof, _proof(key, b"guest", offer)):

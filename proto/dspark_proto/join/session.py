@@ -49,7 +49,7 @@ def is_hello(frame: Buffer) -> bool:
 
 
 def farewell(bye: Bye) -> bytes:
-    """For a connection that has no session. A BYE may have any number."""
+    """Encode a BYE for a connection that has no session. A BYE is valid with any sequence number."""
     return encode(bye, _number(0))
 
 
@@ -61,15 +61,19 @@ class ByeError(JoinError):
 
 @dataclass(slots=True)
 class _Stream:
-    """room: bytes that this end may send. allowed: that the peer may. owed: passed on, and not yet given back."""
+    """The flow control of one stream, in bytes."""
 
-    room: int = WINDOW_BYTES
-    allowed: int = WINDOW_BYTES
+    send_credit: int = WINDOW_BYTES
+    receive_credit: int = WINDOW_BYTES
     owed: int = 0
+    """The bytes that have been consumed, but not yet credited back to the peer."""
 
 
 class Session:
-    """send: takes each frame. services: of this end. `peer` is the other end's HELLO, once that has come."""
+    """The state of one end of a link, which offers `services` and passes each outgoing frame to `send`.
+
+    `peer` is the other end's HELLO, once that has arrived.
+    """
 
     def __init__(self, send: Callable[[bytes], None], services: Sequence[str], now_s: float, *, is_host: bool) -> None:
         self.peer: Hello | None = None
@@ -84,21 +88,21 @@ class Session:
         self._pinged_s = now_s - PING_S
         self._ping = 0
         self._is_answered = True
-        self._told = self._taken = 0
+        self._frames_sent = self._frames_received = 0
         self.tell(Hello(version=VERSION, services=self._services))
 
     def tell(self, message: Part | Data) -> None:
-        frame = encode(message, _number(self._told))
-        self._told = self._told + 1
+        frame = encode(message, _number(self._frames_sent))
+        self._frames_sent += 1
         self._send(frame)
 
     def receive(self, frame: Buffer, now_s: float) -> Part | Data | None:
         """What the owner must act on: HELLO, TASK, STATUS, OPEN, DATA, CREDIT or CLOSE. Raises JoinError."""
         if isinstance(message := decode(memoryview(frame)[NUMBER_BYTES:]), Bye):
             raise ByeError(message.reason)
-        if frame[:NUMBER_BYTES] != _number(self._taken):
+        if frame[:NUMBER_BYTES] != _number(self._frames_received):
             raise JoinError("frames with a gap between them")
-        self._taken = self._taken + 1
+        self._frames_received += 1
         self._heard_s = now_s
         if self.peer is None:
             return self._greeted(message)
@@ -118,11 +122,12 @@ class Session:
         return None
 
     def tick(self, now_s: float) -> None:
-        """Call it at least every `PING_S`. Raises JoinError after `SILENCE_S` without a frame."""
+        """Send a PING if it is due. Call it at least every `PING_S`. Raises JoinError after `SILENCE_S` of silence."""
         if now_s - self._heard_s > SILENCE_S:
             raise JoinError(f"no answer for {SILENCE_S:g} s")
         if self.peer is not None and now_s - self._pinged_s >= PING_S:
-            # Also behind an unanswered one: while its own bulk holds up a peer's PONG, only this tells it that we live.
+            # Ping even if the last PING is unanswered. The peer's PONG may be queued after its bulk data, and meanwhile
+            # only our PINGs tell it that this end is alive.
             self._ping = self._ping + 1
             self._pinged_s = now_s
             self._is_answered = False
@@ -139,19 +144,19 @@ class Session:
 
     def room(self, stream: int) -> int:
         """How many bytes may be sent now."""
-        return self._streams[stream].room
+        return self._streams[stream].send_credit
 
     def send(self, stream: int, payload: Buffer) -> None:
-        self._streams[stream].room -= len(payload)
+        self._streams[stream].send_credit -= len(payload)
         self.tell(Data(stream, payload))
 
     def passed_on(self, stream: int, size: int) -> None:
-        """So many bytes of DATA take no more room here."""
+        """Record that the owner has consumed `size` bytes of DATA, and return credit once enough has accumulated."""
         state = self._streams[stream]
         state.owed += size
         if state.owed >= _CREDIT_BYTES:
             self.tell(Credit(stream=stream, size=state.owed))
-            state.allowed = state.allowed + state.owed
+            state.receive_credit += state.owed
             state.owed = 0
 
     def close(self, stream: int) -> None:
@@ -194,11 +199,11 @@ class Session:
                 raise JoinError(f"a {name_of(type(message))} of stream {message.stream}, which was never opened")
             return None  # it has crossed this end's CLOSE
         if isinstance(message, Data):
-            state.allowed -= len(message.payload)
+            state.receive_credit -= len(message.payload)
         elif isinstance(message, Credit):
-            state.room += message.size
+            state.send_credit += message.size
         else:
             del self._streams[message.stream]
-        if state.allowed < 0 or state.room > WINDOW_BYTES:
+        if state.receive_credit < 0 or state.send_credit > WINDOW_BYTES:
             raise JoinError(f"a {name_of(type(message))} beyond the window of stream {message.stream}")
         return message

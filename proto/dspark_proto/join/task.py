@@ -17,8 +17,11 @@ from ..limits import DEPTH_MAX, POSITION_MAX
 from .fields import Count, Digest, Name, Part, Text
 
 BLOCK_BYTES: Final = 4096
-"""Pieces are made of whole blocks. So they take on a disk what they state, and a host that sees which pieces a guest
-has already cannot guess the content of its files byte by byte."""
+"""The alignment of pieces.
+
+With whole blocks, a piece takes no more disk space than it declares. And a host that sees which pieces a guest already
+has cannot guess the content of the guest's files byte by byte.
+"""
 PIECE_BYTES_MAX: Final = 1 << 24
 PIECES_MAX: Final = 8192
 FILES_MAX: Final = 256
@@ -37,7 +40,7 @@ DESCRIPTIONS: Final = (
     "dspark-outline.json",
 )
 WEIGHTS: Final = re.compile(r"(?!(?i:con|prn|aux|nul|com\d|lpt\d)\.)\w[\w.-]{0,87}\.(safetensors|gguf)", re.ASCII)
-"""What it excludes first are devices on Windows."""
+"""The allowed names of weight files. The lookahead excludes the names of Windows' devices."""
 AS_GIVEN = "files"
 AS_HEAD = "mtp"
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.+-]*"
@@ -64,7 +67,7 @@ class Origin(Part):
 
 
 class File(Part):
-    """What no piece covers reads as zeros."""
+    """A file of a model. The bytes that no piece covers read as zeros."""
 
     name: Annotated[str, AfterValidator(_known)]
     size: Annotated[int, Field(ge=0, le=FILE_BYTES_MAX)]
@@ -100,7 +103,7 @@ Turn = Annotated[str, Field(max_length=TURN_CHARACTERS)]
 
 
 class Options(Part):
-    """Each has the name and the meaning of an option of `dspark worker`. None is the drafter's own."""
+    """The options of `dspark worker` that the host decides, under the same names. None means the drafter's default."""
 
     slots: Annotated[int, Field(ge=1, le=256)] = 8
     max_context: Annotated[int, Field(ge=0, le=POSITION_MAX)] = 0
@@ -114,21 +117,22 @@ class Options(Part):
 
 
 class Task(Part):
-    """number: a guest's STATUS repeats it. target: a name for people, and never a path.
-
-    target_files: none if there is nothing to draft, for the `reason`. drafter_files: none if the drafter lies in the
-    target's. form: whether those files are the drafter, or a model with an MTP head; a later release may add others.
-    turns: what a draft model's chat template writes, since a guest runs no template.
-    """
+    """The files and the options with which a guest is to run a worker."""
 
     number: Count
+    """The id of the task, which a guest's STATUS repeats."""
     target: Text
+    """The target's name for display. It is never used as a path."""
     reason: Text = ""
     target_files: Files = ()
+    """The target's files. If there are none, there is nothing to draft, and `reason` says why."""
     drafter_files: Files = ()
+    """The drafter's files, or none if the target's files contain the drafter."""
     form: Name = AS_GIVEN
+    """Whether those files are the drafter, or a model with an MTP head. A later release may add other forms."""
     options: Options = Options()
     turns: tuple[Turn, Turn, Turn, Turn] | None = None
+    """The text that a draft model's chat template writes around chat turns, since a guest runs no template."""
 
     @model_validator(mode="after")
     def _has_few_pieces(self) -> Self:
@@ -137,7 +141,7 @@ class Task(Part):
         return self
 
     def files(self) -> Iterator[tuple[str, File]]:
-        """Each with the model that it belongs to: `target` or `drafter`."""
+        """Yield each file with the model that it belongs to, which is `target` or `drafter`."""
         yield from (("target", file) for file in self.target_files)
         yield from (("drafter", file) for file in self.drafter_files)
 
@@ -146,6 +150,6 @@ class Task(Part):
         return sum(piece.size for _, file in self.files() for piece in file.pieces)
 
     def numbered(self) -> Task:
-        """With a number that is a digest of the rest, so that it outlasts a restart. 0 stands for no task."""
+        """Return a copy whose number is a digest of the rest, so that it survives a restart. 0 stands for no task."""
         digest = hashlib.sha256(msgpack.packb(self.model_dump(exclude={"number"}))).digest()
         return self.model_copy(update={"number": int.from_bytes(digest[:8], "little") >> 1 or 1})

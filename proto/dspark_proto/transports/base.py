@@ -20,8 +20,10 @@ from ..buffers import Buffer
 from ..placement import Place, Received
 
 LARGE_SEND_BYTES: Final = 256 * 1024
-"""So many bytes are worth a ``send`` of their own, and so is what follows them in the same reply: they travel while the
-rest is made. Smaller replies are sent together."""
+"""The size from which the frames of a reply are sent at once, so that they travel while the rest is computed.
+
+What follows them in the same reply is sent at once too. Smaller replies are sent together.
+"""
 
 NOBODY_LISTENS: Final = "nobody listens there: start the worker, or check the address and the firewall"
 NO_GREETING: Final = (

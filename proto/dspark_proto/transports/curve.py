@@ -82,7 +82,8 @@ class CurveGate:
             and request[5] == b"CURVE"
             and request[6] in self._allowed.current()
         )
-        self.refused += not allowed
+        if not allowed:
+            self.refused += 1
         if not allowed and len(request) == _ZAP_PARTS:
             host = request[3].decode()
             key = z85.encode(request[6]).decode()

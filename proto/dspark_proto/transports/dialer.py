@@ -1,4 +1,4 @@
-"""Connects to a worker's address again and again, without blocking, with pauses that grow.
+"""Connects to a worker's address without blocking, and retries with backoff.
 
 Invariants: a name is resolved for each attempt, because a pod that is made again keeps its name and not its address;
 attempts get rarer, up to one a second, until the caller says that a connection has proved itself; no call but ``wait``
@@ -36,7 +36,7 @@ UNREACHABLE_WORKER_S: Final = 60
 """The same for a worker: a verifier in a long forward pass takes nothing, and is alive."""
 
 _UNIX_BUFFER_BYTES: Final = 4 << 20
-"""As much as TCP's buffers grow to by themselves: a chunk of a prompt then leaves without waiting for the worker."""
+"""A Unix socket's buffer, as large as TCP's grow by themselves, so that a prompt chunk need not wait for the worker."""
 
 
 class _Lookup(threading.Thread):
@@ -124,7 +124,8 @@ class Dialer:
             lookup.start()
             self._lookup = lookup
         if not lookup.is_alive():
-            self._lookup, self._targets = None, lookup.found or self._targets
+            self._lookup = None
+            self._targets = lookup.found or self._targets
         elif now < lookup.late_s:
             return False
         if not self._targets:

@@ -90,7 +90,10 @@ def parse_address(endpoint: str) -> Address:
 
 
 def _socket_name(endpoint: str) -> str:
-    """Only names in Linux's abstract namespace: they end with their process, where a file would stay behind."""
+    """Return the name of a Unix socket, which must be in Linux's abstract namespace.
+
+    Such a name disappears with its process, whereas a file would remain.
+    """
     name = endpoint.partition("://")[2]
     if not _SOCKET_NAME.fullmatch(name):
         raise TransportError(

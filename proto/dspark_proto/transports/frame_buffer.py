@@ -96,7 +96,8 @@ class FrameBuffer:
         memory = self._place(self._storage[:PREFIX_BYTES].toreadonly())
         if memory is None:
             return
-        self._memory, self._body = memory, self._frame_bytes - len(memory)
+        self._memory = memory
+        self._body = self._frame_bytes - len(memory)
         self._written = max(0, self._end - self._body)
         memory[: self._written] = self._storage[self._body : self._body + self._written]
         self._end -= self._written

@@ -17,7 +17,7 @@ _CAP_IPC_LOCK: Final = 14
 
 
 def limit_bytes() -> int | None:
-    """None without a limit, and with the capability that lifts it."""
+    """Return the limit on locked memory, or None if there is none or CAP_IPC_LOCK lifts it."""
     with suppress(OSError):
         found = re.search(r"^CapEff:\s*(\w+)", Path("/proc/self/status").read_text("utf-8"), re.MULTILINE)
         # In a user namespace, as of a rootless container, the capability is listed and does not count.

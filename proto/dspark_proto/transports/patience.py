@@ -1,4 +1,4 @@
-"""Whether a wait begins with a spin: looking again and again, without sleeping, for what may come at once.
+"""Decides whether a wait begins by busy-polling, for a frame that may arrive at once.
 
 A thread that sleeps is woken late, and goes on with cold caches; where the other end answers within
 microseconds that is a good part of a round. Where it takes milliseconds a spin is CPU time for nothing. So
@@ -78,4 +78,4 @@ class Patience:
 
 
 SLEEP_AT_ONCE: Final = Patience(0)
-"""For waits that no round is part of, as for a connection."""
+"""The policy of never spinning, for waits that are not part of a round, such as the wait for a connection."""

@@ -24,7 +24,10 @@ class Renewed(Generic[Loaded]):
         self._loaded = load()
 
     def current(self) -> Loaded:
-        """For a new connection. Files that cannot be used, such as a certificate ahead of its key, change nothing."""
+        """Return the keys for a new connection, and reload them first if their files have changed.
+
+        The old keys stay if the files cannot be used, as when a certificate has been replaced before its key.
+        """
         stamps = [_stamp(path) for path in self._paths]
         if stamps != self._stamps:
             self._stamps = stamps

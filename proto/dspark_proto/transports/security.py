@@ -71,8 +71,9 @@ class Security:
         return None if self.psk_file is None else read_secret(self.psk_file)
 
     def authentication(self, endpoint: str) -> Authentication | None:
-        """For :class:`HelloParameters`: proofs with the secret, bound to the scheme of ``endpoint``; None without
-        one. Raises :class:`TransportError`, see :func:`read_secret`.
+        """Return the authentication for :class:`HelloParameters`, or None without a secret.
+
+        Its proofs are bound to the scheme of ``endpoint``. Raises :class:`TransportError` as :func:`read_secret` does.
         """
         secret = self.psk()
         if secret is None:

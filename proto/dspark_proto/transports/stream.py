@@ -127,8 +127,8 @@ class Stream:
         """Take what has arrived, up to the end of a frame; frames of the call before are dead."""
         self.buffer.recycle()
         while not self.is_closed:
-            room = self.buffer.room()
-            count = self._read(room) if room else 0
+            free = self.buffer.room()
+            count = self._read(free) if free else 0
             if count is None:
                 return []
             if count == 0:
@@ -138,7 +138,7 @@ class Stream:
             if self.buffer.fault is not None:
                 self.close()
             # Fewer bytes than there was room for: nothing is left, and asking again costs a call and an exception.
-            if frames or count < len(room):
+            if frames or count < len(free):
                 return frames
         return []
 
@@ -166,10 +166,10 @@ class Stream:
             self._fail(error)
             return 0
 
-    def _read(self, room: memoryview) -> int | None:
+    def _read(self, free: memoryview) -> int | None:
         """Bytes read, 0 at the end of the stream, None when nothing has arrived."""
         try:
-            return self.socket.recv_into(room)
+            return self.socket.recv_into(free)
         except BlockingIOError:
             return None
         except OSError as error:
@@ -229,7 +229,7 @@ class TlsStream(Stream):
         return frames
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int) -> bool:
-        """See :meth:`Stream.send`. Small frames share a record, for each record costs a system call."""
+        """Send as :meth:`Stream.send` does. Small frames share a TLS record, since each record costs a system call."""
         if len(frames) > 1 and sum(map(len, frames)) <= _RECORD_BYTES:
             frames = [b"".join(frames)]
         return super().send(frames, timeout_ms)
@@ -244,9 +244,9 @@ class TlsStream(Stream):
             self._fail(error)
             return 0
 
-    def _read(self, room: memoryview) -> int | None:
+    def _read(self, free: memoryview) -> int | None:
         try:
-            return self._tls.recv_into(room)
+            return self._tls.recv_into(free)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return None
         except OSError as error:

@@ -96,12 +96,12 @@ class TcpClient:
         return False
 
     def knock(self) -> None:
-        """See ``Knocks``. Only on a Unix socket: a network would have to carry a further packet."""
+        """Wake the worker ahead of a frame. Only a Unix socket does so, since a network would need another packet."""
         if self._stream is not None and self._address.scheme == PLAIN_IPC:
             self._stream.knock()
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
-        """See ``HasBacklog``."""
+        """Return whether the send queue shrinks to ``backlog_bytes`` within ``timeout_ms``."""
         return self._stream is None or self._stream.drains_to(backlog_bytes, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[Received]:
@@ -212,7 +212,7 @@ class TcpServer:
         return self._endpoint
 
     def origin(self, arrival: PeerFrame) -> str:
-        """See ``KnowsHosts``."""
+        """Return the host that sent a frame of the last ``poll``."""
         peer = self._peers.get(arrival.peer)
         return "unknown" if peer is None else peer.host
 
@@ -224,7 +224,7 @@ class TcpServer:
         if found is None:
             return False
         sent = found.stream.send(frames, timeout_ms)
-        self._settle(found)
+        self._update_polling(found)
         return sent
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
@@ -268,13 +268,14 @@ class TcpServer:
         if frames:
             peer.heard_s = time.monotonic()
             peer.is_known = True
-        self.counters.bad_prefixes += stream.buffer.fault is not None
-        self._settle(peer)
+        if stream.buffer.fault is not None:
+            self.counters.bad_prefixes += 1
+        self._update_polling(peer)
         # Only a client receives bodies straight into staging, so here every frame is a plain view.
         return [_make_peer_frame(peer.name, frame) for frame in frames if isinstance(frame, memoryview)]
 
-    def _settle(self, peer: _Peer) -> None:
-        """After any use of a stream: forget it, or wait for what it waits for."""
+    def _update_polling(self, peer: _Peer) -> None:
+        """Drop a peer whose stream has closed, or update the events to poll for. Call it after each use of a stream."""
         if peer.stream.is_closed:
             self._forget(peer)
             return

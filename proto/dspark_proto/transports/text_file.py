@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 
 COMMENT_APART: Final = re.compile(r"(?:^|\s)#.*")
-"""``#`` begins a comment where a line begins or behind white space; elsewhere it is part of the value."""
+"""``#`` begins a comment where a line begins or after white space; elsewhere it is part of the value."""
 
 COMMENT_ANYWHERE: Final = re.compile(r"#.*")
-"""For values that have no ``#`` in them."""
+"""The comment syntax for files whose values cannot contain ``#``."""
 
 _MARK: Final = "\ufeff"
 _UTF_16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
@@ -38,7 +38,7 @@ class Entry:
 def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
     """The text of a file, without a byte order mark. Raises :class:`TextFileError`.
 
-    ``verbatim``: behind the beginning, that character is text. Some vocabularies have it as a token.
+    ``verbatim``: after the beginning, that character is text. Some vocabularies have it as a token.
     """
     if raw.startswith(_UTF_16_MARKS) or b"\0" in raw:
         raise TextFileError(f"{path}: it is no UTF-8 but looks like UTF-16: save it as UTF-8")
@@ -46,7 +46,7 @@ def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
         # Files that were put together have marks inside too, and nobody sees them.
         return raw.decode("utf-8").removeprefix(_MARK) if verbatim else raw.decode("utf-8").replace(_MARK, "")
     except UnicodeDecodeError as error:
-        line = len(raw[: error.start].splitlines()) + (raw[: error.start][-1:] in (b"", b"\n", b"\r"))
+        line = len(raw[: error.start + 1].splitlines())  # up to and including the first bad byte
         raise TextFileError(
             f"{path}: line {line}: byte 0x{raw[error.start]:02x} is no UTF-8: save the text file as UTF-8"
         ) from None

@@ -99,7 +99,7 @@ class UcxClient:
         return False
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
-        """See ``HasBacklog``."""
+        """Return whether the send queue shrinks to ``backlog_bytes`` within ``timeout_ms``."""
         return not (self._link and self._peer) or self._link.drains_to(self._peer, backlog_bytes, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
@@ -241,7 +241,7 @@ class UcxServer:
         return self._endpoint
 
     def origin(self, arrival: PeerFrame) -> str:
-        """See ``KnowsHosts``."""
+        """Return the host that sent a frame of the last ``poll``."""
         guest = self._guests.get(arrival.peer)
         return "unknown" if guest is None else host_of(guest.meeting.socket)
 

@@ -21,7 +21,7 @@ from .base import TransportError
 logger = logging.getLogger(__name__)
 
 OLDEST: Final = (1, 19)
-"""Of the releases of UCX that ``ucxx`` runs on."""
+"""The oldest release of UCX that ``ucxx`` runs on."""
 
 
 def loaded_file() -> str | None:
@@ -125,13 +125,13 @@ def lanes_of(endpoint: Any) -> list[tuple[str, str]]:
 
 
 def check_room(cards: int, more_bytes: int) -> None:
-    """Raises :class:`TransportError` unless ``memlock`` lets each card pin so much more.
+    """Raise :class:`TransportError` unless ``memlock`` lets each RDMA card pin another ``more_bytes``.
 
     UCX must not be the one to meet the limit: where it cannot pin buffers of its own, it tries again for ever.
     """
     limit = memlock.limit_bytes()
     if cards and limit is not None and (need := memlock.pinned_bytes() + cards * more_bytes) > limit:
-        devices = f" on {cards} devices (UCX_NET_DEVICES can name fewer)" * (cards > 1)
+        devices = f" on {cards} devices (UCX_NET_DEVICES can name fewer)" if cards > 1 else ""
         raise TransportError(
             f"ucx: this process needs {-(-need >> 20)} MiB of locked memory for RDMA{devices}, "
             f"and memlock is {limit >> 10} KiB: {memlock.REMEDY}"
@@ -146,7 +146,7 @@ class _MapParameters(ctypes.Structure):
 
 _ADDRESS_AND_LENGTH: Final = 0b11
 _SPARE_BYTES: Final = 16 * 2**20
-"""Of ``memlock``, what staging leaves on each card for the buffers that UCX pins when it first needs them."""
+"""The part of ``memlock`` that staging leaves for each card, for the buffers that UCX pins on first use."""
 
 
 class Registration:

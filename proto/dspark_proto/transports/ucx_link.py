@@ -54,8 +54,11 @@ _RC_SETTINGS: Final = {"RC_TIMEOUT": "20ms"}
 The link ends after seven such attempts in a row."""
 
 _TCP_SETTINGS: Final = {"TCP_TX_SEG_SIZE": "256k", "TCP_RX_SEG_SIZE": "512k", "RNDV_THRESH": "1m"}
-"""For UCX's TCP alone: its pieces of 8 KiB make a large frame up to three times as slow, and a rendezvous, two more
-wake-ups before any byte of a STEP moves, pays where memory is read remotely, not here."""
+"""The settings that apply only when UCX runs over TCP.
+
+Its default segments of 8 KiB make a large frame up to three times as slow. A rendezvous costs two more wake-ups before
+any byte of a STEP moves, which pays off only with RDMA.
+"""
 
 _WITHOUT_CARDS: Final = {"tcp", "self", "shm", "sm", "mm", "posix", "sysv", "cma"}
 """Transports that work on memory that is not locked."""

@@ -36,7 +36,7 @@ class Introduction:
 
     @staticmethod
     def decoded(message: bytes | bytearray) -> Introduction | None:
-        """None for what is no introduction."""
+        """Decode an introduction, or return None if ``message`` is not one."""
         magic, tag, length = _HEAD.unpack_from(message)
         if magic != MAGIC or not 0 < length <= ADDRESS_BYTES_MAX or any(message[_HEAD.size + length :]):
             return None

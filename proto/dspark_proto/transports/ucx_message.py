@@ -1,4 +1,4 @@
-"""How frames share the messages of the UCX transport: several small ones behind each other, or one large one.
+"""How frames share the messages of the UCX transport: several small ones back to back, or one large one.
 
 Every tagged message costs both ends 20 to 50 us, whatever is in it, so the frames of a reply travel together; a large
 frame has a message of its own, so that the other end can take it in while the next one comes. A head says how long

@@ -15,7 +15,10 @@ DEVICES: Final = Path("/sys/class/infiniband")
 
 _KINDS: Final = {"IB/RoCE v1": 0b000_01000, "RoCE v2": 0b010_01000}
 _KIND_MASK: Final = 0b111_01000
-"""In UCX's address, the byte before a GID says that it is RoCE's, and of which version. A table lists it for each."""
+"""The bits that identify RoCE and its version, in the byte before a GID in a UCX address.
+
+The device's GID table lists the same GID once for each version.
+"""
 
 
 def describe(lanes: Iterable[tuple[str, str]], address: bytes, devices: Path = DEVICES) -> str:

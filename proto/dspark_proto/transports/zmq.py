@@ -55,8 +55,10 @@ _HANDSHAKE_MS: Final = 5000
 _RECONNECT_MS: Final = 50
 _RECONNECT_MAX_MS: Final = 1000
 _CONNECT_MS: Final = 2000
-"""After so long without an answer another attempt begins. The kernel alone asks ever more rarely, and would be late by
-half of a cut's length when the network is back."""
+"""The timeout after which a new connection attempt begins.
+
+The kernel's own retries back off, so after an outage it would reconnect late by half of the outage's length.
+"""
 
 _RENEW_S: Final = 3.0
 """An end that could send nothing for so long connects anew: after a single byte that is no ZeroMQ, or a key that was
@@ -114,7 +116,10 @@ class _Link:
         return True
 
     def _send_now(self, parts: Sequence[Buffer]) -> None:
-        """Only the first part can find no room. ``send_multipart`` does the same in twice the time."""
+        """Send a message without blocking, in half the time of ``send_multipart``.
+
+        Only the first part can meet a full queue.
+        """
         send = self._socket.send
         begun = False
         try:
@@ -268,7 +273,7 @@ class ZmqServer(_Link):
         self.endpoint = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def origin(self, arrival: PeerFrame) -> str:
-        """See ``KnowsHosts``."""
+        """Return the host that sent a frame of the last ``poll``."""
         try:
             return str(cast(zmq.Frame, arrival.frame.obj)["Peer-Address"])
         except zmq.ZMQError:

@@ -288,7 +288,7 @@ class VerifierConnection:
             shared.count(error.code)
             return []
 
-    def _on_message(self, message: Message, now_ns: int) -> list[VerifierEvent]:
+    def _on_message(self, message: Message, now_ns: int) -> list[VerifierEvent]:  # noqa: C901 (one case per type)
         """Hand a message that names no slot to its part."""
         shared = self._shared
         if isinstance(message, Ping | Pong | Drain | Stats):

@@ -1,4 +1,4 @@
-"""The verifier's handshake: it sends HELLO, answers a CHALLENGE, and judges ACCEPT and REJECT.
+"""The verifier's handshake: it sends HELLO, answers a CHALLENGE, and checks ACCEPT and REJECT.
 
 Invariants: only an answer to the latest HELLO counts; with a secret, an ACCEPT counts only with a proof over this
 HELLO's nonce. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "Authentication".
@@ -114,7 +114,7 @@ class Handshake:
             raise RemoteProtocolError(ErrorCode.STALE_HELLO, "ACCEPT.serial")
 
     def _check_proof(self, accept: Accept) -> None:
-        """With a secret, the ACCEPT must follow a CHALLENGE and prove that the drafter holds the secret too."""
+        """Check that, if there is a secret, the ACCEPT follows a CHALLENGE and proves that the drafter has it too."""
         authentication = self._shared.parameters.authentication
         if authentication is None:
             if accept.auth:

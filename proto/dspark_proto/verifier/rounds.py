@@ -271,10 +271,10 @@ class Rounds:
 
 def step_room(items: Sequence[StepItem]) -> int:
     """Bytes that hold the frame of ``items``: what ``out`` of :meth:`VerifierConnection.step` needs at most."""
-    room = aligned(PREFIX_BYTES + CONTROL_BYTES_MAX)
+    max_bytes = aligned(PREFIX_BYTES + CONTROL_BYTES_MAX)
     for item in items:
-        room += aligned(len(item.taps)) + aligned(len(item.token_ids))
-    return room
+        max_bytes += aligned(len(item.taps)) + aligned(len(item.token_ids))
+    return max_bytes
 
 
 def _unsealed_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescriptor], list[Buffer]]:

@@ -52,7 +52,7 @@ class Handshake:
 
     @property
     def authentication(self) -> Authentication:
-        """Of the facts. Skips the case on a testee without a secret."""
+        """The authentication from the testee's facts. Reading it skips the case if the testee has no secret."""
         found = self.facts.authentication
         if found is None:
             raise Unsupported("a secret")
@@ -93,6 +93,6 @@ class Handshake:
 
     @property
     def terms(self) -> Accept:
-        """Of the connection."""
+        """The ACCEPT that holds the negotiated terms of the connection."""
         assert self.accept is not None, "say HELLO first"
         return self.accept

@@ -1,4 +1,4 @@
-"""The messages that a verifier may send next, made from the books of its slots."""
+"""Builds the messages that a verifier may send next, from the recorded state of its slots."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class MessageMaker:
         return book.tokens.setdefault(position, (3 + 7 * position) % min(97, self.facts.compatibility.vocab_size))
 
     def digest(self, book: SlotBook, end: int) -> bytes:
-        """Of every position before ``end``."""
+        """Return the prefix digest of all positions before ``end``."""
         return prefix_digest([self.token_at(book, p) for p in range(book.start, end)], book.start_digest)
 
     def taps(self, rows: int, fill: int = 1) -> bytes:

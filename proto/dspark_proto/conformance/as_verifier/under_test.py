@@ -56,7 +56,7 @@ class DrafterUnderTest(Remarks):
 
     @property
     def terms(self) -> Accept:
-        """Of the connection."""
+        """The ACCEPT that holds the negotiated terms of the connection."""
         return self.handshake.terms
 
     # Legal steps

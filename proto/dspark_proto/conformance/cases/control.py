@@ -273,7 +273,7 @@ def _types(name: str, t: CodecUnderTest) -> None:
 
 
 def _out_of_range(message: Message) -> list[tuple[int, Value]]:
-    """For each bounded field, values just outside."""
+    """Return values just outside the range of each bounded field, with that field's position."""
     found: list[tuple[int, Value]] = []
     for position, field in enumerate(message.LAYOUT):
         match field:

@@ -20,7 +20,10 @@ BARE = Capability.BARE_TOKENS.mask
 
 
 def _ready(t: DrafterUnderTest, **changes: Any) -> None:
-    """With the final norm, a round may fail behind rows that the drafter has never had."""
+    """Negotiate bare tokens, and open a slot.
+
+    A drafter that reads the final norm is skipped, because its round may fail after taps that it never received.
+    """
     t.require(not t.facts.compatibility.reads_final_norm, "drafting without the final norm")
     t.require(bool(t.hello(capabilities=BARE, **changes).capabilities & BARE), "bare tokens")
     t.open(prompt=0)

@@ -38,7 +38,8 @@ def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: Reply) -> int:
                 f"token {row.token}; the key is {key}",
                 actual_frame=reply.frames[0],
             )
-        choices += len(row.counts) - row.counts.count(0) > 1
+        if len(row.counts) - row.counts.count(0) > 1:
+            choices += 1
     return choices
 
 

@@ -1,4 +1,4 @@
-"""For drafters: frames to which two rules could apply, and the smallest and largest numbers of a key.
+"""Edge cases for drafters: frames to which two rules could apply, and the smallest and largest numbers of a key.
 
 Spec: SPEC.md 6 to 8, 11, 12, 16.
 """

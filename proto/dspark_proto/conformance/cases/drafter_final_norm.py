@@ -1,4 +1,4 @@
-"""FIN for drafters that read the tap behind the final norm. Spec: SPEC.md 7.11.
+"""FIN for drafters that read the tap after the final norm. Spec: SPEC.md 7.11.
 
 They know every token, as drafters without taps do, so several scripts of TOK serve here too.
 """

@@ -345,7 +345,7 @@ for _number, _title, _offered in (
 
 @VER.case(3, "a verifier of a later minor version only is rejected", "REQ-HEL-4", "a silent upgrade or downgrade")
 def later_minor(t: DrafterUnderTest) -> None:
-    """To a drafter of 2.0 alone that is 2.1, and to one of 2.1 it is 2.2."""
+    """Offer only the minor version after the drafter's latest: 2.1 to a drafter of 2.0, and 2.2 to one of 2.1."""
     later = 0x0201
     for version in (0x0201, 0x0202):
         answer = t.handshake.answer_to(t.handshake.offer(wire_versions=(version,)))

@@ -74,7 +74,8 @@ def during(t: DrafterUnderTest) -> None:
     seen: list[bytes] = []
     while not pongs or len(seen) < 2:
         frame, raw = t.wire.next("a PONG and the reply")
-        pongs += isinstance(frame.message, Pong)
+        if isinstance(frame.message, Pong):
+            pongs += 1
         seen += [raw] if frame.message.NAME in ("ROW", "COMPLETION") else []
 
 

@@ -598,12 +598,12 @@ def law(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
     t.require(t.terms.max_slots > 1, "two slots")
-    laws = []
+    distributions = []
     for slot, seed in ((0, 1), (1, 2**63 + 9)):
         t.open(slot, seed=seed)
         reply = t.round(slot, depth=1)
-        laws.append(reply.block[16:])
-    t.same_bytes(laws[:1], laws[1:])
+        distributions.append(reply.block[16:])
+    t.same_bytes(distributions[:1], distributions[1:])
 
 
 @RNG.case(4, "another round draws again", "REQ-RNG-3", "draws that do not depend on the round")

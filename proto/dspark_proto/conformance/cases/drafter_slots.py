@@ -176,7 +176,7 @@ def granted(t: DrafterUnderTest) -> None:
     t.open(prompt=0)
     sent = 0
     for _ in range(8):
-        for _ in range(50):  # a drafter may take rows in after it has answered the PING behind them
+        for _ in range(50):  # a drafter may take rows in after it has answered the PING after them
             if t.wire.credit_limit <= sent:
                 t.wire.wait(t.facts.deadline_ms // 50)
                 t.probe.barrier()
@@ -337,7 +337,7 @@ def _stale_end(name: str, t: DrafterUnderTest) -> None:
 
 
 def _foreign_end(name: str, t: DrafterUnderTest) -> None:
-    """Only the session that owns the slot can end it."""
+    """Check that only the session that owns a slot can end it."""
     t.hello()
     t.open()
     t.drops(E.WRONG_SESSION, encode_frame(_ENDS[name](1, Cause.PREEMPTED), Key(0, t.make.new_generation())))

@@ -64,7 +64,7 @@ def context_is_refused(t: DrafterUnderTest, code: ErrorCode, *bodies: Body) -> N
 
 
 def step_is_refused(t: DrafterUnderTest, code: ErrorCode, item: StepItem, *bodies: Body) -> None:
-    """With ``bodies`` in place of the item's own."""
+    """Check that a STEP of ``item`` is refused with ``code``. Any ``bodies`` replace the item's own."""
     key = Key(item.slot, item.generation, item.round)
     step = Step((item,), tuple(one for one, _ in bodies))
     t.refuses(code, encode_frame(step, key, [raw for _, raw in bodies]) if bodies else t.make.step_frame(item), key)

@@ -37,7 +37,7 @@ class _Offered:
 
 
 def _offered(t: JoinerUnderTest, code: Code = CODE, meant: bytes = knock(), sent: bytes = b"") -> _Offered:
-    """meant: the guest's KNOCK. sent: what arrives in its place."""
+    """Run the exchange up to the OFFER. `meant` is the guest's KNOCK, and `sent`, if given, arrives in its place."""
     offer = (say := t.attempt())(sent or meant)
     theirs = expect(offer, "OFFER", key=TESTEE.key, name=TESTEE.name)["share"]
     share = (side := spake(meant, TESTEE, code)).start()

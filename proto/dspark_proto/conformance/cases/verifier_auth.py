@@ -37,11 +37,11 @@ class _Asked:
 
     @property
     def sealed(self) -> Accept:
-        """With the right proof."""
+        """Return the ACCEPT with the right proof."""
         return self.secret.sealed(self.accept, self.hello, self.nonce)
 
     def with_auth(self, auth: bytes) -> Accept:
-        """With another proof."""
+        """Return the ACCEPT with ``auth`` as its proof."""
         return replace(self.accept, auth=auth)
 
 

@@ -144,7 +144,7 @@ def second_reply(t: VerifierUnderTest) -> None:
 
 
 def _failed_behind(reply: HonestReply) -> Sequence[Buffer]:
-    """COMPLETION of a failed round behind the right one."""
+    """COMPLETION of a failed round after the right one."""
     return [*reply.frames, reply.with_completion(status=102, row_count=0, reply_bytes=0, reply_checksum=bytes(8))]
 
 

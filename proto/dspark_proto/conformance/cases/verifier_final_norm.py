@@ -1,4 +1,4 @@
-"""FIN for verifiers that send the tap behind the final norm. Spec: SPEC.md 7.11.
+"""FIN for verifiers that send the tap after the final norm. Spec: SPEC.md 7.11.
 
 The books refuse a STEP or CONTEXT that lacks its tokens or has wrong ones, so most scripts of TOK serve here too.
 """

@@ -29,7 +29,7 @@ def _expect(found: Outcome, *allowed: Outcome) -> None:
 
 
 def _harmless(make: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    """Frames that end nothing: the right reply behind them is used."""
+    """Frames that end nothing: the right reply after them is used."""
     t.peer.connect()
     for _ in range(3):
         t.serves()

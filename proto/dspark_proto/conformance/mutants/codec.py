@@ -26,7 +26,7 @@ class _Changed:
         self._change = change
 
     def decode(self, frame: bytes) -> CodecAnswer:
-        """See `Codec`."""
+        """Decode ``frame`` as the reference does, except for the planted bug."""
         return self._change(ReferenceCodec().decode, frame)
 
 

@@ -115,19 +115,19 @@ def _shown_value(shell: Shell, error: ErrorMessage) -> dict[str, Any]:
 
 
 def _keep_accept(shell: Shell, frame: Frame) -> None:
-    """For the mutant that answers every HELLO like the first."""
+    """Remember the ACCEPT, for the mutant that answers every HELLO like the first."""
     shell.memory["accept"] = frame.message
 
 
 def _keep_session(shell: Shell, raw: bytes) -> list[bytes]:
-    """For the mutant that repeats received values in ERROR."""
+    """Remember the session, for the mutant that repeats received values in ERROR."""
     frame = read(raw)
     shell.memory["session"] = getattr(frame.message, "session", 0) if frame is not None else 0
     return [raw]
 
 
 class _Undue(ReferenceDrafter):
-    """Draws, rows and laws that depend on what they must not depend on."""
+    """Draws, rows and distributions that depend on what they must not depend on."""
 
     kind = ""
 

@@ -63,7 +63,7 @@ def _wrapped_slot(shell: Shell, raw: bytes) -> list[bytes]:
 
 
 def _current_generation(shell: Shell, raw: bytes) -> list[bytes]:
-    """Only slot and round are compared."""
+    """Overwrite a frame's generation with the current one, as if only slot and round were compared."""
     if not repairs.sound(raw) or raw[6] not in (17, 18, 21):
         return [raw]
     slot = slot_of(shell, field_of(raw, "slot"))
@@ -170,7 +170,7 @@ def _key_of_item(shell: Shell, raw: bytes) -> list[bytes]:
 
 
 def _only_first(shell: Shell, frame: Frame) -> bytes | None:
-    """Of a batch only the first item is taken."""
+    """Drop all items of a batched STEP except the first."""
     step = frame.message
     assert isinstance(step, Step)
     if len(step.items) < 2:

@@ -23,11 +23,11 @@ from ..forge import changed, field_of, with_control
 from ..reference_drafter import ReferenceDrafter
 
 FRAMES_AT_ONCE = 4
-"""What the mutant with a small read buffer takes in one turn."""
+"""What the mutant with a small read buffer takes in one poll."""
 
 
 def _ring(shell: Shell, frame: Frame) -> bytes | None:
-    """From the third round of a generation on, COMPLETION names the position of the round before."""
+    """Make COMPLETION name the previous round's position, from the third round of a generation on."""
     done = frame.message
     assert isinstance(done, Completion)
     rounds = shell.memory.setdefault((frame.prefix.slot, frame.prefix.generation), {})
@@ -151,7 +151,7 @@ def _at_most_four(item: Any) -> int:
 
 
 class SmallBuffer(Shell):
-    """What arrives beyond ``room`` frames in one turn is lost."""
+    """What arrives beyond ``room`` frames in one poll is lost."""
 
     def __init__(self, make: Callable[[], Any], room: int = FRAMES_AT_ONCE) -> None:
         super().__init__(make(), self._counted)
@@ -163,6 +163,6 @@ class SmallBuffer(Shell):
         return [raw] if self._taken <= self._room else []
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Reset the count of received frames, and run the timers."""
         self._taken = 0
         return super().expire(now_ns)

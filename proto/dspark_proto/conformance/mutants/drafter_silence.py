@@ -29,7 +29,7 @@ class _Clocked(ReferenceDrafter):
         self._waits = False
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Handle a frame, with this mutant's bug in what counts as a sign of life."""
         connection = self.connection
         heard = connection._liveness.heard_ns
         live = connection.state is DrafterState.ACTIVE
@@ -69,7 +69,7 @@ class _Clocked(ReferenceDrafter):
         return prefix.slot < len(slots) and prefix.generation < slots[prefix.slot].generation
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Run the timers, with this mutant's bug in how silence is handled."""
         heard = self.connection._liveness.heard_ns
         terms = self.connection.negotiated
         if self.kind == "first-frame" and self._waits:

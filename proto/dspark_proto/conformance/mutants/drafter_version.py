@@ -29,7 +29,7 @@ V1 = int(WireVersion.V1_0)
 V2 = int(WireVersion.V2_0)
 _GREEDY = 1 << (Lane.GREEDY - 1)
 _LAST = {"version": V2}
-"""Of the last HELLO at any connection, for the mutant that has one version for all."""
+"""The version of the last HELLO on any connection, for the mutant that has one version for all."""
 
 
 def _tokens_only(shell: Shell) -> bool:
@@ -111,7 +111,7 @@ def _retold(shell: Shell, frame: Frame, block: Block) -> list[bytes]:
 
 
 def _changed_rows(change: Callable[[Shell, Frame], Block | None]) -> Filter:
-    """Changes the ROWs of version 1, and the COMPLETION behind each."""
+    """Changes the ROWs of version 1, and the COMPLETION after each."""
 
     def passed(shell: Shell, raw: bytes) -> list[bytes]:
         frame = read(raw)
@@ -168,7 +168,7 @@ def _temperature(shell: Shell, opened: Open) -> dict[str, Any]:
 
 
 def _old_prefix(shell: Shell, raw: bytes) -> list[bytes]:
-    """On a connection of version 1, frames may have its major too."""
+    """Accept frames with major version 1 in their prefix on a connection of version 1."""
     old = _tokens_only(shell) and repairs.sound(raw) and raw[4] == 1
     return [patched(raw, "major", 2) if old else raw]
 

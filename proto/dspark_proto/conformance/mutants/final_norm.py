@@ -1,4 +1,4 @@
-"""Peers with one bug each in what version 2.2 adds: token ids beside the tap behind the final norm."""
+"""Peers with one bug each in what version 2.2 adds: token ids beside the tap after the final norm."""
 
 from __future__ import annotations
 

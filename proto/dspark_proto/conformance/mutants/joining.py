@@ -30,7 +30,7 @@ def _with(kind: Any, method: str, wrapper: Wrapper) -> Joiner:
 
 
 def _unless(said: str, instead: Callable[[Any], object] = lambda own: None) -> Wrapper:
-    """As if the check whose error says this were missing."""
+    """Return a wrapper that disables the check whose error message contains `said`."""
 
     def wrapper(honest: Wrapper, own: object, *arguments: object) -> object:
         try:
@@ -68,7 +68,8 @@ def _believes(honest: Wrapper, own: Host, proof: m.Proof, spake: object, offer: 
 def _counts_knocks(honest: Wrapper, own: Host, frame: bytes) -> object:
     own._invitation.tries -= 1
     answer = honest(frame)
-    own._invitation.tries += isinstance(m.decode(answer), m.Offer)
+    if isinstance(m.decode(answer), m.Offer):
+        own._invitation.tries += 1
     return answer
 
 
@@ -121,14 +122,14 @@ def _opens_anything(honest: Wrapper, own: Session, service: str) -> object:
 
 
 _HOSTS = {
-    "other-confirm": ("its CONFIRM is not the standard's", _last_bit_flipped(Host, "_judge")),
+    "other-confirm": ("its CONFIRM is not the standard's", _last_bit_flipped(Host, "_check_proof")),
     "unbound-key": (
         "the guest's key is not in the exchange",
         _knocked(lambda knock: m.encode(knock.model_copy(update={"key": HARNESS.key}))),
     ),
     "known-fields": ("only the fields that it knows are in the exchange", _knocked(m.encode)),
     "same-scalar": ("every attempt has the same scalar", _same_scalar(Host)),
-    "believes": ("it takes the guest before the proof is judged", _with(Host, "_judge", _believes)),
+    "believes": ("it takes the guest before the proof is judged", _with(Host, "_check_proof", _believes)),
     "free-guesses": ("it counts no guess", _forgets("tries")),
     "late-guesses": ("it goes on when the tries are used up", _open_as_if(tries=1)),
     "second-guest": ("a used code stays good", _open_as_if(guest=None)),

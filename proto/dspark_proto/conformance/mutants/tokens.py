@@ -62,7 +62,7 @@ def _any_kind(shell: Shell, frame: Frame) -> bytes | None:
 
 
 def _by_version(shell: Shell, frame: Frame) -> bytes | None:
-    """In 2.1 token ids will do, although taps were agreed on."""
+    """Accept token ids in version 2.1, although taps were negotiated."""
     message: Any = frame.message
     terms = shell.inner.connection.negotiated
     if terms is None or terms.version != V2_1 or [body.kind for body in message.bodies] != [BodyKind.TOKENS]:

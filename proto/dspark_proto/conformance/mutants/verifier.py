@@ -1,6 +1,6 @@
 """Verifiers with one bug each.
 
-As in `drafter`: filters before and behind the reference verifier, and a few replaced methods.
+As in `drafter`: filters before and after the reference verifier, and a few replaced methods.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ def _by_arrival(shell: Shell, raw: bytes) -> list[bytes]:
 
 
 class _Together(Shell):
-    """Only ROWs that arrive in the same turn as their COMPLETION are used."""
+    """A verifier that uses only the ROWs that arrive in the same poll as their COMPLETION."""
 
     def __init__(self) -> None:
         super().__init__(reference(), self._held)
@@ -419,7 +419,7 @@ def _undecodable(raw: bytes) -> bool:
 
 
 def _two_steps(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """After some rounds a second STEP is sent before the first is answered."""
+    """Send a second STEP before the first one is answered."""
     step = frame.message
     assert isinstance(step, Step)
     count = shell.memory["count"] = shell.memory.get("count", 0) + 1

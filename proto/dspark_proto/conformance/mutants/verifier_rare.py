@@ -30,7 +30,7 @@ from .drafter_rare import SmallBuffer
 E = ErrorCode
 _LATE_ROUND = 7
 _QUEUE = 100
-"""What the mutant with a short queue takes in one turn."""
+"""What the mutant with a short queue takes in one poll."""
 
 
 def _key(item: StepItem) -> Key:
@@ -222,7 +222,7 @@ def _while_draining(shell: Shell, frame: Frame) -> list[bytes] | None:
 
 
 class _LastWins(Shell):
-    """Of several replies in one turn the last one is used."""
+    """A verifier that uses the last of several replies that arrive in one poll."""
 
     def __init__(self) -> None:
         super().__init__(_honest(), self._keep)
@@ -267,7 +267,7 @@ def _first_since(kind: type[Hello] | type[Reset]) -> Filter:
 
 
 def _modulo_4(shell: Shell, raw: bytes) -> list[bytes]:
-    """Only the last two bits of a round are compared."""
+    """Match a reply to its round by only the last two bits of the round's number."""
     frame = read(raw)
     if frame is None or not isinstance(frame.message, Row | Completion):
         return [raw]
@@ -383,7 +383,7 @@ class _PongsOnly(Shell):
         super().__init__(_honest())
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """See `PeerMachine`."""
+        """Handle a frame, but count only a PONG as a sign of life."""
         connection = self.inner.connection
         before = connection._liveness.unanswered_ns
         frames = super().receive(frame, now_ns)

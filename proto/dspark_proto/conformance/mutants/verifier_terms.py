@@ -150,7 +150,7 @@ def _as_asked(shell: Shell, accept: Accept) -> dict[str, Any]:
 
 
 def _no_capabilities(shell: Shell, accept: Accept) -> dict[str, Any]:
-    """In version 1, capabilities are ignored."""
+    """Ignore the capabilities of an ACCEPT of version 1."""
     return {"capabilities": 0} if accept.wire_version == WireVersion.V1_0 else {}
 
 
@@ -198,7 +198,7 @@ def _never_dense(shell: Shell, frame: Frame) -> list[bytes] | None:
 
 
 def _miscounts(shell: Shell, item: StepItem) -> dict[str, Any]:
-    """From the seventh round of a session on, accepted drafts are counted one too many."""
+    """Count one accepted draft too many, from the seventh round of a session on."""
     return {"accepted_count": item.accepted_count + 1} if item.round > 6 and item.accepted_count < 5 else {}
 
 
@@ -212,7 +212,7 @@ def _falls(shell: Shell, frame: Frame) -> None:
 
 
 def _bare_resets(shell: Shell, raw: bytes) -> list[bytes]:
-    """After RESET no context is sent."""
+    """Drop the CONTEXT frames that follow a RESET."""
     frame = read(raw)
     if frame is not None and isinstance(frame.message, Reset):
         shell.memory["reset"] = frame.prefix.slot
