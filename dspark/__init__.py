@@ -1,3 +1,3 @@
-"""dspark: speculative decoding with the drafter on another machine, and the output distribution kept exact."""
+"""An LLM server with lossless speculative decoding, whose drafter can run on another machine."""
 
 __version__ = "0.5.0.dev0"

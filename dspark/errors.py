@@ -1,4 +1,4 @@
-"""Errors that a user can mend: the command line prints them as one line and ends with status 2."""
+"""Errors that a user can fix: the command line prints them as one line and ends with status 2."""
 
 from __future__ import annotations
 

@@ -5,21 +5,17 @@ from __future__ import annotations
 import shutil
 import sys
 import textwrap
-from typing import TYPE_CHECKING
 
 from dspark.process import logs
 
-if TYPE_CHECKING:
-    pass
-
 
 def say(*lines: str) -> None:
-    """Lines of progress, at once and in one write: the log's thread may share the pipe."""
+    """Print lines of progress at once. They go out in one write, because the log's thread may share the pipe."""
     print("".join(_fitted(line) + "\n" for line in lines), end="", flush=True)
 
 
 def _fitted(line: str) -> str:
-    """A terminal would break a long line inside a word. Programs, which read a pipe or JSON, get it whole."""
+    """Wrap a long line for a terminal, which would break it inside a word. A pipe or JSON gets it whole."""
     printable = logs.printable(line)
     width = shutil.get_terminal_size().columns
     if printable != line or len(line) <= width or "\n" in line or not sys.stdout.isatty():

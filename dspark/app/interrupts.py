@@ -1,4 +1,4 @@
-"""Ctrl-C while a process cleans up: it would leave a worker behind, and print the place where it struck."""
+"""Ignores Ctrl-C while a process cleans up, where it would leave a worker running and print a traceback."""
 
 from __future__ import annotations
 
@@ -23,5 +23,5 @@ def ignored(for_good: Callable[[], bool] = lambda: False) -> Iterator[None]:
 
 
 def ignore() -> None:
-    """For good: the interpreter is about to end."""
+    """Ignore Ctrl-C from now on, because the interpreter is about to exit."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -41,7 +41,7 @@ def _needs(source: TargetSource) -> bool | None:
 
 
 def _check_is_whole(source: GgufSource) -> None:
-    """Raises UserError for a file that llama.cpp would refuse too: it cannot be read, or lacks what every model has."""
+    """Raise UserError for a file that llama.cpp would refuse too: it is unreadable, or lacks what every model has."""
     source.file.sizes()
     container = source.file.container
     container.required("tokenizer.ggml.model")
@@ -66,33 +66,41 @@ def main(target: str | None = None) -> int:
     if target is not None and (not llama_install.is_missing() or (is_needed := needs_llama(target)) is None):
         return 0
     why = f"no other engine serves {target}" if is_needed else "it runs a GGUF on this machine's GPU"
-    ways = list(_ways(with_cpu=bool(is_needed)))
-    if ways and target is not None:
+    installers = list(_installers(with_cpu=bool(is_needed)))
+    if installers and target is not None:
         print(f"setup: installing llama.cpp, because {why} ({SWITCH}=0 leaves it out)")
-    return int(not any(way() for way in ways) and bool(is_needed))
+    installed = any(install() for install in installers)
+    return 1 if is_needed and not installed else 0
 
 
-def _ways(*, with_cpu: bool) -> Iterator[Callable[[], bool]]:
-    """The best first. For a CPU the build comes before the wheel, because it uses all that the processor has."""
+def _installers(*, with_cpu: bool) -> Iterator[Callable[[], bool]]:
+    """Yield the ways to install llama.cpp, the best first.
+
+    For a CPU, compiling comes before the wheel, because it uses all instructions that the processor has.
+    """
     best = llama_install.backend_here()
     builds = 0
     for backend in (best, llama_install.second_choice(best)):
         if backend is None or backend is CPU:
             continue
-        yield partial(_take_wheel, backend)
+        yield partial(_install_wheel, backend)
         if backend.can_build() or backend is best:
             yield partial(_compile, backend, is_fallback=builds > 0)
-            builds += backend.can_build()
+            if backend.can_build():
+                builds += 1
     if with_cpu:
         if not builds and llama_install.recipe(CPU) != llama_install.recipe(CPU, is_fallback=True):
             yield partial(_compile, CPU, is_fallback=False)  # first with the GPU that the user's own CMAKE_ARGS name
             builds += 1
         yield partial(_compile, CPU, is_fallback=builds > 0)
-        yield partial(_take_wheel, CPU)
+        yield partial(_install_wheel, CPU)
 
 
-def _take_wheel(backend: Backend) -> bool:
-    """One that fails the check is removed, or every later start would take it."""
+def _install_wheel(backend: Backend) -> bool:
+    """Install a prebuilt wheel, and return whether it works.
+
+    A wheel that fails the check is removed, or every later start would use it.
+    """
     if (words := llama_install.wheel_recipe(backend)) is None:
         return False
     print(f"setup: trying its makers' wheel for {backend.name}: {packages.as_typed(words)}", flush=True)
@@ -106,7 +114,10 @@ def _take_wheel(backend: Backend) -> bool:
 
 
 def _doctors_complaint(backend: Backend) -> str | None:
-    """In a process of its own: a library for another processor or driver can crash or hang."""
+    """Return what `dspark doctor` finds wrong with llama.cpp, if anything.
+
+    It runs in its own process, because a library for another processor or driver can crash or hang.
+    """
     command = [sys.executable, "-P", "-m", "dspark.cli", "doctor", "--json"]
     try:
         done = subprocess.run(command, stdout=subprocess.PIPE, timeout=_DOCTOR_S)

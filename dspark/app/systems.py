@@ -11,17 +11,17 @@ EVERYWHERE = frozenset(
     {"serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor", "status", "plan", "train", "export"}
     | {"join", "pairings", "bench report"}
 )
-"""All other commands are the launcher's or the laboratory's."""
+"""The commands that run on every system. All others belong to the launcher or to `dspark.lab`."""
 
 
 def need_posix(what: str) -> None:
-    """Raises UserError on Windows."""
+    """Refuse `what` with a UserError on Windows."""
     if not system.IS_POSIX:
         raise UserError(f"{what} does not run on Windows: use Linux, WSL or macOS")
 
 
 def check_command(context: Any) -> None:
-    """Raises UserError for a command that this system cannot run."""
+    """Raise UserError for a command that this system cannot run."""
     name = context.command_path.removeprefix(context.find_root().command_path).strip()
     if name not in EVERYWHERE:
         need_posix(f"`dspark {name}`")

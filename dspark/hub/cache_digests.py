@@ -1,4 +1,4 @@
-"""Whether a file is what the hub has. That is asked after its download, and by `dspark doctor MODEL`."""
+"""Checks files against the hub's digests, after a download and for `dspark doctor MODEL`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pathlib import Path
 
 DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 LARGEST_IN_GIT = 10 << 20
-"""Git keeps no larger file itself: the id of one is that of the pointer to its content."""
+"""The size of the largest file that the hub keeps in git. The id of a larger one is that of its LFS pointer."""
 
 
 def matches(file: Path, digest: str) -> bool:
-    """Reads all of it. The hub names large files by SHA-256, and the others as git does."""
+    """Return whether the whole file has this digest. The hub uses SHA-256 for large files, and git's id for others."""
     size = file.stat().st_size
     hasher = hashlib.sha256() if len(digest) == 64 else hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
     with file.open("rb") as opened:
@@ -28,7 +28,9 @@ def blob_of(file: Path) -> Path | None:
 
 
 def recorded_digest(file: Path) -> str | None:
-    """Of a file in the cache, or of one that `hf download --local-dir` has written."""
+    """Return the hub's digest of a file in the cache, or of one that `hf download --local-dir` wrote, if it is
+    known.
+    """
     if blob := blob_of(file):
         is_pointer = len(blob.name) == 40 and blob.is_file() and blob.stat().st_size > LARGEST_IN_GIT
         return None if is_pointer else blob.name

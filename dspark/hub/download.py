@@ -1,4 +1,4 @@
-"""Has the hub's client bring files into its cache: under one bar, and in a way that Ctrl-C stops at once."""
+"""Downloads files into the hub's cache through its client, with one progress bar, so that Ctrl-C stops it at once."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from dspark.hub import download_process
 from dspark.hub.download_process import Job
 from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
 
-WITHOUT_PROCESS = 32 << 20
-"""So few bytes come sooner than a process starts. One file after the other is fetched in the caller's thread."""
+IN_THREAD_MAX_BYTES = 32 << 20
+"""The size up to which files are fetched one by one in the caller's thread, which is faster than starting a process."""
 _ABANDONED_S = 60
 _STOP_S = 5
 
@@ -28,38 +28,47 @@ Progress = Callable[[str, int], None]
 
 
 def fetch(listed: Listing, names: Sequence[str]) -> Path:
-    """Those of the files that the snapshot lacks; returns it. Raises what `hub_api.diagnosis` reads."""
+    """Download those of the files that the snapshot lacks, and return the snapshot.
+
+    `hub_api.diagnosis` explains the errors that this raises.
+    """
     from huggingface_hub import constants
 
     snapshot = listed.snapshot
     folder = folder_of(listed.repository)
     if files := listed.named([name for name in names if not (snapshot / name).is_file()]):
-        _clear_up(folder)
-        _check_room(folder, files)
+        _delete_partial_files(folder)
+        _check_disk_space(folder, files)
         job = Job(constants.ENDPOINT, str(folder.parent), listed.repository, listed.commit, files)
-        is_little = all(file.size for file in files) and sum(file.size for file in files) <= WITHOUT_PROCESS
+        is_little = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
         with _bar(files) as show:
-            (_here if is_little else _in_a_process)(job, show)
-        _clear_up(folder)
+            (_download_in_thread if is_little else _download_in_child)(job, show)
+        _delete_partial_files(folder)
     return snapshot
 
 
 def _locked(folder: Path, name: str, timeout: float) -> AbstractContextManager[object]:
-    """By a blob's name, it is the lock that the client and llama.cpp hold while they write it."""
+    """Return the lock that the hub's client and llama.cpp hold while they write the blob `name`."""
     from huggingface_hub.utils import WeakFileLock  # type: ignore[attr-defined]
 
     return WeakFileLock(_locks(folder) / f"{name}.lock", timeout=timeout)
 
 
 def _locks(folder: Path) -> Path:
-    """Makes it. The repository's own folder is left to the client, which makes none for a download that is refused."""
+    """Create and return the folder of a repository's locks.
+
+    The repository's own folder is left to the client, which makes none for a download that is refused.
+    """
     locks = folder.parent / ".locks" / folder.name
     locks.mkdir(parents=True, exist_ok=True)
     return locks
 
 
-def _clear_up(folder: Path) -> None:
-    """Partial files of downloads that were killed, and of earlier releases. Some file systems only pretend to lock."""
+def _delete_partial_files(folder: Path) -> None:
+    """Delete the partial files of killed downloads, and of earlier releases.
+
+    Their age is checked too, because some file systems only pretend to lock.
+    """
     for file in (folder / "blobs").glob(download_process.PARTIAL):
         with suppress(OSError), _locked(folder, file.name.partition(".")[0], timeout=0.01):
             (folder / "snapshots").mkdir(exist_ok=True)  # without it, the client calls the repository corrupt
@@ -67,8 +76,11 @@ def _clear_up(folder: Path) -> None:
                 file.unlink()
 
 
-def _check_room(folder: Path, files: Sequence[HubFile]) -> None:
-    """The client only warns. What another process has begun takes its room already."""
+def _check_disk_space(folder: Path, files: Sequence[HubFile]) -> None:
+    """Raise OSError if the files will not fit on the disk, where the client would only warn.
+
+    Bytes that another process has already downloaded are not counted again.
+    """
     blobs = folder / "blobs"
     needed = 0
     for file in files:
@@ -82,7 +94,10 @@ def _check_room(folder: Path, files: Sequence[HubFile]) -> None:
 
 @contextmanager
 def bar(total: int) -> Iterator[Callable[[int], None]]:
-    """On a terminal. It takes the bytes that are here. A mirror may tell no sizes: with a total of 0 it only pulses."""
+    """Show a progress bar on a terminal, and yield the function that sets its downloaded bytes.
+
+    A mirror may report no sizes. With a `total` of 0 the bar only pulses.
+    """
     from rich import progress
     from rich.console import Console
 
@@ -110,13 +125,13 @@ def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
         raise
 
 
-def _here(job: Job, show: Progress) -> None:
+def _download_in_thread(job: Job, show: Progress) -> None:
     for file in job.files:
-        download_process.bring(job, file, partial(show, file.name))
+        download_process.download_file(job, file, partial(show, file.name))
 
 
-def _in_a_process(job: Job, show: Progress) -> None:
-    """What else the process writes, such as the wait for a rate limit, is shown above the bar."""
+def _download_in_child(job: Job, show: Progress) -> None:
+    """Download in a child process. Its other output, such as the wait for a rate limit, is shown above the bar."""
     command = [sys.executable, "-P", "-m", download_process.__name__]
     failure = None
     child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)

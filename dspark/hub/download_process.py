@@ -24,9 +24,9 @@ from dspark.hub import cache_digests, hub_api
 from dspark.hub.hub_api import HubFile
 
 PARTIAL = "*.*.incomplete"
-"""Files that nobody can go on with, because only their writer knows the name."""
-AT_ONCE = 4
-"""Xet opens many connections for each, and Ctrl-C loses all that are under way."""
+"""The pattern of partial files. Nobody can resume them, because only their writer knows the name."""
+PARALLEL_FILES = 4
+"""The number of files that download at once. Xet opens many connections for each, and Ctrl-C loses them all."""
 _ATTEMPTS = 4
 
 
@@ -38,18 +38,21 @@ class Job(NamedTuple):
     files: list[HubFile]
 
 
-def bring(job: Job, file: HubFile, on_progress: Callable[[int], None]) -> None:
-    """on_progress: gets the bytes that have come. Raises the client's errors and OSError."""
+def download_file(job: Job, file: HubFile, on_progress: Callable[[int], None]) -> None:
+    """Download one file and check its digest.
+
+    `on_progress` gets the number of bytes received so far. Raise the client's errors and OSError.
+    """
     arrived = [0]
 
     def count(have: int) -> None:
         arrived[0] = have
         on_progress(min(have, file.size))
 
-    link = _fetched(job, file.name, False, count)
+    link = _fetch_with_retries(job, file.name, False, count)
     is_whole = cache_digests.confirm(link, file.digest)
     if not is_whole and not arrived[0]:  # the client has taken a damaged copy of another commit or repository
-        is_whole = cache_digests.confirm(_fetched(job, file.name, True, count), file.digest)
+        is_whole = cache_digests.confirm(_fetch_with_retries(job, file.name, True, count), file.digest)
     if not is_whole:
         for path in {link, link.resolve(), cache_digests.blob_of(link) or link}:
             path.unlink(missing_ok=True)
@@ -57,8 +60,10 @@ def bring(job: Job, file: HubFile, on_progress: Callable[[int], None]) -> None:
     on_progress(file.size)
 
 
-def _fetched(job: Job, name: str, anew: bool, count: Callable[[int], None], attempts: int = _ATTEMPTS) -> Path:
-    """The client itself goes on after a cut connection or a rate limit, but not after an error of the file's server."""
+def _fetch_with_retries(
+    job: Job, name: str, anew: bool, count: Callable[[int], None], attempts: int = _ATTEMPTS
+) -> Path:
+    """Call the client, and retry after a server error. It handles a dropped connection and a rate limit by itself."""
     from huggingface_hub import errors, hf_hub_download
 
     where: dict[str, Any] = {"revision": job.commit, "endpoint": job.endpoint, "cache_dir": job.cache}
@@ -68,7 +73,7 @@ def _fetched(job: Job, name: str, anew: bool, count: Callable[[int], None], atte
         if error.response.status_code < 500 or attempts == 1:
             raise
     time.sleep(hub_api.RETRY_S * 2 ** (_ATTEMPTS - attempts))
-    return _fetched(job, name, anew, count, attempts - 1)
+    return _fetch_with_retries(job, name, anew, count, attempts - 1)
 
 
 def _counter(count: Callable[[int], None]) -> Any:
@@ -100,14 +105,17 @@ def _tell(*message: object) -> None:
 
 
 def _work(job: Job) -> NoReturn:
-    """After a failure, the files that are under way are finished, so that the next start has them."""
+    """Download all files, and exit.
+
+    After a failure, the files that are under way are finished, so that the next start has them.
+    """
     from huggingface_hub import constants
 
     constants.DOWNLOAD_CHUNK_SIZE = 1 << 20  # without Xet, the bar moves and a cut connection goes on in such steps
     status = 0
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        brought = [pool.submit(bring, job, file, partial(_tell, "have", file.name)) for file in job.files]
-        if error := next(filter(None, (one.exception() for one in as_completed(brought))), None):
+    with ThreadPoolExecutor(PARALLEL_FILES) as pool:
+        downloads = [pool.submit(download_file, job, file, partial(_tell, "have", file.name)) for file in job.files]
+        if error := next(filter(None, (one.exception() for one in as_completed(downloads))), None):
             pool.shutdown(wait=False, cancel_futures=True)
             found = hub_api.diagnosis(error)
             status = 1

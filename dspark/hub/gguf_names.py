@@ -9,27 +9,31 @@ from pathlib import PurePosixPath
 from dspark.models.files.weight_files import GGUF_PART, gguf_files
 
 USUAL = ("Q4_K_M", "Q8_0")
-"""Without a tag, in this order."""
+"""The quantisations that are tried, in this order, when no tag is given."""
 _NEVER_A_MODEL = "mmproj"
 _BESIDE_A_MODEL = (_NEVER_A_MODEL, "imatrix", "mtp-", "dflash-", "eagle3-", "dspark-")
-"""In the names of image encoders, calibration data and drafters."""
+"""The words in the file names of image encoders, calibration data and drafters."""
 
 
 def in_head_folder(name: str) -> bool:
-    """Unsloth keeps MTP heads and drafters in `MTP/`, under names that a tag would fit too."""
+    """Return whether a file is in `MTP/`, where Unsloth keeps heads and drafters whose names a tag would match too."""
     return PurePosixPath(name).parent.name.upper() == "MTP"
 
 
 def models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
-    """The GGUFs that are models, split ones by their first part.
+    """Return the GGUFs that are models, with a split one represented by its first part.
 
-    is_whole_list: of all that the repository has. If each has one of those words in its name, that means nothing.
+    `is_whole_list` says that `names` are all the repository's files. If each of them then looks like a drafter or
+    calibration data, that word is just part of the model's name.
     """
     return _without(names, _BESIDE_A_MODEL) or (_without(names, [_NEVER_A_MODEL]) if is_whole_list else [])
 
 
 def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str | None:
-    """The first part of the file. Beyond llama.cpp's rule, a whole name wins, and `_` may stand before the tag."""
+    """Return the GGUF that a tag stands for, or its first part.
+
+    In addition to llama.cpp's rule, a whole name wins, and `_` may stand before the tag.
+    """
     wanted = tag.removesuffix(".gguf").lower()
     offered = models(names, is_whole_list=is_whole_list)
     for name in names:

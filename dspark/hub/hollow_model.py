@@ -1,6 +1,6 @@
-"""A model of the hub with its headers and without its weights, so that engines can judge it before its download.
+"""A model of the hub with its headers and without its weights, so that engines can check it before its download.
 
-Its files have their true sizes, with holes where the weights would be. So every reader takes them as they are.
+Its files are sparse: they have their true sizes, with holes for the weights. So every reader takes them as they are.
 Only the rotary factors and the last norm are there, since they belong to its configuration and tell its drafter.
 """
 
@@ -29,17 +29,18 @@ FIRST_BYTES = 1 << 18
 _LAST_NORM = re.compile(r"((model|language_model)\.)*norm\.weight")
 
 
-class _NoRoomError(Exception):
-    """For temporary files, or for files as long as these."""
+class _DiskError(Exception):
+    """The disk cannot take temporary files, or not files as long as these."""
 
 
 @contextmanager
 def hollow_model(
     listed: Listing, weights: Sequence[str], whole: Sequence[Path] = (), kept_in: Path | None = None
 ) -> Iterator[Path | None]:
-    """A temporary directory; None where it cannot be had. whole: files to put beside the weights, from the snapshot.
+    """Yield a temporary directory with sparse copies of `weights`, or None if the hub or the disk does not allow it.
 
-    kept_in: the parent of one that is to stay, and so gets the ends that make its identity. Raises the client's errors.
+    The snapshot's files in `whole` are copied beside them. A model that is to stay is made in `kept_in`, and also gets
+    the ends of its files, from which its identity is computed. The client's errors pass through.
     """
     files = listed.named(list(weights))
     with ExitStack() as stack:
@@ -53,7 +54,7 @@ def hollow_model(
                 (_gguf if one.name.endswith(".gguf") else _safetensors)(hollow)
                 if kept_in and hollow.size > END_BYTES:
                     hollow.fill(max(END_BYTES, hollow.size - END_BYTES), END_BYTES)
-        except (NoRangesError, _NoRoomError):
+        except (NoRangesError, _DiskError):
             yield None
         else:
             yield folder
@@ -81,7 +82,7 @@ def _on_disk() -> Iterator[None]:
     try:
         yield
     except OSError:
-        raise _NoRoomError from None
+        raise _DiskError from None
 
 
 def _place(folder: Path, name: str) -> Path:

@@ -56,7 +56,10 @@ Check = Callable[[dict[str, Any]], object]
 
 
 class _Role(NamedTuple):
-    """option: how errors call it. needed: beside the weights, one file of each group."""
+    """Whether a model is a target or a drafter.
+
+    Errors call it `option`. Besides its weights, it must have one file of each group in `needed`.
+    """
 
     option: str
     needed: tuple[tuple[str, ...], ...]
@@ -68,7 +71,10 @@ _DRAFTER = _Role("the drafter", (("config.json",),))
 
 @dataclass
 class Located:
-    """path: the file or directory that a name stands for, once `download` has fetched `weights` of `listed`."""
+    """A model that has been found, but perhaps not yet downloaded.
+
+    `path` is its file or directory, which is complete once `download` has fetched the `weights` of `listed`.
+    """
 
     path: Path
     listed: Listing | None = None
@@ -83,9 +89,9 @@ class Located:
         return self.listed is None
 
     def headers(self, gguf: str | None = None) -> Path | None:
-        """In place of `path`, or of another GGUF of the listing, a `hollow_model` that lasts until the download.
+        """Return a `hollow_model` of `path`, or of another `gguf` of the listing, that lasts until the download.
 
-        None where the hub gives no parts of files. Raises ModelConfigError.
+        Return None if the hub serves no byte ranges. Raise ModelConfigError if a request fails.
         """
         assert self.listed is not None
         weights = gguf_files(gguf) if gguf else self.weights
@@ -108,17 +114,17 @@ class Located:
                 error.args = (str(error).replace(str(folder), cast(Listing, self.listed).repository),)
             raise
 
-    def smaller_ggufs(self, most: float) -> str:
-        """The tags of the repository's largest other files below so many bytes."""
+    def smaller_ggufs(self, max_bytes: float) -> str:
+        """Return the tags of the repository's largest other GGUFs below `max_bytes`, as text for an error."""
         if (listed := self.listed) is None or self.path.suffix != ".gguf":
             return ""
         others = (name for name in gguf_names.models(list(listed.files)) if name != self.weights[0])
         sizes = {name: _size(listed, gguf_files(name)) for name in others}
-        fitting = sorted((name for name in sizes if 0 < sizes[name] < most), key=lambda name: -sizes[name])
+        fitting = sorted((name for name in sizes if 0 < sizes[name] < max_bytes), key=lambda name: -sizes[name])
         return ", ".join(f":{gguf_names.short_name(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting[:3])
 
     def download(self) -> Path:
-        """Raises ModelConfigError."""
+        """Download the weights if they are missing, and return `path`. Raise ModelConfigError if that fails."""
         if (listed := self.listed) is not None:
             repository = listed.repository
             is_gguf = self.path.suffix == ".gguf"
@@ -162,7 +168,10 @@ def _say_once(line: str) -> None:
 
 
 def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Located:
-    """What exists on disk wins. Of the hub's files, all but the weights are fetched. Raises ModelConfigError."""
+    """Find a model on disk, or else on the hub, where all files but the weights are fetched.
+
+    Raise ModelConfigError if that fails.
+    """
     if (path := on_disk(where)) or not NAME.fullmatch(where):
         return Located(path or Path(where).expanduser())
     repository, _, tag = where.partition(":")
@@ -178,7 +187,7 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
 
 
 def _look_for(repository: str, snapshot: Path, name: str) -> None:
-    """A file that nearly every model has. Where the hub has none either, it is not asked again."""
+    """Fetch a missing file that nearly every model has. If the hub lacks it too, it is not asked again."""
     if (snapshot / name).is_file() or absence(snapshot, name).exists():
         return
     with suppress(Exception):  # offline: the model starts, and says what it lacks
@@ -331,7 +340,7 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
 
 
 def _disk_trouble(failure: HubError) -> str | None:
-    """With the remedy, if the cache is at fault and not the network."""
+    """Return the problem and its remedy if the cache's disk is at fault, or None if it is the network."""
     from huggingface_hub import constants
 
     return {

@@ -1,6 +1,7 @@
-"""Questions to the hub: what a repository holds, and parts of a file. Its client adds the token, and waits out limits.
+"""Requests to the hub for a repository's listing and for byte ranges of a file.
 
-The client is imported only where it is needed, since that takes most of a second.
+The hub's client adds the token and waits out rate limits. It is imported only where it is needed, since that takes most
+of a second.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class NoRangesError(OSError):
 
 
 class HubFile(NamedTuple):
-    """size: 0, and digest: empty, where a mirror does not tell them."""
+    """A file of a repository. If a mirror does not report them, `size` is 0 and `digest` is empty."""
 
     name: str
     size: int
@@ -59,7 +60,7 @@ class Listing(NamedTuple):
         return folder_of(self.repository) / "snapshots" / self.commit
 
     def named(self, names: list[str]) -> list[HubFile]:
-        """Raises FileNotFoundError."""
+        """Return the files with these names, or raise FileNotFoundError."""
         if lacking := [name for name in names if name not in self.files]:
             raise FileNotFoundError(f"the repository has no {lacking[0]}")
         return [self.files[name] for name in names]
@@ -73,7 +74,7 @@ def folder_of(repository: str) -> Path:
 
 @contextmanager
 def _reply(url: str, headers: dict[str, str], *, patient: bool, public: bool = False) -> Iterator[Any]:
-    """A hub that cannot be reached is not tried again: without a network, a start must not wait."""
+    """Send a GET, and yield the response. An unreachable hub is not retried, so that an offline start does not wait."""
     from huggingface_hub import utils
 
     client: Any = utils  # it does not list what it exports
@@ -92,7 +93,10 @@ def _reply(url: str, headers: dict[str, str], *, patient: bool, public: bool = F
 
 
 def listing(repository: str, revision: str | None = None, *, patient: bool = True) -> Listing:
-    """patient: wait for a hub that is busy. The client's `model_info` does not, and fails on some mirrors."""
+    """Return a repository's commit and files.
+
+    With `patient`, a busy hub is retried. The client's `model_info` does not do that, and fails on some mirrors.
+    """
     from huggingface_hub import constants
 
     at = f"/revision/{quote(revision, safe='')}" if revision else ""
@@ -130,7 +134,10 @@ def part_of(
 
 
 def public_part(repository: str, commit: str, name: str, start: int, count: int) -> Iterator[bytes]:
-    """For one who has another source: asked without patience or the user's token. Raises as `part_of` does."""
+    """Stream a byte range without retries or the user's token, for a caller that has another source.
+
+    The errors are those of `part_of`.
+    """
     with _range(repository, commit, name, start, count, patient=False, public=True) as (_, reply):
         for chunk in reply.iter_raw():
             count -= len(chunk)
@@ -153,7 +160,7 @@ def _range(repository: str, commit: str, name: str, start: int, count: int, **ho
 
 
 def diagnosis(error: BaseException) -> HubError:
-    """Of any error of the client, which lets through those of Xet and of its HTTP library."""
+    """Classify any error of the client, which lets through those of Xet and of its HTTP library."""
     from huggingface_hub import errors
 
     if isinstance(error, HubError):

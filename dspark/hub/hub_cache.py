@@ -36,18 +36,21 @@ def snapshot_of(repository: str, file: Path) -> Path:
 
 
 def repository_of(snapshot: Path) -> str | None:
-    """None for a directory that is not the cache's."""
+    """Return the repository of a snapshot, or None for a directory that is not in the cache."""
     repository = snapshot.parent.parent.name.removeprefix("models--").replace("--", "/", 1)
     return repository if repository.count("/") == 1 and snapshot.parent == folder_of(repository) / "snapshots" else None
 
 
 def absence(snapshot: Path, name: str) -> Path:
-    """The client's mark that the hub has no such file."""
+    """Return the path of the marker with which the client records that the hub has no such file."""
     return snapshot.parent.parent / ".no_exist" / snapshot.name / name
 
 
 def cached_gguf(repository: str, tag: str) -> Path | None:
-    """That of `refs/main` comes first, so that `hf download` updates it. Without tag or note, the hub decides."""
+    """Return the cached GGUF for a tag, or None.
+
+    The file of `refs/main` comes first, so that `hf download` updates it. Without a tag or a note, the hub must decide.
+    """
     main = cached_snapshot(repository)
     commit, name = _noted(repository, tag)
     if gguf_names.in_head_folder(name) and not gguf_names.pick([name], tag):  # an earlier release took it for the model

@@ -1,7 +1,7 @@
 """The GGUFs that LM Studio has downloaded, by the names that `lms ls` shows. Its folders are only read.
 
 Files lie in PUBLISHER/REPOSITORY/. A name of its catalogue, such as `qwen/qwen3-8b`, is a `model.yaml` whose `base`
-points at such folders or at another name. Behind `@` may stand a quantisation.
+points at such folders or at another name. A quantisation may follow after `@`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from dspark.hub import gguf_names
 from dspark.models.config import ModelConfigError, read_json, read_text
 
 _NAME = re.compile(r"(\w[\w.-]*(?:/\w[\w.-]*)*)(?:@(\w+))?")
-_MOST_BASES = 4
-"""In a row: one that leads back to itself must end."""
+_MAX_BASE_DEPTH = 4
+"""The maximum length of a chain of `base` entries, which ends a cycle."""
 
 
 def find(name: str) -> Path | None:
@@ -29,11 +29,11 @@ def find(name: str) -> Path | None:
     models = _models(home)
     files = sorted(file.relative_to(models).as_posix() for file in models.glob("*/*/**/*.gguf"))
     # The catalogue has no capitals, but the folders of macOS and Windows also answer to the hub's `Qwen/Qwen3-8B`.
-    bases = tuple(_bases(home, key, _MOST_BASES)) if key.islower() else ()
-    own = [file for file in files if f"{file.lower()}/".startswith(bases)]
-    own = own or [file for file in files if key in _keys(file)]
+    bases = tuple(_bases(home, key, _MAX_BASE_DEPTH)) if key.islower() else ()
+    matching = [file for file in files if f"{file.lower()}/".startswith(bases)]
+    matching = matching or [file for file in files if key in _keys(file)]
     # The publisher's and the repository's name may have a tag in them too.
-    by_name = {file.split("/", 2)[2]: file for file in reversed(own)}
+    by_name = {file.split("/", 2)[2]: file for file in reversed(matching)}
     if chosen := gguf_names.pick(sorted(by_name), tag, is_whole_list=False):
         return models / by_name[chosen]
     if tag and (offered := gguf_names.models(sorted(by_name), is_whole_list=False)):
@@ -70,7 +70,10 @@ def _home() -> Path | None:
 
 
 def _models(home: Path) -> Path:
-    """Its settings may name another folder. Older releases keep them where the system has those of programs."""
+    """Return the folder of LM Studio's models, which its settings may change.
+
+    Older releases keep those settings in the system's folder for application data.
+    """
     of_programs = (Path.home() / "Library" / "Application Support", Path.home() / ".config")
     for folder in (home, *(place / "LM Studio" for place in of_programs)):
         with suppress(ModelConfigError):

@@ -33,9 +33,10 @@ class OnlyGgufError(ModelConfigError):
 
 @dataclass
 class ModelFiles:
-    """With a `repository`, `directory` is its snapshot in the cache, which is named after the commit.
+    """The files of one model.
 
-    parts: where `directory` is such a model's. Then only `holding` gives files whose tensors can be read.
+    With a `repository`, `directory` is its snapshot in the cache, which is named after the commit. With `parts`, it is
+    that partial model's folder, and only `holding` returns files whose tensors can be read.
     """
 
     directory: Path
@@ -43,7 +44,7 @@ class ModelFiles:
     parts: PartialModel | None = None
 
     def first_of(self, patterns: Sequence[str]) -> Path:
-        """Raises ModelConfigError."""
+        """Return the first file that matches one of the patterns, or raise ModelConfigError."""
         found = _matching(self.directory, patterns)
         if not found:
             raise ModelConfigError(f"{self.directory} has none of {', '.join(patterns)}: fetch the model's file")
@@ -75,7 +76,7 @@ class ModelFiles:
     def _weights_on_hub(self, repository: str) -> list[str]:
         with hub.explained(repository):
             listed = hub_api.listing(repository, self.directory.name)
-        return next(filter(None, (_on_top(listed, [kind]) for kind in (SINGLE, *_WEIGHTS))), [SINGLE])
+        return next(filter(None, (_top_level_files(listed, [kind]) for kind in (SINGLE, *_WEIGHTS))), [SINGLE])
 
     def tensors(self) -> dict[str, str]:
         """The file of each tensor. Only safetensors are read."""
@@ -98,7 +99,7 @@ class ModelFiles:
             return download.fetch(hub_api.listing(self.repository, self.directory.name), [name]) / name
 
     def fetch(self, names: Sequence[str]) -> list[Path]:
-        """`path` of several weight files. What they weigh is said before the first is downloaded."""
+        """Return the paths of several weight files. Missing ones are downloaded, after their total size is logged."""
         missing = [name for name in names if not (self.directory / name).is_file()]
         if missing and self.repository is not None:
             commit = self.directory.name
@@ -185,7 +186,7 @@ def identity_record(files: ModelFiles, whole: bool, *, has_drafter: bool) -> byt
     return (json.dumps(identities, indent=2) + "\n").encode()
 
 
-def _on_top(listed: hub_api.Listing, patterns: Sequence[str]) -> list[str]:
+def _top_level_files(listed: hub_api.Listing, patterns: Sequence[str]) -> list[str]:
     return sorted(name for name in listed.files if "/" not in name and any(map(Path(name).match, patterns)))
 
 
@@ -195,7 +196,10 @@ def _matching(directory: Path, patterns: Sequence[str]) -> list[Path]:
 
 
 def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
-    """Of a directory or of ORG/NAME; None for anything else, such as a GGUF. Raises ModelConfigError."""
+    """Return the files of a directory or of ORG/NAME, and None for anything else, such as a GGUF.
+
+    Raise ModelConfigError if the hub fails.
+    """
     path = Path(where).expanduser()
     folder, repository = (_snapshot(where, revision), where) if _is_untagged(where) else (path, None)
     return ModelFiles(folder, repository) if folder and _matching(folder, CONFIGS) else None
@@ -238,11 +242,13 @@ def _snapshot(repository: str, revision: str | None) -> Path | None:
             if folder and _matching(folder, CONFIGS):
                 return folder
             raise
-        if gguf_names.models(list(listed.files)) and not (hub.has_safetensors(listed) or _on_top(listed, _WEIGHTS)):
+        if gguf_names.models(list(listed.files)) and not (
+            hub.has_safetensors(listed) or _top_level_files(listed, _WEIGHTS)
+        ):
             return None
         # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
-        vocabulary: list[str] = next(filter(None, (_on_top(listed, [kind]) for kind in VOCABULARIES)), [])
-        wanted = {*hub.DESCRIPTIONS, *_on_top(listed, CONFIGS), *vocabulary} & listed.files.keys()
+        vocabulary: list[str] = next(filter(None, (_top_level_files(listed, [kind]) for kind in VOCABULARIES)), [])
+        wanted = {*hub.DESCRIPTIONS, *_top_level_files(listed, CONFIGS), *vocabulary} & listed.files.keys()
         if download.fetch(listed, sorted(wanted)).is_dir():
             hub_cache.refer_to(listed, revision)
         return listed.snapshot

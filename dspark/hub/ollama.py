@@ -13,10 +13,10 @@ _NAME = re.compile(r"(?:(?:(\w[\w.:-]*)/)?(\w[\w.-]*)/)?(\w[\w.-]*)(?::(\w[\w.-]
 """Host, namespace, model and tag."""
 _OF_THE_SERVICE = Path("/usr/share/ollama/.ollama/models")
 _LAYER = "application/vnd.ollama.image."
-_OWN_ARCHITECTURES = ("gptoss", "glm4moelite", "qwen25vl", "deepseekocr", "glmocr", "nemotron_h_omni", "mllama")
-_OWN_TENSORS = re.compile(r"(v|a|mm|mtp|model\.vision_tower)\..*|blk\.\d+\.(ssm_dt|ffn_latent_in\.weight)")
+_OLLAMA_ONLY_ARCHITECTURES = ("gptoss", "glm4moelite", "qwen25vl", "deepseekocr", "glmocr", "nemotron_h_omni", "mllama")
+_OLLAMA_ONLY_TENSORS = re.compile(r"(v|a|mm|mtp|model\.vision_tower)\..*|blk\.\d+\.(ssm_dt|ffn_latent_in\.weight)")
 """llama.cpp keeps images and sound in a file of their own, and has other names for the rest."""
-_OWN_KEYS = ("rope.global.freq_base", "rope.local.freq_base", "rope.mrope_interleaved", "ssm.v_head_reordered")
+_OLLAMA_ONLY_KEYS = ("rope.global.freq_base", "rope.local.freq_base", "rope.mrope_interleaved", "ssm.v_head_reordered")
 _EXAMPLES = {
     "gptoss": "ggml-org/gpt-oss-20b-GGUF",
     "gemma4": "unsloth/gemma-4-E2B-it-GGUF",
@@ -25,7 +25,7 @@ _EXAMPLES = {
 
 
 def find(name: str) -> Path | None:
-    """The GGUF. Raises ModelConfigError for a model that is more than that, or less."""
+    """Return the GGUF of an Ollama model, or None. Raise ModelConfigError if it has an adapter, or no readable GGUF."""
     if (parts := _NAME.fullmatch(name.lower())) is None:
         return None
     host, namespace, model, tag = parts.groups()
@@ -33,14 +33,14 @@ def find(name: str) -> Path | None:
     named = os.environ.get("OLLAMA_MODELS")
     for root in [Path(named).expanduser()] if named else [Path.home() / ".ollama" / "models", _OF_THE_SERVICE]:
         for manifest in _manifests(root):
-            own_host, _, rest = manifest.relative_to(root / "manifests").as_posix().lower().partition("/")
-            if rest == wanted and (own_host == host if host else own_host.endswith(".ollama.ai")):
+            manifest_host, _, rest = manifest.relative_to(root / "manifests").as_posix().lower().partition("/")
+            if rest == wanted and (manifest_host == host if host else manifest_host.endswith(".ollama.ai")):
                 return _weights(name, root, manifest)
     return None
 
 
 def _manifests(root: Path) -> list[Path]:
-    """None where the folder is closed to this user."""
+    """Return all manifests, or an empty list if this user cannot read their folder."""
     return sorted((root / "manifests").glob("*/*/*/*")) if os.access(root / "manifests", os.R_OK) else []
 
 
@@ -58,11 +58,11 @@ def _weights(name: str, root: Path, manifest: Path) -> Path:
 
 
 def check_layout(name: str, file: GgufContainer) -> None:
-    """Raises ModelConfigError for a model that Ollama has converted in its own way, which llama.cpp refuses too."""
+    """Raise ModelConfigError for a model that Ollama has converted in its own way, which llama.cpp refuses too."""
     architecture = file.optional("general.architecture", "")
-    signs = [f"the architecture {architecture}"] * (architecture in _OWN_ARCHITECTURES)
-    signs += (f"the tensor {tensor}" for tensor in file.tensors if _OWN_TENSORS.fullmatch(tensor))
-    signs += (f"the key {key}" for own in _OWN_KEYS for key in file.keys_under(f"{architecture}.{own}"))
+    signs = [f"the architecture {architecture}"] if architecture in _OLLAMA_ONLY_ARCHITECTURES else []
+    signs += (f"the tensor {tensor}" for tensor in file.tensors if _OLLAMA_ONLY_TENSORS.fullmatch(tensor))
+    signs += (f"the key {key}" for prefix in _OLLAMA_ONLY_KEYS for key in file.keys_under(f"{architecture}.{prefix}"))
     if signs and "token_embd.weight" in file.tensors:
         raise ModelConfigError(
             f"{name} is in Ollama's own layout (it has {signs[0]}), which neither dspark nor llama.cpp reads: "

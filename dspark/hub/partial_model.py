@@ -25,14 +25,14 @@ from dspark.process import shared_files
 logger = logging.getLogger(__name__)
 
 PIECE_BYTES = 1 << 26
-"""Of one request. A download that is interrupted goes on from the last whole piece."""
+"""The maximum size of one request. An interrupted download resumes after the last whole piece."""
 GAP_BYTES = 1 << 16
 """Tensors that are no further apart come together."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartialModel:
-    """folder: named after the commit, as a snapshot is."""
+    """A sparse copy of a model in `folder`, which is named after the commit, as a snapshot is."""
 
     repository: str
     folder: Path
@@ -40,13 +40,13 @@ class PartialModel:
     def fetch(self, files: Sequence[Path], wanted: Callable[[str], bool]) -> None:
         """Fill in the tensors of these files whose names are wanted. Raises ModelConfigError."""
         pieces = [(file, *piece) for file in files for piece in _pieces(file, wanted)]
-        if missing := [piece for piece in pieces if not _mark(*piece).exists()]:
+        if missing := [piece for piece in pieces if not _done_marker(*piece).exists()]:
             if (size := sum(count for *_, count in missing)) >= 1e6:
                 logger.info("downloading %s MB of %s, which drafting needs", f"{size / 1e6:,.0f}", self.repository)
             with hub.explained(self.repository):
                 for file, start, count in missing:
                     _fill(self, file, start, count)
-                    _mark(file, start, count).touch()
+                    _done_marker(file, start, count).touch()
 
 
 def checkpoint_folder(repository: str, snapshot: Path) -> Path:
@@ -56,7 +56,10 @@ def checkpoint_folder(repository: str, snapshot: Path) -> Path:
 def of_checkpoint(
     repository: str, snapshot: Path, described: Sequence[Path], weights: Callable[[], list[str]]
 ) -> PartialModel | None:
-    """described: the snapshot's files but the weights. None where the cache has those too, or parts cannot be had."""
+    """Return a partial model of a checkpoint, or None if the cache has its weights or the hub serves no byte ranges.
+
+    `described` lists the snapshot's files other than the weights.
+    """
     model = PartialModel(repository, checkpoint_folder(repository, snapshot))
     with suppress(Exception):  # whole files are tried then, and say what is wrong
         if hub.is_cached(repository) and hub_cache.cached_snapshot(repository) == snapshot:
@@ -68,12 +71,15 @@ def of_checkpoint(
 
 
 def gguf_note(repository: str, tag: str) -> Path:
-    """Has the commit and the name of the file that a tag stands for, once that is here."""
+    """Return the path of the note that records the commit and the file that a tag stands for."""
     return _folder(repository, "", f"tag-{tag.lower()}").with_name("chosen")
 
 
 def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
-    """And its first file. None where the cache has the whole, or parts cannot be had."""
+    """Return a partial model of a GGUF, and its first file.
+
+    Return None if the cache has the whole GGUF, or the hub serves no byte ranges.
+    """
     repository, _, tag = where.partition(":")
     if hub.on_disk(where) or not hub.NAME.fullmatch(where) or hub_cache.cached_gguf(repository, tag):
         return None
@@ -128,7 +134,7 @@ def _fill(model: PartialModel, file: Path, start: int, count: int) -> None:
         os.fsync(out.fileno())
 
 
-def _mark(file: Path, start: int, count: int) -> Path:
+def _done_marker(file: Path, start: int, count: int) -> Path:
     return file.with_name(f".{file.name}.{start}+{count}")
 
 
@@ -138,7 +144,7 @@ def places_in(file: Path) -> dict[str, tuple[int, int]]:
 
 
 def _pieces(file: Path, wanted: Callable[[str], bool]) -> Iterator[tuple[int, int]]:
-    """Start and length of each."""
+    """Yield the start and length of each byte range that must be requested for the wanted tensors."""
     spans: list[list[int]] = []
     for start, count in sorted(place for name, place in places_in(file).items() if wanted(name)):
         if spans and start - spans[-1][1] <= GAP_BYTES:

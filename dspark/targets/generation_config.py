@@ -19,8 +19,10 @@ NOTHING: Final = "vllm"
 FILE: Final = "generation_config.json"
 
 EMBEDDED_SAMPLING: Final[Mapping[str, Any]] = {"temperature": 0.2, "top_p": 0.9, "max_new_tokens": 256}
-"""For the embedded target, which is a GGUF and has no such file. A model of this size wanders off at temperature 1, and
-may then never end."""
+"""The sampling defaults of the embedded target, which is a GGUF and has no such file.
+
+A model of this size wanders off at temperature 1, and may then never end.
+"""
 
 _SAMPLING = "general.sampling."
 _GGUF_KEYS = {
@@ -30,7 +32,7 @@ _GGUF_KEYS = {
     "min_p": "min_p",
     "penalty_repeat": "repetition_penalty",
 }
-"""Those that a request has too. The others keep their whole names."""
+"""The request field for each GGUF sampling key that has one. The other keys keep their whole names."""
 
 
 def generation_config(choice: str, target: str) -> Mapping[str, Any]:
@@ -53,6 +55,9 @@ def generation_config(choice: str, target: str) -> Mapping[str, Any]:
 
 
 def _of_gguf(file: GgufContainer) -> dict[str, Any]:
-    """A GGUF has 32-bit floats. The shortest decimal of each is what its maker wrote in the JSON file."""
+    """Return a GGUF's sampling defaults.
+
+    Its floats have 32 bits, and the shortest decimal of each is what the publisher wrote in the JSON file.
+    """
     found = {_GGUF_KEYS.get(key, _SAMPLING + key): value for key, value in file.under(_SAMPLING).items()}
     return {name: float(str(np.float32(one))) if isinstance(one, float) else one for name, one in found.items()}

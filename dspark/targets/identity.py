@@ -1,6 +1,6 @@
-"""Who the models are: the digests that verifier and worker compare in HELLO before anything is allocated.
+"""The models' identities: the digests that verifier and worker compare in HELLO before anything is allocated.
 
-Both roles compute them from the same files. Equal digests mean that q's global ids and the taps mean the same thing.
+Both roles compute them from the same files. Equal digests mean that draft token ids and the taps mean the same thing.
 """
 
 from __future__ import annotations

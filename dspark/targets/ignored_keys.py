@@ -1,6 +1,6 @@
-"""Which of the keys that a publisher has set for sampling and for the tokenizer have no effect here.
+"""Finds the sampling and tokenizer keys that a model's publisher has set, and that dspark ignores.
 
-A key that nobody knows counts as ignored. One that asks for nothing does not, nor one that cannot change a text.
+An unknown key counts as ignored. A key with a neutral value does not, nor one that cannot change the output.
 """
 
 from __future__ import annotations
@@ -23,34 +23,41 @@ _NEUTRAL = {
     "max_length": 20,  # transformers writes its own default into the file
     "general.sampling.penalty_last_n": -1,
 }
-"""Besides null, false, zero and an empty list."""
+"""The values that ask for nothing, besides null, false, zero and an empty list."""
 _OF_THE_MODEL = ("eos_token_id", "suppress_tokens")
-"""Not defaults of requests: they are read from the target's own files, whatever the options say."""
+"""The keys that are no request defaults. They are read from the target's own files, whatever the options say."""
 _TOKENIZER = re.compile(
     r"tokenizer\.chat_templates?|tokenizer\.ggml\.(model|pre|tokens|token_type|scores|merges|suppress_tokens"
     r"|add_(bos|eos)_token|eos_token_ids|(bos|eos|eot|eom|unknown|padding|seperator|mask|cls)_token_id"
     # It removes the spaces before punctuation in a decoded text. No server does that to what a model has written.
     r"|clean_spaces)"
 )
-_FOR_GAPS = re.compile(r"tokenizer\.ggml\.(fim_\w+|prefix|suffix|middle)_token_id")
+_FIM_KEYS = re.compile(r"tokenizer\.ggml\.(fim_\w+|prefix|suffix|middle)_token_id")
 
 
-def of_sampling(config: Mapping[str, Any], obeyed: Container[str], own: Mapping[str, Any]) -> list[str]:
-    """config: the generation config in use. obeyed: the names of defaults. own: the target's."""
+def of_sampling(config: Mapping[str, Any], obeyed: Container[str], target_config: Mapping[str, Any]) -> list[str]:
+    """Return the ignored keys of the generation config in use.
+
+    `obeyed` names the defaults that dspark applies, and `target_config` is the target's own generation config.
+    """
     return [
         key
         for key, value in config.items()
         if value and value != _NEUTRAL.get(key) and key not in obeyed and not _CHANGES_NO_TEXT.fullmatch(key)
-        if key not in _OF_THE_MODEL or value != own.get(key)
+        if key not in _OF_THE_MODEL or value != target_config.get(key)
     ]
 
 
 def of_tokenizer(file: GgufContainer, *, by_llama_cpp: bool, fills_gaps: bool) -> list[str]:
-    """by_llama_cpp: that library reads the vocabulary. fills_gaps: the marks for it were found by their spelling."""
+    """Return the ignored tokenizer keys of a GGUF.
+
+    `by_llama_cpp` says that llama.cpp reads the vocabulary. `fills_gaps` says that the special tokens for
+    fill-in-the-middle were found by their spelling.
+    """
     model = file.optional("tokenizer.ggml.model", "")
 
     def is_ignored(key: str) -> bool:
-        if _FOR_GAPS.fullmatch(key):
+        if _FIM_KEYS.fullmatch(key):
             return not fills_gaps
         if key == "tokenizer.ggml.add_bos_token":
             return model == "gemma4" and not file.required(key)

@@ -23,9 +23,10 @@ def load_for_serving(
     share: Share | None = None,
     keep_logits: bool = False,
 ) -> tuple[Target, str]:
-    """The target on the first engine that takes it, and the dtype that it runs in. Raises ModelConfigError.
+    """Load the target on the first engine that takes it, and return it with its dtype. Raise ModelConfigError for none.
 
-    share: load only this rank's part. keep_logits: load it as a verifier does, which can judge `DeviceLogits`.
+    With `share`, only this rank's part is loaded. With `keep_logits`, it is loaded as for a verifier, which can verify
+    drafts from `DeviceLogits`.
     """
     ranks = share.ranks.size if share else 1
     options = Options(

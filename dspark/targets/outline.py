@@ -1,4 +1,4 @@
-"""What drafting needs of a target of any family: three sizes, its identities, and its embedding and head.
+"""A target's outline is a model stub with only what drafting needs: three sizes, digests, embedding and output head.
 
 Workers and the vLLM plugin never compute the target, so they take models that `families` does not know. For those that
 it knows, the identities are those of `source`.
@@ -42,7 +42,7 @@ _TENSORS = {
     _HEAD: "lm_head|embed_out|output_layer|output|head",
     "model.norm.weight": "norm",
 }
-"""By Llama's name, what other families call the tensor."""
+"""The names that other families give each tensor, keyed by Llama's name."""
 _TEXT_MODEL = r"((model|language_model|text_model|llm|thinker|transformer|decoder|gpt_neox|backbone|embedding)\.)*"
 _TEXT_CONFIGS = ("thinker_config", "text_config", "llm_config", "language_config")
 _SIZES = (
@@ -53,7 +53,7 @@ _SIZES = (
 
 
 class TargetOutline(Protocol):
-    """Every `TargetSource` is one."""
+    """The part of a target that drafting reads. Every `TargetSource` is also an outline."""
 
     name: str
     digest_whole_files: bool
@@ -71,9 +71,10 @@ class TargetOutline(Protocol):
 
 
 class SourceOutline:
-    """Of a target whose files are open already. Its tokenizer is read once, and may be an engine's.
+    """The outline of a target whose files are already open. Its tokenizer is read once, and may be an engine's.
 
-    parts: where the source is such a model's GGUF. awaited: its files, where the source may have only their headers.
+    `parts` is given if the source is the GGUF of a partial model. `awaited` is the pending download, if the source may
+    so far have only the headers.
     """
 
     def __init__(
@@ -97,7 +98,7 @@ class SourceOutline:
         return self._source.file if isinstance(self._source, GgufSource) else None
 
     def fetch(self, prefixes: tuple[str, ...]) -> None:
-        """Before a GGUF's tensors are read whose names begin so."""
+        """Download the GGUF tensors whose names begin with one of `prefixes`. Call this before reading them."""
         if self._parts is not None:
             self._parts.fetch(gguf_paths(self.path), lambda name: name.startswith(prefixes))
 
@@ -117,7 +118,7 @@ class SourceOutline:
 
 @dataclass
 class DirectoryOutline:
-    """Of a Hugging Face directory, of a model on the hub, or of what `write` has made."""
+    """The outline of a Hugging Face directory, of a model on the hub, or of a stub that `write` has made."""
 
     name: str
     files: ModelFiles
@@ -192,7 +193,10 @@ def is_tied(target: TargetOutline) -> bool:
 
 
 def architecture_of(target: TargetOutline) -> str:
-    """As its files call it, in lower case and without underscores: `qwen35moe`, or `qwen35moeforcausallm`."""
+    """Return the architecture as the files name it, in lower case and without underscores.
+
+    Examples are `qwen35moe` and `qwen35moeforcausallm`.
+    """
     if isinstance(target, SourceOutline) and target.gguf is not None:
         name = str(target.gguf.container.required("general.architecture"))
     else:
@@ -223,12 +227,17 @@ def path_of(target: TargetOutline) -> Path:
 
 
 def _in_gguf(only: Collection[str] | None) -> tuple[str, ...]:
-    """How the names begin. A matrix may have a scale beside it."""
-    return tuple(own.removesuffix("weight") for own, name in OUTSIDE_LAYERS.items() if only is None or name in only)
+    """Return the GGUF name prefixes of these tensors. They are prefixes because a matrix may have a scale beside it."""
+    return tuple(
+        gguf_name.removesuffix("weight") for gguf_name, name in OUTSIDE_LAYERS.items() if only is None or name in only
+    )
 
 
 def _stored_as(name: str, places: Mapping[str, str]) -> str | None:
-    """Many families tie their embeddings without saying so. A quantised head has tensors of other names."""
+    """Return the name under which a tensor is stored, or None.
+
+    Many families tie their embeddings without saying so. A quantised head has tensors of other names.
+    """
     found = _find(name, places)
     if found is None and name == _HEAD and not any("lm_head" in other for other in places):
         return _find(_EMBEDDING, places)
@@ -247,10 +256,10 @@ def open_outline(
     *,
     in_parts: bool = False,
 ) -> TargetOutline:
-    """Takes the names that `open_target` takes. Raises ModelConfigError.
+    """Open the outline of any target that `open_target` takes, or raise ModelConfigError.
 
-    revision: of a model on the hub. in_parts: of a model on the hub, only the tensors that are read are downloaded,
-    unless all must be digested. Otherwise it is the files that hold them.
+    `revision` and `in_parts` apply to a model on the hub. With `in_parts`, only the tensors that are read are
+    downloaded, unless whole files must be digested. Otherwise the files that hold them are downloaded.
     """
     files = None if where == EMBEDDED else find_files(where, revision)
     if in_parts and not digest_whole_files and (partial := _in_parts(where, files)) is not None:

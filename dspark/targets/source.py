@@ -91,9 +91,9 @@ class DirectorySource:
         wrapped = self._wrapped
         for file in weight_files(self.path):
             for name, tensor in safetensors_file.raw(file).items():
-                own = tensor_names.unwrapped(name) or (None if wrapped else name)
-                if own and not own.startswith((DRAFTER_PREFIX, f"model.{DRAFTER_PREFIX}", TOWER_PREFIX)):
-                    found[own] = file, tensor
+                text_name = tensor_names.unwrapped(name) or (None if wrapped else name)
+                if text_name and not text_name.startswith((DRAFTER_PREFIX, f"model.{DRAFTER_PREFIX}", TOWER_PREFIX)):
+                    found[text_name] = file, tensor
         return found
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
@@ -103,7 +103,9 @@ class DirectorySource:
         """Nothing is kept."""
 
     def identity(self) -> str:
-        """Of all shards, also of one that was not downloaded: a peer may have it, and both must agree."""
+        """Return the digest of all shards, including any that was not downloaded: a peer may have it, and both must
+        agree.
+        """
         if not self.lacks_tower:
             return file_digest(weight_files(self.path), self.digest_whole_files)
         return weights_identity(ModelFiles(self.path, hub_cache.repository_of(self.path)), self.digest_whole_files)
@@ -126,11 +128,14 @@ class LocatedTarget:
 
     @property
     def on_disk(self) -> str:
-        """After `download`, a name for it that leads nobody back to the hub."""
+        """A name that opens the downloaded model without another request to the hub."""
         return self.name if self.name == EMBEDDED else str(self.files.path)
 
     def download(self) -> TargetSource:
-        """Raises ModelConfigError."""
+        """Download the weights if they are missing, and return the whole source.
+
+        Raise ModelConfigError if that fails.
+        """
         if not self.files.is_whole:
             self.source = self._source(self.files.download(), self.source.digest_whole_files)
             _remember_identity(self.source)
@@ -152,7 +157,10 @@ class LocatedTarget:
 
 
 def _in_a_known_layout(source: GgufSource) -> GgufSource:
-    """Before any engine is asked, or compiled. They explain a file that cannot be read."""
+    """Refuse a GGUF in Ollama's layout, before any engine is asked or compiled.
+
+    An unreadable file passes, because the engines explain what is wrong with it.
+    """
     container = None
     with suppress(ModelConfigError):
         container = source.file.container
@@ -162,7 +170,7 @@ def _in_a_known_layout(source: GgufSource) -> GgufSource:
 
 
 def _remember_identity(source: TargetSource) -> None:
-    """That of a model whose vision tower stays on the hub, so that no later start needs the network."""
+    """Cache the identity of a model whose vision tower stays on the hub, so that no later start needs the network."""
     if isinstance(source, DirectorySource) and source.lacks_tower:
         source.identity()
 
@@ -178,7 +186,7 @@ def locate(where: str, digest_whole_files: bool = False) -> LocatedTarget:
 
 
 def servable(source: TargetSource) -> None:
-    """Raises ModelConfigError unless some engine computes the model, and some engine reads its tokenizer."""
+    """Raise ModelConfigError unless some engine computes the model, and some engine reads its tokenizer."""
     register.choose(source, Options())
     register.read_tokenizer(source)
 

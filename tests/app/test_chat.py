@@ -37,7 +37,7 @@ def test_one_question_prints_the_answer_and_the_acceptance(
     assert session.run(options(tiny_endpoint.url)) == 0
     lines = capsys.readouterr().out.strip().splitlines()
     assert len(lines) >= 2
-    assert re.search(r"\d tokens/s\n\d+ of \d+ draft tokens accepted \(.* tokens per step", "\n".join(lines))
+    assert re.search(r"\d tokens/s\n\d+ of \d+ draft tokens accepted \(.* acceptance length \d", "\n".join(lines))
 
 
 def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: RunningEndpoint) -> None:
@@ -63,7 +63,7 @@ def test_a_pipe_gets_the_text_as_it_was_written_but_for_control_characters(monke
     assert conversation.messages[1]["content"] == text
 
 
-def test_a_thought_stands_apart_and_counts_in_a_comparison(monkeypatch):
+def test_reasoning_stands_apart_and_counts_in_a_comparison(monkeypatch):
     thoughts = iter(("Hm, so", "Other\n"))
 
     def stream(self, fields):
@@ -79,15 +79,15 @@ def test_a_thought_stands_apart_and_counts_in_a_comparison(monkeypatch):
 def test_the_lines_under_an_answer() -> None:
     assert Answer("", 30, 2.0).summary() == "30 tokens in 2.0 s, 15.0 tokens/s, no drafts"
     drafted = Answer("", 30, 2.0, is_cut=True, speculation={"verified": 20, "accepted": 9, "mean_tokens_per_step": 2.5})
-    assert "\n9 of 20 draft tokens accepted (45%), 2.50 tokens per step\nThe answer reached" in drafted.summary()
+    assert "\n9 of 20 draft tokens accepted (45%), acceptance length 2.50\nThe answer reached" in drafted.summary()
 
 
 @pytest.mark.parametrize(
     ("workers", "copies", "said", "compared"),
     [
-        ((0, 0), (15, 8), "All were copied from the text, and none came from a worker.", "with copies alone"),
+        ((0, 0), (15, 8), "All came from prompt lookup, and none from a worker.", "with prompt lookup alone"),
         ((15, 8), (0, 0), "All came from workers.", "with them"),
-        ((5, 1), (10, 7), "1 of 5 came from workers, and 7 of 10 were copied from the text.", "with them"),
+        ((5, 1), (10, 7), "1 of 5 came from workers, and 7 of 10 from prompt lookup.", "with them"),
     ],
 )
 def test_copies_are_not_passed_off_as_a_workers_drafts(workers, copies, said, compared):
@@ -216,7 +216,8 @@ def test_end_of_input_ends_the_chat(canned):
 def test_a_clients_base_url_works_and_the_servers_defaults_hold(canned, path):
     typed(canned, "hi\n", path=path)
     ((route, key, body),) = canned.asked
-    assert (route, key) == ("/behind" * ("behind" in path) + "/v1/chat/completions", None)
+    prefix = "/behind" if "behind" in path else ""
+    assert (route, key) == (f"{prefix}/v1/chat/completions", None)
     assert {"temperature", "max_tokens", "seed"} & body.keys() == set()
 
 
@@ -281,7 +282,7 @@ def test_an_interrupted_answer_says_nothing_about_drafts(monkeypatch, capsys):
 def test_a_block_keeps_its_indentation_and_is_no_command(canned):
     conversation = Conversation(options(f"http://127.0.0.1:{canned.server_port}"), Console(file=io.StringIO()))
     for block in ("\n  a\n  b\n", "// a\nb", "/new\nb", "/compare a\nb"):
-        conversation.obey(block)
+        conversation.handle_input(block)
     assert [asked[-1] for asked in questions(canned)] == ["  a\n  b", "// a\nb", "/new\nb", "a\nb", "a\nb"]
 
 

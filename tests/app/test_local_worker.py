@@ -166,7 +166,7 @@ def test_a_worker_that_ignores_sigterm_is_killed(
 def test_several_workers_are_told_apart_and_end_at_the_same_time(
     script: Callable[[str], None], monkeypatch: pytest.MonkeyPatch, tiny_pair: TinyPair
 ) -> None:
-    """None ends before all were asked; asked one after the other, the first would be killed for being late."""
+    """No worker ends before all were asked. Asked one by one, the first would be killed for being late."""
     monkeypatch.setattr(local_worker, "STOP_TIMEOUT_S", 30.0)
     slow = """
 import glob, os, signal, sys, time

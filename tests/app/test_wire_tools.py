@@ -85,7 +85,7 @@ def test_explain_refuses_what_it_cannot_read(tmp_path: Path) -> None:
 
 
 def test_codec_passes_the_reference_testee(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """From any folder: the vectors come with the package."""
+    """The command works in any folder: the vectors come with the package."""
     monkeypatch.chdir(tmp_path)
     code, text = run("codec", TESTEE, "--timeout-ms", "20000")
     assert (code, text.splitlines()[-1].endswith(" passed")) == (0, True)

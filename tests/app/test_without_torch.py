@@ -53,7 +53,7 @@ def test_it_serves_with_drafts(packed_pair, children_lack_it):
 @pytest.mark.system
 @pytest.mark.parametrize("way", ["--dtype bf16", "--dtype fp32", "--device cuda", "train"])
 def test_what_needs_it_names_the_command(packed_pair, children_lack_it, tmp_path, way):
-    """With fp32 it is the worker that needs it."""
+    """The worker is the process that needs torch for fp32."""
     train = "train", "--target", packed_pair.target, "--output", tmp_path / "run"
     words = train if way == "train" else serve(packed_pair, *way.split())
     done = subprocess.run([sys.executable, "-m", "dspark.cli", *words], capture_output=True, text=True, timeout=120)

@@ -33,7 +33,7 @@ LIMITED = 429, {"RateLimit": '"resolvers";r=0;t=200', "RateLimit-Policy": '"fixe
 def sharded(hub, monkeypatch):
     del hub.files[SINGLE]
     hub.files |= SHARDS | {INDEX: json.dumps({"weight_map": dict(zip("ab", SHARDS, strict=True))}).encode()}
-    monkeypatch.setattr(download, "WITHOUT_PROCESS", 1 << 20)
+    monkeypatch.setattr(download, "IN_THREAD_MAX_BYTES", 1 << 20)
     return hub
 
 
@@ -108,7 +108,7 @@ def test_a_download_ends_with_its_parent_and_keeps_whole_files(sharded, stop, mo
 
     usual, sharded.send = sharded.send, send
     program = (
-        "import signal; from dspark.hub import download, hub_api; download.WITHOUT_PROCESS = 0;"
+        "import signal; from dspark.hub import download, hub_api; download.IN_THREAD_MAX_BYTES = 0;"
         "signal.signal(signal.SIGINT, signal.default_int_handler);"
         f"download.fetch(hub_api.listing('org/Tiny'), {list(SHARDS)})"
     )
@@ -125,7 +125,7 @@ def test_a_download_ends_with_its_parent_and_keeps_whole_files(sharded, stop, mo
             released.set()
     assert (partial_files(sharded), "the download is stopped" in said) == ([], stop == "Ctrl-C")
     sharded.send, sharded.downloads = usual, []
-    monkeypatch.setattr(download, "WITHOUT_PROCESS", 1 << 30)
+    monkeypatch.setattr(download, "IN_THREAD_MAX_BYTES", 1 << 30)
     download.fetch(hub_api.listing("org/Tiny"), list(SHARDS))
     assert sharded.downloads == ["2.safetensors"]
 

@@ -99,7 +99,7 @@ def test_the_hub_is_asked_once_whether_an_index_is_stale(hub):
 
 
 def test_a_repository_with_both_layouts_gives_the_shards(hub):
-    """As in earlier releases, whose identity of the target must match."""
+    """Earlier releases did the same, and their identity of the target must match."""
     hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1", "2.safetensors": b"2"}
     assert sorted(file.name for file in open_target("org/Tiny").path.glob("*.safetensors")) == [
         "1.safetensors",

@@ -108,7 +108,7 @@ class User:
 
 @pytest.fixture(scope="session")
 def packed_pair(tmp_path_factory):
-    """Of sizes that the compiled pass takes, so that no role spends its start on importing torch."""
+    """A pair of sizes that the compiled pass takes, so that no role spends its start on importing torch."""
     root = tmp_path_factory.mktemp("packed")
     target = write_target(root / "target", scale=0.04, head_dim=32, max_position_embeddings=8192)
     return TinyPair(target, write_drafter(root / "drafter", target))

@@ -36,7 +36,7 @@ def test_status_stays_true_or_says_that_it_cannot_know_and_stop_works(folder, mo
     folder.write(state="running", why="x" * 1000)
     assert Control(folder).status()["state"] == "running"
     with pytest.raises(UserError, match="No space left"):
-        folder.write(state="running", why="x" * 2 * state.RECORD_ROOM)
+        folder.write(state="running", why="x" * 2 * state.RECORD_PADDING_BYTES)
     assert [Control(folder).status()[key] for key in ("state", "healthy")] == ["unknown", False]
     folder.write(state="running")
     assert Control(folder).status()["healthy"]

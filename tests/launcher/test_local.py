@@ -85,7 +85,7 @@ def test_preflight_names_everything_that_is_wrong_and_starts_nothing(user):
 
 def test_the_first_token_under_a_host_name_and_a_rate_limit(user):
     user.launch(allowed_host=["*.example.org"], requests_per_minute=2)
-    assert not all(probes.token(user.replica()["address"], None, "a.example.org", 120) for _ in range(5))
+    assert not all(probes.request_token(user.replica()["address"], None, "a.example.org", 120) for _ in range(5))
 
 
 def test_a_role_that_ends_while_loading_ends_the_launch_with_its_last_words(user):
@@ -157,7 +157,7 @@ def test_a_killed_agent_and_a_hung_role_are_replaced_until_the_attempts_are_used
 
 
 def test_no_role_is_started_only_after_another_is_ready(user):
-    """So a launch takes about as long as its slowest role."""
+    """A launch therefore takes about as long as its slowest role."""
 
     def started():
         replicas = user.record().get("replicas", {}).values()

@@ -78,7 +78,7 @@ def begin(host, url, tokens):
 
 
 def first_refusal(url):
-    while (status := probes.look(url, "/ready", 60)[0]) == 200:
+    while (status := probes.http_get(url, "/ready", 60)[0]) == 200:
         time.sleep(0.05)
     return status, time.monotonic()
 

@@ -92,7 +92,7 @@ def test_an_earlier_launcher_names_only_the_option_that_needs_packed_weights(tin
 
 @pytest.fixture
 def files(tmp_path):
-    """Beside the cluster file, whose folder is the roles' working directory."""
+    """The files lie beside the cluster file, whose folder is the roles' working directory."""
     make_keys(tmp_path).tls_of("worker")
     (tmp_path / "hot").mkdir()
     (tmp_path / "hot/generation_config.json").write_text('{"temperature": 99}')

@@ -12,11 +12,17 @@ from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.layout.processors import TabsProcessor
 
 PASTE_GAP_S = 0.05
-"""Not every terminal marks a paste. Enter is part of one if more text follows sooner than a person types."""
+"""The time within which more text must follow an Enter for it to be part of a paste.
+
+Not every terminal marks pastes.
+"""
 
 
 def editor() -> PromptSession[str]:
-    """Its `prompt` raises EOFError and KeyboardInterrupt as `input` does. The history is kept in memory only."""
+    """Return a line editor whose history is kept in memory only.
+
+    Its `prompt` raises EOFError and KeyboardInterrupt as `input` does.
+    """
     keys = KeyBindings()
     waiting: list[asyncio.Task[None]] = []
 

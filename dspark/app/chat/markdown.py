@@ -27,23 +27,28 @@ Line = list[Segment]
 DRAFT_STYLE = "green"
 _STYLES = {"strong": "bold", "em": "italic", "s": "strike", "a": "underline"}
 _ALIGNED: dict[object, JustifyMethod] = {"text-align:right": "right", "text-align:center": "center"}
-_DEEPEST = 12
+_MAX_NESTING = 12
 """Quotes and lists below this level stay as they were written. At its own limit the parser would drop them."""
 _LONGEST_MARKUP = 200
 _NARROWEST_COLUMN = 8
 _NO_EMPHASIS = re.compile(r"(?<=[A-Za-z0-9)\]])\*+(?=[A-Za-z0-9(])|__+")
-"""In a model's text, `2**3` and `__init__` are code."""
+"""Asterisks and underscores that mean no emphasis: in a model's text, `2**3` and `__init__` are code."""
 _RUNS = re.compile(b"\0+|\1+")
-_HARMLESS = {
+_REPLACEMENTS = {
     **{code: 0x2400 + code for code in range(0x20) if chr(code) not in "\t\n"},
     **dict.fromkeys([*range(0x7F, 0xA0), *range(0xD800, 0xE000)], 0xFFFD),
     ord("\r"): None,
 }
 
 
-def harmless(text: str) -> str:
-    """With a sign such as ␛ for each character that a terminal would obey, or that cannot be encoded."""
-    return text.translate(_HARMLESS)
+def sanitize(text: str) -> str:
+    """Replace each character that a terminal would interpret, or that cannot be encoded, by a sign such as ␛."""
+    return text.translate(_REPLACEMENTS)
+
+
+def with_draft_style(style: str, is_drafted: bool) -> str:
+    """Return `style`, with the colour of accepted drafts added if `is_drafted`."""
+    return f"{style} {DRAFT_STYLE}".strip() if is_drafted else style.strip()
 
 
 class _Parser(MarkdownIt):
@@ -65,7 +70,7 @@ class _Parser(MarkdownIt):
 
     @staticmethod
     def _too_deep(state: StateBlock, start: int, end: int, silent: bool) -> bool:
-        return state.level >= _DEEPEST and paragraph(state, start, end, silent)
+        return state.level >= _MAX_NESTING and paragraph(state, start, end, silent)
 
     def normalizeLink(self, url: str) -> str:
         return url
@@ -78,7 +83,9 @@ _PARSER = _Parser()
 
 
 class _Source:
-    """Finds what the parser hands out, in its order, in the text: tokens know their lines, but not their columns."""
+    """A cursor that finds each parsed piece in the source text, because tokens know their lines but not their
+    columns.
+    """
 
     def __init__(self, text: str, drafted: bytes) -> None:
         self.text = text
@@ -88,10 +95,11 @@ class _Source:
         self.at = self.end = 0
 
     def enter(self, first: int, end: int) -> None:
-        self.at, self.end = max(self.at, self.starts[first]), self.starts[end]
+        self.at = max(self.at, self.starts[first])
+        self.end = self.starts[end]
 
     def take(self, piece: str) -> bytes:
-        """Moves past the piece, and returns its flags."""
+        """Move past `piece`, and return its draft flags."""
         found = self.text.find(piece, self.at, min(self.end, self.at + len(piece) + _LONGEST_MARKUP))
         if found >= 0:
             self.at = found + len(piece)
@@ -107,7 +115,7 @@ class _Source:
     def styled(self, piece: str, style: str = "") -> Text:
         text = Text()
         for run in _RUNS.finditer(self.take(piece)):
-            text.append(harmless(piece[run.start() : run.end()]), f"{style} {DRAFT_STYLE * run[0][0]}".strip())
+            text.append(sanitize(piece[run.start() : run.end()]), with_draft_style(style, bool(run[0][0])))
         return text
 
     def inline(self, block: Token, base: str = "") -> Text:
@@ -124,7 +132,8 @@ class _Source:
                 case "text":
                     text.append(self.styled(token.content, style))
                 case "text_special":
-                    text.append(harmless(token.content), f"{style} {DRAFT_STYLE * self.take(token.markup)[-1]}".strip())
+                    is_drafted = bool(self.take(token.markup)[-1])
+                    text.append(sanitize(token.content), with_draft_style(style, is_drafted))
                 case "softbreak" | "hardbreak":
                     text.append(self.styled("\n"))
                     text.append(indents.get(bisect(self.starts, self.at) - 1, ""))
@@ -150,16 +159,17 @@ class _Source:
 
 
 class Layout:
-    """`drafted` has a byte of 0 or 1 for each character.
+    """A Markdown text laid out as terminal lines. `drafted` has a byte of 0 or 1 for each character of the text.
 
-    lines: those of code may be wider than `width`, so that they can be copied whole.
-    settled: the number of lines that are final.
-    done: the numbers of characters and of lines after which the rest can be laid out alone.
+    Attributes:
+        lines: the result. Lines of code may be wider than `width`, so that they can be copied whole.
+        final_lines: the number of lines that no further text can change.
+        done: the numbers of characters and of lines after which the rest can be laid out alone.
     """
 
     def __init__(self, text: str, drafted: bytes, console: Console, width: int) -> None:
         self.lines: list[Line] = []
-        self.settled = 0
+        self.final_lines = 0
         self.done = (0, 0)
         self._source = _Source(text, drafted)
         self._console = console
@@ -177,14 +187,16 @@ class Layout:
         source.enter(first, end)
         if first == self._latest:
             return
-        self._latest, above = first, source.lines[first - 1]
+        self._latest = first
+        above = source.lines[first - 1]
         if self.lines and not above.strip("> \t"):
             self._add([])
         # Until two of its lines are whole, a block may still turn out to belong to the one above.
         if not above.strip(" \t") or first + 2 < len(source.lines):
-            self.settled = len(self.lines)
-            if token.level == (token.type == "list_item_open"):
-                self.done = source.starts[first], self.settled
+            self.final_lines = len(self.lines)
+            outermost_level = 1 if token.type == "list_item_open" else 0
+            if token.level == outermost_level:
+                self.done = source.starts[first], self.final_lines
 
     def _block(self, token: Token, tokens: Iterator[Token]) -> None:
         source = self._source
@@ -198,7 +210,7 @@ class Layout:
             case "list_item_open":
                 is_drafted = source.take(token.info + token.markup)[-1]
                 marker = f"{token.info}{token.markup} " if token.info else "• "
-                self._margins.append((Text(marker, DRAFT_STYLE * is_drafted), Text(" " * len(marker))))
+                self._margins.append((Text(marker, DRAFT_STYLE if is_drafted else ""), Text(" " * len(marker))))
             case "blockquote_close" | "list_item_close":
                 if self._margins[-1][0] != self._margins[-1][1]:  # an item without text, such as the answer "42."
                     self._add([])
@@ -211,7 +223,7 @@ class Layout:
                 self._table(takewhile(lambda inner: inner.type != "table_close", tokens))
 
     @property
-    def _room(self) -> int:
+    def _text_width(self) -> int:
         return max(self._width - sum(len(margin) for margin, _ in self._margins), _NARROWEST_COLUMN)
 
     def _segments(self, text: Text) -> Line:
@@ -222,24 +234,24 @@ class Layout:
         self._margins = [(later, later) for _, later in self._margins]
 
     def _wrap(self, text: Text) -> None:
-        for line in text.wrap(self._console, self._room):
+        for line in text.wrap(self._console, self._text_width):
             self._add(self._segments(line))
 
     def _rule(self, title: Text) -> None:
-        self._wrap(title.append("─" * (min(self._room, 40) - title.cell_len), "dim"))
+        self._wrap(title.append("─" * (min(self._text_width, 40) - title.cell_len), "dim"))
 
     def _code(self, token: Token) -> None:
         source = self._source
-        first = self._latest + (token.type == "fence")
+        first = self._latest + 1 if token.type == "fence" else self._latest
         language = token.info.strip()
-        self._rule(source.styled(language, "dim").append(" " * bool(language)))
+        self._rule(source.styled(language, "dim").append(" " if language else ""))
         for number, code in enumerate(token.content.rstrip("\n").split("\n"), first):
             source.enter(min(number, len(source.lines)), min(number + 1, len(source.lines)))
             text = source.styled(code)
             text.expand_tabs(4)
             self._add(self._segments(text))
             if code.strip() and number + 2 < len(source.lines):
-                self.settled = len(self.lines)
+                self.final_lines = len(self.lines)
         self._rule(Text())
 
     def _table(self, tokens: Iterator[Token]) -> None:
@@ -252,10 +264,10 @@ class Layout:
             elif token.type == "th_open":
                 aligned.append(_ALIGNED.get(token.attrs.get("style"), "left"))
             elif token.type == "inline":
-                rows[-1].append(self._source.inline(token, "bold" * (len(rows) == 1)))
+                rows[-1].append(self._source.inline(token, "bold" if len(rows) == 1 else ""))
             elif token.type == "tr_close":
                 rows[-1][-1].append(self._source.surplus())
-        if len(aligned) * _NARROWEST_COLUMN > self._room:  # columns would be squeezed until their text is gone
+        if len(aligned) * _NARROWEST_COLUMN > self._text_width:  # columns would be squeezed until their text is gone
             for row in rows:
                 self._wrap(Text(" │ ").join(row))
                 self._rule(Text())
@@ -264,5 +276,5 @@ class Layout:
         table = Table(*columns, box=box.SQUARE, border_style="dim")
         for row in rows[1:]:
             table.add_row(*row)
-        for line in self._console.render_lines(table, self._console.options.update_width(self._room), pad=False):
+        for line in self._console.render_lines(table, self._console.options.update_width(self._text_width), pad=False):
             self._add(line)

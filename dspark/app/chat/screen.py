@@ -1,4 +1,4 @@
-"""Shows a thought or an answer while it comes: as Markdown on a terminal, and as it was written anywhere else."""
+"""Shows reasoning or an answer while it streams: as Markdown on a terminal, and as raw text anywhere else."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from rich.style import Style
 from rich.text import Text
 
 from dspark import system
-from dspark.app.chat.markdown import DRAFT_STYLE, Layout, Line, harmless
+from dspark.app.chat.markdown import Layout, Line, sanitize, with_draft_style
 
-_REST = 20
-"""After a drawing, this many times its cost must pass before the next. So however long a block grows, drawing takes a
-twentieth of the answer's time, and leaves the cores to a server on the same machine."""
+_REDRAW_PAUSE_FACTOR = 20
+"""The pause after a redraw, as a multiple of its cost.
+
+However long a block grows, drawing then takes a twentieth of the answer's time, and leaves the cores to a server on the
+same machine.
+"""
 _ERASE_ROW_ABOVE = Control(ControlType.CARRIAGE_RETURN, (ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
 
 
@@ -26,20 +29,20 @@ def can_redraw(console: Console) -> bool:
 
 
 class Plain:
-    """For a pipe or a file."""
+    """Prints the text as it arrives, for a pipe or a file."""
 
-    def __init__(self, console: Console, is_thought: bool) -> None:
+    def __init__(self, console: Console, is_reasoning: bool) -> None:
         self._console = console
-        self._is_thought = is_thought
+        self._is_reasoning = is_reasoning
         self._last = ""
 
     def add(self, piece: str, is_drafted: bool) -> None:
-        style = "dim" if self._is_thought else DRAFT_STYLE * is_drafted
-        self._console.print(Text(harmless(piece), style), end="", soft_wrap=True)
+        style = "dim" if self._is_reasoning else with_draft_style("", is_drafted)
+        self._console.print(Text(sanitize(piece), style), end="", soft_wrap=True)
         self._last = piece
 
     def close(self) -> None:
-        if not (self._is_thought and self._last.endswith("\n")):
+        if not (self._is_reasoning and self._last.endswith("\n")):
             self._console.print()
 
 
@@ -49,9 +52,9 @@ class Rendered:
     The cursor cannot reach what has scrolled away, so of the lines that may change only one screenful is shown.
     """
 
-    def __init__(self, console: Console, is_thought: bool) -> None:
+    def __init__(self, console: Console, is_reasoning: bool) -> None:
         self._console = console
-        self._style = Style(dim=is_thought or None)
+        self._style = Style(dim=is_reasoning or None)
         self._pieces: list[tuple[str, bytes]] = []  # since the start of the open block, with the flags of drafts
         self._printed = 0  # the final lines of that text
         self._width = 0
@@ -59,12 +62,12 @@ class Rendered:
         self._due = 0.0
 
     def add(self, piece: str, is_drafted: bool) -> None:
-        piece = harmless(piece)
+        piece = sanitize(piece)
         self._pieces.append((piece, bytes([is_drafted]) * len(piece)))
         if time.monotonic() >= self._due:
             began = time.process_time()
             self._draw(is_last=False)
-            self._due = time.monotonic() + _REST * (time.process_time() - began)
+            self._due = time.monotonic() + _REDRAW_PAUSE_FACTOR * (time.process_time() - began)
 
     def close(self) -> None:
         self._draw(is_last=True)
@@ -77,14 +80,14 @@ class Rendered:
         if not self._printed:  # a new width would move the lines that are counted
             self._width = width
         layout = Layout(text, drafted, self._console, self._width)
-        settled = max(len(layout.lines) if is_last else layout.settled, self._printed)
-        room = max(height - 2, 1)
-        rows = [row for line in layout.lines[settled:][-room:] for row in _rows_of(line, width)][-room:]
-        changes = self._changes(layout.lines[self._printed : settled] + rows)
+        final_lines = max(len(layout.lines) if is_last else layout.final_lines, self._printed)
+        max_rows = max(height - 2, 1)
+        rows = [row for line in layout.lines[final_lines:][-max_rows:] for row in _rows_of(line, width)][-max_rows:]
+        changes = self._changes(layout.lines[self._printed : final_lines] + rows)
         characters, lines = layout.done
         self._console.print(changes, end="", crop=False)
         self._pieces = [(text[characters:], drafted[characters:])]
-        self._printed = settled - lines
+        self._printed = final_lines - lines
         self._rows = rows
 
     def _changes(self, lines: list[Line]) -> Segments:
@@ -104,5 +107,5 @@ def _rows_of(line: Line, width: int) -> list[Line]:
 
 
 def without_echo(console: Console) -> AbstractContextManager[None]:
-    """Keys that are typed ahead would move the cursor under a drawing."""
+    """Turn off the terminal's echo, because keys that are typed ahead would move the cursor during a redraw."""
     return system.without_echo() if can_redraw(console) and sys.stdin.isatty() else nullcontext()

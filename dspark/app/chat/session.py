@@ -20,7 +20,7 @@ from rich.console import Console
 from rich.text import Text
 
 from dspark.app.chat.client import ChatError, Client
-from dspark.app.chat.markdown import DRAFT_STYLE, harmless
+from dspark.app.chat.markdown import DRAFT_STYLE, sanitize
 from dspark.app.chat.screen import Plain, Rendered, can_redraw, without_echo
 from dspark_spark.monitoring import pool_view
 
@@ -32,7 +32,7 @@ A pasted block is one question, and Alt+Enter begins a new line.
 Begin with // to send a line that begins with a slash."""
 _COMMAND = re.compile(r"/([a-z?]+)(?:\s+(.*))?", re.IGNORECASE)
 _COMPARED_BLOCK = re.compile(r"/(compare)\s+(.*)", re.IGNORECASE | re.DOTALL)
-_EVEN = 1.05
+_TIE_FACTOR = 1.05
 """Times that differ by less than this factor count as equal."""
 
 Messages = list[dict[str, str]]
@@ -53,13 +53,16 @@ class ChatOptions:
 
 class Piece(NamedTuple):
     text: str
-    is_thought: bool
+    is_reasoning: bool
     is_drafted: bool
 
 
 @dataclass(slots=True)
 class Answer:
-    """seconds: from the request to its last event. speculation: the server's counts, which come with that event."""
+    """One answer and its statistics.
+
+    `seconds` runs from the request to its last event, which brings the server's counts in `speculation`.
+    """
 
     text: str = ""
     tokens: int = 0
@@ -67,53 +70,58 @@ class Answer:
     is_cut: bool = False
     is_stopped: bool = False
     speculation: dict[str, Any] = field(default_factory=dict)
-    thought: str = ""
+    reasoning: str = ""
 
     @property
     def line_end(self) -> str:
         """An empty answer still has its line."""
-        return "" if self.text or self.thought else "\n"
+        return "" if self.text or self.reasoning else "\n"
 
     def summary(self) -> str:
         speed = f"{self.tokens} tokens in {self.seconds:.1f} s, {self.tokens / max(self.seconds, 1e-6):.1f} tokens/s"
-        cut = "\nThe answer reached its limit: --max-tokens allows more." * self.is_cut
+        cut = "\nThe answer reached its limit: --max-tokens allows more." if self.is_cut else ""
         accepted = self.speculation.get("accepted", 0)
         verified = self.speculation.get("verified", 0)
         if not verified:
             return f"{speed}, no drafts{cut}"
-        per_step = self.speculation.get("mean_tokens_per_step", 0)
+        acceptance_length = self.speculation.get("mean_tokens_per_step", 0)
         share = f"{accepted} of {verified} draft tokens accepted ({accepted / verified:.0%})"
-        return f"{speed}\n{share}, {per_step:.2f} tokens per step{self._sources()}{cut}"
+        return f"{speed}\n{share}, acceptance length {acceptance_length:.2f}{self._sources()}{cut}"
 
     @property
-    def has_only_copies(self) -> bool:
-        """A server of an earlier release does not say."""
+    def used_only_prompt_lookup(self) -> bool:
+        """Whether every draft came from prompt lookup.
+
+        It is False for a server of an earlier release, which does not say.
+        """
         return bool(self.speculation.get("from_workers", {}).get("verified") == 0)
 
     def _sources(self) -> str:
         workers = self.speculation.get("from_workers")
-        copies = self.speculation.get("from_copies")
-        if not (workers and copies):
+        lookup = self.speculation.get("from_copies")
+        if not (workers and lookup):
             return ""
-        if self.has_only_copies:
-            return "\nAll were copied from the text, and none came from a worker."
-        if not copies["verified"]:
+        if self.used_only_prompt_lookup:
+            return "\nAll came from prompt lookup, and none from a worker."
+        if not lookup["verified"]:
             return "\nAll came from workers."
         share = "{accepted} of {verified}".format_map
-        return f"\n{share(workers)} came from workers, and {share(copies)} were copied from the text."
+        return f"\n{share(workers)} came from workers, and {share(lookup)} from prompt lookup."
 
 
 def verdict(alone: Answer, drafted: Answer) -> str:
-    """Of the same request without and with drafts."""
+    """Compare the answers to one request without and with drafts, in a sentence."""
     times = f"{alone.seconds:.1f} s without drafts, {drafted.seconds:.1f} s with them"
-    if (alone.thought, alone.text) != (drafted.thought, drafted.text):
+    if (alone.reasoning, alone.text) != (drafted.reasoning, drafted.text):
         return f"{times}, but the texts differ: in bf16 and on GPUs a near-tie can fall the other way."
     if not drafted.speculation.get("verified"):
         return "The text is the same, but no drafts were used: the server's log says why."
     gain = alone.seconds / drafted.seconds
-    speed = f"{gain:.2f} times as fast" if gain > _EVEN else "slower" if gain < 1 / _EVEN else "about as fast"
-    if drafted.has_only_copies:
-        times = times.replace("with them", "with copies alone")
+    speed = (
+        f"{gain:.2f} times as fast" if gain > _TIE_FACTOR else "slower" if gain < 1 / _TIE_FACTOR else "about as fast"
+    )
+    if drafted.used_only_prompt_lookup:
+        times = times.replace("with them", "with prompt lookup alone")
     return f"{times}: {speed}. The text is the same."
 
 
@@ -163,7 +171,7 @@ class Conversation:
         """Say once why a worker does not draft, and when it does again. No answer shows that: its text is the same."""
         with suppress(ChatError):  # a proxy may pass on /v1 alone
             workers = pool_view.views(self.client.engine())
-            # The own drafter rests whenever another machine drafts.
+            # The local drafter is idle by design whenever another machine drafts.
             idle = [one for one in workers if one.is_down or not (one.is_drafting or one.is_own)]
             before = self._warned
             self._warned = {(one.name, one.state, one.is_down) for one in idle}
@@ -174,8 +182,8 @@ class Conversation:
             if before != self._warned and (drafting := [one.name for one in workers if one.is_drafting]):
                 self._note(f"Drafting now: {', '.join(drafting)}")
 
-    def obey(self, line: str) -> None:
-        """What the user has typed. Raises EOFError at the end of the chat, and ChatError."""
+    def handle_input(self, line: str) -> None:
+        """Run the command or ask the question that the user has typed. Raise EOFError to end the chat, or ChatError."""
         # Several lines may be code, whose first indentation or `//` must stay.
         is_block = "\n" in line.strip()
         line = line.rstrip().lstrip("\n") if is_block else line.strip()
@@ -209,7 +217,8 @@ class Conversation:
         options = self.options
         answer = Answer()
         fields |= {"temperature": options.temperature, "max_tokens": options.max_tokens}
-        fields["messages"] = [{"role": "system", "content": options.system}] * bool(options.system) + messages
+        system_messages = [{"role": "system", "content": options.system}] if options.system else []
+        fields["messages"] = system_messages + messages
         began = self.clock()
         try:
             with without_echo(self.console), closing(self.client.stream(fields)) as events:
@@ -226,7 +235,8 @@ class Conversation:
         for event in events:
             answer.seconds = self.clock() - began
             if usage := event.get("usage"):
-                answer.tokens, answer.speculation = usage["completion_tokens"], event.get("speculation") or {}
+                answer.tokens = usage["completion_tokens"]
+                answer.speculation = event.get("speculation") or {}
             for choice in event["choices"]:
                 answer.is_cut |= choice.get("finish_reason") == "length"
                 flags = (choice.get("dspark") or {}).get("from_draft") or [False]
@@ -238,18 +248,18 @@ class Conversation:
 
     def _show(self, pieces: Iterable[Piece], answer: Answer) -> None:
         """What has come is shown and kept, however the stream ends."""
-        for index, (is_thought, part) in enumerate(groupby(pieces, lambda piece: piece.is_thought)):
+        for index, (is_reasoning, part) in enumerate(groupby(pieces, lambda piece: piece.is_reasoning)):
             if index:
                 self.console.print()
-            view = (Rendered if can_redraw(self.console) else Plain)(self.console, is_thought)
+            view = (Rendered if can_redraw(self.console) else Plain)(self.console, is_reasoning)
             texts = []
             try:
                 for piece in part:
                     texts.append(piece.text)
                     view.add(piece.text, piece.is_drafted)
             finally:
-                if is_thought:
-                    answer.thought += "".join(texts)
+                if is_reasoning:
+                    answer.reasoning += "".join(texts)
                 else:
                     answer.text += "".join(texts)
                 view.close()
@@ -264,13 +274,13 @@ def run(options: ChatOptions) -> int:
         if options.prompt is not None:
             turn(options.prompt)
             return 0
-        console.print(harmless(f"{conversation.client.model()} at {options.url}"), markup=False)
+        console.print(sanitize(f"{conversation.client.model()} at {options.url}"), markup=False)
         console.print("Accepted drafts are ", Text("green", style=DRAFT_STYLE), ". /help lists the commands.", sep="")
         conversation.warn_of_workers()
         read = _reader(console)
         while True:
             try:
-                conversation.obey(read())
+                conversation.handle_input(read())
             except ChatError as error:  # a prompt that is too long, a server that restarts: the chat goes on
                 _complain(console, error)
     except (EOFError, KeyboardInterrupt):
@@ -290,4 +300,4 @@ def _reader(console: Console) -> Callable[[], str]:
 
 
 def _complain(console: Console, error: ChatError) -> None:
-    console.print(harmless(f"dspark chat: {error}"), style="red", markup=False)
+    console.print(sanitize(f"dspark chat: {error}"), style="red", markup=False)

@@ -66,7 +66,7 @@ def launch(
 
     if backend not in (None, *BACKENDS):
         raise typer.BadParameter(f"use {' or '.join(BACKENDS)}", param_hint="--backend")
-    if check + preflight + dry_run + bool(systemd) > 1:
+    if [check, preflight, dry_run, bool(systemd)].count(True) > 1:
         raise typer.BadParameter("give only one of --check, --preflight, --dry-run and --systemd")
     if check:
         cluster, unchecked = cluster_file.check(context, file, backend)
@@ -139,7 +139,7 @@ def status(
     watch: Annotated[bool, Option("--watch", "-w", help="Look again every second, until Ctrl-C.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Show a server's workers and what each gives, or a cluster's roles and worker pools.
+    """Show a server's workers and their speed, or a cluster's roles and worker pools.
 
     If you name neither and no cluster runs, it shows the server on this machine's port 8000. The exit code is 0 when
     all is well, else 1.
@@ -147,23 +147,26 @@ def status(
     url = url or (which if which and ":" in which else None)
     if is_implied := not (url or which or cluster) and not _cluster_is_meant():
         url = DEFAULT_URL
-    look = (
-        partial(_server_status, url, is_named=watch or is_implied)
+    fetch_status = (
+        partial(_server_status, url, show_url=watch or is_implied)
         if url
-        else partial(_roles, _control(which or cluster))
+        else partial(_cluster_status, _control(which or cluster))
     )
     if watch:
         from dspark.app.diagnostics import status_watch
 
-        status_watch.watch(partial(_watched, look, as_json), in_place=not as_json)
+        status_watch.watch(partial(_watched, fetch_status, as_json), in_place=not as_json)
         return
-    facts, text, healthy = look()
+    facts, text, healthy = fetch_status()
     typer.echo(json.dumps(facts, indent=2) if as_json else text)
     raise typer.Exit(0 if healthy else 1)
 
 
 def _cluster_is_meant() -> bool:
-    """A cluster that has been stopped gives way to a server. One that has failed does not: that is its news."""
+    """Return whether a bare `dspark status` should show a cluster instead of the local server.
+
+    A running server takes precedence over a stopped cluster, but not over a failed one, which the user should see.
+    """
     from dspark.app.diagnostics import pool_table
 
     if not system.IS_POSIX:
@@ -182,26 +185,28 @@ def _cluster_is_meant() -> bool:
     return False
 
 
-def _server_status(url: str, *, is_named: bool) -> Status:
+def _server_status(url: str, *, show_url: bool) -> Status:
     from dspark.app.diagnostics import pool_table
 
     facts = pool_table.fetch(url)
-    return facts, f"the server at {url}\n" * is_named + pool_table.render(facts), pool_table.is_healthy(facts)
+    heading = f"the server at {url}\n" if show_url else ""
+    return facts, heading + pool_table.render(facts), pool_table.is_healthy(facts)
 
 
-def _roles(control: Control) -> Status:
+def _cluster_status(control: Control) -> Status:
     from dspark.app.launcher.control import status_text
 
     facts = control.status()
     return facts, status_text(facts), facts["healthy"]
 
 
-def _watched(look: Callable[[], Status], as_json: bool) -> str:
-    """A server that is not there may be starting again."""
+def _watched(fetch_status: Callable[[], Status], as_json: bool) -> str:
+    """Return one update for `--watch`. An error is only shown, because the server may be restarting."""
     try:
-        facts, text, _ = look()
+        facts, text, _ = fetch_status()
     except UserError as error:
-        facts, text = {"ready": False, "error": str(error)}, str(error)
+        text = str(error)
+        facts = {"ready": False, "error": text}
     return json.dumps(facts) if as_json else text
 
 

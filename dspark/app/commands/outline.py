@@ -1,4 +1,4 @@
-"""`dspark outline`, which makes what a worker needs of a large target."""
+"""`dspark outline`, which writes a model stub: the parts of a large target that a worker needs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def outline(
         bool, typer.Option("--digest-whole-files", help="Also record the digest that this option of a worker needs.")
     ] = False,
 ) -> None:
-    """Copy the little that a worker needs of a large target: embedding, head and identities."""
+    """Write a model stub for a worker: only the target's embedding, output head and digests."""
     from dspark.targets.outline import DirectoryOutline, open_outline
 
     source = open_outline(target, digest_whole_files)

@@ -32,7 +32,8 @@ def register(app: typer.Typer) -> None:
 def plan(
     context: typer.Context,
     target: Annotated[
-        str | None, Option(help="Take --tap-bytes and --depth from this model's usual drafter, unless they are given.")
+        str | None,
+        Option(help="Take --tap-bytes and --depth from this model's default drafter, unless they are given."),
     ] = None,
     step_ms: Annotated[
         float, Option(min=0.001, help="The time of one step of the target alone, for one request.")
@@ -44,7 +45,7 @@ def plan(
         float, Option(min=0, help="What each further draft token adds to that round: a draft model's pass, or 0.")
     ] = 0.0,
     acceptance: Annotated[
-        float, Option(min=0, max=1, help="The chance that a draft token is accepted if those before it were.")
+        float, Option(min=0, max=1, help="The probability that a draft token is accepted if those before it were.")
     ] = 0.6,
     depth: Annotated[int, Option(min=1, max=64, help="The draft tokens of a round.")] = 5,
     rtt_ms: Annotated[float, Option(min=0, help="The round trip of the link.")] = 0.3,
@@ -81,7 +82,7 @@ def plan(
 
 
 def _of_drafter(context: typer.Context, target: str) -> tuple[int, int]:
-    """--tap-bytes and --depth. The weights of a drafter inside the target are not downloaded."""
+    """Return --tap-bytes and --depth for a target. The weights of a drafter inside it are not downloaded."""
     from dspark.startup.drafter_choice import usual_drafter
     from dspark.startup.speculative import SpeculativeConfig, resolve
     from dspark.targets.outline import open_outline
@@ -101,10 +102,10 @@ def _of_drafter(context: typer.Context, target: str) -> tuple[int, int]:
 
 def _report(result: dict[str, float | None]) -> str:
     rtt = result["break_even_rtt_ms"]
-    least = result["break_even_acceptance"]
+    min_acceptance = result["break_even_acceptance"]
     words = {
         "verdict": "wins" if (result["speedup"] or 0) > 1 else "LOSES",
         "rtt": "on any link" if rtt is None else f"above a round trip of {rtt:.1f} ms",
-        "acceptance": "at any acceptance" if least is None else f"below an acceptance of {least:.2f}",
+        "acceptance": "at any acceptance" if min_acceptance is None else f"below an acceptance of {min_acceptance:.2f}",
     }
     return _REPORT.format(**result, **words)

@@ -23,7 +23,7 @@ def register(app: typer.Typer) -> None:
 
 @dataclass(frozen=True)
 class Training:
-    """For `TrainOptions`, which has the same names."""
+    """The options of `dspark train`. Each sets the field of the same name in `TrainOptions`."""
 
     TITLE: ClassVar[str] = "Training"
 
@@ -44,7 +44,7 @@ class Training:
         Path | None, typer.Option(help="A file with your prompts: lines of text, JSON Lines of messages, or ShareGPT.")
     ] = None
     max_prompt: Annotated[
-        int, typer.Option(min=64, max=3072, help="The most tokens before an answer; longer prompts are left out.")
+        int, typer.Option(min=64, max=3072, help="The maximum tokens of a prompt; longer prompts are left out.")
     ] = 1024
     layers: Annotated[int, typer.Option(min=1, max=8, help="How many layers the drafter has.")] = 2
     taps: Annotated[
@@ -54,7 +54,7 @@ class Training:
             "five are spread over the target."
         ),
     ] = ""
-    block: Annotated[int, typer.Option(min=1, max=32, help="The block size: the most draft tokens of a round.")] = 5
+    block: Annotated[int, typer.Option(min=1, max=32, help="The block size: the maximum draft tokens of a round.")] = 5
     rank: Annotated[
         int,
         typer.Option(min=1, help="The rank of the Markov head, which makes each draft depend on the one before it."),

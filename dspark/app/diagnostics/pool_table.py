@@ -34,7 +34,7 @@ def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
 def is_healthy(facts: Mapping[str, Any]) -> bool:
     """Whether the endpoint is ready, no worker is down, and no alarm is raised.
 
-    Drafts may rest by design, and a paired machine may leave at any time.
+    Speculation may be paused by design, and a paired machine may leave at any time.
     """
     is_down = any(worker.is_down and worker.state != "away" for worker in pool_view.views(facts))
     return bool(facts.get("ready", True)) and not is_down and set(facts.get("alarms", ())) <= {"drafts_resting"}
@@ -43,7 +43,7 @@ def is_healthy(facts: Mapping[str, Any]) -> bool:
 def render(facts: Mapping[str, Any]) -> str:
     """One row for each worker, why those that do not draft do not, and a line for each alarm."""
     workers = pool_view.views(facts)
-    alone = "only copies draft" if facts.get("num_speculative_tokens") else "the target runs alone"
+    alone = "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
     lines = [worker.why for worker in workers if worker.why]
     if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in facts.get("workers", ()))):
         lines.append(f"error: {facts['worker_error']}")

@@ -22,11 +22,16 @@ from dspark_spark.drafting.leases import DraftLease, make_request
 from dspark_spark.drafting.reply_reader import ReplyReader
 from dspark_vllm.recording import Header, Text
 
-LEAST_AGREEMENT, ENOUGH_ROUNDS = 0.8, 20
-"""Two right drafters that round differently have agreed on 93 % of fifth drafts, and on more of the earlier ones."""
-PATIENCE_S = 60
+MIN_AGREEMENT = 0.8
+"""The share of drafts that must agree at each position.
+
+Two correct drafters that round differently have agreed on 93 % of fifth drafts, and on more of the earlier ones.
+"""
+MIN_COMPARISONS = 20
+"""The number of comparisons from which a position's agreement is meaningful."""
+TIMEOUT_S = 60
 Drafts = tuple[list[int], list[int]]
-"""vLLM's and the worker's."""
+"""The draft tokens of one round: vLLM's, and the worker's."""
 
 
 def replay(header: Header, texts: Sequence[Text], report: Report, security: Security) -> None:
@@ -42,14 +47,14 @@ def replay(header: Header, texts: Sequence[Text], report: Report, security: Secu
     counts = agreement(pairs)
     for position, (agreed, compared) in enumerate(counts, 1):
         report.facts[f"draft_{position}"] = Share(agreed=agreed, compared=compared)
-    judged = [counts[0], *(count for count in counts[1:] if count[1] >= ENOUGH_ROUNDS)]
-    if any(agreed < LEAST_AGREEMENT * compared for agreed, compared in judged):
+    checked = [counts[0], *(count for count in counts[1:] if count[1] >= MIN_COMPARISONS)]
+    if any(agreed < MIN_AGREEMENT * compared for agreed, compared in checked):
         report.problem = (
-            f"fewer than {LEAST_AGREEMENT:.0%} of its drafts at a position are vLLM's: start it with --no-copy, and "
+            f"fewer than {MIN_AGREEMENT:.0%} of its drafts at a position are vLLM's: start it with --no-copy, and "
             "see that both have the same release and block size; if so, dspark computes this drafter wrongly"
         )
-    if counts[-1][1] < ENOUGH_ROUNDS:
-        report.warnings.append(f"a position with under {ENOUGH_ROUNDS} comparisons says little: record more rounds")
+    if counts[-1][1] < MIN_COMPARISONS:
+        report.warnings.append(f"a position with under {MIN_COMPARISONS} comparisons says little: record more rounds")
 
 
 class Share(dict[str, int]):
@@ -62,7 +67,10 @@ class Share(dict[str, int]):
 
 
 def agreement(pairs: Sequence[Drafts]) -> list[tuple[int, int]]:
-    """By position: how many drafts agree, of those whose predecessors all do. A draft depends on the one before it."""
+    """Return how many drafts agree and how many were compared, for each position.
+
+    A draft depends on those before it, so it is compared only if all of them agree.
+    """
     counts: list[tuple[int, int]] = []
     while pairs := [pair for pair in pairs if min(map(len, pair)) > len(counts)]:
         compared = len(pairs)
@@ -96,22 +104,25 @@ def _link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLi
         max_slots=1,
         max_depth=facts["max_depth"],
         max_in_flight=IN_FLIGHT_MIN,
-        step_deadline_ms=1000 * PATIENCE_S,
+        step_deadline_ms=1000 * TIMEOUT_S,
         versions=spoken_versions(compatibility, drafter=False),
         authentication=security.authentication(address),
     )
-    return DraftLink(address, offer, 1000 * PATIENCE_S, connect=lambda: open_client(address, security))
+    return DraftLink(address, offer, 1000 * TIMEOUT_S, connect=lambda: open_client(address, security))
 
 
 def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: Text) -> Iterator[Drafts]:
-    """Of each round. The text goes on as it did in vLLM. Raises CheckError."""
+    """Yield both sides' drafts for each round, while the text continues as it did in vLLM.
+
+    Raise CheckError on failure.
+    """
     lease = DraftLease(0, session, 0, Lane.GREEDY, 1, 0.0, np.concatenate(text.taps), text.tokens)
     reader = ReplyReader(link, facts["vocab_size"], audit_rate=0)
     link.lease(lease)
     for position, anchor, theirs in text.rounds:
         lease.digest = prefix_digest(text.tokens[lease.known : position], lease.digest)
         lease.known = position
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         link.feed(lease)
         while refusal := link.refusal(lease, ()):
             if time.monotonic() > until:

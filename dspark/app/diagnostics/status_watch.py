@@ -13,22 +13,22 @@ from rich.text import Text
 PERIOD_S = 1.0
 
 
-def watch(look: Callable[[], str], *, in_place: bool) -> None:
+def watch(fetch_text: Callable[[], str], *, in_place: bool) -> None:
     """Show each new text: on a terminal in place of the last one, if that is wanted, and elsewhere below it."""
     console = Console(highlight=False)
     with suppress(KeyboardInterrupt):
         if in_place and console.is_interactive:
             with Live(console=console, auto_refresh=False) as screen:
-                for text in _changes(look):
+                for text in _changes(fetch_text):
                     screen.update(Text(text), refresh=True)
         else:
-            for text in _changes(look):
-                print(text + "\n" * in_place, flush=True)
+            for text in _changes(fetch_text):
+                print(f"{text}\n" if in_place else text, flush=True)
 
 
-def _changes(look: Callable[[], str]) -> Iterator[str]:
+def _changes(fetch_text: Callable[[], str]) -> Iterator[str]:
     last = None
     while True:
-        if (text := look()) != last:
+        if (text := fetch_text()) != last:
             yield (last := text)
         time.sleep(PERIOD_S)

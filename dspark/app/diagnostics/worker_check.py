@@ -78,7 +78,11 @@ class Probe:
         self._connection = VerifierConnection(offer)
 
     def shake_hands(self, names: ModelNames | None) -> Negotiated:
-        """With `names`, the offer is that of these models and must fit as it is. Raises CheckError."""
+        """Complete the handshake, or raise CheckError.
+
+        With `names`, the offer describes these models and must be accepted as it is. Otherwise it adopts the worker's
+        values.
+        """
         learnt: set[str] = set()
         while True:
             answer = self._ask(self._connection.hello(time.monotonic_ns()), Accepted, Rejected)
@@ -162,7 +166,10 @@ def check(
     expected: tuple[Compatibility, ModelNames] | None = None,
     allow_v1: bool = False,
 ) -> Report:
-    """expected: the models that the worker must serve. Raises UserError for an address or keys that cannot be used."""
+    """Check the worker at `address`, which must serve the `expected` models if they are given.
+
+    Raise UserError for an address or keys that cannot be used.
+    """
     compatibility, names = expected or (_PLACEHOLDERS, None)
     address = completed(address)
     slots, in_flight = PROBE_OFFER

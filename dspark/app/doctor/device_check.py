@@ -34,10 +34,10 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark_workers.device_chain import DeviceSampler
 
-CLOSE = 1e-3
-"""Of rows and confidences: another device, or padding, changes the order of fp32 sums."""
-CLOSE_IN_BF16 = 0.1
-"""Of the logits' norm."""
+FP32_TOLERANCE = 1e-3
+"""The tolerance in fp32, where another device, or padding, changes the order of the sums."""
+BF16_TOLERANCE = 0.1
+"""The tolerance in bf16, relative to the norm of the logits."""
 PROMPTS = ([100, 7, 31], [*range(20, 60)], [5], [*range(200, 212)])
 VOCAB = 151_936
 TOKENS = 24
@@ -74,13 +74,13 @@ def run(device: str) -> Iterator[tuple[str, bool, str]]:
         for title, check in checks.items():
             try:
                 yield title, True, check(device)
-            except Exception as error:  # whatever a card does is a finding, and the next check may say more
+            except Exception as error:  # whatever a GPU does is a finding, and the next check may say more
                 kind = "" if isinstance(error, MismatchError) else f"{type(error).__name__}: "
                 yield title, False, kind + str(error).partition("\n")[0]
 
 
 def rows(device: str) -> str:
-    """The same logits must give the same integers."""
+    """Check that the same logits give the same integer draft distributions and draws."""
     random = np.random.default_rng(0)
     compared = 0
     for width, count in ((64, 8), (256, 8), (VOCAB, 2)):
@@ -101,12 +101,14 @@ def rows(device: str) -> str:
 
 
 def attention(device: str) -> str:
-    """Over contexts that are long enough for their keys to be split."""
+    """Check attention over contexts that are long enough for their keys to be split."""
     ways = set()
-    for heads, (dtype, close) in itertools.product(HEADS, ((torch.float32, CLOSE), (torch.bfloat16, CLOSE_IN_BF16))):
-        apart, because = attention_apart(device, dtype, *heads)
-        if not apart < close:
-            raise MismatchError(f"heads of {heads[2]} in {dtype} differ from the CPU's by {apart:.1%}")
+    for heads, (dtype, tolerance) in itertools.product(
+        HEADS, ((torch.float32, FP32_TOLERANCE), (torch.bfloat16, BF16_TOLERANCE))
+    ):
+        error, because = attention_apart(device, dtype, *heads)
+        if not error < tolerance:
+            raise MismatchError(f"heads of {heads[2]} in {dtype} differ from the CPU's by {error:.1%}")
         ways.add(f"the keys are not split, because {because}" if because else "the keys are split")
     return f"{len(HEADS)} shapes of heads give the CPU's results; {'; '.join(sorted(ways))}"
 
@@ -120,7 +122,7 @@ def attention_apart(
     on_host = KVCache(config, 3, config.max_context, torch.device("cpu"), torch.float32)
     cache = KVCache(config, 3, config.max_context, torch.device(device), dtype)
     random = torch.Generator().manual_seed(0)
-    apart = []
+    error = []
     staging = Staging(device, grows=True)
     for rows, copy in zip((*on_host.keys, *on_host.values), (*cache.keys, *cache.values), strict=True):
         copy.copy_(rows.normal_(generator=random))
@@ -132,8 +134,8 @@ def attention_apart(
         laid = lay_out(cache, segments, None, staging)
         q, k, v = (rows.to(device, dtype)[laid.places.argsort()] for rows in (q, k, v))
         found = laid.attention(0, q, (k, v), None if sinks is None else sinks.to(device))[laid.places].cpu()
-        apart.append((found - wanted).norm(dim=1) / wanted.norm(dim=1))
-    return float(torch.cat(apart).max()), cache.split_keys.unused_because
+        error.append((found - wanted).norm(dim=1) / wanted.norm(dim=1))
+    return float(torch.cat(error).max()), cache.split_keys.unused_because
 
 
 def experts(device: str) -> str:
@@ -145,18 +147,25 @@ def recurrent_layers(device: str) -> str:
 
 
 def _like_the_cpu(device: str, models: dict[str, DecoderConfig]) -> str:
-    """In bf16 a row may choose other experts where two scores are close, so the median row is judged."""
+    """Check that random models give the CPU's logits.
+
+    In bf16 a token may be routed to other experts where two scores are close, so the median token is checked there.
+    """
     for like, config in models.items():
         wanted = logits_of_random(config, "cpu", torch.float32)
-        for dtype, close, judged in (torch.float32, CLOSE, torch.max), (torch.bfloat16, CLOSE_IN_BF16, torch.median):
-            apart = judged((logits_of_random(config, device, dtype) - wanted).norm(dim=1) / wanted.norm(dim=1))
-            if not apart < close:
-                raise MismatchError(f"logits of a model like {like} in {dtype} differ from the CPU's by {apart:.1%}")
+        checks = ((torch.float32, FP32_TOLERANCE, torch.max), (torch.bfloat16, BF16_TOLERANCE, torch.median))
+        for dtype, tolerance, statistic in checks:
+            error = statistic((logits_of_random(config, device, dtype) - wanted).norm(dim=1) / wanted.norm(dim=1))
+            if not error < tolerance:
+                raise MismatchError(f"logits of a model like {like} in {dtype} differ from the CPU's by {error:.1%}")
     return f"models like {', '.join(models)} give the CPU's logits"
 
 
 def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> torch.Tensor:
-    """Of two prompts, and then of one row alone, which takes two back and chooses fewer experts than there are."""
+    """Return a random model's logits for two prompts, and then for a single token.
+
+    That token rolls back two positions, and is routed to fewer experts than there are.
+    """
     model = TargetModel(config, tiny_experts.random_weights(config), device=device, dtype=dtype)
     cache = model.new_cache(2, 16)
     passes = ([Segment(1, 0, range(9), firm=6), Segment(0, 0, [50])], [Segment(1, 7, [70])])
@@ -169,15 +178,15 @@ def greedy_text(target: Path, device: str) -> str:
     wanted = _logits(target, "cpu", "fp32", texts, 1)
     for step in (1, DEPTH + 1):
         if not np.array_equal(_logits(target, device, "fp32", texts, step).argmax(-1), wanted.argmax(-1)):
-            raise MismatchError(f"with {step} rows a request, the text differs from the CPU's")
-    apart = np.linalg.norm(_logits(target, device, "bf16", texts, DEPTH + 1) - wanted) / np.linalg.norm(wanted)
-    if not apart < CLOSE_IN_BF16:
-        raise MismatchError(f"logits in bf16 differ from the CPU's by {apart:.1%}")
-    return f"{len(texts) * TOKENS} tokens are the CPU's; bf16 moves the logits by {apart:.1%}"
+            raise MismatchError(f"with {step} tokens per request, the text differs from the CPU's")
+    error = np.linalg.norm(_logits(target, device, "bf16", texts, DEPTH + 1) - wanted) / np.linalg.norm(wanted)
+    if not error < BF16_TOLERANCE:
+        raise MismatchError(f"logits in bf16 differ from the CPU's by {error:.1%}")
+    return f"{len(texts) * TOKENS} tokens are the CPU's; bf16 moves the logits by {error:.1%}"
 
 
 def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], step: int) -> np.ndarray:
-    """[texts, TOKENS, vocabulary] after the prompts, `step` rows in a pass. A text that ends is continued greedily."""
+    """[texts, TOKENS, vocabulary] after the prompts, `step` tokens a pass. A text that ends is continued greedily."""
     model, _ = load_for_serving(open_target(str(target)), device=device, dtype=dtype)
     cache = model.new_cache(len(texts), 128)
     found = []
@@ -207,9 +216,9 @@ def rounds(target: Path, drafter: Path, device: str) -> str:
         if isinstance(drafting.sampler, DeviceSampler):
             because = drafting.sampler.eager_because
             graphs.add(f"no CUDA graphs, because {because}" if because else "in CUDA graphs")
-    apart = max(distance(on_host, on_device) for on_host, on_device in zip(made[0], made[1], strict=True))
-    if not apart < CLOSE:
+    error = max(distance(on_host, on_device) for on_host, on_device in zip(made[0], made[1], strict=True))
+    if not error < FP32_TOLERANCE:
         raise MismatchError(
-            "other tokens than the CPU's" if apart == 1 else f"rows differ from the CPU's by {apart:.1e}"
+            "other tokens than the CPU's" if error == 1 else f"draft distributions differ from the CPU's by {error:.1e}"
         )
-    return f"{len(made[0])} chains are the CPU's, rows within {apart:.0e}; {'; '.join(sorted(graphs))}"
+    return f"{len(made[0])} chains are the CPU's, distributions within {error:.0e}; {'; '.join(sorted(graphs))}"

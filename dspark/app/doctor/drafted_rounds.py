@@ -27,11 +27,11 @@ POLICIES = (
     DraftPolicy(0.3, 7, Lane.RATIO),
     DraftPolicy(1, 0, Lane.RATIO),
 )
-"""One of every form of row."""
+"""One policy for every form of draft distribution."""
 
 
 class DraftedRounds:
-    """tokens: the few that texts are made of, so that they repeat themselves."""
+    """Drives a drafter through made-up rounds. The texts consist of only a few `tokens`, so that they repeat."""
 
     def __init__(
         self, drafter: Drafter, spec: DrafterSpec, loading: Loading, tokens: Sequence[int] = (3, 4, 5), seed: int = 0
@@ -71,7 +71,10 @@ class DraftedRounds:
         return drafts
 
     def mixed(self, depth: int, rounds: int) -> list[Proposal]:
-        """Batches of changing size, with every form of row and depths up to `depth`. Raises what ends a draft."""
+        """Draft batches of changing size, with every policy and depths up to `depth`.
+
+        Raise the error of a failed draft.
+        """
         random = self._random
         proposals = []
         slots = self.slots.slots
@@ -89,7 +92,7 @@ class DraftedRounds:
 
 
 def distance(first: Proposal, second: Proposal) -> float:
-    """The largest total variation of two rows, or difference of two confidences; 1 where the tokens differ."""
+    """Return the largest total variation distance or difference of confidences, or 1 if the tokens differ."""
     if first.tokens != second.tokens:
         return 1.0
     apart = [abs(a - b) / CONFIDENCE_MAX for a, b in zip(first.confidences, second.confidences, strict=True)]

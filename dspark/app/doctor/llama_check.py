@@ -1,4 +1,4 @@
-"""`dspark doctor`: one of llama.cpp's GPUs against its CPU, with a tiny random model of experts in K-quants."""
+"""`dspark doctor`: one of llama.cpp's GPUs against its CPU, with a tiny random MoE model in K-quants."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from dspark.random_models import random_gguf
 from dspark.targets.source import open_target
 
 Rows = NDArray[np.float32]
-CLOSE = 0.1
-"""Of a row's norm. The CPU rounds activations to 8 bits, and GPUs to 8 or 16."""
+TOLERANCE = 0.1
+"""The tolerance, relative to the norm of a token's results.
+
+The CPU rounds activations to 8 bits, and GPUs to 8 or 16.
+"""
 SIZES = {
     "block_count": 2,
     "embedding_length": 256,
@@ -33,11 +36,17 @@ PASSES = {
     "drafts of two requests": ([Segment(0, 40, range(700, 706)), Segment(1, 3, [800, 801])], list(range(8))),
     "a token after rejected drafts": ([Segment(0, 42, [900])], [0]),
 }
-"""Segments, and the rows whose logits are compared. Back ends have other kernels for many, few and single rows."""
+"""The segments of each pass, and the tokens whose logits are compared.
+
+Backends use different kernels for many tokens, for a few, and for a single one.
+"""
 
 
 def run(gpu: int) -> Iterator[tuple[str, bool, str]]:
-    """Each check's name, whether it passed, and what it saw. gpu: its place among llama.cpp's. Raises UserError."""
+    """Yield each check's name, whether it passed, and what it saw.
+
+    `gpu` is an index into llama.cpp's GPUs. Raise UserError if the model cannot be loaded.
+    """
     with tempfile.TemporaryDirectory(prefix="dspark-doctor-") as folder:
         file = Path(folder, "tiny.gguf")
         like = random_gguf.named("qwen3-30b-a3b", None)
@@ -49,7 +58,7 @@ def run(gpu: int) -> Iterator[tuple[str, bool, str]]:
         logits, taps = map(_distance, found, wanted)
         yield (
             name,
-            logits <= CLOSE and taps <= CLOSE,
+            logits <= TOLERANCE and taps <= TOLERANCE,
             f"logits differ by {logits:.1%} of their norm, taps by {taps:.1%}",
         )
 

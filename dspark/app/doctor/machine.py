@@ -89,7 +89,7 @@ def examine(device: str = "cpu", engine: str = AUTO) -> Report:
 
 
 def engine_options(device: str, engine: str) -> Options:
-    """Those of a `dspark serve` that is given no others."""
+    """Return the engine options of a `dspark serve` that is given only `--device` and `--engine`."""
     return Options(engine, device, cores.choose_dtype("auto", device, engine), n_gpu_layers=AUTO_LAYERS)
 
 
@@ -134,7 +134,7 @@ def _check_torch(report: Report) -> None:
     }
     if not fp32_products.works():
         report.findings.append(
-            "the native decode kernels are not in use: verifying several rows costs more, and greedy near-ties can "
+            "the native decode kernels are not in use: verifying several tokens costs more, and greedy near-ties can "
             "differ with speculation; install again, and without DSPARK_NATIVE=0"
         )
     if not cores.fast_bf16() and not cuda and step_library.library() is None:
@@ -180,7 +180,8 @@ def _check_llama(report: Report, gpu: int) -> None:
     facts = report.llama_cpp
     if obstacle := llama_install.obstacle():
         facts["release"] = obstacle
-        report.findings += [f"llama.cpp would run GGUFs on this machine's GPU, but {obstacle}"] * has_gpu
+        if has_gpu:
+            report.findings.append(f"llama.cpp would run GGUFs on this machine's GPU, but {obstacle}")
         return
     try:
         facts["release"] = library.version()
@@ -190,9 +191,11 @@ def _check_llama(report: Report, gpu: int) -> None:
     for one in library.devices():
         facts[one.name] = f"{one.description}, {one.free / 2**30:.1f} of {one.total / 2**30:.1f} GiB free"
     if not (gpus := library.gpus()):
-        report.findings += [f"{NO_GPU}: {why_none()}"] * (has_gpu or llama_install.built_for_gpus())
+        if has_gpu or llama_install.built_for_gpus():
+            report.findings.append(f"{NO_GPU}: {why_none()}")
         return
-    _compare_with_cpu(report, gpu := min(gpu, len(gpus) - 1), gpus[gpu].name)
+    gpu = min(gpu, len(gpus) - 1)
+    _compare_with_cpu(report, gpu, gpus[gpu].name)
 
 
 def _compare_with_cpu(report: Report, gpu: int, name: str) -> None:
@@ -204,7 +207,7 @@ def _compare_with_cpu(report: Report, gpu: int, name: str) -> None:
     print(f"checking llama.cpp's {name} against the CPU ...", file=sys.stderr, flush=True)
     try:
         results = list(llama_check.run(gpu))
-    except Exception as error:  # whatever a card does is a finding
+    except Exception as error:  # whatever a GPU does is a finding
         results = [("a tiny model", False, str(error).partition("\n")[0])]
     report.llama_cpp |= {f"{name}, {what}": seen if passed else f"FAILED: {seen}" for what, passed, seen in results}
     if not all(passed for _, passed, _ in results):

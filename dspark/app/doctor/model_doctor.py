@@ -22,11 +22,14 @@ from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, 
 from dspark.targets.source import EMBEDDED, open_target
 from dspark_proto.limits import VOCAB_MAX
 
-_OWN_REMEDY = "copy or download it again"
+_LOCAL_FILE_REMEDY = "copy or download it again"
 
 
 def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
-    """`facts` has a verdict for each file. Nothing is downloaded. Raises UserError for a model that is not here."""
+    """Check a model's files without downloading any, and put a verdict on each into `facts`.
+
+    Raise UserError for a model that is not on this machine.
+    """
     path = embedded_gguf() if model == EMBEDDED else hub.on_disk(model) or Path(model).expanduser()
     is_cached = not path.exists()
     if is_cached and not (hub.NAME.fullmatch(model) and (path := _in_cache(model) or path)):
@@ -43,7 +46,7 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
         whole = "its digest matches" if has_digest else "readable; no digest is known"
         report.facts[file.relative_to(folder).as_posix()] = "DAMAGED" if problem else whole
         if problem:
-            report.findings.append(f"{file}: {problem}: {_remedy(model, file) if is_cached else _OWN_REMEDY}")
+            report.findings.append(f"{file}: {problem}: {_remedy(model, file) if is_cached else _LOCAL_FILE_REMEDY}")
     report.usable = not report.findings
     if report.usable and (folder / "tokenizer.json").is_file() and not chat_template(folder, tokenizer_config(folder)):
         report.findings.append("it has no chat template: a chat model lacks its tokenizer_config.json")
@@ -66,7 +69,10 @@ def _in_cache(model: str) -> Path | None:
 
 
 def _ask_engines(report: Report, path: Path, options: Options) -> None:
-    """Sound files may be a drafter, or a target for vLLM: a refusal is a finding only if the engine was named."""
+    """Add to the report which engine serves the model.
+
+    Intact files may be a drafter, or a target for vLLM, so a refusal is a finding only if the engine was named.
+    """
     if path.is_dir() and not (path / "config.json").is_file():
         found = gguf_names.models(sorted(map(str, path.rglob("*.gguf"))))  # a snapshot of a repository of GGUFs
         path = Path(found[0]) if found else path

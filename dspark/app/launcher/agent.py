@@ -97,9 +97,9 @@ class Agent:
         self._slow: dict[str, Callable[..., object]] = {
             "stop": self._stop,
             "inspect": self._inspect,
-            "reach": probes.reach,
-            "look": probes.look,
-            "token": probes.token,
+            "reach": probes.try_connect,
+            "look": probes.http_get,
+            "token": probes.request_token,
         }
 
     def run(self) -> None:
@@ -164,7 +164,7 @@ class Agent:
             child.stop(grace_s)
 
     def _inspect(self, python: str, env: dict[str, str], questions: Message) -> object:
-        """In a process of its own, which sees what a role will see, also after an upgrade of the package."""
+        """Run `inspection` in a new process, which sees what a role will see, even after an upgrade of the package."""
         assert self._lock is not None
         words = [os.path.expanduser(python), "-P", "-m", "dspark.app.launcher.inspection", json.dumps(questions)]
         lines: list[str] = []

@@ -34,8 +34,8 @@ class ProcessChannel:
         self._process = process
         self._input = process.stdin
         self._output = process.stdout
-        self._complaint = b""
-        self._complaints = asyncio.create_task(self._read_complaints())
+        self._stderr_tail = b""
+        self._stderr_reader = asyncio.create_task(self._read_stderr())
 
     @classmethod
     async def start(cls, words: list[str]) -> ProcessChannel:
@@ -55,10 +55,10 @@ class ProcessChannel:
             raise UserError(f"{words[0]}: {error.strerror}") from None
         return cls(process)
 
-    async def _read_complaints(self) -> None:
+    async def _read_stderr(self) -> None:
         assert self._process.stderr is not None
         while more := await self._process.stderr.read(1 << 16):
-            self._complaint = (self._complaint + more)[-2000:]
+            self._stderr_tail = (self._stderr_tail + more)[-2000:]
 
     def write(self, line: bytes) -> None:
         if not self._input.is_closing():
@@ -67,8 +67,8 @@ class ProcessChannel:
     async def read(self) -> bytes:
         if line := await self._output.readline():
             return line
-        await asyncio.wait([self._complaints], timeout=1)
-        last = self._complaint.decode("utf-8", "replace").strip().splitlines()[-2:]
+        await asyncio.wait([self._stderr_reader], timeout=1)
+        last = self._stderr_tail.decode("utf-8", "replace").strip().splitlines()[-2:]
         raise UserError(" ".join(last) or "the agent has ended")
 
     async def close(self) -> None:
@@ -81,7 +81,10 @@ class ProcessChannel:
 
 
 class Backend:
-    """Every host is this machine. `hints`: by host, the addresses that the backend knows it by."""
+    """The local backend, where every host is this machine, and the base of the others.
+
+    `hints` holds the addresses by which the backend knows each host.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster

@@ -1,4 +1,8 @@
-"""What a cluster file describes. A group or a pool is a service; a replica is the ranks that start and end together."""
+"""The data that a cluster file describes.
+
+A service is a group of verifiers, a pool of workers, or a group's lenders (the RPC servers that it offloads layers to).
+A service has replicas. A replica is a set of ranks that start and end together, and a role is one of its processes.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +21,14 @@ WORKER = "worker"
 LENDER = "join"
 PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
 PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
-"""Of a speculative config: those that vLLM does not know, and hands to the plugin as its options."""
+"""The fields of a speculative config that vLLM does not know. They reach the plugin as its options."""
 KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca", "--tls-certificate")
 FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
 """Roles read these again when they change. A copy would keep a revoked key alive."""
 
 
-def is_copying(fields: Mapping[str, Any]) -> bool:
-    """Of a --speculative-config, in which `model` may name the method too."""
+def is_prompt_lookup(fields: Mapping[str, Any]) -> bool:
+    """Return whether a --speculative-config asks for prompt lookup. Its `model` may name the method too."""
     if not (named := fields.get("method") or fields.get("model")):
         return False
     from dspark.startup.speculative import COPY_METHODS  # it brings numpy, which a launcher does without otherwise
@@ -34,7 +38,10 @@ def is_copying(fields: Mapping[str, Any]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """ssh: the client's options and its destination. target: where the model lies on this host, if elsewhere."""
+    """A machine of the cluster.
+
+    `ssh` holds the client's options and its destination. `target` is the model's path on this host, if it differs.
+    """
 
     name: str
     python: str
@@ -47,11 +54,16 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """placements: for each replica, the host of each rank. options: values by flag, none for a switch.
+    """A group of verifiers, a pool of workers, or a group's lenders.
 
-    ports: those that the file gives for the first replica on a host, by key. args: further words for `vllm serve`.
-    ranks_per_process: so many neighbours of dspark's ranks are started by the first of them.
-    lenders: how many a group has. lends_to: the group whose lenders these are.
+    Attributes:
+        placements: for each replica, the host of each rank.
+        options: the values of each flag. A switch has none.
+        ports: the ports that the file gives for the first replica on a host, by key.
+        args: further arguments of `vllm serve`.
+        ranks_per_process: the number of consecutive ranks that the first of them starts.
+        lenders: the number of a group's lenders.
+        lends_to: for lenders, the name of their group.
     """
 
     name: str
@@ -91,23 +103,23 @@ class Service:
 
     @property
     def method(self) -> str | None:
-        """That of its --speculative-config, with one name for an MTP head however the file asks for it."""
+        """The method of its --speculative-config, with one name for an MTP head however the file asks for it."""
         method, model = (self.speculative.get(name) for name in ("method", "model"))
         if not method and not model:
             return None
-        from dspark.drafters.mtp import kind as mtp  # as in `is_copying`
+        from dspark.drafters.mtp import kind as mtp  # as in `is_prompt_lookup`
 
         is_mtp = method in mtp.SPELLINGS if method else model == mtp.METHOD or str(model).startswith(mtp.PREFIX)
         return mtp.METHOD if is_mtp else method
 
     @property
     def copies_only(self) -> bool:
-        """Whether its method needs no worker."""
-        return is_copying(self.speculative)
+        """Whether its method is prompt lookup, which needs no worker."""
+        return is_prompt_lookup(self.speculative)
 
     @property
     def max_context(self) -> int:
-        """0 where it is left to the model."""
+        """Its --max-context, or 0 if that is left to the model."""
         return int(self.option("--max-context") or 0)
 
     @property
@@ -145,9 +157,11 @@ class Replica:
     def ports(self) -> dict[str, int]:
         """What it listens on at its first host, 0 for any free port. Replicas on one host count up."""
         keys = {WORKER: ["port", "http_port"], LENDER: []}.get(self.service.kind, ["port"])
-        keys += ["master_port"] * (len(self.roles) > 1 or self.service.lenders > 0)
-        before = sum(ranks[0] == self.ranks[0] for ranks in self.service.placements[: self.index])
-        return {key: (first := self.service.ports.get(key, 0)) and first + before for key in keys}
+        if len(self.roles) > 1 or self.service.lenders > 0:
+            keys.append("master_port")
+        offset = sum(ranks[0] == self.ranks[0] for ranks in self.service.placements[: self.index])
+        first_ports = {key: self.service.ports.get(key, 0) for key in keys}
+        return {key: port + offset if port else 0 for key, port in first_ports.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +199,10 @@ class Kubernetes:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """slurm: long options of sbatch. pods: by service, Kubernetes' own fields for its pods."""
+    """A validated cluster file.
+
+    `slurm` holds long options of sbatch, and `pods` the Kubernetes fields for each service's pods.
+    """
 
     file: Path
     name: str
@@ -214,14 +231,14 @@ class Cluster:
         """The file's CUDA_VISIBLE_DEVICES for the service's roles on that host."""
         return {**service.env, **self.hosts[host].env}.get(VISIBLE)
 
-    def gpu_turn(self, replica: Replica, rank: int) -> int:
+    def gpu_index(self, replica: Replica, rank: int) -> int:
         """The rank's number among those of its host that see the same GPUs."""
         host = replica.ranks[rank]
-        own = self.visible_gpus(replica.service, host)
+        visible = self.visible_gpus(replica.service, host)
         sharing = [
             (one.name, number)
             for one, number in self.ranks_on(host)
-            if one.service.on_gpu and self.visible_gpus(one.service, host) == own
+            if one.service.on_gpu and self.visible_gpus(one.service, host) == visible
         ]
         return sharing.index((replica.name, rank))
 
@@ -242,8 +259,8 @@ class Cluster:
         """The named drafters that a service reads: a verifier needs the digests of those that its workers serve."""
         if service.copies_only:
             return []
-        own = service.speculative.get("model") or service.option("--drafter")
-        named = [own, *(self.services[pool].option("--drafter") for pool in service.pools)]
+        configured = service.speculative.get("model") or service.option("--drafter")
+        named = [configured, *(self.services[pool].option("--drafter") for pool in service.pools)]
         return [path for path in dict.fromkeys(named) if path]
 
     def chooses_drafter(self, service: Service) -> bool:

@@ -39,19 +39,23 @@ from dspark.models.engines.engine import AUTO
 from dspark.models.engines.register import ENGINES
 
 TRANSPORTS = ("tcp", "plain+tcp", "tls+tcp", "ucx")
-MOST_RANKS = 64
-MOST_REPLICAS = 1024
-MOST_WORKERS = 64
-MOST_LENDERS = 15
+_LINK_PROTECTIONS = {"--secret-file", "--curve-secret-key", "--tls-key"}
+MAX_RANKS = 64
+MAX_REPLICAS = 1024
+MAX_WORKERS = 64
+MAX_LENDERS = 15
 
 
 def read(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
-    """`backend` wins over the file's. Raises UserError."""
+    """Read a cluster file, or raise UserError. `backend` overrides the one in the file."""
     return _Reader(context, path, backend).cluster()
 
 
 def check(context: typer.Context, path: Path, backend: str | None = None) -> tuple[Cluster, list[str]]:
-    """`read`, and the checks against those models that this machine has; also returns the names of the others."""
+    """Read a cluster file, and check it against the models and files that this machine has.
+
+    Return the cluster, and the names of those that could not be checked.
+    """
     reader = _Reader(context, path, backend)
     cluster = reader.cluster()
     elsewhere = []
@@ -87,11 +91,12 @@ class _Reader:
 
     @contextmanager
     def at_its_line(self, service: Service) -> Iterator[None]:
-        """A role's refusal gets the line of the flag that it begins with, else that of the service."""
+        """Give a UserError the line of the flag that its message begins with, or else the line of the service."""
         try:
             yield
         except UserError as error:
-            section, text = (self._groups | self._pools)[service.name], str(error)
+            section = (self._groups | self._pools)[service.name]
+            text = str(error)
             flag = match[0] if (match := re.match(r"--[a-z-]+", text)) else ""
             found = [value for name, value in self._places[service.name].items() if flag and name.startswith(flag)]
             rest = text.removeprefix(flag).lstrip("*: ")
@@ -199,8 +204,8 @@ class _Reader:
         listed = section.texts("ranks") or ("1",)
         counted = len(listed) == 1 and listed[0].isdecimal()
         size = int(listed[0]) if counted else len(listed)
-        if not 1 <= size <= MOST_RANKS:
-            raise section.error("ranks", f"give 1 to {MOST_RANKS} ranks")
+        if not 1 <= size <= MAX_RANKS:
+            raise section.error("ranks", f"give 1 to {MAX_RANKS} ranks")
         if kind == VLLM and len(set(Counter(listed).values())) > 1:
             raise section.error("ranks", "vLLM needs the same number of ranks on every host")
         pools = section.texts("workers")
@@ -216,16 +221,16 @@ class _Reader:
             self._add_lenders(group, section, lenders)
         if group.copies_only:
             if pools:
-                raise section.error("workers", "copies need no worker: delete this line, or choose another method")
+                raise section.error("workers", "prompt lookup needs no worker: delete this line, or use another method")
             return group
         return replace(group, pools=tuple(dict.fromkeys(self._pools if pools is None else pools)))
 
     def _lenders_of(self, name: str, section: Section) -> tuple[str, ...]:
-        """The host of each."""
+        """Return the host of each of a group's lenders."""
         listed = section.texts("lenders") or ()
         counted = len(listed) == 1 and listed[0].isdecimal()
-        if (size := int(listed[0]) if counted else len(listed)) > MOST_LENDERS:
-            raise section.error("lenders", f"give at most {MOST_LENDERS}")
+        if (size := int(listed[0]) if counted else len(listed)) > MAX_LENDERS:
+            raise section.error("lenders", f"give at most {MAX_LENDERS}")
         if size and self._backend == "kubernetes":
             raise section.error("lenders", "the launcher makes no pods for lenders: use another backend, or `ranks`")
         return (
@@ -239,11 +244,12 @@ class _Reader:
             raise section.error("lenders", "their link needs a secret: add `secrets: {secret_file: PATH}`")
         name = f"{group.name}-lender"
         options = self._options[LENDER].read(self._top.rest, {})[0]
-        options["--secret-file"], placements = secret, tuple((host,) for host in hosts)
+        options["--secret-file"] = secret
+        placements = tuple((host,) for host in hosts)
         self._lenders[name] = Service(name, LENDER, placements, options, {}, self._env, lends_to=group.name)
 
     def _pool(self, name: str, section: Section) -> Service:
-        size = section.number("ranks_per_worker", 1, high=MOST_RANKS)
+        size = section.number("ranks_per_worker", 1, high=MAX_RANKS)
         listed = section.texts("hosts") or ()
         if len(listed) % size:
             raise section.error("hosts", f"name the host of every rank, {size} for each worker")
@@ -254,7 +260,7 @@ class _Reader:
     def _placements(
         self, name: str, section: Section, key: str, listed: tuple[str, ...], size: int
     ) -> tuple[tuple[str, ...], ...]:
-        replicas = section.number("replicas", 1, high=MOST_REPLICAS)
+        replicas = section.number("replicas", 1, high=MAX_REPLICAS)
         for host in listed:
             if self._host_sections and host not in self._host_sections:
                 raise section.error(key, f"no host is named {host}: use {', '.join(self._host_sections)}")
@@ -274,7 +280,7 @@ class _Reader:
         section: Section,
         placements: tuple[tuple[str, ...], ...],
         ports: dict[str, int],
-        **own: Any,
+        **other_fields: Any,
     ) -> Service:
         highest = 65536 - len(placements)
         ports = {key: section.number(key, port, 0, highest) for key, port in (ports | {"master_port": 0}).items()}
@@ -285,7 +291,7 @@ class _Reader:
         options, self._places[name] = self._options[kind].read(self._top.rest | self._secrets.rest, section.rest)
         if "--target" not in options:
             raise section.error("target", "name the model, here or at the top of the file")
-        return Service(name, kind, placements, options, ports, env, **own)
+        return Service(name, kind, placements, options, ports, env, **other_fields)
 
     def _check_names_and_ports(self, cluster: Cluster) -> None:
         owners: dict[tuple[str, int], str] = {}
@@ -301,31 +307,36 @@ class _Reader:
                 owners[host, port] = replica.name
 
     def _check_links(self, cluster: Cluster) -> None:
-        apart = cluster.backend == "kubernetes" or (cluster.backend != "local" and len(cluster.hosts) > 1)
+        spans_hosts = cluster.backend == "kubernetes" or (cluster.backend != "local" and len(cluster.hosts) > 1)
         for host in cluster.hosts.values():
-            if apart and host.address and ipaddress.ip_address(host.address).is_loopback:
+            if spans_hosts and host.address and ipaddress.ip_address(host.address).is_loopback:
                 raise self._host_sections[host.name].error("address", "other hosts cannot reach it: give another")
-        protections = {"--secret-file", "--curve-secret-key", "--tls-key"}
         for name, section in self._pools.items():
-            if apart and not protections & cluster.services[name].options.keys():
+            if spans_hosts and not _LINK_PROTECTIONS & cluster.services[name].options.keys():
                 raise section.value.error("other machines reach these workers: add `secrets: {secret_file: PATH}`")
         for name, section in self._groups.items():
-            group = cluster.services[name]
-            method = group.method if group.speculative.get("num_speculative_tokens") != 0 else None
-            if method == "mtp" and not group.pools:
-                own = ", or give vLLM its own --speculative-config in `args`" if group.kind == VLLM else ""
-                raise section.value.error(f"mtp runs in a worker: add `workers: {{pool: {{drafter: mtp}}}}`{own}")
-            if method in ("draft_model", "dflash", "eagle3"):
-                if not group.pools:
-                    raise section.value.error(f"{method} runs in a worker: add `workers: {{pool: {{drafter: MODEL}}}}`")
-                if not cluster.drafters(group):
-                    raise section.value.error("give its pool a `drafter`, or leave `method` out to let dspark choose")
-            if len(cluster.workers_of(group)) > MOST_WORKERS:
-                raise section.error("workers", f"a group uses at most {MOST_WORKERS} workers: name fewer pools")
-            for pool in (cluster.services[pool] for pool in group.pools):
-                for flag in protections & (group.options.keys() ^ pool.options.keys()):
-                    raise section.value.error(f"give {flag[2:]} to both this group and {pool.name}, or to neither")
-                if cluster.drafters(group) and not cluster.drafters(pool):
-                    raise self._pools[pool.name].error(
-                        "drafter", f"{name} does not leave the choice to dspark: name it"
-                    )
+            self._check_method(cluster, cluster.services[name], section)
+            self._check_pools(cluster, cluster.services[name], section)
+
+    def _check_method(self, cluster: Cluster, group: Service, section: Section) -> None:
+        """Refuse a group whose speculative method lacks its workers or its drafter."""
+        method = group.method if group.speculative.get("num_speculative_tokens") != 0 else None
+        if method == "mtp" and not group.pools:
+            alternative = ", or give vLLM its own --speculative-config in `args`" if group.kind == VLLM else ""
+            raise section.value.error(f"mtp runs in a worker: add `workers: {{pool: {{drafter: mtp}}}}`{alternative}")
+        if method in ("draft_model", "dflash", "eagle3"):
+            if not group.pools:
+                raise section.value.error(f"{method} runs in a worker: add `workers: {{pool: {{drafter: MODEL}}}}`")
+            if not cluster.drafters(group):
+                raise section.value.error("give its pool a `drafter`, or leave `method` out to let dspark choose")
+
+    def _check_pools(self, cluster: Cluster, group: Service, section: Section) -> None:
+        """Refuse a group that has too many workers, or disagrees with a pool on the keys or the drafter."""
+        if len(cluster.workers_of(group)) > MAX_WORKERS:
+            raise section.error("workers", f"a group uses at most {MAX_WORKERS} workers: name fewer pools")
+        for pool in (cluster.services[pool] for pool in group.pools):
+            for flag in _LINK_PROTECTIONS & (group.options.keys() ^ pool.options.keys()):
+                raise section.value.error(f"give {flag[2:]} to both this group and {pool.name}, or to neither")
+            if cluster.drafters(group) and not cluster.drafters(pool):
+                problem = f"{group.name} does not leave the choice to dspark: name it"
+                raise self._pools[pool.name].error("drafter", problem)

@@ -17,11 +17,14 @@ SQUEUE_S = 2.0
 
 
 class NoClusterError(UserError):
-    """None was ever launched here."""
+    """No cluster was ever launched on this machine."""
 
 
 def find(given: str | None) -> state.Folder:
-    """By name or file. Without either: the one that runs, else the last that ran. Raises UserError."""
+    """Return the folder of the cluster with this name or file, or raise UserError.
+
+    By default, that is the running cluster, or else the last one that ran.
+    """
     files = sorted(state.root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
     folders = [folder for file in files if (folder := state.Folder(file.parent.name)).record()]
     if not folders:
@@ -58,8 +61,9 @@ class Control:
         alive = self.is_alive()
         record = self.folder.record()
         if not alive and record["state"] not in ENDED:
-            left = any(map(state.is_locked, self.folder.path.glob("*.host-lock")))
-            why = "its launcher is gone" + ", and processes of it are still alive" * left
+            why = "its launcher is gone"
+            if any(map(state.is_locked, self.folder.path.glob("*.host-lock"))):
+                why += ", and processes of it are still alive"
             record |= {"state": "failed", "why": why, "replicas": {}}
         elif alive and self.folder.is_stale():
             why = f"its launcher cannot write to {self.folder.path}: make room there"
@@ -73,7 +77,7 @@ class Control:
         chosen = [name for name, also in roles.items() if role in (None, name, *also)]
         if not chosen:
             raise UserError(f"no role is named {role}: use {', '.join(roles)}")
-        files = {self.folder.log(name, previous): f"[{name}] " * (len(chosen) > 1) for name in chosen}
+        files = {self.folder.log(name, previous): f"[{name}] " if len(chosen) > 1 else "" for name in chosen}
         if previous and not any(file.exists() for file in files):
             raise UserError("--previous: there was no attempt before this one")
         view = LogView(files, last)
@@ -115,12 +119,14 @@ class Control:
 def status_text(status: dict[str, Any]) -> str:
     why = status.get("why", "").partition("\n")[0]
     job = f", job {status['job']}" if status.get("job") else ""
-    head = f"{status['name']} ({status['backend']}{job}): {status['state']}" + f": {why}" * bool(why)
+    head = f"{status['name']} ({status['backend']}{job}): {status['state']}"
+    if why:
+        head += f": {why}"
     rows: list[tuple[object, ...]] = []
     notes = []
     for name, replica in status["replicas"].items():
         for rank, (role, where) in enumerate(replica["roles"].items()):
-            address = replica["address"] * (rank == 0)
+            address = replica["address"] if rank == 0 else ""
             rows.append((role, where["host"], where["pid"] or "-", replica["state"], replica["restarts"], address))
         if replica["why"]:
             what, *output = replica["why"].splitlines()

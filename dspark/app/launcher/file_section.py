@@ -36,7 +36,11 @@ def checked_name(name: str, where: Value) -> str:
 
 
 class Section:
-    """`rest` holds the keys not taken yet, by our name and with `_` for `-`. Keys with `x-` are room for anchors."""
+    """One mapping of a cluster file.
+
+    `rest` holds the keys not taken yet, by dspark's name and with `_` for `-`. Keys that begin with `x-` are ignored,
+    so that they can hold YAML anchors.
+    """
 
     def __init__(self, value: Value) -> None:
         self.value = value
@@ -66,7 +70,7 @@ class Section:
         return None if value is None else tuple(written(item) for item in value.items())
 
     def choice(self, key: str, choices: Sequence[str]) -> str:
-        """In any case. The first choice is the default."""
+        """Return which of `choices` the key names, ignoring case. The first choice is the default."""
         found = {choice.lower(): choice for choice in choices}.get((self.text(key) or choices[0]).lower())
         if found is None:
             raise self.error(key, f"use {' or '.join(choices)}")
@@ -104,7 +108,7 @@ class Section:
         return dataclasses.replace(defaults, **values)
 
     def finish(self, also: Collection[str] = (), hint: Callable[[str], str | None] = lambda key: None) -> None:
-        """also: keys that stay in `rest`. hint: what to do about another one, if that is known."""
+        """Refuse any key that has not been taken and is not in `also`. `hint` may give the remedy for such a key."""
         for key, value in self.rest.items():
             if key not in also:
                 known = list(dict.fromkeys([*self._asked, *also]))

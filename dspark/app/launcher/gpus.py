@@ -1,8 +1,10 @@
-"""This host's GPUs, as nvidia-smi lists them; as a program, a role's start on the GPU whose turn it is.
+"""Assigns a role its GPU when it starts, round-robin over the GPUs that the host turns out to have.
+
+systemd units are written before anybody has counted a host's GPUs, so they start their roles through this module:
 
     python -m dspark.app.launcher.gpus dspark.cli worker --device cuda:2 ...
 
-is for units, which are written before anybody has counted a host's GPUs: with two of them, the third role takes cuda:0.
+On a host with two GPUs, this third role gets cuda:0.
 """
 
 from __future__ import annotations
@@ -13,13 +15,13 @@ import sys
 from dspark.process.nvidia import VISIBLE, visible
 
 FIRST = "DSPARK_FIRST_GPU"
-"""The turn of a vLLM process's first rank."""
+"""The environment variable with the GPU index of a vLLM process's first rank."""
 
 
-def take_turn() -> None:
-    """For vLLM, whose ranks take the first GPUs that they see: let the list begin with this process's."""
-    if (turn := os.environ.pop(FIRST, None)) and (names := visible()):
-        first = int(turn) % len(names)
+def rotate_visible_gpus() -> None:
+    """Rotate the visible GPUs so that this process's come first, because vLLM's ranks take the first that they see."""
+    if (index := os.environ.pop(FIRST, None)) and (names := visible()):
+        first = int(index) % len(names)
         os.environ[VISIBLE] = ",".join(names[first:] + names[:first])
 
 

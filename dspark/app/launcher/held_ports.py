@@ -20,7 +20,10 @@ class HeldPorts:
         self._until_start: list[socket.socket] = []
 
     def hold(self, address: str, port: int, shared: bool) -> int:
-        """Returns the port; 0 takes a free one. shared: the role binds with SO_REUSEADDR. Raises UserError."""
+        """Reserve a port and return it, or raise UserError.
+
+        Port 0 takes a free one. `shared` says that the role will bind with SO_REUSEADDR.
+        """
         try:
             if shared and sys.platform == "linux":
                 port = _bound(self._kept, address, port).getsockname()[1]

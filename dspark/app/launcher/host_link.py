@@ -83,7 +83,7 @@ class HostLink:
             await asyncio.wait([self._reader])
 
     async def call(self, name: str, **arguments: object) -> Any:
-        """Raises UserError with what the agent says, or with why it is gone."""
+        """Call the agent and return its result. Raise UserError with the agent's error, or with why it is gone."""
         if self._channel is None:
             raise UserError(self._why)
         number = next(self._ids)

@@ -56,7 +56,7 @@ from dspark_proto.transports import memlock
 from dspark_proto.transports.security import read_private, read_secret
 
 Facts = dict[str, Any]
-_Look = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
+_Inspector = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 
 def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
@@ -78,17 +78,19 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
 
 
 def _service(wanted: Facts, salt: str) -> Facts:
-    keys = {flag: _tried(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()}
+    keys = {flag: _facts_or_error(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()}
     if wanted["kind"] == LENDER:
-        return {"drafters": {}, "keys": keys, "options": _tried(_can_spread)}
-    target = _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"], wanted.get("demands"))
+        return {"drafters": {}, "keys": keys, "options": _facts_or_error(_can_spread)}
+    target = _facts_or_error(
+        _target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"], wanted.get("demands")
+    )
     drafters = _drafters(wanted)
     facts = {"target": target, "drafters": drafters, "keys": keys}
     # Earlier launchers make no demands.
     if "demands" in wanted and not any("error" in one for one in (target, *drafters.values())):
-        facts["options"] = _tried(_options, wanted, [one["directory"] for one in drafters.values()])
+        facts["options"] = _facts_or_error(_options, wanted, [one["directory"] for one in drafters.values()])
     if "error" not in facts.get("options", {}) and not any("error" in one for one in (target, *keys.values())):
-        facts["options"] = _tried(_files, wanted)
+        facts["options"] = _facts_or_error(_files, wanted)
     return facts
 
 
@@ -121,9 +123,9 @@ def _options(wanted: Facts, drafters: list[str]) -> Facts:
     return {}
 
 
-def _tried(look: Callable[..., Facts], *arguments: object) -> Facts:
+def _facts_or_error(inspector: Callable[..., Facts], *arguments: object) -> Facts:
     try:
-        return look(*arguments)
+        return inspector(*arguments)
     except Exception as error:  # whatever it is, it is one red line of the table
         return {"error": str(error)}
 
@@ -137,7 +139,7 @@ def _versions() -> dict[str, str]:
 
 
 def _interfaces() -> dict[str, str]:
-    """Their names by address."""
+    """Return the name of the network interface for each of this host's addresses."""
     up = {name for name, interface in psutil.net_if_stats().items() if interface.isup}
     return {
         str(ipaddress.ip_address(one.address)): name
@@ -157,31 +159,34 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
         return facts
     located = locate(name, whole)
     options = _options_of(demands)
-    # `room` judges the ranks of a host together, after the download.
+    # `resources` checks the ranks of a host together, after the download.
     if not located.files.is_whole and not (demands or {}).get("is_spread"):
-        host = memory.free_memory("cpu", total=True)
-        card = max((card["total"] or host for card in nvidia.cards()), default=math.inf)
-        admission.admit(steps.describe(located, options), Memory(ranks * host, ranks * card))
+        ram_bytes = memory.free_memory("cpu", total=True)
+        vram_bytes = max((gpu["total"] or ram_bytes for gpu in nvidia.cards()), default=math.inf)
+        admission.admit(steps.describe(located, options), Memory(ranks * ram_bytes, ranks * vram_bytes))
     source = located.download()
-    held = _held(lambda options: register.choose(source, options).footprint(), demands)
-    return {"digest": source.identity(), **held, **_shared(source, ranks, "ranks")}
+    weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), demands)
+    return {"digest": source.identity(), **weight_bytes, **_sharding_error(source, ranks, "ranks")}
 
 
 def _options_of(demands: Facts | None) -> Options:
     return _demands(demands).engine_options() if demands else Options()
 
 
-def _held(footprint: Callable[[Options], Footprint], demands: Facts | None) -> Facts:
-    """What weights take of the role's device, before `--quantization`: launchers of all releases allow for that."""
+def _weight_bytes(footprint: Callable[[Options], Footprint], demands: Facts | None) -> Facts:
+    """Return the size of the weights on the role's device.
+
+    It is the size before `--quantization`, because launchers of all releases allow for that themselves.
+    """
     with suppress(UserError):  # the check of the options says why no engine takes them
-        own = footprint(replace(_options_of(demands), quantization="none"))
+        unquantized = footprint(replace(_options_of(demands), quantization="none"))
         # llama.cpp may divide them between host and GPUs in any way.
-        return dict.fromkeys(("bytes", "gpu_bytes"), 0 if own.offload else int(own.weight_bytes))
+        return dict.fromkeys(("bytes", "gpu_bytes"), 0 if unquantized.offload else int(unquantized.weight_bytes))
     return {}
 
 
-def _shared(source: TargetSource, ranks: int, key: str) -> Facts:
-    """An error if so many ranks cannot share the model. key: what the file calls that number."""
+def _sharding_error(source: TargetSource, ranks: int, key: str) -> Facts:
+    """Return an error if `ranks` ranks cannot share the model. `key` is the cluster file's name for that number."""
     try:
         if ranks > 1:
             check_ranks(source.config, ranks)
@@ -200,27 +205,27 @@ def _bytes_on_gpu(directory: Path) -> int:
 
 
 def _drafters(wanted: Facts) -> dict[str, Facts]:
-    """By name. A launcher of release 0.1 does not ask for the usual one."""
+    """Return the facts of each drafter by its name. A launcher of release 0.1 does not ask for the default one."""
     if not wanted.get("chooses"):
-        return {name: _tried(_drafter, name, wanted) for name in wanted["drafters"]}
+        return {name: _facts_or_error(_drafter, name, wanted) for name in wanted["drafters"]}
     try:
         name = usual_drafter(wanted["target"], "a pool's `drafter`; or delete the pool and give the method suffix")
-    except Exception as error:  # as in `_tried`
+    except Exception as error:  # as in `_facts_or_error`
         return {"drafter": {"error": str(error)}}
     # Where a shipped one lies differs from host to host, and so may the target's place.
-    is_own = name.removeprefix(mtp.PREFIX) == wanted["target"] or Path(name) in SHIPPED.values()
-    return {"drafter" if is_own else name: _tried(_drafter, name, wanted)}
+    is_host_specific = name.removeprefix(mtp.PREFIX) == wanted["target"] or Path(name) in SHIPPED.values()
+    return {"drafter" if is_host_specific else name: _facts_or_error(_drafter, name, wanted)}
 
 
 def _drafter(name: str, wanted: Facts) -> Facts:
     name = mtp.name_of(wanted["target"]) if name == mtp.METHOD else name
     kind = kind_of(name)
     method = wanted.get("method")
-    looks: dict[Kind, _Look] = {mtp: _mtp_head, deepseek_v4: _inside_a_model, draft_model: _draft_model}
-    looks[on_llama_cpp] = _on_llama_cpp
-    spec, facts = looks.get(kind, _checkpoint)(name, wanted)
+    inspectors: dict[Kind, _Inspector] = {mtp: _mtp_head, deepseek_v4: _inside_a_model, draft_model: _draft_model}
+    inspectors[on_llama_cpp] = _on_llama_cpp
+    spec, facts = inspectors.get(kind, _checkpoint)(name, wanted)
     if wanted["kind"] == WORKER:
-        facts |= _held(spec.footprint, wanted.get("demands"))
+        facts |= _weight_bytes(spec.footprint, wanted.get("demands"))
     if method in METHODS and kind.METHOD not in (method, None):
         facts["error"] = f"its method is {kind.METHOD}, and speculative_config says {method}: leave `method` out"
     return facts
@@ -230,7 +235,7 @@ def _draft_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
     target = open_outline(wanted["target"], wanted["whole"])
     spec = draft_model.read(name, target.config)
     digest = spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity
-    facts = _shared(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
+    facts = _sharding_error(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
     return spec, facts | {"digest": digest, "directory": str(spec.source.path.absolute())}
 
 
@@ -252,7 +257,10 @@ def _on_llama_cpp(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
 
 
 def _inside_a_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
-    """Only a worker needs the weights. A snapshot in the cache lacks files, so the hub's name stays a name."""
+    """Inspect a drafter inside a target's checkpoint.
+
+    Only a worker needs its weights. A snapshot in the hub's cache lacks files, so no directory is reported for it.
+    """
     spec = deepseek_v4.read(name, open_outline(wanted["target"]).config)
     files = spec.checkpoint.files
     facts: Facts = {"digest": weights_identity(files, wanted["whole"], of_drafter=True)}

@@ -30,8 +30,8 @@ def check(cluster: Cluster) -> None:
     try:
         tools.run(*client, "apply", "--dry-run=server", "--filename=-", stdin=text)
     except UserError as error:
-        lacking = "no matches for kind" in str(error)
-        raise UserError(str(error) + "\nor use `kubernetes: {kind: StatefulSet}`" * lacking) from None
+        hint = "\nor use `kubernetes: {kind: StatefulSet}`" if "no matches for kind" in str(error) else ""
+        raise UserError(f"{error}{hint}") from None
     if "secretName:" in text:
         tools.run(*client, "get", "secret", settings.secret or cluster.name, "--output=name")
     if settings.models_claim:
@@ -75,7 +75,7 @@ class KubernetesControl(Control):
         if service and service not in services:
             raise UserError(f"no group or pool is named {service}: use {', '.join(services)}")
         selector = f"--selector={manifests.MANAGED_BY}=dspark,{manifests.INSTANCE}={self.folder.name}"
-        return selector + f",{manifests.COMPONENT}={service}" * bool(service)
+        return f"{selector},{manifests.COMPONENT}={service}" if service else selector
 
     def status(self) -> dict[str, Any]:
         record = self.folder.record()
@@ -89,7 +89,11 @@ class KubernetesControl(Control):
 
     def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
         which = role if role and role in self.status()["replicas"] else self._selector(role)
-        options = [f"--tail={-1 if last is None else last}", *["--follow"] * follow, *["--previous"] * previous]
+        options = [f"--tail={-1 if last is None else last}"]
+        if follow:
+            options.append("--follow")
+        if previous:
+            options.append("--previous")
         self._kubectl("logs", which, "--container=dspark", "--prefix", "--max-log-requests=1024", *options)
 
     def stop(self) -> None:
@@ -98,15 +102,15 @@ class KubernetesControl(Control):
         self.folder.update(state="stopped")
 
     def restart(self, role: str) -> None:
-        """A change of the pods' template, which Kubernetes rolls out."""
-        own = self.folder.record()["objects"]
-        kinds = ",".join({name.partition("/")[0] for name in own if "Set/" in name})
+        """Restart a service by changing its pod template, which Kubernetes then rolls out."""
+        launched = self.folder.record()["objects"]
+        kinds = ",".join({name.partition("/")[0] for name in launched if "Set/" in name})
         stamp = {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": time.strftime("%FT%T%z")}}}
         for one in json.loads(self._kubectl("get", kinds, self._selector(role), "--output=json", show=False))["items"]:
             name = f"{one['kind']}/{one['metadata']['name']}"
             in_sets = one["kind"] == "StatefulSet"
             spec = {"template": stamp} if in_sets else {"leaderWorkerTemplate": {"leaderTemplate": stamp}}
-            if name in own:
+            if name in launched:
                 self._kubectl("patch", name, "--type=merge", "--patch", json.dumps({"spec": spec}))
 
 

@@ -14,7 +14,10 @@ from dspark.app.launcher.state import POLL_S
 
 
 class LogView:
-    """files: what goes before each line, by path. last: how many of the lines that are there already, None for all."""
+    """A `tail -F` over several log files.
+
+    `files` maps each path to the prefix of its lines. `last` limits how many of the existing lines are printed.
+    """
 
     def __init__(self, files: Mapping[Path, str], last: int | None = None) -> None:
         self._files = files

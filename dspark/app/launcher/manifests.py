@@ -27,22 +27,27 @@ KEYS = "/run/dspark/keys"
 WORKERS = "/run/dspark/workers"
 MODELS = "/models"
 LONGEST_NAME = 52
-"""Of a StatefulSet: its pods get a label of the name and a hash, which must fit into 63 characters."""
+"""The maximum length of a StatefulSet's name.
+
+Its pods get a label of the name and a hash, which must fit into 63 characters.
+"""
 GROUP = 1000
 """Owns the volume of the models; any number would do, for every container of a pod gets it."""
 _SITE = Site("$(POD_IP)", WORKERS, directory=MODELS)
 
 
 def in_pods(cluster: Cluster) -> Cluster:
-    """With a role for each pod. Ranks of one host share a pod: in two they would see neither each other's GPU nor one
-    /dev/shm, and might not even be on one node. The pods of a service are alike, so all hold the same number.
+    """Return the cluster with one role for each pod.
+
+    The ranks of one host share a pod. In separate pods they would see neither each other's GPU nor the same /dev/shm,
+    and might not even be on one node. The pods of a service are identical, so all hold the same number of ranks.
     """
     services = {name: replace(one, ranks_per_process=math.gcd(*_runs(one))) for name, one in cluster.services.items()}
     return replace(cluster, services=services)
 
 
 def advice(cluster: Cluster) -> list[str]:
-    """Where `in_pods` must part ranks that the file gives one host."""
+    """Return a warning for each service in which `in_pods` must separate ranks that the file puts on one host."""
     return [
         f"{service.name}: ranks of one host get several pods, and sum over the network: "
         "give every host the same number of ranks, one after the other"
@@ -93,14 +98,15 @@ class _Service:
             found += [self._stateful_set(f"{self._name}-{index}", self._size) for index in range(count)]
             leaders = {POD_INDEX: "0"}
         else:
-            found, leaders = [self._leader_worker_set(count)], {WORKER_INDEX: "0"}  # it makes that Service itself
+            found = [self._leader_worker_set(count)]  # it makes that Service itself
+            leaders = {WORKER_INDEX: "0"}
         if self._service.kind == WORKER:
             return found
         port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
         endpoint = {"selector": self._labels | leaders, "ports": [port]}
         workers = self._cluster.workers_of(self._service)
-        own = self._cluster.drafters(self._service)[:1]
-        lines = [_Service(self._cluster, one.service).line(one, own) for one in workers]
+        configured = self._cluster.drafters(self._service)[:1]
+        lines = [_Service(self._cluster, one.service).line(one, configured) for one in workers]
         return [
             self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
             *found,
@@ -108,7 +114,9 @@ class _Service:
         ]
 
     def line(self, worker: Replica, configured: list[str]) -> str:
-        pod = f"{self._name}-{worker.index}" + "-0" * self._in_sets
+        pod = f"{self._name}-{worker.index}"
+        if self._in_sets:
+            pod += "-0"
         address = f"{self._service.transport}://{pod}.{self._name}:{self._ports['port']}"
         return worker_line(address, self._service, _SITE, configured)
 
@@ -139,7 +147,7 @@ class _Service:
 
     def _pod(self, labels: dict[str, str], rank_label: str, master: str, probed: bool) -> Object:
         volumes = self._volumes()
-        own = self._cluster.pods[self._service.name]
+        overrides = self._cluster.pods[self._service.name]
         container = self._container(rank_label, master) | (self._probes() if probed else {})
         container["volumeMounts"] = [{"name": one["name"], "mountPath": path} for path, one in volumes.items()]
         spec: Object = {
@@ -161,17 +169,17 @@ class _Service:
             container["volumeMounts"].append(mounts[0])
             copy = ["install", "-m", "600", *(f"{SECRET}/{name}" for name in names), KEYS]
             # In the role's own image, and so by its user: nobody else may read the copies.
-            image = own.get("image", container["image"])
+            image = overrides.get("image", container["image"])
             spec["initContainers"] = [{"name": "keys", "image": image, "command": copy, "volumeMounts": mounts}]
-        if rights := self._rights(own.get("securityContext") or {}):
+        if rights := self._security_context(overrides.get("securityContext") or {}):
             spec["securityContext"] = rights
-        for key, value in own.items():
+        for key, value in overrides.items():
             where = container if key in ("image", "resources", "volumeMounts", "envFrom") else spec
             where[key] = _merged(where.get(key), value)
         return {"metadata": {"labels": labels}, "spec": spec}
 
-    def _rights(self, given: Object) -> Object:
-        """given: the file's own securityContext of the pod."""
+    def _security_context(self, given: Object) -> Object:
+        """Return what dspark adds to the pod's securityContext. `given` is the one in the cluster file."""
         rights: Object = {}
         if self._settings.models_claim:  # a new volume is root's, and hides the image's directory
             rights |= {"fsGroup": GROUP, "fsGroupChangePolicy": "OnRootMismatch"}

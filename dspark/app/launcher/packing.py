@@ -1,4 +1,4 @@
-"""Ranks whose hosts the file leaves open, put side by side on Slurm's nodes, once it says how many GPUs a node has."""
+"""Packs ranks without a named host onto Slurm's nodes, if the cluster file says how many GPUs a node has."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from dspark.app.launcher.cluster import Service
 
 @dataclass(slots=True)
 class _Node:
-    """ports: the service that has each fixed one."""
+    """A node that is being filled. `ports` maps each fixed port on it to its service."""
 
     name: str
-    free: int
+    free_gpus: int
     ports: dict[int, str] = field(default_factory=dict)
 
 
 def gpus_per_node(options: Mapping[str, str]) -> int:
-    """By the options of sbatch, such as `gpus-per-node: a100:8` or `gres: gpu:4`; 0 if they do not say."""
+    """Return a node's GPUs from sbatch options such as `gpus-per-node: a100:8` or `gres: gpu:4`, or 0 without any."""
     wanted = [f"gpu:{one}" for one in options.get("gpus-per-node", "").split(",")] + options.get("gres", "").split(",")
     return sum(int(found[1]) for one in wanted if (found := re.fullmatch(r"gpu:(?:[^:]+:)?([0-9]+)", one)))
 
@@ -37,7 +37,10 @@ def is_open(service: Service) -> bool:
 
 
 def packed(services: Mapping[str, Service], gpus: int) -> dict[str, Service]:
-    """A replica stays on one node if it fits, and else takes equal shares of several, as vLLM wants it."""
+    """Return the services with their ranks packed onto nodes of `gpus` GPUs.
+
+    A replica stays on one node if it fits. Otherwise it takes equal shares of several, as vLLM requires.
+    """
     nodes: list[_Node] = []
     return {name: _placed(one, nodes, gpus) if gpus > 1 and is_open(one) else one for name, one in services.items()}
 
@@ -52,12 +55,12 @@ def _placed(service: Service, nodes: list[_Node], gpus: int) -> Service:
     for places in service.placements:
         ranks: list[str] = []
         while len(ranks) < size:
-            usable = [node for node in usable if node.free >= share]
+            usable = [node for node in usable if node.free_gpus >= share]
             if (node := next((node for node in usable if node.name not in ranks), None)) is None:
                 node = _Node(places[len(ranks)], gpus)
                 nodes.append(node)
                 usable.append(node)
-            node.free -= share
+            node.free_gpus -= share
             node.ports |= ports
             ranks += [node.name] * share
         placements.append(tuple(ranks))

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Any
 
-from dspark.app.launcher import room
+from dspark.app.launcher import resources
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, SPARK, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
+from dspark.app.launcher.resources import FAIL, OK, WARN
 from dspark.app.launcher.role_commands import Layout, Site
-from dspark.app.launcher.room import FAIL, OK, WARN
 from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
 from dspark.process import nvidia
@@ -26,7 +26,7 @@ CLOCK_FAIL_S = 60.0
 
 
 class Preflight:
-    """`layout` is complete after `run`, unless a line has failed."""
+    """The checks of all hosts, and their results. `layout` is complete after `run`, unless a check has failed."""
 
     def __init__(self, cluster: Cluster, links: Mapping[str, HostLink]) -> None:
         self.layout = Layout(cluster)
@@ -41,7 +41,7 @@ class Preflight:
         return any(verdict == FAIL for _, _, verdict in self._rows)
 
     def text(self) -> str:
-        """Failures come last, where the eye is."""
+        """Return the results as a table. Failures come last, where the user sees them."""
         order = sorted(self._rows, key=lambda row: ((OK, WARN, FAIL).index(row[2]), row[0]))
         lines = [("HOST", "CHECK", "RESULT", "")]
         for row in order:
@@ -53,7 +53,7 @@ class Preflight:
         for host in self._facts:
             with self._checking(host, "interface"):
                 self._place(host, hints.get(host, []))
-            for finding in room.findings(self._cluster, host, self._facts[host]):
+            for finding in resources.findings(self._cluster, host, self._facts[host]):
                 self._note(host, *finding)
         placed = [replica for replica in self._cluster.replicas if replica.ranks[0] in self.layout.sites]
         # Ports that the file names go first: a free one could be one of them.
@@ -67,7 +67,9 @@ class Preflight:
         await asyncio.gather(*map(self._inspect, hosts))
         for service in self._cluster.services.values():
             for replica in service.replicas:
-                packages = ("dspark", "python", "torch", *[VLLM] * (service.kind == VLLM))
+                packages = ["dspark", "python", "torch"]
+                if service.kind == VLLM:
+                    packages.append(VLLM)
                 for package in packages:
                     found = [(h, self._facts[h]["versions"].get(package)) for h in replica.ranks if h in self._facts]
                     self._agree("versions", package, found, "install the same on all ranks")
@@ -77,7 +79,7 @@ class Preflight:
         self._agree("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
 
     def drafters(self, host: str) -> dict[str, str]:
-        """Where each lies on that host."""
+        """Return the directory of each drafter on a host."""
         found = [item for service in self._facts[host]["services"].values() for item in service["drafters"].items()]
         return {name: facts["directory"] for name, facts in found if "directory" in facts}
 
@@ -95,14 +97,19 @@ class Preflight:
         cluster = self._cluster
         link = self._links[name]
         host = self._cluster.hosts[name]
-        advice = " (ssh must log in without a question, and `python` must have dspark)" * (cluster.backend == "ssh")
+        advice = ""
+        if cluster.backend == "ssh":
+            advice = " (ssh must log in without a question, and `python` must have dspark)"
         with self._checking(name, "reachable", "{}" + advice):
             await link.connect()
-            before, there, after = time.time(), await link.call("ping"), time.time()
+            before = time.time()
+            there = await link.call("ping")
+            after = time.time()
             self._note(name, "reachable", f"{1000 * (after - before):.0f} ms")
-            apart = max(0, before - there, there - after)
-            verdict = FAIL if apart > CLOCK_FAIL_S else WARN if apart > CLOCK_WARN_S else OK
-            self._note(name, "clock", f"{apart:.1f} s apart" + ": run NTP" * (verdict != OK), verdict)
+            skew_s = max(0, before - there, there - after)
+            verdict = FAIL if skew_s > CLOCK_FAIL_S else WARN if skew_s > CLOCK_WARN_S else OK
+            remedy = "" if verdict == OK else ": run NTP"
+            self._note(name, "clock", f"{skew_s:.1f} s apart{remedy}", verdict)
             services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
             env = {key: value for service in services.values() for key, value in service.env.items()}
             env.pop(nvidia.VISIBLE, None)  # one service's choice says nothing of the host

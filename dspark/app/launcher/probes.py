@@ -12,17 +12,17 @@ from urllib.parse import urlsplit
 
 from dspark.errors import UserError
 
-REACH_S = 5.0
+CONNECT_TIMEOUT_S = 5.0
 
 
-def reach(address: str, port: int) -> str:
+def try_connect(address: str, port: int) -> str:
     """Connect to a port that another agent holds; returns the address that the connection came from."""
-    with socket.create_connection((address, port), REACH_S) as connection:
+    with socket.create_connection((address, port), CONNECT_TIMEOUT_S) as connection:
         return str(connection.getsockname()[0])
 
 
-def look(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
-    """Status and body; the status is 0 without an answer."""
+def http_get(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
+    """Return the status and JSON body of a route. The status is 0 if no answer comes."""
     try:
         return _request(url, route, timeout_s, {})
     except (OSError, http.client.HTTPException):
@@ -37,8 +37,11 @@ def clear_key(file: str) -> str | None:
     return next((key for key in keys if not key.startswith("sha256:")), None)
 
 
-def token(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> bool:
-    """Have one token made, which takes every rank. False while clients leave no room for it. Raises UserError."""
+def request_token(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> bool:
+    """Have the server generate one token, which exercises every rank.
+
+    Return False if it is too busy with clients, and raise UserError if it fails.
+    """
     headers = {"Content-Type": "application/json"}
     if allowed_host:
         headers["Host"] = allowed_host  # a pattern with * or ? fits itself

@@ -16,9 +16,9 @@ from dspark.app.launcher.role_commands import Layout
 from dspark.app.launcher.state import POLL_S, Folder
 from dspark.errors import UserError
 
-LOOK_S = 0.5
+PROBE_INTERVAL_S = 0.5
 RECONNECT_S = 2.0
-LONGEST_PAUSE_S = 30.0
+MAX_BACKOFF_S = 30.0
 FAREWELL_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
 BUSY_TRIES = 10
@@ -39,9 +39,12 @@ class Shared:
 
 
 class ReplicaRunner:
-    """layout: as of its last start by the user. listed: whether groups are told of this worker.
+    """Starts, watches and restarts one replica.
 
-    engine: what a group said of itself and its workers when it was last asked.
+    Attributes:
+        layout: the cluster as it was when the user last started this replica.
+        listed: whether this worker appears in the groups' workers files.
+        engine: what a group reported about itself and its workers at the last health check.
     """
 
     def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
@@ -77,15 +80,19 @@ class ReplicaRunner:
         }
 
     async def start(self) -> None:
-        """Returns when it is ready, and keeps it so. Raises UserError: what ends a first start would end the next."""
+        """Start the replica, return when it is ready, and keep it running from then on.
+
+        A failed first start raises UserError without a retry, because the next would fail in the same way.
+        """
         try:
             await self._attempt()
         except UserError as error:
-            self.state, self.why = "failed", str(error)
+            self.state = "failed"
+            self.why = str(error)
             with suppress(UserError):
                 await self._end(0)
             raise
-        self._keeper = asyncio.create_task(self._keep())
+        self._keeper = asyncio.create_task(self._keep_running())
 
     async def stop(self) -> None:
         """Returns when its processes are gone. Raises UserError where that is not certain."""
@@ -108,7 +115,8 @@ class ReplicaRunner:
     async def _attempt(self) -> None:
         replica = self.replica
         shared = self._shared
-        self.state, began = "starting", time.monotonic()
+        self.state = "starting"
+        began = time.monotonic()
         if replica.service.is_group:
             await self.write_workers()
         self._processes = [Process(role, shared.links[host], shared.log) for role, host in replica.roles.items()]
@@ -127,7 +135,7 @@ class ReplicaRunner:
         shared.say(f"{self.name} {what} (on {hosts})")
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
-        """Raises UserError, with the last lines of the rank at fault, as soon as any rank ends."""
+        """Await `work`. As soon as any rank exits, raise UserError with the last lines of the rank at fault."""
         task = asyncio.create_task(work)
         waits: list[asyncio.Future[Any]] = [task, *(process.ended for process in self._processes)]
         try:
@@ -140,7 +148,7 @@ class ReplicaRunner:
         if error := task.exception():
             raise _with_last_lines(self._processes[0], str(error))
 
-    async def _look(self, route: str, timeout_s: float) -> bool:
+    async def _probe(self, route: str, timeout_s: float) -> bool:
         status, body = await self._leader.call(
             "look", url=self.layout.url(self.replica), route=route, timeout_s=timeout_s
         )
@@ -152,7 +160,7 @@ class ReplicaRunner:
         deadlines = self.layout.cluster.deadlines
         try:
             async with asyncio.timeout(deadlines.load_s):
-                while not await self._look("/health" if service.kind == VLLM else "/ready", deadlines.health_s):
+                while not await self._probe("/health" if service.kind == VLLM else "/ready", deadlines.health_s):
                     await asyncio.sleep(POLL_S)
                 for _ in range(0 if service.kind == WORKER else BUSY_TRIES):
                     if await self._leader.call(
@@ -163,28 +171,31 @@ class ReplicaRunner:
                         timeout_s=deadlines.load_s,
                     ):
                         break
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(PROBE_INTERVAL_S)
         except TimeoutError:
             raise UserError(f"was not ready after {deadlines.load_s} s (deadlines.load_s)") from None
 
     async def _watch(self) -> None:
-        """Nobody else notices a lone process that hangs, and its clients would wait for ever."""
+        """Check the replica's health until that fails.
+
+        Nobody else notices a single process that hangs, and its clients would wait for ever.
+        """
         health_s = self.layout.cluster.deadlines.health_s
         if self.replica.service.kind == LENDER:
             await asyncio.Event().wait()
         routes = ["/health"] if self.replica.service.kind == VLLM else ["/ready", "/health"]
         while True:
             until = time.monotonic() + health_s
-            await asyncio.sleep(LOOK_S)
-            healthy = await self._look(routes[0], health_s)
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            healthy = await self._probe(routes[0], health_s)
             self.state = "running" if healthy else "not ready"
             while not healthy:
                 await asyncio.sleep(POLL_S)
                 if (left := until - time.monotonic()) <= 0:
                     raise UserError(f"has not been healthy for {health_s} s (deadlines.health_s)")
-                healthy = await self._look(routes[-1], left)
+                healthy = await self._probe(routes[-1], left)
 
-    async def _keep(self) -> None:
+    async def _keep_running(self) -> None:
         policy = self.layout.cluster.restart
         say = self._shared.say
         failures: deque[float] = deque()
@@ -194,7 +205,8 @@ class ReplicaRunner:
                     await self._attempt()
                 await self._while_alive(self._watch())
             except UserError as error:
-                self.state, self.why = "restarting", str(error)
+                self.state = "restarting"
+                self.why = str(error)
             say(self.why)
             await self._clear_away()
             failures.append(time.monotonic())
@@ -204,7 +216,7 @@ class ReplicaRunner:
                 self.state = "failed"
                 say(f"{self.name} stays down after {policy.attempts} restarts within {policy.within_s} s")
                 return
-            await asyncio.sleep(0 if len(failures) < 3 else min(LONGEST_PAUSE_S, 2 ** (len(failures) - 3)))
+            await asyncio.sleep(0 if len(failures) < 3 else min(MAX_BACKOFF_S, 2 ** (len(failures) - 3)))
             await self._await_hosts()
             self.restarts += 1
             say(f"starting {self.name} again")
@@ -222,7 +234,7 @@ class ReplicaRunner:
             self._shared.say(str(error))
 
     async def _await_hosts(self) -> None:
-        """A host that reboots uses up no attempts."""
+        """Wait until all hosts are connected, so that a host's reboot uses up no restart attempts."""
         for host in self.replica.ranks:
             while True:
                 try:

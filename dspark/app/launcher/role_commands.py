@@ -16,15 +16,18 @@ from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.transports.endpoint import Address
 
 USUAL_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
-"""For backends that cannot ask a host for free ones."""
+"""The default ports, for backends that cannot ask a host for free ones."""
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """What is known of a host. state: the folder of its workers files. cores, gpus: 0 where unknown.
+    """What is known of a host.
 
-    drafters: the directory or GGUF that each drafter's name stands for, which may be in the hub's cache.
-    release: of its dspark.
+    Attributes:
+        state: the folder of its workers files.
+        cores, gpus: their numbers, or 0 where unknown.
+        drafters: the directory or GGUF that each drafter's name stands for, which may be in the hub's cache.
+        release: the version of its dspark.
     """
 
     address: str
@@ -63,7 +66,7 @@ class Layout:
         return str(Address(replica.service.transport, host, self.ports[replica.name]["port"]))
 
     def url(self, replica: Replica) -> str:
-        """Of its HTTP routes."""
+        """Return the base URL of a replica's HTTP routes. A lender has none."""
         if replica.service.kind == LENDER:
             return ""
         host = replica.service.option("--host") or ""
@@ -77,11 +80,11 @@ class Layout:
 
     def workers_text(self, group: Replica, workers: Collection[Replica]) -> str:
         site = self.sites[group.ranks[0]]
-        own = self.cluster.drafters(group.service)[:1]
-        return "".join(worker_line(self.address(worker), worker.service, site, own) for worker in workers)
+        configured = self.cluster.drafters(group.service)[:1]
+        return "".join(worker_line(self.address(worker), worker.service, site, configured) for worker in workers)
 
     def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
-        """instead: values of the launcher's own flags that the backend knows better."""
+        """Return the command of one role. `instead` overrides the values of flags that the launcher sets."""
         service = replica.service
         host = self.cluster.hosts[list(replica.roles.values())[rank]]
         site = self.sites[host.name]
@@ -92,23 +95,21 @@ class Layout:
             given = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
             words = [self._join_place(self.cluster.borrower(service)), "--lend", "--lender-number", str(replica.index)]
             return Command([*python, "dspark.cli", LENDER, *words, *_words(given)], {**env, **service.env, **host.env})
-        own = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
-        own |= {flag: value for flag, value in (instead or {}).items() if flag in own}
-        own["--target"] = self.cluster.target(service, host.name)
+        assigned = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
+        assigned |= {flag: value for flag, value in (instead or {}).items() if flag in assigned}
+        assigned["--target"] = self.cluster.target(service, host.name)
         if folder := service.option("--answers-folder"):  # two verifiers must never have the same
-            own["--answers-folder"] = posixpath.join(folder, replica.name)
-        options = {**service.options, **{flag: (str(value),) for flag, value in own.items()}}
+            assigned["--answers-folder"] = posixpath.join(folder, replica.name)
+        options = {**service.options, **{flag: (str(value),) for flag, value in assigned.items()}}
         options = {flag: tuple(map(site.expanded, values)) for flag, values in options.items()}
         if site.interface and len(replica.ranks) > 1:
             env |= dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), site.interface)
         if service.kind == VLLM:
             env["VLLM_HOST_IP"] = site.address
-            if (
-                site.gpus
-                and service.on_gpu
-                and (turn := self.cluster.gpu_turn(replica, replica.ranks.index(host.name)))
-            ):
-                env[gpus.FIRST] = str(turn)
+            if site.gpus and service.on_gpu:
+                first_gpu = self.cluster.gpu_index(replica, replica.ranks.index(host.name))
+                if first_gpu:
+                    env[gpus.FIRST] = str(first_gpu)
             words = [*python, "dspark.app.launcher.vllm_role", *self._vllm(replica, site, options), *service.args]
         else:
             if service.kind != WORKER:
@@ -144,20 +145,23 @@ class Layout:
         return flags
 
     def _share(self, replica: Replica, rank: int) -> dict[str, object]:
-        """Ranks of a replica compute at the same time, so they split a host's cores. GPUs are dealt out in turn."""
+        """Return the flags that give a rank its share of a host.
+
+        The ranks of a replica compute at the same time, so they split the cores. GPUs are assigned round-robin.
+        """
         service = replica.service
         host = replica.ranks[rank]
         site = self.sites[host]
-        beside = replica.ranks.count(host)
+        ranks_on_host = replica.ranks.count(host)
         flags: dict[str, object] = {}
         if service.kind == VLLM:
             return flags
-        if site.cores and beside > 1 and "--threads" not in service.options:
-            flags["--threads"] = max(1, site.cores // beside)
-        own = self.cluster.visible_gpus(service, host)
-        count = site.gpus if own is None else len(nvidia.names_in(own))
+        if site.cores and ranks_on_host > 1 and "--threads" not in service.options:
+            flags["--threads"] = max(1, site.cores // ranks_on_host)
+        visible = self.cluster.visible_gpus(service, host)
+        count = site.gpus if visible is None else len(nvidia.names_in(visible))
         if site.gpus and count > 1 and service.option("--device") == "cuda":
-            flags["--device"] = f"cuda:{self.cluster.gpu_turn(replica, rank) % count}"
+            flags["--device"] = f"cuda:{self.cluster.gpu_index(replica, rank) % count}"
         return flags
 
     def _speculative(self, group: Service, site: Site) -> dict[str, object]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import typer
 
-from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, SPARK, VLLM, WORKER, is_copying
+from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, SPARK, VLLM, WORKER, is_prompt_lookup
 from dspark.app.launcher.file_section import written
 from dspark.app.options import aliases, command_line
 from dspark.app.options.config_file import Value
@@ -38,7 +38,7 @@ _SHORTHANDS = {"--drafter": "model", "--num-speculative-tokens": "num_speculativ
 
 
 def hint(key: str) -> str | None:
-    """For a key that no section takes although people expect it."""
+    """Return the remedy for a key that people expect but no section takes, or None."""
     if key in SET_BY_LAUNCHER:
         return f"the launcher sets this option: use {SET_BY_LAUNCHER[key]}"
     if key == "api_key":
@@ -67,18 +67,21 @@ class RoleOptions:
         }
 
     def hint(self, key: str) -> str | None:
-        """For a key that this kind of service does not take."""
+        """Return the remedy for a key that this kind of service does not take, or None."""
         if self._kind == VLLM and key != "api_key" and key not in SET_BY_LAUNCHER:
             known = ", ".join(("engine", "ranks", "workers", "replicas", "port", "master_port", "env", "pod"))
             return f"no such key: options of `vllm serve` go into `args`, beside {known}, {', '.join(self.by_key)}"
         return hint(key)
 
-    def read(self, shared: Mapping[str, Value], own: Mapping[str, Value]) -> tuple[Options, dict[str, Value]]:
-        """Values by flag, and where each stands. Own keys win; those of other kinds of service are passed over."""
+    def read(self, shared: Mapping[str, Value], specific: Mapping[str, Value]) -> tuple[Options, dict[str, Value]]:
+        """Return the values of each flag, and its place in the file.
+
+        The service's `specific` keys override the `shared` ones. Keys for other kinds of service are skipped.
+        """
         if self._kind != WORKER:  # a shared drafter is that of the pools, and their groups take it from there
             shared = {key: value for key, value in shared.items() if key != "drafter"}
         by_name = {}
-        for key, value in (*shared.items(), *own.items()):
+        for key, value in (*shared.items(), *specific.items()):
             if key in self.by_key:
                 by_name[self.by_key[key][1].name] = self._parsed(key, value), value
         options = {flag: values for found, _ in by_name.values() for flag, values in found.items()}
@@ -88,7 +91,7 @@ class RoleOptions:
         return options, places
 
     def _fold(self, flag: str, options: Options, places: dict[str, Value]) -> None:
-        """Into --speculative-config, which is what the launcher looks at, and what every release takes."""
+        """Move a shorthand flag into --speculative-config, which the launcher reads and every release accepts."""
         (text,) = options.pop(flag)
         name = _SHORTHANDS[flag]
         fields = json.loads(options.get("--speculative-config", ("{}",))[0])
@@ -126,15 +129,15 @@ def _check_speculative(text: str, value: Value, kind: str) -> None:
     except (ValueError, TypeError):
         raise value.error("give a mapping, such as {num_speculative_tokens: 5}") from None
     try:
-        if kind == VLLM and is_copying(fields):
+        if kind == VLLM and is_prompt_lookup(fields):
             return  # vLLM makes these itself, by its own rules
         if kind == VLLM:
             from dspark_vllm import METHOD, options
 
             if fields.get("method") == METHOD:
                 del fields["method"]
-            own = {name: fields[name] for name in PLUGIN_FIELDS if name in fields}
-            options.parse({"workers_file": "the launcher's", **own, **fields.pop("speculator_options", {})})
+            plugin_fields = {name: fields[name] for name in PLUGIN_FIELDS if name in fields}
+            options.parse({"workers_file": "the launcher's", **plugin_fields, **fields.pop("speculator_options", {})})
             fields.pop("draft_sample_method", None)
         speculative.parse(json.dumps(fields))
     except (ValueError, TypeError) as error:

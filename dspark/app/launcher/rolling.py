@@ -17,12 +17,12 @@ from dspark.app.launcher.role_commands import Layout
 from dspark.app.launcher.state import POLL_S
 from dspark.errors import UserError
 
-UNSEEN_S = 3.0
-"""For vLLM, which has no route that lists its workers, to read its workers file twice."""
+VLLM_RELOAD_S = 3.0
+"""The time in which vLLM reads its workers file twice. It has no route that lists its workers."""
 
 
 async def restart(shared: Shared, role: str, cluster: Cluster) -> None:
-    """`role` names a service, a replica, or a rank, which stands for its replica. Raises UserError."""
+    """Restart a service or a replica, or raise UserError. If `role` names a rank, its whole replica restarts."""
     runners = shared.runners.values()
     chosen = [one for one in runners if role in (one.replica.service.name, one.name, *one.replica.roles)]
     if not chosen:
@@ -62,7 +62,7 @@ def _shape(cluster: Cluster) -> object:
 
 
 def _groups_of(shared: Shared, worker: ReplicaRunner) -> list[ReplicaRunner]:
-    """Those that are down write their file when they start."""
+    """Return the live groups that use a worker. A group that is down writes its workers file when it starts."""
     users = [one for one in shared.runners.values() if worker.replica.service.name in one.replica.service.pools]
     return [group for group in users if group.state in ("starting", "running", "not ready")]
 
@@ -82,7 +82,7 @@ async def _announce(shared: Shared, worker: ReplicaRunner, listed: bool) -> None
     address = worker.layout.address(worker.replica)
     await asyncio.gather(*(group.write_workers() for group in groups))
     if any(group.replica.service.kind != SPARK for group in groups):
-        await asyncio.sleep(UNSEEN_S)
+        await asyncio.sleep(VLLM_RELOAD_S)
     until = time.monotonic() + worker.layout.cluster.deadlines.join_s
     for group in groups:
         while "workers" in group.engine:

@@ -20,12 +20,12 @@ from dspark.models.engines.engine import AUTO, LLAMA, PACKED, Options
 from dspark.process.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
-"""Without the name: somebody may have written the secret itself in its place."""
+"""The error for a missing key file. It omits the name, in whose place somebody may have written the secret itself."""
 _FOR_ENGINES = {*(one.name for one in fields(Options)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
 
 
 def check_options(service: Service) -> None:
-    """What needs no file. Raises UserError."""
+    """Run the checks that need no file, and raise UserError if one fails."""
     keys: dict[str, Any] = {one.name: service.option(f"--{one.name.replace('_', '-')}") for one in fields(Link)}
     link_keys.check_key_sets(Link(**keys))
     if service.transport == "tls+tcp" and not keys["tls_key"]:
@@ -44,7 +44,7 @@ def check_options(service: Service) -> None:
 
 
 def _engine_options(service: Service) -> Options:
-    """Raises UserError for options that exclude each other."""
+    """Return the engine options that a service will have. Raise UserError for options that exclude each other."""
     given: dict[str, Any] = {}
     for one in fields(ModelOptions):
         if one.name in _FOR_ENGINES and (flag := f"--{one.name.replace('_', '-')}") in service.options:
@@ -64,7 +64,7 @@ def _engine_options(service: Service) -> Options:
 
 
 def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
-    """Read them as the role will. names: by flag, relative to `directory`. Raises UserError."""
+    """Read the key files as the role will, or raise UserError. `names` maps flags to paths relative to `directory`."""
     paths = {flag: directory / Path(name).expanduser() for flag, name in names.items()}
     for flag, path in paths.items():
         if not path.is_file():
@@ -76,7 +76,7 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
 
 
 def check_generation_config(choice: str, target: str | None, directory: Path, override: str | None) -> None:
-    """target: None where it is not on this machine. Raises UserError."""
+    """Raise UserError for unusable sampling defaults. `target` is None if the model is not on this machine."""
     from dspark.targets.generation_config import AUTO, NOTHING, generation_config
 
     if choice not in (AUTO, NOTHING):
@@ -89,10 +89,10 @@ def check_generation_config(choice: str, target: str | None, directory: Path, ov
 
 @dataclass(frozen=True, slots=True)
 class Demands:
-    """What a service asks of its models; plain data, which travels to the hosts.
+    """What a service requires of its models, as plain data that is sent to the hosts.
 
-    context: 0 for the model's own. options: the fields of `Options`. Earlier releases know only `packed_for`, the
-    option that needs packed weights, if any.
+    `context` is 0 for the model's own. `options` holds the fields of `Options`. Earlier releases know only
+    `packed_for`, which is the option that needs packed weights, if any.
     """
 
     kind: str
@@ -116,22 +116,22 @@ class Demands:
         )
 
     def engine_options(self) -> Options:
-        """Of a later launcher, those that this release has."""
+        """Return the engine options, without those of a later launcher that this release does not know."""
         flag, _, value = (self.packed_for or "").partition(" ")
         given = self.options or {flag[2:].replace("-", "_"): value, "ranks": self.ranks}
         return Options(**{one.name: given[one.name] for one in fields(Options) if one.name in given})
 
     def check_target(self, target: str) -> None:
-        """Raises UserError. Workers and vLLM take targets of any family."""
+        """Raise UserError if a verifier cannot serve the target. Workers and vLLM take targets of any family."""
         from dspark.startup.plan import check_context
         from dspark.targets.source import open_target
 
         if self.kind == SPARK:
-            own = register.choose(open_target(target), self.engine_options()).description
-            check_context(self.context, own.max_context)
+            description = register.choose(open_target(target), self.engine_options()).description
+            check_context(self.context, description.max_context)
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
-        """Raises UserError."""
+        """Raise UserError if a drafter does not fit the target, or the service's engine or ranks."""
         from dspark.drafters.draft_model import ModelSpec
         from dspark.drafters.mtp import kind as mtp
         from dspark.drafters.on_llama_cpp.kind import GraphSpec
@@ -172,7 +172,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     host = service.placements[0][0]
     demands = Demands.of(service)
     name = cluster.drafted_target(service, host)
-    target = _here(cluster, host, name)
+    target = _local_name(cluster, host, name)
     files = _check_files(cluster, service, target)
     if target is None:
         return [name, *files]
@@ -185,19 +185,22 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
         if not models:
             demands.check_drafters(target, [usual_drafter(target, "a pool's `drafter`")])
         names = [cached_name(model) or model.name for model in models[:1]]
-    found = {name: _here(cluster, host, name) for name in names}
+    found = {name: _local_name(cluster, host, name) for name in names}
     demands.check_drafters(target, [where for where in found.values() if where])
     return [*(name for name, where in found.items() if where is None), *files]
 
 
 def _check_files(cluster: Cluster, service: Service, target: str | None) -> list[str]:
-    """Returns the keys of those that lie on other machines."""
+    """Check the files that a service names. Return the keys of those that are on other machines."""
     keys = {flag: name for flag in KEY_FILES if (name := service.option(flag))}
     choice = service.option("--generation-config") or "auto"
     template = service.option("--chat-template-file")
     if cluster.backend != "local":
-        flags = [*keys, *["--generation-config"] * (choice not in ("auto", "vllm"))]
-        flags += ["--chat-template-file"] * bool(template)
+        flags = list(keys)
+        if choice not in ("auto", "vllm"):
+            flags.append("--generation-config")
+        if template:
+            flags.append("--chat-template-file")
         return [flag[2:].replace("-", "_") for flag in flags]
     directory = Path(cluster.hosts[service.placements[0][0]].directory).expanduser()
     check_key_files(keys, directory)
@@ -208,7 +211,7 @@ def _check_files(cluster: Cluster, service: Service, target: str | None) -> list
     return []
 
 
-def _here(cluster: Cluster, host: str, name: str) -> str | None:
+def _local_name(cluster: Cluster, host: str, name: str) -> str | None:
     """What this machine calls a model of that host; None where it cannot know, or would have to download."""
     from dspark.drafters.mtp import kind as mtp
     from dspark.hub import hub
@@ -218,7 +221,7 @@ def _here(cluster: Cluster, host: str, name: str) -> str | None:
     if name == mtp.METHOD:
         return name
     if name.startswith(mtp.PREFIX):
-        model = _here(cluster, host, name.removeprefix(mtp.PREFIX))
+        model = _local_name(cluster, host, name.removeprefix(mtp.PREFIX))
         return model and mtp.name_of(model)
     is_local = cluster.backend == "local"
     if name == EMBEDDED:

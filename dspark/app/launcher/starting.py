@@ -57,7 +57,7 @@ def begin_record(cluster: Cluster, folder: state.Folder, **fields: object) -> No
 
 
 def launch(cluster: Cluster, read_again: Callable[[], Cluster], detach: bool, in_allocation: bool) -> int:
-    """Returns the exit code."""
+    """Launch the cluster, and return the command's exit code."""
     folder = state.Folder(cluster.name)
     backend = backend_of(cluster)
     job = os.environ.get("SLURM_JOB_ID") if in_allocation else None
@@ -77,7 +77,7 @@ def launch(cluster: Cluster, read_again: Callable[[], Cluster], detach: bool, in
     if (record := folder.record())["state"] == "queued":
         tools.run("scontrol", "release", record["job"])
         print(f"submitted as job {record['job']}; Slurm's own output goes to slurm.out there", flush=True)
-    return _attend(Control(folder), detach)
+    return _follow_supervisor(Control(folder), detach)
 
 
 def _supervise_here(supervisor: Supervisor, folder: state.Folder) -> int:
@@ -109,7 +109,7 @@ def _leave_terminal(folder: state.Folder) -> None:
     folder.update(pid=os.getpid())
 
 
-def _attend(control: Control, detach: bool) -> int:
+def _follow_supervisor(control: Control, detach: bool) -> int:
     """Show a supervisor that runs elsewhere, until it is ready or to its end."""
     folder = control.folder
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -16,7 +16,7 @@ from typing import IO, Any
 from dspark.errors import UserError
 
 LOG_BYTES = 64 << 20
-RECORD_ROOM = 16 << 10
+RECORD_PADDING_BYTES = 16 << 10
 """A record is padded by this much, so that it can grow in place when the disk is full."""
 LAUNCHER = "launcher"
 POLL_S = 0.1
@@ -27,7 +27,7 @@ def root() -> Path:
 
 
 def write_whole(path: Path, text: str) -> None:
-    """A reader finds the old text or the new one."""
+    """Replace a file atomically, so that a reader finds either the old text or the new one."""
     with suppress(OSError, ValueError):
         if path.read_text("utf-8") == text:  # a group that restarts needs no room on the disk
             return
@@ -40,7 +40,10 @@ def write_whole(path: Path, text: str) -> None:
 
 
 def lock(path: Path) -> IO[bytes] | None:
-    """Held until every process that has the file open has ended; None when somebody else holds it."""
+    """Lock a file, or return None if somebody else has.
+
+    The lock is held until every process that has the file open has ended.
+    """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     file = path.open("a+b")
     for _ in range(5):  # `is_locked` holds it for a moment
@@ -93,17 +96,20 @@ class Folder:
         self.write(**(self.record() | fields))
 
     def write(self, **record: object) -> None:
-        """Raises UserError, and then `is_stale` says so until a later one succeeds."""
+        """Write the cluster's record.
+
+        A failure raises UserError, and `is_stale` reports it until a later write succeeds.
+        """
         file = self.path / "run.json"
         text = json.dumps(record)
         try:
             try:
-                write_whole(file, text + " " * RECORD_ROOM)
+                write_whole(file, text + " " * RECORD_PADDING_BYTES)
             except OSError:
                 with file.open("r+b", buffering=0) as old:
-                    if len(text) > (room := file.stat().st_size):
+                    if len(text) > (file_bytes := file.stat().st_size):
                         raise
-                    old.write(text.ljust(room).encode())
+                    old.write(text.ljust(file_bytes).encode())
             os.utime(file)
         except OSError as error:
             with suppress(OSError):

@@ -34,7 +34,10 @@ async def check_hosts(backend: Backend) -> Preflight:
 
 
 class Supervisor:
-    """`read_again` gives the cluster file as it is by then. It only writes files: a terminal may block."""
+    """Runs a cluster from preflight to shutdown.
+
+    It writes only to files, because a terminal may block. `read_again` returns the cluster file's current content.
+    """
 
     def __init__(self, backend: Backend, folder: state.Folder, read_again: Callable[[], Cluster]) -> None:
         self._backend = backend
@@ -48,11 +51,11 @@ class Supervisor:
         self._why = ""
         self._code = 0
         self._written: dict[str, object] = {}
-        self._began = folder.record()
+        self._initial_record = folder.record()
 
     async def run(self) -> int:
-        """Returns the exit code. A signal cancels the phase under way: the first the work, the second the drain."""
-        clerk = asyncio.create_task(self._attend())
+        """Run the cluster, and return the exit code. The first signal ends the serving, and a second one the drain."""
+        polling = asyncio.create_task(self._poll_requests())
         try:
             for phase in (self._work, self._stop):
                 self._phase = asyncio.create_task(phase())
@@ -60,14 +63,15 @@ class Supervisor:
                 try:
                     await self._phase
                 except UserError as error:
-                    self._why, self._code = self._why or str(error), self._code or FAILED
+                    self._why = self._why or str(error)
+                    self._code = self._code or FAILED
                     self._say(str(error))
                 except asyncio.CancelledError:
                     pass
                 self._state = "stopping"
         finally:
             await asyncio.gather(*(link.close() for link in self._links.values()))
-            clerk.cancel()
+            polling.cancel()
         self._state = "failed" if self._code else "stopped"
         self._say(f"{self._cluster.name} has {self._state}")
         self._write_record()
@@ -123,7 +127,7 @@ class Supervisor:
         raise UserError("nothing is left that serves")
 
     async def _stop(self) -> None:
-        """Groups first: their last requests still need lenders, and get drafts."""
+        """Stop all replicas. Groups go first, because their last requests still need lenders and workers."""
         runners = self._shared.runners.values()
         errors = []
         if any(runner.state == "running" for runner in runners):
@@ -134,7 +138,7 @@ class Supervisor:
         if errors:
             raise UserError("; ".join(errors))
 
-    async def _attend(self) -> None:
+    async def _poll_requests(self) -> None:
         while True:
             await asyncio.sleep(2 * state.POLL_S)
             self._write_record()
@@ -147,7 +151,12 @@ class Supervisor:
 
     def _write_record(self) -> None:
         replicas = {name: runner.record() for name, runner in self._shared.runners.items()}
-        record = self._began | {"state": self._state, "why": self._why, "code": self._code, "replicas": replicas}
+        record = self._initial_record | {
+            "state": self._state,
+            "why": self._why,
+            "code": self._code,
+            "replicas": replicas,
+        }
         if record != self._written:
             with suppress(UserError):
                 self._folder.write(**record)

@@ -18,9 +18,11 @@ def main(words: list[str]) -> None:
                 raise SystemExit("api_key_file: vLLM cannot use hashes: add a key as it is")
             os.environ["VLLM_API_KEY"] = key
         del words[at : at + 2]
-    gpus.take_turn()
+    gpus.rotate_visible_gpus()
     serve = [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main", "serve"]
-    os.execv(sys.executable, [*serve, *words, *["--headless"] * headless])
+    if headless:
+        words.append("--headless")
+    os.execv(sys.executable, [*serve, *words])
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ DEFAULT_URL = "http://127.0.0.1:8000"
 LONGEST_CONTEXT = 1 << 24
 _UNITS = {"": 1, "k": 1000, "K": 1024, "m": 1000**2, "M": 1024**2}
 _OTHER_DTYPES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": "fp32"}
-_MOST_LAYERS = 1 << 20
+_MAX_LAYERS = 1 << 20
 
 
 def known_device(value: str) -> str:
@@ -58,7 +58,10 @@ def _quantization(value: str) -> str:
 
 
 def _context(value: str) -> int:
-    """0 leaves it to the model. The units and the words for 0 are vLLM's and llama.cpp's."""
+    """Parse a context length, where 0 leaves it to the model.
+
+    The units and the words for 0 are vLLM's and llama.cpp's.
+    """
     text = str(value).strip()
     if text in ("auto", "0", "-1"):
         return 0
@@ -70,13 +73,13 @@ def _context(value: str) -> int:
 
 
 def _gpu_layers(value: str) -> int:
-    """llama.cpp's words, and its numbers for them."""
+    """Parse a number of GPU layers, with llama.cpp's words and its numbers for them."""
     text = str(value).strip()
     if text in ("auto", "all"):
         return AUTO_LAYERS if text == "auto" else ALL_LAYERS
     if not re.fullmatch(r"-?[0-9]{1,18}", text):
         raise typer.BadParameter("give a number of layers, 'all' or 'auto'")
-    return max(ALL_LAYERS, min(int(text), _MOST_LAYERS))
+    return max(ALL_LAYERS, min(int(text), _MAX_LAYERS))
 
 
 def _tensor_split(value: str) -> str:
@@ -117,7 +120,10 @@ TensorSplit = Annotated[
 
 
 def json_text(given: str) -> str:
-    """Of an option that takes a JSON object: that of the file which it names, or the text as `$(cat FILE)` gives it."""
+    """Return the text of a JSON option: the content of the file that it names, or else the value itself.
+
+    A byte order mark, as `$(cat FILE)` may leave it, is removed.
+    """
     from dspark_proto.transports.text_file import TextFileError, decode
 
     text = given.removeprefix("\ufeff")
@@ -191,19 +197,19 @@ Speculative = Annotated[
     ),
 ]
 MaxContext = Annotated[
-    int, typer.Option(min=16, max=131072, help="The most tokens of a prompt and its answer together.")
+    int, typer.Option(min=16, max=131072, help="The context length: the maximum tokens of prompt plus answer.")
 ]
 SERVED_CONTEXT_OPTION = typer.Option(
     parser=_context,
     metavar="TOKENS",
     show_default="the model's own, as far as memory allows",
-    help="The most tokens of a prompt and its answer together, such as 8192 or 8K.",
+    help="The context length: the maximum tokens of prompt plus answer, such as 8192 or 8K.",
 )
 Copy = Annotated[
     bool,
     typer.Option(
         "--copy/--no-copy",
-        help="Where a text begins to repeat itself, take drafts from its earlier occurrence (n-gram lookup). "
+        help="Prompt lookup (n-gram drafts): where a text repeats itself, take drafts from its earlier occurrence. "
         "--no-copy also turns off a drafter's phrases.",
     ),
 ]

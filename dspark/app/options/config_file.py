@@ -42,18 +42,18 @@ class Value:
         if not isinstance(self.node, yaml.MappingNode):
             raise self.error("write one `name: value` on each line, with a space after the colon")
         merged: dict[str, Value] = {}
-        own: dict[str, Value] = {}
+        direct: dict[str, Value] = {}
         for key, node in self.node.value:
             name = str(key.value)
             value = Value(node, self.file, key.start_mark.line + 1, f"{self.field}.{name}" if self.field else name)
-            if name in own:
-                raise value.error(f"line {own[name].line} has it too: keep one of them")
+            if name in direct:
+                raise value.error(f"line {direct[name].line} has it too: keep one of them")
             if key.tag == _MERGE:
                 for base in reversed(value.items()):
                     merged |= base.fields()
             else:
-                own[name] = value
-        return merged | own
+                direct[name] = value
+        return merged | direct
 
     def items(self) -> list[Value]:
         """The items of a list; a single value counts as a list of one."""

@@ -16,7 +16,7 @@ _EVERYWHERE = ("0.0.0.0", "::")
 
 
 def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
-    """endpoint: where it listens. Nothing for one that only this machine reaches."""
+    """Return the hint for a worker that listens on `endpoint`. It is empty if only this machine can connect."""
     if is_local(endpoint):
         return []
     bound = parse_address(endpoint)
@@ -30,10 +30,14 @@ def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
     if hosts[1:]:
         remarks.append(f"Instead of {hosts[0]}, you can give {' or '.join(hosts[1:])}. A name outlasts a new address.")
     # Only without a name does `serve` quantise its default model, which is much faster.
-    words = ["dspark", "serve", *[settings.target] * (settings.target != default_pair.TARGET)]
+    words = ["dspark", "serve"]
+    if settings.target != default_pair.TARGET:
+        words.append(settings.target)
     words += ["--worker", str(Address(bound.scheme, hosts[0], bound.port)).removeprefix("tcp://")]
-    words += ["--drafter", settings.drafter.as_posix()] if settings.drafter else []
-    words += ["--digest-whole-files"] * settings.digest_whole_files
+    if settings.drafter:
+        words += ["--drafter", settings.drafter.as_posix()]
+    if settings.digest_whole_files:
+        words.append("--digest-whole-files")
     security = settings.security
     if security.psk_file:
         words += ["--secret-file", security.psk_file.name]

@@ -33,7 +33,7 @@ PASSIVE = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "20000", "KMP_BLOCKTI
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """threads: OpenMP threads of each role; cores: the CPUs that this process may run on."""
+    """The number of OpenMP threads of each role, and the CPUs that this process may run on."""
 
     threads: int
     cores: tuple[int, ...]
@@ -44,7 +44,7 @@ class Placement:
 
 
 def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> Placement:
-    """Threads: the argument, else a user's OMP_NUM_THREADS, else those of `topology.usual_threads`."""
+    """Choose the number of threads: `threads`, or else the user's OMP_NUM_THREADS, or else `topology.usual_threads`."""
     wished = environment.get("OMP_NUM_THREADS", "")
     default = int(wished) if wished.isdigit() and int(wished) > 0 else topology.usual_threads()
     return Placement(threads or default, tuple(system.allowed_cpus()))
@@ -71,7 +71,7 @@ def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
 
 
 def give_buffers_back() -> None:
-    """Those that glibc has kept. A model that loads again would not fit into their holes."""
+    """Release the freed buffers that glibc has kept. A model that loads again would not fit into their holes."""
     getattr(system.c_library(), "malloc_trim", int)(0)
 
 
@@ -92,7 +92,7 @@ def _cpu_info(*keys: str) -> str:
 
 
 def fast_bf16() -> bool:
-    """True where this CPU multiplies bf16 natively; elsewhere bf16 is emulated and fp32 is faster."""
+    """Return whether this CPU multiplies bf16 natively. Elsewhere bf16 is emulated, and fp32 is faster."""
     return bool(cpu_flags() & {"avx512_bf16", "amx_bf16", "bf16"})
 
 

@@ -1,4 +1,4 @@
-"""The files that protect the link between verifier and worker, checked in the words of their options."""
+"""Reads the keys that protect the link between verifier and worker. An error names the option at fault."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def check_key_sets(link: Link) -> None:
-    """Raises UserError for a set of CURVE or TLS files that is incomplete."""
+    """Raise UserError for an incomplete set of CURVE or TLS files."""
     curve = (link.curve_secret_key, link.curve_clients or link.curve_server_key)
     tls = (link.tls_ca, link.tls_certificate, link.tls_key)
     if any(curve) and not all(curve):

@@ -34,7 +34,7 @@ def take_port(host: str, port: int) -> list[socket.socket]:
 
 
 def allow_restart(sockets: list[socket.socket]) -> None:
-    """Call it just before the sockets listen: their connections, once closed, do not keep the next server out."""
+    """Let the next server bind the port while closed connections linger. Call this just before the sockets listen."""
     for one in sockets:
         system.allow_rebinding(one)
 
@@ -58,8 +58,10 @@ def _addresses(host: str, port: int) -> list[Address]:
 
 
 def _bound(family: int, address: tuple[Any, ...]) -> socket.socket:
-    """Without SO_REUSEADDR the port is held against a second server that loads at the same time. With it, a port is
-    free although connections of a server that has ended still wait for their timeout.
+    """Return a bound socket, with SO_REUSEADDR only if that is needed.
+
+    Without it, the port is held against a second server that loads at the same time. With it, a port can be bound while
+    the connections of an earlier server are still in TIME_WAIT.
     """
     for reuse in (0, 1):
         new = socket.socket(family, socket.SOCK_STREAM)

@@ -1,6 +1,6 @@
-"""Whether a host has the GPUs and the memory for its roles, by the facts of `inspection`.
+"""Checks whether a host has the GPUs, VRAM and RAM for its roles, from the facts that `inspection` reports.
 
-Weights are counted at their least, and nothing beside them: what fails here cannot start.
+Only a lower bound of the weights is counted, so whatever fails here cannot start.
 """
 
 from __future__ import annotations
@@ -23,37 +23,38 @@ Finding = tuple[str, str, str]
 
 
 def findings(cluster: Cluster, host: str, facts: Facts) -> Iterator[Finding]:
-    cards, needed = facts.get("cards", []), 0.0  # older releases do not list them
+    cards = facts.get("cards", [])  # older releases do not list them
+    ram_bytes = 0.0
     on_cards: defaultdict[int, list[tuple[str, float]]] = defaultdict(list)
     for replica, rank in cluster.ranks_on(host):
         service = replica.service
         weights = _weights(replica, facts["services"][replica.service.name])
-        yield from _of_links(cluster, replica, facts)
+        yield from _check_links(cluster, replica, facts)
         if not service.on_gpu:
-            needed += weights
+            ram_bytes += weights
             continue
-        own = cluster.visible_gpus(service, host)
-        names = facts.get("visible", [""] * facts["gpus"]) if own is None else nvidia.names_in(own)
+        visible = cluster.visible_gpus(service, host)
+        names = facts.get("visible", [""] * facts["gpus"]) if visible is None else nvidia.names_in(visible)
         named = (service.option("--device") or "").partition(":")[2]
         if len(names) < replica.ranks.count(host):
             yield "gpus", f"{len(names)} found: each rank of {replica.name} needs its own", FAIL
         elif named.isdecimal() and int(named) >= len(names):
             yield "gpus", f"{len(names)} found, and {replica.name} asks for cuda:{named}: give `device: cuda`", FAIL
         else:
-            name = names[int(named) if named.isdecimal() else cluster.gpu_turn(replica, rank) % len(names)]
-            # A part of a card (MIG) has no line of its own, and is not judged.
+            name = names[int(named) if named.isdecimal() else cluster.gpu_index(replica, rank) % len(names)]
+            # A part of a card (MIG) has no line of its own, and is not checked.
             for number in (number for number, card in enumerate(cards) if _is_named(card, name)):
                 if cards[number]["free"] is None:
-                    needed += weights
+                    ram_bytes += weights
                 else:
                     on_cards[number].append((replica.name, weights))
-    yield from (_of_card(cards[number], roles, cards) for number, roles in sorted(on_cards.items()))
-    text = f"{facts['memory'] / GIB:.1f} GiB available, weights take at least {needed / GIB:.1f}"
-    yield "memory", text, OK if needed < facts["memory"] else FAIL
+    yield from (_check_vram(cards[number], roles, cards) for number, roles in sorted(on_cards.items()))
+    text = f"{facts['memory'] / GIB:.1f} GiB available, weights take at least {ram_bytes / GIB:.1f}"
+    yield "memory", text, OK if ram_bytes < facts["memory"] else FAIL
 
 
 def _weights(replica: Replica, found: Facts) -> float:
-    """Of one rank."""
+    """Return a lower bound of the bytes of weights that one rank holds."""
     service = replica.service
     if service.kind == LENDER or service.is_spread:  # the division is made at the start
         return 0
@@ -70,7 +71,7 @@ def _is_named(card: Facts, name: str) -> bool:
     return name == card["index"] or (name.startswith("GPU-") and card["uuid"].startswith(name))
 
 
-def _of_card(card: Facts, roles: list[tuple[str, float]], cards: list[Facts]) -> Finding:
+def _check_vram(card: Facts, roles: list[tuple[str, float]], cards: list[Facts]) -> Finding:
     needed = sum(weights for _, weights in roles)
     names = ", ".join(name for name, _ in roles)
     text = f"GPU {card['index']} has {card['free'] / GIB:.1f} GiB free, {names} at least {needed / GIB:.1f} of weights"
@@ -81,7 +82,7 @@ def _of_card(card: Facts, roles: list[tuple[str, float]], cards: list[Facts]) ->
     return "gpus", f"{text}: free the GPU, give more ranks, or take a smaller model", WARN if may_fit else FAIL
 
 
-def _of_links(cluster: Cluster, replica: Replica, facts: Facts) -> Iterator[Finding]:
+def _check_links(cluster: Cluster, replica: Replica, facts: Facts) -> Iterator[Finding]:
     service = replica.service
     sharded_on_gpu = service.on_gpu and len(replica.ranks) > 1
     if sharded_on_gpu and (facts["shared_memory"] or GIB) < GIB:
