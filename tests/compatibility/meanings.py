@@ -1,7 +1,9 @@
 """What this version makes of files and requests, as plain data: `record.py` stores it, and later tests compare it."""
 
 import dataclasses
+import inspect
 import json
+import pkgutil
 import re
 import typing
 from pathlib import Path
@@ -85,7 +87,7 @@ def metrics(text):
 
 
 def cluster(path):
-    """Without what depends on where the file and the interpreter lie."""
+    """Return the cluster that a file describes, without what depends on where the file and the interpreter lie."""
     read = plain(dataclasses.asdict(cluster_file.read(typer.Context(typer.main.get_command(app)), path)))
     del read["file"]
     for host in read["hosts"].values() if read["backend"] == "local" else ():
@@ -114,6 +116,27 @@ def weighted_sum(tensor):
     return sum(place * value for place, value in enumerate(tensor.flatten().tolist(), 1))
 
 
+def interface(name):
+    """Return what a caller can name of an exported class or function: `(parameter`, `attribute`, `method(parameter`."""
+
+    def parameters(function, prefix):
+        names = inspect.signature(function).parameters if inspect.isfunction(function) else ()
+        return {f"{prefix}({name}" for name in names if name != "self"}
+
+    exported = pkgutil.resolve_name(name)
+    if not inspect.isclass(exported):
+        return parameters(exported, "")
+    found = set(getattr(exported, "__members__", ()))
+    for base in exported.__mro__:
+        if base.__module__.startswith("dspark"):
+            if vars(base).get("__init__") is exported.__init__:
+                found |= parameters(exported.__init__, "")
+            for attribute in (*vars(base), *inspect.get_annotations(base)):
+                if not attribute.startswith("_"):
+                    found |= {attribute, *parameters(getattr(base, attribute, None), attribute)}
+    return {name for name in found if not name.endswith(("(args", "(kwargs"))}
+
+
 def keys_of(model):
-    """Of a JSON option, such as `--speculative-config`."""
+    """Return the keys of a JSON option, such as `--speculative-config`."""
     return sorted(field.alias or name for name, field in model.model_fields.items())

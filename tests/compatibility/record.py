@@ -4,7 +4,6 @@ Run it at the commit of a release, and never edit what it wrote. Before that, ad
 No program writes cluster files and `--config` files: for these it records what the release read from them.
 """
 
-import filecmp
 import json
 import os
 import re
@@ -31,8 +30,9 @@ from dspark.targets.source import open_target
 from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
 from tests.app.offered import offered
-from tests.compatibility import meanings, surface
+from tests.compatibility import meanings, stored_state, surface, test_stored_prefixes
 from tests.compatibility.record_wire import ROOT, started
+from tests.conftest import TinyPair
 from tests.drafts import compatibility
 
 HERE = ROOT / "tests" / "compatibility"
@@ -47,6 +47,7 @@ ROUTES = [
 ]
 HEAD_ROUTES = [route + form for route in (*APIS, "POST /infill") for form in ("", " streamed")]
 WORKER_ROUTES = ["GET /health", "GET /ready", "GET /metrics", "GET /version"]
+JOINED_ROUTES = ["POST /v1/completions", "GET /health", "GET /ready"]
 MACHINE = "target: target\nthreads: 1\nslots: 4\nmax-context: 128\nlog_format: json\n"
 ENDPOINT = """\
 served-model-name: [mine, default]
@@ -58,6 +59,14 @@ override-generation-config: {temperature: 0.5}
 prefix-cache-gib: 0.5
 reasoning-parser: none
 allowed-origins: [http://localhost:3000]
+reasoning-budget: 256
+default-chat-template-kwargs: {enable_thinking: false}
+chat-template-file: template.jinja
+prefix-cache-dir: prefixes
+prefix-cache-dir-gib: 2
+join-listen: 127.0.0.1:7790
+lenders: 1
+rpc: 127.0.0.1:50052
 """
 LLAMA_CPP = """\
 engine: llama.cpp
@@ -69,10 +78,15 @@ cache-type-v: q8_0
 flash-attn: on
 """
 DRAFT_MODEL = "n-gpu-layers-draft: auto\ncpu-moe-draft: yes\ncache-type-k-draft: q4_0\ncache-type-v-draft: f32\n"
+DRAFTING = "copy: off\nremember-answers: yes\nanswers-folder: answers\nkv-cache-tokens: 512\n"
+OTHER_MACHINES = "invite: yes\nworkers: 0\nworker: [tcp://127.0.0.1:7777]\n"
 CONFIGS = {
-    "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + "copy: off\ndraft-shortlist: 64\n",
+    "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + DRAFTING + OTHER_MACHINES + "draft-shortlist: 64\n",
+    "join": LLAMA_CPP + "threads: 1\ncache-gib: 5\nlend: yes\nlend-cache-gib: 9\nsecret-file: link.secret\n",
     "spark": MACHINE + ENDPOINT + "worker: [tcp://127.0.0.1:7777, tcp://127.0.0.1:7778]\nsecret-file: link.secret\n",
-    "worker": MACHINE + "drafter: mtp:head\nlisten: tcp://127.0.0.1:7777\nengine: packed\ndraft-shortlist: 0\n",
+    "worker": MACHINE
+    + DRAFTING
+    + "drafter: mtp:head\nlisten: tcp://127.0.0.1:7777\nengine: packed\ndraft-shortlist: 0\ndraft-reach: 1024\n",
     "train": "target: target\noutput: run\ntokens: 2500\nblocks: 1000\nlayers: 1\ntaps: '0'\nblock: 3\nrank: 32\n"
     "draft-vocab: 64\nlearning-rate: 2e-3\nrows: 8\nseed: 5\nthreads: 1\ncompact: true\nphrases: yes\n",
 }
@@ -94,6 +108,13 @@ CLUSTER_WITH_HEAD = {
         "second": {"engine": "packed", "prefix_cache_gib": 2, "port": 8001},
     },
     "workers": {"pool": {"draft_shortlist": 1024}},
+}
+CLUSTER_WITH_LENDERS = {
+    "target": "model.gguf",
+    "secrets": {"secret_file": "link.secret"},
+    "lend_cache_gib": 9,
+    "groups": {"main": {"lenders": 2, "master_port": 4000, "prefix_cache_dir": "prefixes", "reasoning_budget": 256}},
+    "workers": {"pool": {"draft_reach": 1024, "remember_answers": True, "kv_cache_tokens": 4096}},
 }
 SMALL_RUN = surface.TRAINING | {"tokens": 100, "rows": 2}
 """Fewer tokens than the command takes, since each stores the target's 128 likeliest."""
@@ -119,6 +140,8 @@ def write_files():
         Path(f"config/{command}.yaml").write_text(text)
     shutil.copytree(ROOT / "deploy" / "examples", "clusters")
     Path("clusters/with-head.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_HEAD))
+    Path("clusters/with-lenders.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_LENDERS))
+    shutil.make_archive("vectors", "zip", ROOT / "proto" / "vectors")
     Path("tiny.yaml").write_text(yaml.safe_dump(CLUSTER))
     shutil.copy(ROOT / "docs" / "guides" / "drafting-client.md", "drafting-client.txt")
     write_runs()
@@ -183,15 +206,38 @@ def launched():
     return found
 
 
+def write_stored_state():
+    """Archive pairings, remembered answers and prefix files, and return what this release reads from them."""
+    folder = Path("stored").absolute()
+    folder.mkdir()
+    pair = TinyPair(Path("target").absolute(), Path("run/checkpoint").absolute())
+    with stored_state.joined_server(folder, pair, invite=True) as url:
+        joined = answered(url, JOINED_ROUTES)
+    stored_state.remember_an_answer(folder, pair)
+    test_stored_prefixes.cached(folder / "prefixes")
+    found = {
+        "joined": joined,
+        "downloaded_tasks": stored_state.downloaded_tasks(folder),
+        "pairings": stored_state.read_pairings(folder),
+        "answers": stored_state.read_answers(folder, pair),
+        "cached_tokens": test_stored_prefixes.cached(folder / "prefixes"),
+    }
+    shutil.rmtree(folder / "assets")  # the guest's copy of the weights
+    shutil.make_archive("stored", "zip", folder)
+    shutil.rmtree(folder)
+    return found
+
+
 def write_offered():
-    conformance = [f"dspark_proto.conformance.{name}" for name in dspark_proto.conformance.__all__]
+    exports = surface.exports() + [f"dspark_proto.conformance.{name}" for name in dspark_proto.conformance.__all__]
     checkpoint = Path("run/checkpoint")
     read_phrases = asdict(phrases.read(checkpoint, open_target("target").config.vocab_size))
     with started(ROOT, "serve", Path("head").absolute(), "--port", "0", "--threads", "1", "--fixed-depth") as url:
         with_head = answered(url, HEAD_ROUTES)
     found = {
         "options": list(offered(app)),
-        "exports": surface.exports() + conformance,
+        "exports": exports,
+        "interfaces": {name: " ".join(sorted(meanings.interface(name))) for name in exports},
         "imports": shown_imports(),
         "request_fields": meanings.request_fields(),
         "speculative_keys": meanings.keys_of(speculative.SpeculativeConfig),
@@ -203,9 +249,20 @@ def write_offered():
         "phrases": {name: meanings.weighted_sum(one) for name, one in read_phrases.items()},
         "small_run": SMALL_RUN,
         "head": with_head,
+        **write_stored_state(),
         **launched(),
     }
     Path("offered.json").write_text(json.dumps(found, indent=1) + "\n")
+
+
+def comparable_content(file):
+    """Return a file's content, but for a training state without its timings, which differ in every run."""
+    content = file.read_bytes()
+    if file.name != "state.safetensors":
+        return content
+    header_end = 8 + int.from_bytes(content[:8], "little")
+    header = re.sub(rb'(seconds|core_hours)\\": [\d.e-]+', rb"\1", content[8:header_end])
+    return json.loads(header), content[header_end:]
 
 
 def link_to_earlier_files():
@@ -214,14 +271,15 @@ def link_to_earlier_files():
         shutil.rmtree(name)
         Path(name).symlink_to(f"../{earlier}")
     for file in (*Path("outline").iterdir(), *Path("head").iterdir(), *Path().glob("*run/*/*.safetensors*")):
-        alike = [one for one in HERE.glob(f"*/{file}") if not one.is_symlink() and filecmp.cmp(one, file, False)]
+        stored = [one for one in HERE.glob(f"*/{file}") if not one.is_symlink()]
+        alike = [one for one in stored if comparable_content(one) == comparable_content(file)]
         if alike:
             file.unlink()
             file.symlink_to("../" * len(file.parts) + str(alike[0].relative_to(HERE)))
 
 
 def record(output):
-    """It works in a temporary folder, so that stored paths name nobody's checkout."""
+    """Record in a temporary folder and copy it to `output`, so that stored paths name nobody's checkout."""
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # or logs show that folder
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         for name, earlier in TARGETS.items():

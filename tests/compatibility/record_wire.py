@@ -17,7 +17,7 @@ import httpx
 
 from tests.conftest import TinyPair
 
-RELEASES = ("83edc55", "4975fc1", "debe3e8", "df77da4")
+RELEASES = ("83edc55", "4975fc1", "debe3e8", "df77da4", "09af47bd")
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).parent / "0.1.0"
 PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")
@@ -31,11 +31,16 @@ def unpack_release(folder, commit):
     return Path(folder)
 
 
+def environment_for(tree):
+    """Return an environment that runs the sources in `tree`. An unpacked release has no compiled code."""
+    paths = os.pathsep.join(str(tree / folder) for folder in (".", "proto", "spark", "workers"))
+    return os.environ if tree == ROOT else os.environ | {"PYTHONPATH": paths, "DSPARK_NATIVE": "0"}
+
+
 @contextmanager
 def started(tree, *words):
-    """A command of the sources in `tree`; gives the address in its ready line."""
-    paths = os.pathsep.join(str(tree / room) for room in (".", "proto", "spark", "workers"))
-    environment = os.environ if tree == ROOT else os.environ | {"PYTHONPATH": paths, "DSPARK_NATIVE": "0"}
+    """Run a command of the sources in `tree`, and yield the address in its ready line."""
+    environment = environment_for(tree)
     command = [sys.executable, "-m", "dspark.cli", *words]
     ready = r"^ready: (\S+)" if words[0] == "serve" else r"ready:? (\S+://\S+)"  # `serve` shows its workers' lines too
     with subprocess.Popen(command, cwd=tree, env=environment, stdout=subprocess.PIPE, text=True) as process:
@@ -57,7 +62,7 @@ def serve(worker_tree, verifier_tree, target=PAIR.target, drafter=PAIR.drafter, 
             recorder = ("conformance", "capture", "--to", address, "--output", capture)
             address = stack.enter_context(started(worker_tree, *recorder))
         drafting = ("--worker", address, "--speculative-config", speculative, "--draft-deadline-ms", "60000")
-        has_option = (verifier_tree / "dspark" / "app" / "settings.py").exists()  # the first release always drafts
+        has_option = any(verifier_tree.glob("dspark/app/**/settings.py"))  # the first release always drafts
         depth = ("--fixed-depth",) if has_option else ()
         url = stack.enter_context(started(verifier_tree, "spark", *machine, "--port", "0", *drafting, *depth))
         client = stack.enter_context(httpx.Client(base_url=url, timeout=300, trust_env=False))

@@ -10,7 +10,7 @@ from dspark.training.trainer import read_state
 
 
 def check_resumes(released_run, target, options, tmp_path):
-    """Without another step it exports the same weights, and then it takes one more."""
+    """Check that a run exports the same weights without another step, and can then take one more."""
     run = shutil.copytree(released_run, tmp_path / "run", ignore=shutil.ignore_patterns("checkpoint"))
     before = read_state(run / "training")
     train(TrainOptions(output=run, target=str(target), **options))

@@ -28,9 +28,10 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.training.dataset import Corpus
 from dspark_proto import Lane
+from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.conformance import facts_from_file, facts_to_json
 from tests.app.offered import offered
-from tests.compatibility import meanings, surface
+from tests.compatibility import meanings, stored_state, surface, test_stored_prefixes
 from tests.compatibility.record_wire import RELEASES, ROOT, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
@@ -80,7 +81,7 @@ def worker(release):
 
 @pytest.fixture(scope="module")
 def clients(release, worker):
-    """Of that worker, and of today's verifier, which knows the drafter from the released facts file alone."""
+    """Clients of that worker and of today's verifier, which knows the drafter from the released facts file alone."""
     speculative = TinyPair(release.pair.target, release.folder / "facts.json").speculative(3)
     drafting = ("--worker", worker[0], "--speculative-config", speculative, "--draft-deadline-ms", "60000")
     with (
@@ -269,3 +270,58 @@ class TestSinceDf77da4:
             httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
         ):
             check_answers(client, recorded.offered["head"])
+
+
+@pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[4:]], ids=RELEASES[4:])
+class TestSince09af47bd:
+    @pytest.fixture
+    def stored(self, recorded, tmp_path):
+        return stored_state.unpack(recorded.folder / "stored.zip", tmp_path)
+
+    @pytest.fixture
+    def vectors(self, recorded, tmp_path):
+        shutil.unpack_archive(recorded.folder / "vectors.zip", tmp_path)
+        return tmp_path
+
+    def test_exports_keep_their_parameters_and_attributes(self, recorded):
+        for name, released in recorded.offered["interfaces"].items():
+            assert set(released.split()) - meanings.interface(name) == set(), name
+
+    def test_the_codec_passes_the_released_vectors(self, vectors):
+        results = run_vectors([sys.executable, "-m", "dspark_proto.codec_pipe.testee"], vectors, timeout_s=60)
+        assert {result.verdict.name for result in results} == {"PASSED"}
+
+    def test_the_vectors_of_the_join_protocol_stay(self, vectors):
+        """`tests/proto/test_join_vectors.py` runs both ends against today's vectors, which must include these."""
+        released = json.loads((vectors / "join.json").read_text())["vectors"]
+        today = json.loads((ROOT / "proto" / "vectors" / "join.json").read_text())["vectors"]
+        assert [vector for vector in released if vector not in today] == []
+
+    def test_pairings_are_read_whole(self, recorded, stored):
+        released = recorded.offered["pairings"]
+        assert known_part(stored_state.read_pairings(stored), released) == released
+
+    def test_paired_machines_join_without_a_code_and_name_their_downloads_alike(self, recorded, stored):
+        with (
+            stored_state.joined_server(stored, recorded.pair, invite=False) as url,
+            httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
+        ):
+            assert stored_state.complete(url)["speculation"]["accepted"] > 0
+            check_answers(client, recorded.offered["joined"])
+        assert stored_state.downloaded_tasks(stored) == recorded.offered["downloaded_tasks"]
+
+    def test_remembered_answers_are_read_whole(self, recorded, stored):
+        assert stored_state.read_answers(stored, recorded.pair) == recorded.offered["answers"]
+
+    def test_a_client_finds_its_scope_of_remembered_answers_again(self, recorded, stored):
+        stored_state.remember_an_answer(stored, recorded.pair)
+        today = stored_state.read_answers(stored, recorded.pair)
+        for role, released in recorded.offered["answers"].items():
+            assert today[role]["scopes"].keys() == released["scopes"].keys(), role
+            for scope, tokens in released["scopes"].items():
+                assert today[role]["scopes"][scope].startswith(f"{tokens} "), "the new answer follows the stored one"
+
+    def test_prefix_files_give_the_same_hit(self, recorded, stored):
+        """The miss comes first, because the toy target accepts only KV entries that it has computed itself."""
+        assert test_stored_prefixes.cached(stored / "empty") == 0
+        assert test_stored_prefixes.cached(stored / "prefixes") == recorded.offered["cached_tokens"] > 0

@@ -25,7 +25,7 @@ from dspark_proto.transports import Security, open_client, open_server
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
 from dspark_workers.server import turn
 from dspark_workers.worker import Worker
-from tests.compatibility import surface
+from tests.compatibility import stored_state, surface
 from tests.compatibility.record_wire import (
     HEAD,
     MACHINE,
@@ -43,9 +43,10 @@ from tests.scribe import Scribe
 
 
 class Capture:
-    """version: of the wire. rows: how many drafts it holds."""
+    """Recorded traffic of one wire `version`, with `rows` draft tokens in all. `bare_tokens` is as in its HELLO."""
 
-    def __init__(self, folder, target, drafter, version, rows):
+    def __init__(self, folder, target, drafter, version, rows, *, bare_tokens=False):
+        self.bare_tokens = bare_tokens
         self.entries = read_frames(folder / "serving.dspcap")
         self.frames = [decode_frame(entry.content) for entry in self.entries]
         self.target, self.drafter, self.version, self.rows = str(target), str(drafter), version, rows
@@ -54,6 +55,7 @@ class Capture:
 CAPTURES = {
     "0.1.0": Capture(RELEASED, PAIR.target, PAIR.drafter, WireVersion.V2_0, 31),
     "df77da4": Capture(HEAD.parent, HEAD, f"mtp:{HEAD}", WireVersion.V2_2, 35),
+    "09af47bd": Capture(RELEASED.with_name("09af47bd"), HEAD, f"mtp:{HEAD}", WireVersion.V2_2, 74, bare_tokens=True),
 }
 
 
@@ -86,12 +88,13 @@ def said_again(verifier, frame):
 
 
 def test_the_released_worker_drafts_for_todays_verifier(capture):
-    """It is asked in the very bytes that it answered, and its rows pass today's checks and audit."""
+    """The worker is asked in the very bytes that it answered, and its rows pass today's checks and audit."""
     identities, hello = surface.identities(capture.target, capture.drafter), capture.frames[0].message
     capacities = {field.name: getattr(hello, field.name) for field in CAPACITIES}
     versions = spoken_versions(identities, drafter=False)
     assert versions == (capture.version,)
-    verifier = VerifierConnection(HelloParameters(identities, hello.epoch, versions=versions, **capacities))
+    offer = HelloParameters(identities, hello.epoch, versions=versions, bare_tokens=capture.bare_tokens, **capacities)
+    verifier = VerifierConnection(offer)
     for _ in range(1, hello.serial):  # those that found no connection yet
         verifier.hello(0)
     last, audited = {}, 0
@@ -124,7 +127,8 @@ def test_todays_worker_drafts_for_the_released_verifier(capture):
             diverged.add(frame.prefix.generation)
         if frame.prefix.generation not in diverged and frame.message.NAME not in ("PING", "PONG"):
             entries.append(entry)
-            bodies += len(frame.bodies) * isinstance(frame.message, Step)
+            if isinstance(frame.message, Step):
+                bodies += len(frame.bodies)
     assert bodies, "a STEP with taps is among them"
     models = ("--target", capture.target, "--drafter", capture.drafter)
     worker = ("worker", *models, *MACHINE[4:], "--listen", "tcp://127.0.0.1:0")
@@ -187,3 +191,12 @@ def test_released_processes_and_todays_serve_together(tmp_path, commit, models):
     old_worker, old_verifier = serve(release, ROOT, *models), serve(ROOT, release, *models)
     assert old_worker[0]["choices"][0]["text"] == old_verifier[0]["choices"][0]["text"]
     assert all(answer["speculation"]["verified"] > 0 for answer in old_worker + old_verifier)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released_side", ["host_tree", "guest_tree"])
+@pytest.mark.parametrize("commit", RELEASES[4:])
+def test_a_released_machine_and_todays_pair_and_draft_together(tmp_path, commit, released_side):
+    trees = {released_side: unpacked(tmp_path, commit)}
+    with stored_state.joined_server(tmp_path, PAIR, invite=True, **trees) as url:
+        assert stored_state.complete(url)["speculation"]["verified"] > 0
