@@ -9,6 +9,7 @@ The model describes the steady state. It leaves out prefill, and any overlap of 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -171,7 +172,7 @@ def _longest_wait_in_batches(workers: float, busy_probability: float) -> float:
     """
     if busy_probability <= 1e-6:
         return 0.0
-    return 1 - (1 - (1 - busy_probability) ** (workers + 1)) / ((workers + 1) * busy_probability)
+    return 1 - (1 - math.pow(1 - busy_probability, workers + 1)) / ((workers + 1) * busy_probability)
 
 
 def tok_s(setup: Setup) -> float:

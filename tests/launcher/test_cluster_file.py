@@ -69,7 +69,7 @@ def parsed(command):
         ("groups: {g: {speculative_config: {method: dflash, model: m}}}", "dflash runs in a worker"),
         ("groups: {g: {speculative_config: {method: eagle3, model: m}}}", "eagle3 runs in a worker"),
         ("groups: {g: {speculative_config: {method: draft_model}}}\nworkers: {p: {}}", "give its pool a `drafter`"),
-        ("groups: {g: {workers: [p], speculative_config: {method: ngram}}}\nworkers: {p: {}}", "need no worker"),
+        ("groups: {g: {workers: [p], speculative_config: {method: ngram}}}\nworkers: {p: {}}", "needs no worker"),
         ("groups: {g: {engine: vllm, args: [--api-key=hush]}}", "secrets as files"),
         ("groups: {g: {engine: vllm, ranks: [a, a, b]}}", "same number"),
         ("groups: {g: {engine: vllm, speculative_config: {speculator_options: {draftr: x}}}}", "mean drafter"),
