@@ -55,7 +55,7 @@ class Capture:
 CAPTURES = {
     "0.1.0": Capture(RELEASED, PAIR.target, PAIR.drafter, WireVersion.V2_0, 31),
     "df77da4": Capture(HEAD.parent, HEAD, f"mtp:{HEAD}", WireVersion.V2_2, 35),
-    "09af47bd": Capture(RELEASED.with_name("09af47bd"), HEAD, f"mtp:{HEAD}", WireVersion.V2_2, 74, bare_tokens=True),
+    "09af47bd": Capture(RELEASED.with_name("09af47bd"), HEAD, f"mtp:{HEAD}", WireVersion.V2_2, 37, bare_tokens=True),
 }
 
 
@@ -79,7 +79,9 @@ def said_again(verifier, frame):
         case Open():
             return verifier.open(slot, **asdict(message) | {"seed": signed(message.seed)})
         case Context():
-            return b"".join(verifier.context(slot, message.first_position, message.rows, *frame.bodies).frames)
+            has_taps = message.bodies[0].kind.name == "TAPS"
+            bodies = frame.bodies if has_taps else (b"", *frame.bodies)
+            return b"".join(verifier.context(slot, message.first_position, message.rows, *bodies).frames)
         case Step():
             bodies = dict(zip(("taps", "token_ids"), frame.bodies, strict=False))
             return verifier.step([replace(message.items[0], **bodies)], 0)
