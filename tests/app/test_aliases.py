@@ -118,13 +118,13 @@ def test_a_config_file_gets_the_same_sentences_and_the_whole_list(tmp_path, cont
 
 
 def test_shorthands_join_the_json_and_never_overrule_it():
-    assert json.loads(Shorthands("d", 0).added_to('{"method": "draft_model", "model": "d"}')) == {
+    assert json.loads(Shorthands("d", 0).merge_into('{"method": "draft_model", "model": "d"}')) == {
         "method": "draft_model",
         "model": "d",
         "num_speculative_tokens": 0,
     }
     with pytest.raises(UserError, match="--drafter d: --speculative-config has model e"):
-        Shorthands("d").added_to('{"model": "e"}')
+        Shorthands("d").merge_into('{"model": "e"}')
 
 
 @pytest.mark.parametrize(
