@@ -27,15 +27,18 @@ from dspark_vllm.requests import Computed, PrefixOwners, Request, new_request
 logger = logging.getLogger(__name__)
 
 PUMP_S = 0.1
-ROWS_AHEAD, ROWS_BEHIND = 256, 512
-"""Taps of prompts that go to a worker ahead of a round, which waits for them, and behind it, while vLLM computes."""
+ROWS_AHEAD = 256
+"""The limit on prompt taps sent to a worker before a round, which has to wait for them."""
+ROWS_BEHIND = 512
+"""The limit on prompt taps sent after a round, while vLLM computes."""
 
 
 class BatchDrafter:
-    """running: vLLM's own table of slots by request id. history: a slot's tokens between two positions.
+    """Gets drafts for vLLM's running batch.
 
-    rows: proposals carry their q. largest: the largest batch that vLLM wants drafts for.
-    shared_from: as for `PrefixOwners`. tell_up: learns whether a worker is up, whenever that may have changed.
+    `running` is vLLM's own table of slots by request id. `history` returns a slot's tokens between two positions. With
+    `rows`, proposals carry their draft distributions. `largest` is the largest batch that vLLM wants drafts for.
+    `shared_from` is passed to `PrefixOwners`. `tell_up` is told whether a worker is up, whenever that may have changed.
     """
 
     def __init__(
@@ -56,7 +59,7 @@ class BatchDrafter:
         self._running = running
         self._rows = rows
         self._history = history
-        self._rest = Rest(largest)
+        self._pause = Rest(largest)
         self._tell_up = tell_up
         self._requests: dict[int, Request] = {}
         self._owners = PrefixOwners(shared_from)
@@ -70,7 +73,7 @@ class BatchDrafter:
         return self._client.link.up
 
     def add(self, slot: int, data: Any) -> None:
-        """A new or resumed request has the slot. data: vLLM's `NewRequestData`."""
+        """A new or resumed request has the slot. `data` is vLLM's `NewRequestData`."""
         with self._lock, self._contained():
             self._remove(slot)
             if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is None:
@@ -78,7 +81,7 @@ class BatchDrafter:
             self._requests[slot] = request
             if self._client.reads_tokens:  # such a drafter may keep what it has computed for a prefix
                 request.owner = self._owners.of(data)
-            if self._client.taps is None and not self._rest.resting:  # the worker takes the prompt in meanwhile
+            if self._client.taps is None and not self._pause.resting:  # the worker prefills meanwhile
                 self._remove_preempted()
                 self._client.link.pump()
                 self._client.context(self._lease(slot, request), send=True)
@@ -91,9 +94,9 @@ class BatchDrafter:
         self.publish()
 
     def rests(self, requests: int) -> bool:
-        """Whether a step of this size is left alone. Contexts cannot have gaps, so they end with the first of them."""
-        before = self._rest.resting
-        if not self._rest.during(requests):
+        """Return whether speculation pauses at this batch size. A pause ends all contexts, which cannot have gaps."""
+        before = self._pause.resting
+        if not self._pause.during(requests):
             return False
         with self._lock:
             self._tally.target_only["load"] += requests
@@ -121,7 +124,7 @@ class BatchDrafter:
                     tally.target_only["discarded"] += 1
                 elif proposal.tokens:
                     self._requests[slot].drafts = proposal.tokens
-                else:  # a draft model that is still taking the prompt in; there will be no verdict to count
+                else:  # a draft model that is still prefilling; there will be no verdict to count
                     tally.asked(0)
             tally.audits_passed += answers.audits_passed
             tally.audits_failed += answers.audits_failed
@@ -130,18 +133,20 @@ class BatchDrafter:
                 self._metrics.record_stages({"send": sent - started, "drafter": answers.drafter_s, "link": link_s})
             if chunks or pending.reasons:
                 tally.target_only.update(pending.reasons.values())
-                self._send_behind(chunks, pending.reasons)
+                self._send_after_round(chunks, pending.reasons)
             self._tell_up(link.up)
             return answers
 
     def confidences(self, answers: Answers, slot: int) -> list[float]:
-        """For vLLM, of a proposal of the last step."""
+        """Return the confidences that vLLM gets for a proposal of the last step."""
         return handed_over(answers.confidences[slot], self._requests[slot].seeded)
 
     def publish(self) -> None:
         """Bring the metrics up to date. Steps only take notes, since every microsecond of theirs idles the GPUs."""
         with self._lock, self._contained():
-            tally, self._tally, link = self._tally, Tally(), self._client.link
+            tally = self._tally
+            self._tally = Tally()
+            link = self._client.link
             verdicts = Counter(self._verdicts)
             self._verdicts = []
             for (drafts, kept, rejected), times in verdicts.items():
@@ -197,7 +202,7 @@ class BatchDrafter:
             end -= failed
             kept = ids[start:end]
             try:
-                accepted = self._verdict(request, first, kept, failed)
+                accepted = self._record_verdict(request, first, kept, failed)
                 lease = self._advance(request, slot, first, kept, anchors[slot] if ended else None)
                 if slot in skipped and self._client.taps is not None:
                     self._client.taps.skip(lease, skipped[slot])
@@ -208,20 +213,20 @@ class BatchDrafter:
                 self.failed()
                 self._remove(slot)
                 continue
-            room = request.longest - len(request.tokens.ids)
+            tokens_left = request.longest - len(request.tokens.ids)
             if not ended:
                 chunks.append((lease, end - start))
-            elif depth and room > 1:
-                asks.append(Ask(lease, depth if depth < room else room - 1, accepted))
-            elif room > 0:
-                self._tally.target_only["budget" if room == 1 else self._why_not(len(slots))] += 1
+            elif depth and tokens_left > 1:
+                asks.append(Ask(lease, depth if depth < tokens_left else tokens_left - 1, accepted))
+            elif tokens_left > 0:
+                self._tally.target_only["budget" if tokens_left == 1 else self._target_only_cause(len(slots))] += 1
         return asks, chunks
 
-    def _why_not(self, requests: int) -> str:
-        return "load" if requests > self._rest.largest else "budget" if self.up else "worker_down"
+    def _target_only_cause(self, requests: int) -> str:
+        return "load" if requests > self._pause.largest else "budget" if self.up else "worker_down"
 
-    def _send_behind(self, chunks: Sequence[tuple[DraftLease, int]], reasons: Mapping[int, str]) -> None:
-        """A chunk may go whole: the next step has another one, which leaves the worker the time."""
+    def _send_after_round(self, chunks: Sequence[tuple[DraftLease, int]], reasons: Mapping[int, str]) -> None:
+        """Send pending context. A prefill chunk may go whole, since the worker has time during the next chunk."""
         link = self._client.link
         if self._client.taps is not None:
             link.pace(ROWS_BEHIND + sum(rows for _, rows in chunks))
@@ -230,21 +235,22 @@ class BatchDrafter:
             if lease is not None and self._client.contexts.is_needed(lease):
                 link.feed(lease)
 
-    def _verdict(self, request: Request, first: int, kept: list[int], rejected: int) -> int | None:
+    def _record_verdict(self, request: Request, first: int, kept: list[int], rejected: int) -> int | None:
         """Note the last proposal. Returns how many drafts it had accepted; None if fillers were accepted too."""
         if (drafts := request.drafts) is None:
             return None
         if first != len(request.tokens.ids) - 1:
             self._cancel(request)
             return None
-        request.drafts, accepted = None, len(kept) - 1
+        request.drafts = None
+        accepted = len(kept) - 1
         self._verdicts.append((len(drafts), accepted + 1, rejected))
         return accepted if kept[1:] == drafts[:accepted] else None
 
     def _advance(self, request: Request, slot: int, first: int, kept: list[int], anchor: int | None) -> DraftLease:
         tokens = request.tokens.ids
         lease = request.lease
-        if first > len(tokens):  # after a rest
+        if first > len(tokens):  # after a pause
             tokens.fromlist(self._history(slot, len(tokens), first))
         tokens.fromlist(kept[len(tokens) - first :])
         if anchor is not None:

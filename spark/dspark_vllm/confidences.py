@@ -10,7 +10,7 @@ SEEDED_CONFIDENCE = 0.75
 
 
 def handed_over(units: Sequence[int], seeded: bool) -> list[float]:
-    """units: the worker's confidences, each settled before its draft was drawn.
+    """Convert the worker's confidences, each fixed before its draft was drawn, to probabilities for vLLM.
 
     Requests of one seed draw with the same numbers and compete for the same rows. The later confidences of one would
     then decide whether the other's first draft is verified, by its value.

@@ -16,11 +16,13 @@ TAILS_BYTES = 16 << 20
 
 
 class Download:
-    """One step at a time. On a CPU nothing is copied, so a step must be finished before vLLM's next one.
+    """Copies one step's results from the device to the host.
 
-    Each layer's taps travel as they lie. Joining them first would take as much device memory again.
-    reach: only so many of a prompt's last positions bring taps; None for all. uneven: vLLM verifies adaptively, and
-    then only the device knows where the rows of each request with drafts begin.
+    On a CPU nothing is copied, so a step must be finished before vLLM's next one. Each layer's taps are copied
+    separately, because concatenating them first would take as much VRAM again.
+
+    Only the last `reach` positions of a prompt bring taps, or all if it is None. `uneven` says that vLLM verifies
+    adaptively. Only the device then knows where the tokens of each request with drafts begin.
     """
 
     def __init__(self, device: torch.device, reach: int | None = None, *, uneven: bool = False) -> None:
@@ -47,7 +49,7 @@ class Download:
             self._reserve(size if self._reach is None else min(size, TAILS_BYTES))
 
     def start(self, batch: Any, taps: Sequence[Tensor], sampled: Tensor, rejected: Tensor, anchors: Tensor) -> None:
-        """batch: vLLM's `InputBatch`. anchors: the last sampled token of every slot."""
+        """Start copying the results for vLLM's `InputBatch`. `anchors` holds the last sampled token of every slot."""
         self._slots = batch.idx_mapping_np.tolist()
         self._starts = batch.query_start_loc_np[: batch.num_reqs + 1].tolist()
         self._choose_rows(batch)
@@ -59,7 +61,9 @@ class Download:
             self._reserve(room(*[part.nbytes for part in parts]))
             parts = self._staging.start_download(*parts)
             self._done.record()
-        self._numbers, self._taps, self.under_way = parts[: len(numbers)], parts[len(numbers) :], True
+        self._numbers = parts[: len(numbers)]
+        self._taps = parts[len(numbers) :]
+        self.under_way = True
 
     def finish(self) -> Computed:
         """Wait for the device. The result holds until the next `start`."""
@@ -78,7 +82,7 @@ class Download:
         return Computed(self._slots, starts, sampled, rejected, tokens, positions, anchors, self._skipped, pieces)
 
     def _choose_rows(self, batch: Any) -> None:
-        """All rows but the first ones of chunks that lie beyond the reach, and but the padding of CUDA graphs."""
+        """Select the tokens to copy: all except those before the draft context window and the CUDA graph padding."""
         starts = self._starts
         first = 0
         self._skipped = {}

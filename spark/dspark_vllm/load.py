@@ -15,15 +15,20 @@ from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)
 
-REST_ABOVE, WAKE_AT = 2.0, 1.5
-"""Multiples of the largest batch with drafts. Up to here it may soon shrink, and the drafter's contexts are kept up."""
+REST_ABOVE = 2.0
+"""The multiple of the largest drafted batch above which the plugin pauses.
+
+A smaller batch may soon shrink, so the drafter's contexts are kept up to date for it.
+"""
+WAKE_AT = 1.5
+"""The multiple at which a paused plugin resumes."""
 
 Schedule = Sequence[tuple[int, int, int]]
 """vLLM's `num_speculative_tokens_per_batch_size`: smallest batch, largest batch, drafts. The last entry has no end."""
 
 
 def batches_at_once(parallel: Any) -> int:
-    """How many batches share the workers. parallel: vLLM's `ParallelConfig`."""
+    """How many batches share the workers. `parallel` is vLLM's `ParallelConfig`."""
     return int(parallel.data_parallel_size * parallel.pipeline_parallel_size)
 
 
@@ -43,7 +48,7 @@ def largest_drafted(plan: Schedule | None) -> float:
 
 
 class Rest:
-    """Whether the plugin leaves a step alone altogether. All that it does for a request costs the others time."""
+    """Decides when the plugin skips steps entirely, since whatever it does for one request delays the others."""
 
     def __init__(self, largest: float) -> None:
         self.largest = largest
@@ -55,11 +60,11 @@ class Rest:
 
 
 class RoomCheck:
-    """Says when the workers' slots are not what the schedule counts on. Workers come later than it is fixed."""
+    """Warns if the workers' slots differ from what the schedule assumes, which is fixed before they connect."""
 
     def __init__(self, largest: float, max_num_seqs: int, batches: int) -> None:
         self._drafted = int(min(largest, max_num_seqs))
-        self._most = max_num_seqs
+        self._max_num_seqs = max_num_seqs
         self._batches = batches
         self._seen = 0
 
@@ -67,8 +72,9 @@ class RoomCheck:
         slots = sum(worker.slots or 0 for worker in workers if worker.state in ("up", "late"))
         if slots in (0, self._seen):
             return
-        self._seen, room = slots, max(1, slots // self._batches)
-        if room < self._drafted:
+        self._seen = slots
+        slots_per_batch = max(1, slots // self._batches)
+        if slots_per_batch < self._drafted:
             logger.warning(
                 "the workers that are up have %d slots, and batches of up to %d requests are verified with drafts: "
                 'the others get fillers, which is slower than no speculation; raise --slots, or set "worker_slots": %d',
@@ -76,7 +82,7 @@ class RoomCheck:
                 self._drafted,
                 slots,
             )
-        elif min(room, self._most) > self._drafted:
+        elif min(slots_per_batch, self._max_num_seqs) > self._drafted:
             logger.warning(
                 "the workers have %d slots, and batches of more than %d requests run without drafts: "
                 'set "worker_slots": %d to use them all',

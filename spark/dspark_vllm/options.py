@@ -26,7 +26,7 @@ Address = Annotated[str, AfterValidator(completed)]
 
 
 class Options(BaseModel):
-    """See docs/guides/vllm.md."""
+    """The plugin's options, which docs/guides/vllm.md describes."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
@@ -54,7 +54,7 @@ class Options(BaseModel):
 
     @property
     def slots(self) -> int:
-        """Of all workers. A workers file is not read: every node must come to the same number."""
+        """The total slots of all workers. A workers file is not read, since every node must get the same number."""
         return self.worker_slots or WORKER_SLOTS * max(1, len(self.workers))
 
     @property
@@ -89,12 +89,13 @@ class Options(BaseModel):
 
 
 def parse(raw: Mapping[str, Any] | None) -> Options:
-    """Raises UserError that names the field. Reads no file."""
+    """Validate the options without reading any file. Raises UserError that names the field."""
     try:
         options = Options.model_validate(raw or {})
     except ValidationError as error:
         first = error.errors()[0]
-        name, reason = ".".join(map(str, first["loc"])), first["msg"]
+        name = ".".join(map(str, first["loc"]))
+        reason = first["msg"]
         if first["type"] == "extra_forbidden":
             near = difflib.get_close_matches(name, Options.model_fields, 1)
             reason = f"unknown: did you mean {near[0]}?" if near else f"unknown: use {', '.join(Options.model_fields)}"

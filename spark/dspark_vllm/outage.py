@@ -20,15 +20,15 @@ from dspark_vllm.versions import TESTED_NAME
 logger = logging.getLogger(__name__)
 
 
-def _sign(engine: int) -> str:
+def _flag_path(engine: int) -> str:
     return f"{os.environ.get(DIRECTORY, os.devnull)}/outage-{engine}"
 
 
 class Outage:
-    """The speculator's end."""
+    """Creates and removes the flag file, on the speculator's side."""
 
     def __init__(self, engine: int) -> None:
-        self._sign = Path(_sign(engine))
+        self._flag_path = Path(_flag_path(engine))
         self._warned = False
         self._up: bool | None = None
 
@@ -37,7 +37,7 @@ class Outage:
             return
         self._up = up
         try:
-            self._sign.unlink(missing_ok=True) if up else self._sign.touch()
+            self._flag_path.unlink(missing_ok=True) if up else self._flag_path.touch()
         except OSError as error:
             if not self._warned:
                 logger.warning("vLLM's scheduler cannot be told that no worker is up, and verifies fillers: %s", error)
@@ -45,28 +45,28 @@ class Outage:
 
 
 def _is_ours(vllm_config: Any) -> bool:
-    """Without a number of drafts by batch size, engines that run in step would disagree on it."""
+    """Return whether the patches apply. They need drafts by batch size, or engines in lockstep would disagree."""
     spec = vllm_config.speculative_config
     return spec is not None and spec.custom_method == METHOD and bool(spec.num_speculative_tokens_per_batch_size)
 
 
 def teach(scheduler: Any, config: Any) -> None:
-    """vLLM's classes `Scheduler` and `VllmConfig`."""
+    """Patch vLLM's classes `Scheduler` and `VllmConfig`."""
     if hasattr(config, "get_decode_cudagraph_query_lens"):
-        _teach_graphs(config)
-        _teach_scheduler(scheduler)
+        _patch_graphs(config)
+        _patch_scheduler(scheduler)
     else:
         logger.warning("this vLLM will verify fillers while no worker is up: install vLLM %s", TESTED_NAME)
 
 
-def _teach_scheduler(scheduler: Any) -> None:
-    """It looks the number of drafts up by the size of the batch."""
+def _patch_scheduler(scheduler: Any) -> None:
+    """Wrap `schedule`, so that its table of drafts by batch size reads 0 during an outage."""
     schedule = scheduler.schedule
 
     @wraps(schedule)
-    def sparing(self: Any, *arguments: Any, **named: Any) -> Any:
+    def schedule_unless_outage(self: Any, *arguments: Any, **named: Any) -> Any:
         config = self.vllm_config
-        if not (_is_ours(config) and os.access(_sign(config.parallel_config.data_parallel_index), os.F_OK)):
+        if not (_is_ours(config) and os.access(_flag_path(config.parallel_config.data_parallel_index), os.F_OK)):
             return schedule(self, *arguments, **named)
         usual = self.dynamic_sd_lookup
         self.dynamic_sd_lookup = [0] * len(self.dynamic_sd_lookup)
@@ -75,10 +75,10 @@ def _teach_scheduler(scheduler: Any) -> None:
         finally:
             self.dynamic_sd_lookup = usual
 
-    scheduler.schedule = sparing
+    scheduler.schedule = schedule_unless_outage
 
 
-def _teach_graphs(config: Any) -> None:
+def _patch_graphs(config: Any) -> None:
     """vLLM captures CUDA graphs only for the numbers of drafts that some batch size gets, and a step without a graph
     would cost more than its fillers."""
     lengths = config.get_decode_cudagraph_query_lens

@@ -1,4 +1,4 @@
-"""From vLLM's speculative configuration to the target and the drafter as workers know them."""
+"""Resolves vLLM's speculative configuration to the target and the drafter, as workers know them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dspark.startup.speculative import COPY_METHODS, ResolvedDrafter, Speculativ
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_vllm.options import Options, field_names, parse
 
-_OTHERWISE = '"drafter" in speculator_options (copies need no worker: they are vLLM\'s own "method": "ngram")'
+_OTHERWISE = '"drafter" in speculator_options (prompt lookup needs no worker: it is vLLM\'s own "method": "ngram")'
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,12 +30,14 @@ class Pair:
         return [layer + 1 for layer in self.drafter.config.target_layer_ids if layer != FINAL_NORM]
 
     def taps(self, aux: Sequence[Tensor] | None, normed: Tensor) -> Sequence[Tensor]:
-        """The drafter's taps among a step's outputs. normed: what the head reads, which every speculator gets."""
+        """Select the drafter's taps from a step's outputs. `normed` is the LM head's input, which vLLM always
+        passes.
+        """
         return (*(aux or ()), normed) if FINAL_NORM in self.drafter.config.target_layer_ids else aux or ()
 
 
 def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair:
-    """spec: vLLM's `SpeculativeConfig`. Raises UserError for options, or a drafter, that do not fit.
+    """Resolve vLLM's `SpeculativeConfig`. Raises UserError for options or a drafter that do not fit.
 
     Where none is named, the drafter is the one that `dspark worker` chooses, and `say` is told which.
     """

@@ -1,7 +1,8 @@
-"""A step on the device: rank 0 copies the batch to the host and gets drafts, then all ranks take them from a broadcast.
+"""A step on the device: rank 0 copies the batch to the host and gets drafts, then broadcasts them to all ranks.
 
-Where there is no draft stands a filler: token 0, with a q that is sure of it. vLLM verifies it like any draft, so the
-output's law is untouched. Rank 0 reaches the broadcast whatever fails, for the other ranks wait there.
+A missing draft is replaced by a filler: token 0, with a draft distribution q that is certain of it. vLLM verifies it
+like any draft, so the output distribution is unchanged. Rank 0 reaches the broadcast whatever fails, because the other
+ranks wait there.
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ _ONE = int(np.float32(1).view(np.int32))
 
 
 class Proposer:
-    """logits: vLLM's q, [slots, depth, vocabulary] and all -inf; None for tokens only. support: entries of a q row.
+    """Produces the draft tensors of one rank. `drafter` is set only on rank 0.
 
-    reach: as for `Download`. adaptive: vLLM chooses the drafts to verify by `confidences`, in which a filler has 0.
+    `logits` is vLLM's buffer for q, of shape [slots, depth, vocabulary] and filled with -inf, or None if vLLM takes
+    only tokens. `support` is the number of entries per distribution. `reach` is passed to `Download`. With `adaptive`,
+    vLLM chooses the drafts to verify by `confidences`, which are 0 for fillers.
 
-    `drafter` is set on rank 0. A message holds for each draft its token, then the ids of its row and the bits of its q,
-    then those of its confidence.
+    For each draft, the broadcast message holds its token, the ids and the float bits of its q, and the bits of its
+    confidence.
     """
 
     def __init__(
@@ -50,7 +53,10 @@ class Proposer:
         self._support = support = 0 if logits is None else support
         self._download = Download(device, reach, uneven=adaptive)
         self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
-        filler = torch.tensor([0] * (1 + support) + [_ONE] * support + [0] * adaptive, dtype=torch.int32, device="cpu")
+        filler_words = [0] * (1 + support) + [_ONE] * support
+        if adaptive:
+            filler_words.append(0)
+        filler = torch.tensor(filler_words, dtype=torch.int32, device="cpu")
         self._filler = filler.numpy()
         self._filler_on_device = filler.to(device)
         shape = (slots, depth, len(filler))
@@ -70,7 +76,7 @@ class Proposer:
             self.drafter.finish(ids)
 
     def rehearse(self, taps: Sequence[Tensor]) -> None:
-        """In a dummy run, by whose peak vLLM sizes its KV cache."""
+        """Allocate a step's memory during the dummy run, by whose peak vLLM sizes its KV cache."""
         self._download.rehearse(taps, len(self._message))
 
     def fillers(self, requests: int) -> Tensor:
@@ -86,7 +92,7 @@ class Proposer:
         temperature: Tensor,
         depth: int | None = None,
     ) -> Tensor:
-        """Drafts [requests, depth]. batch: vLLM's `InputBatch`. last_sampled, temperature: by slot.
+        """Return drafts [requests, depth] for vLLM's `InputBatch`. `last_sampled` and `temperature` are by slot.
 
         The host waits for the device only in a step that asks for drafts. Any other is taken in during the next one.
         """

@@ -31,14 +31,14 @@ class _Followed:
 
 
 def file_of(options: Mapping[str, Any] | None) -> Path:
-    """options: `speculator_options`. Raises UserError."""
+    """Return the recording's path from `speculator_options`. Raises UserError."""
     if not options or list(options) != ["file"] or not isinstance(options["file"], str) or not options["file"]:
         raise UserError('dspark_record takes one option: give "speculator_options": {"file": "PATH"}')
     return Path(options["file"]).expanduser()
 
 
 class Recorder:
-    """uneven: as for `Download`. Raises UserError where the file cannot be made."""
+    """Records vLLM's steps. `uneven` is passed to `Download`. Raises UserError if the file cannot be created."""
 
     def __init__(self, path: Path, device: torch.device, *, uneven: bool = False) -> None:
         try:
@@ -53,12 +53,13 @@ class Recorder:
         logger.warning("recording to %s: it will hold users' prompts and answers, so guard and delete it", path)
 
     def add(self, slot: int, data: Any) -> None:
-        """Sampled drafts cannot be compared, and a hit in the prefix cache brings no taps."""
+        """Follow a new greedy request. Sampled drafts cannot be compared, and a prefix cache hit brings no taps."""
         self._followed.pop(slot, None)
         if self._writer is None or data.num_computed_tokens or data.prompt_len >= LONGEST_TEXT:
             return
         if (request := new_request(data, False, None)) is not None and not request.temperature:
-            self._followed[slot], self._requests = _Followed(self._requests), self._requests + 1
+            self._followed[slot] = _Followed(self._requests)
+            self._requests += 1
 
     def step(
         self,
@@ -69,7 +70,7 @@ class Recorder:
         depth: int | None,
         draft: Callable[[], Tensor],
     ) -> Tensor:
-        """numbers: as for `Download.start`. depth: how many drafts count. draft: runs vLLM's drafter."""
+        """Run vLLM's drafter through `draft`, and record its first `depth` drafts. `numbers` go to `Download.start`."""
         if self._writer is None or self._followed.keys().isdisjoint(batch.idx_mapping_np.tolist()):
             return draft()
         self._download.start(batch, taps, *numbers)
@@ -95,7 +96,7 @@ class Recorder:
                 writer.close()
 
     def _write(self, writer: recording.Writer, computed: Computed, taps: Any, drafts: list[list[int]]) -> bool:
-        """Whether there is room for more."""
+        """Write one step, and return whether the file has space for more."""
         for i, slot in enumerate(computed.slots):
             if (followed := self._followed.get(slot)) is None:
                 continue
@@ -106,11 +107,12 @@ class Recorder:
             if first != followed.computed or first + end - start > LONGEST_TEXT:
                 del self._followed[slot]
                 continue
-            anchor, own = (computed.anchors[slot], drafts[i]) if ended else (NO_ANCHOR, [])
-            if not writer.add(followed.number, first, computed.tokens[start:end], taps[start:end], anchor, own):
+            anchor, drafted = (computed.anchors[slot], drafts[i]) if ended else (NO_ANCHOR, [])
+            if not writer.add(followed.number, first, computed.tokens[start:end], taps[start:end], anchor, drafted):
                 return False
             followed.computed += end - start
-            self._rounds += bool(own)
+            if drafted:
+                self._rounds += 1
             if self._rounds == MOST_ROUNDS:
                 return False
         return True

@@ -1,6 +1,6 @@
 """The file in which vLLM's own drafter leaves its inputs and drafts, for `dspark check --replay`. It holds users' text.
 
-Behind `MAGIC` come records, each with its length and CRC-32. The first is `Header` as JSON. Each other is one request's
+After `MAGIC` come records, each with its length and CRC-32. The first is `Header` as JSON. Each other is one request's
 step: five numbers, then tokens and drafts as int32, then the taps in bf16. All is little-endian.
 """
 
@@ -21,22 +21,24 @@ from dspark.errors import UserError
 from dspark.models.segments import Taps
 
 MAGIC = b"dspark recording 1\n"
-MOST_BYTES, LONGEST_TEXT = 256 << 20, 1024
-"""Of a file; and the tokens of a request, which any worker's context takes."""
+MOST_BYTES = 256 << 20
+"""The size limit of a recording."""
+LONGEST_TEXT = 1024
+"""The limit on a recorded request's tokens, which fits into any worker's context."""
 NO_ANCHOR = -1
 _FRAME = struct.Struct("<II")
 _STEP = struct.Struct("<5i")
 
 
 class Header(NamedTuple):
-    """layers: the tapped ones, as dspark counts them. width: the values of one layer's tap."""
+    """The tapped `layers`, as dspark counts them, and the `width` of one layer's tap."""
 
     layers: list[int]
     width: int
 
 
 class Round(NamedTuple):
-    """What vLLM has drafted behind the anchor, which stands at this position."""
+    """vLLM's drafts after the anchor at `position`."""
 
     position: int
     anchor: int
@@ -45,7 +47,7 @@ class Round(NamedTuple):
 
 @dataclass(slots=True)
 class Text:
-    """A request, from its first position on. taps: in pieces, a row for each of the tokens."""
+    """A recorded request, from its first position on. `taps` is a list of chunks, with one row per token."""
 
     tokens: list[int] = field(default_factory=list)
     taps: list[Taps] = field(default_factory=list)
@@ -67,7 +69,7 @@ class Writer:
     def add(
         self, request: int, first: int, tokens: Sequence[int], taps: Taps, anchor: int, drafts: Sequence[int]
     ) -> bool:
-        """anchor: `NO_ANCHOR` inside a prompt. Returns False, and writes nothing, if the file has no room."""
+        """Append one request's step, or return False if the file is full. `anchor` is `NO_ANCHOR` inside a prompt."""
         numbers = _STEP.pack(request, first, len(tokens), anchor, len(drafts))
         return self._record(numbers + np.array([*tokens, *drafts], "<i4").tobytes() + taps.astype("<u2").tobytes())
 
@@ -80,7 +82,7 @@ class Writer:
 
 
 def read(path: Path) -> tuple[Header, list[Text]]:
-    """Raises UserError for a file that is no whole recording of at least one round."""
+    """Read a recording. Raises UserError unless it is intact and has at least one round."""
     try:
         with path.open("rb") as file:
             if file.read(len(MAGIC)) != MAGIC:

@@ -19,11 +19,14 @@ HOTTEST_DRAFTS = 4.0
 
 
 class Computed(NamedTuple):
-    """A step. Request i is in `slots[i]`, and has the rows from `starts[i]` to `starts[i + 1]`, of which the last
-    `rejected[i]` are drafts that failed. sampled: 0 for a chunk inside a prompt.
+    """The results of one vLLM step, on the host.
 
-    tokens, positions: by row. anchors: the last sampled token, by slot. skipped: by slot, how many of its first rows
-    have brought no taps. pieces: runs of rows that have, each with its first row and each layer's taps.
+    Request i is in `slots[i]`, and has the batch rows from `starts[i]` to `starts[i + 1]`. The last `rejected[i]` of
+    them are rejected drafts. `sampled[i]` is 0 for a prefill chunk inside a prompt.
+
+    `tokens` and `positions` are indexed by row. By slot, `anchors` holds the last sampled token, and `skipped` the
+    number of leading rows without taps. `pieces` lists the runs of rows with taps, each with its first row and each
+    layer's taps.
     """
 
     slots: list[int]
@@ -37,7 +40,7 @@ class Computed(NamedTuple):
     pieces: list[tuple[int, list[Taps]]]
 
     def taps(self, start: int, end: int) -> list[Taps]:
-        """Each layer's, of rows of one request."""
+        """Return each layer's taps for the rows from `start` to `end`, which belong to one request."""
         for first, layers in reversed(self.pieces):
             if first <= start:
                 return [layer[start - first : end - first] for layer in layers]
@@ -59,11 +62,12 @@ class Tokens(Sequence[int]):
 
 @dataclass(slots=True)
 class Request:
-    """longest: how many tokens it may come to. computed: the position at which its next step should begin.
+    """The plugin's state of one vLLM request.
 
-    lease: from its first step on, or from the start without taps. drafts: those not yet verified.
-    owner: from `PrefixOwners`, for a drafter that reads tokens. seeded: it samples with the user's seed, so another
-    request may have the same random numbers.
+    `longest` is its maximum length in tokens, and `computed` the position at which its next step should begin. It has a
+    `lease` from its first step on, or from the start if the drafter reads no taps. `drafts` are those not yet verified.
+    `owner` comes from `PrefixOwners`, for a drafter that reads tokens. `seeded` says that it samples with the user's
+    seed, so another request may have the same random numbers.
     """
 
     id: str
@@ -81,7 +85,7 @@ class Request:
 
 
 def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Request | None:
-    """From vLLM's `NewRequestData`; None for one that needs no drafts. rows: vLLM takes q, so drafts are sampled."""
+    """Convert vLLM's `NewRequestData`, or return None if it needs no drafts. With `rows`, vLLM verifies against q."""
     params = data.sampling_params
     # vLLM warms its kernels up with requests of nonsense. The ids of real ones never begin like theirs.
     if params is None or (data.req_id.startswith("_") and "warmup" in data.req_id):
@@ -109,7 +113,7 @@ class PrefixOwners:
     There is at most one entry for each of vLLM's blocks. A request has a list of blocks for each kind of layer, and
     those of recurrent layers and of sliding windows may begin with block 0, which stands for none.
 
-    shared_from: a shorter hit lies in blocks of its own, whose entries are those of whoever had them before.
+    A hit of fewer than `shared_from` tokens lies in the request's own blocks, whose entries here are stale.
     """
 
     def __init__(self, shared_from: float = 1) -> None:
@@ -117,17 +121,17 @@ class PrefixOwners:
         self._by_block: dict[int, str] = {}
 
     def of(self, data: Any) -> str:
-        """The id of the request that has computed this one's first block. data: vLLM's `NewRequestData`."""
-        own: str = data.req_id
+        """The id of the request that has computed this one's first block. `data` is vLLM's `NewRequestData`."""
+        request_id: str = data.req_id
         firsts = [blocks[0] for blocks in data.block_ids if blocks and blocks[0]]
         if data.num_computed_tokens < self._shared_from:
-            self._by_block |= dict.fromkeys(firsts, own)
-        owners = {self._by_block.get(block, own) for block in firsts}
-        return owners.pop() if len(owners) == 1 else own
+            self._by_block |= dict.fromkeys(firsts, request_id)
+        owners = {self._by_block.get(block, request_id) for block in firsts}
+        return owners.pop() if len(owners) == 1 else request_id
 
 
 def shortest_shared_hit(vllm_config: Any) -> float:
-    """From how many cached tokens on a request is known to begin with another's block.
+    """Return the shortest prefix cache hit that is known to begin with another request's block.
 
     vLLM copies a block that is hit in part. A KV connector loads hits of any length into new blocks, and a speculator
     cannot tell those from local hits.
@@ -138,7 +142,7 @@ def shortest_shared_hit(vllm_config: Any) -> float:
 
 
 def _draft_seed(seed: int | None) -> int:
-    """Independent of the numbers that vLLM judges with. Not from numpy's global generator, which ranks keep in step."""
+    """Return a seed that is independent of vLLM's draws. Avoid numpy's global generator, which ranks keep in sync."""
     raw = secrets.token_bytes(8) if seed is None else hashlib.sha256(f"dspark drafts {seed}".encode()).digest()[:8]
     return int.from_bytes(raw, "little", signed=True)
 

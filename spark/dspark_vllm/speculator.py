@@ -100,7 +100,7 @@ class RemoteSpeculator(BaseSpeculator):
             lambda slot, start, end: self._states.all_token_ids.gpu[slot, start:end].tolist(),
             rows=self.draft_logits is not None,
             largest=self._largest,
-            shared_from=shortest_shared_hit(self._config),  # the size of a block is settled only after loading
+            shared_from=shortest_shared_hit(self._config),  # the size of a block is known only after loading
             tell_up=Outage(self._engine).tell,
         )
         enter(drafter.heartbeats(load.RoomCheck(self._largest, self._slots, self._batches).look))

@@ -20,7 +20,11 @@ _REPLAYS = "deepseek_v41"
 
 
 class TapPlan(NamedTuple):
-    """reach: how many of a prompt's last positions are downloaded; None for all. caches: for hits in vLLM's cache."""
+    """Which taps are copied to the host, and the memory for them in `gib`.
+
+    `reach` is the number of a prompt's last positions that are copied, or None for all. With `caches`, taps are kept
+    for hits in vLLM's prefix cache.
+    """
 
     reach: int | None
     gib: float
@@ -28,7 +32,7 @@ class TapPlan(NamedTuple):
 
 
 def plan_taps(drafter: DrafterSpec, slots: int, replayed: int, gib: float | None) -> TapPlan:
-    """replayed: from `replayed_window`. gib: the user's limit."""
+    """Plan the tap memory. `replayed` comes from `replayed_window`, and `gib` is the user's limit, if any."""
     if (tail := positions_read(drafter)) is None:
         return TapPlan(None, gib or USUAL_GIB, True)
     # Beside its tail, a request holds a round's new rows, and a partly used block at each end.
@@ -39,7 +43,7 @@ def plan_taps(drafter: DrafterSpec, slots: int, replayed: int, gib: float | None
 
 
 def replayed_window(vllm_config: Any) -> int:
-    """How many of a hit's last positions vLLM computes again. Before a chunk's last so many, taps may be zeros."""
+    """Return how many final positions of a hit vLLM recomputes. A chunk's taps before that window may be zeros."""
     model = vllm_config.model_config.hf_config
     replays = model.model_type == _REPLAYS and getattr(vllm_config.cache_config, "swa_bounded_replay", False)
     return int(model.sliding_window) if replays else 0

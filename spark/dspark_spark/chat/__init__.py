@@ -1,1 +1,1 @@
-"""A conversation in a model's own format: its turns, thoughts and calls, on the way in and out."""
+"""Chat formats: renders a conversation into a prompt, and parses reasoning and tool calls out of the model's output."""

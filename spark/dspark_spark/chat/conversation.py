@@ -20,19 +20,24 @@ from dspark_spark.requests.schema import Message, TemplateFields, ToolChoice
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer
 
 OWN_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}
-_BESIDE_CONTENT = ("tool_calls", "tool_responses", APPENDED)
-"""What else of a message the prompt has, and what therefore counts towards its size."""
+"""The template variables that the server sets, and that requests therefore may not."""
+_OTHER_PROMPT_KEYS = ("tool_calls", "tool_responses", APPENDED)
+"""The message keys besides `content` that reach the prompt, and so count towards its size."""
 _ATTRIBUTION = re.compile(r"x-anthropic-billing-header:(?: ?[\w-]++=[^;\s]*+;?)++\s*")
-"""Claude Code begins its system text with this, also through proxies. Its values change, and would spoil the cache."""
+"""The header that opens Claude Code's system prompt, even through proxies. Its changing values defeat prefix
+caching.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """variables: the client's, for the template. param: the field that the messages came from.
+    """The messages, tools and template options of a request, in the form that all chat APIs are converted to.
 
-    thinks: whether a thinking model should, if the request says. answer_schema: of an answer that is JSON.
-    drops_oldest: to fit the context. passed_over: the paths of wishes that have no effect. effort: the path and
-    the value of the wish for a degree of thinking.
+    `variables` holds the client's `chat_template_kwargs`. `param` names the request field that the messages came from.
+    `thinks` says whether a reasoning model should reason, and is None if the request does not say. `effort` holds the
+    field path and the value of the requested reasoning effort. `answer_schema` is the schema of a JSON answer.
+    `drops_oldest` allows dropping old messages to fit the context. `passed_over` lists the request fields that have no
+    effect.
     """
 
     messages: list[PlainMessage]
@@ -49,24 +54,25 @@ class Conversation:
     effort: tuple[str, str | None] = ("", None)
 
     def ignored(self, dialect: ToolDialect) -> list[str]:
-        """`passed_over`, without the effort where this model takes it."""
+        """Return the fields that have no effect. The reasoning effort is not among them if this model supports it."""
         path, effort = self.effort
         return [one for one in self.passed_over if not (one == path and effort in dialect.switches.efforts)]
 
     def latest(
         self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, params: SamplingParams
     ) -> Conversation:
-        """Without enough of its oldest messages to leave room for an answer, or without all that can go.
+        """Drop the oldest messages until an answer fits into the context, or until none is left to drop.
 
-        System messages stay, a result goes with its call, and what is left begins with a question. Up to a third of the
-        history's room stays empty, so that the next turns are cut at the same message and find their prefix cached.
+        System messages stay, a tool result is dropped with its call, and the remainder begins with a user message. Up
+        to a third of the history's budget stays unused, so that the next turns are cut at the same message and hit the
+        prefix cache.
         """
         messages = self.messages
 
         def since(start: int) -> Conversation:
             earlier = messages[:start]
-            asked = messages[start]["role"] == "user"
-            question = [] if asked else [one for one in earlier if one["role"] == "user"][-1:]
+            starts_with_user = messages[start]["role"] == "user"
+            question = [] if starts_with_user else [one for one in earlier if one["role"] == "user"][-1:]
             system = [one for one in earlier if one["role"] == "system"]
             return replace(self, messages=[*system, *question, *messages[start:]])
 
@@ -77,25 +83,32 @@ class Conversation:
                 return max_context
 
         starts = [index for index, one in enumerate(messages) if one["role"] in ("user", "assistant")]
-        if not starts or (whole := length(0)) <= prompt_room(params, max_context):
+        if not starts or (full_length := length(0)) <= prompt_room(params, max_context):
             return self
-        room = prompt_room(params, max_context, fixed := length(starts[-1]))
-        if whole <= room:
+        min_length = length(starts[-1])
+        budget = prompt_room(params, max_context, min_length)
+        if full_length <= budget:
             return self
-        first = bisect_left(starts, True, hi=len(starts) - 1, key=lambda start: length(start) <= room)
-        end = bisect_left(starts, True, lo=first + 1, key=lambda start: length(start) < room - (room - fixed) // 3)
-        # The number that 2 divides most often stays the same while this range moves on by half its length or more.
+        first = bisect_left(starts, True, hi=len(starts) - 1, key=lambda start: length(start) <= budget)
+        shortest_wanted = budget - (budget - min_length) // 3
+        end = bisect_left(starts, True, lo=first + 1, key=lambda start: length(start) < shortest_wanted)
+        # Cut at the index with the most trailing zero bits. That choice is stable while the range moves on by half its
+        # length or more.
         return since(starts[max(range(first, end), key=lambda number: number & -number or len(starts))])
 
     def prompt(self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, truncated: bool = False) -> Ids:
-        """truncated: only the end will be used, so that a text of any length will do. Raises ApiError 400."""
+        """Apply the chat template and return the prompt's token ids. Raises ApiError 400.
+
+        With `truncated`, the caller uses only the end of the prompt, so a text of any length is accepted.
+        """
         for name in OWN_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
-        shown, may_answer = (self.offer.shown, not self.offer.required) if self.offer else ((), True)
+        listed_tools = self.offer.shown if self.offer else ()
+        may_answer = not (self.offer and self.offer.required)
         messages = _without_attribution(self.messages)
-        messages, variables = dialect.for_template(messages, shown, self.answer_schema if may_answer else None)
+        messages, variables = dialect.for_template(messages, listed_tools, self.answer_schema if may_answer else None)
         variables |= dialect.switches.variables(self.thinks, self.effort[1], self.variables)
-        others = [*variables.values(), *(one[key] for one in messages for key in _BESIDE_CONTENT if key in one)]
+        others = [*variables.values(), *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one)]
         texts = [json.dumps(value, ensure_ascii=False) for value in others]
         if truncated:
             messages = _last_bytes(messages, most_bytes(tokenizer, max_context))
@@ -114,42 +127,42 @@ class Conversation:
 
 
 def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Conversation:
-    """Of a chat or /tokenize request. Special tokens are not added by default: templates write their own BOS."""
+    """Convert a chat or /tokenize request. Special tokens are not added by default: templates write their own BOS."""
     continues = bool(fields.continue_final_message)
     choice = fields.tool_choice
     if continues and fields.add_generation_prompt:
         message = "continue_final_message: add_generation_prompt would begin a new message; keep one of them"
         raise bad_request(message, "continue_final_message")
-    box = Toolbox()
+    toolbox = Toolbox()
     for index, tool in enumerate(fields.tools or ()):
         path = f"tools[{index}].{tool.type}"
         if tool.type == "function":
-            box.add_function(path, present(tool.function, path, "an object with name, description and parameters"))
+            toolbox.add_function(path, present(tool.function, path, "an object with name, description and parameters"))
         elif tool.type == "custom":
-            box.add_custom(path, present(tool.custom, path, "an object with name, description and format"))
+            toolbox.add_custom(path, present(tool.custom, path, "an object with name, description and format"))
         else:
-            box.passed_over.append(f"tools[{index}]")
+            toolbox.passed_over.append(f"tools[{index}]")
     thinks, effort = fields.thinking_wish()
     return Conversation(
-        joined(plain_messages(messages, box.passed_over), ("assistant",)),
-        box.offer(*_chosen(choice), fields.parallel_tool_calls),
+        joined(plain_messages(messages, toolbox.passed_over), ("assistant",)),
+        toolbox.offer(*_parse_tool_choice(choice), fields.parallel_tool_calls),
         fields.chat_template_kwargs or {},
         add_generation_prompt=fields.add_generation_prompt is not False and not continues,
         continues=continues,
         add_special=bool(fields.add_special_tokens),
         thinks=thinks,
-        passed_over=box.passed_over + unheard(effort, ("verbosity", fields.verbosity)),
+        passed_over=toolbox.passed_over + unheard(effort, ("verbosity", fields.verbosity)),
         effort=effort,
     )
 
 
 def unheard(effort: tuple[str, str | None], verbosity: tuple[str, str | None]) -> list[str]:
-    """The paths of those of the two that ask for a degree."""
+    """Return the field paths of `effort` and `verbosity`, each only if it asks for more than the neutral value."""
     return [path for (path, value), usual in ((effort, "none"), (verbosity, "medium")) if value not in (None, usual)]
 
 
-def _chosen(choice: ToolChoice | None) -> tuple[str, list[str | None] | None]:
-    """The mode and the names, for `Toolbox.offer`."""
+def _parse_tool_choice(choice: ToolChoice | None) -> tuple[str, list[str | None] | None]:
+    """Return the mode and the tool names of `choice`, as `Toolbox.offer` takes them."""
     if choice is None or choice.type in ("auto", "none", "required"):
         return choice.type if choice else "auto", None
     if choice.type != "allowed_tools":
@@ -167,10 +180,10 @@ def _without_attribution(messages: list[PlainMessage]) -> list[PlainMessage]:
     return [first | {"content": text}, *rest] if text or not rest else rest
 
 
-def _last_bytes(messages: list[PlainMessage], room: int) -> list[PlainMessage]:
-    """All turns, since templates count them, with no more text than the last `room` bytes."""
+def _last_bytes(messages: list[PlainMessage], budget_bytes: int) -> list[PlainMessage]:
+    """Keep only the last `budget_bytes` of text. Emptied messages stay, because templates count turns."""
     kept = []
     for message in reversed(messages):
-        kept.append({**message, "content": text_end(message["content"], room)})
-        room -= len(kept[-1]["content"].encode())
+        kept.append({**message, "content": text_end(message["content"], budget_bytes)})
+        budget_bytes -= len(kept[-1]["content"].encode())
     return kept[::-1]

@@ -1,4 +1,6 @@
-"""Answers that are one or more messages, each with a header that says whether it is a thought, words or a call:
+"""Parser and grammar for models whose output is a series of messages, such as gpt-oss.
+
+Each message has a header that says whether it is reasoning, content for the user or a tool call:
 
     HEADER<|message|>text END<|start|>assistant HEADER<|message|>text
 
@@ -29,7 +31,7 @@ MESSAGE = "<|message|>"
 
 
 class _InCall:
-    """All further text is the call's."""
+    """The final parser state, in which all further text belongs to a tool call."""
 
     phase = Phase.ANSWER
 
@@ -39,11 +41,14 @@ class _InCall:
 
 @dataclass(frozen=True, slots=True)
 class Channel:
-    """A place in a message. body: what its text is; None in its header. answered: words for the user have begun.
+    """The parser state within one message.
 
-    shaped: a grammar shapes the text. Only then is a call one, and a message the last whatever its text spells.
-    Without a grammar any order of messages is read, and what is not for the user counts as thought.
-    has_answer: the words for the user have a grammar of their own.
+    `body` is the kind of the message's text, or None within its header. `held` is text that cannot be classified yet.
+    `answered` says that content for the user has begun, and `has_answer` that this content has its own grammar.
+
+    `shaped` says that a grammar constrains the output. Only then are tool calls recognized, and only then can a message
+    be final whatever its text spells. Without a grammar, messages may come in any order, and whatever is not addressed
+    to the user counts as reasoning.
     """
 
     tokens: MessageTokens
@@ -87,20 +92,22 @@ class Channel:
                 rest = before[found:] + mark + rest
             else:
                 stretches.append((Phase.GAP, before + mark))
-                place = place.behind(before)
+                place = place.after_header(before)
         place, last = place.after(rest, is_last)
         return place, stretches + last
 
-    def behind(self, header: str) -> Position:
+    def after_header(self, header: str) -> Position:
         if not self.tokens.is_for_user(header):
-            # The APIs have no place for a thought behind the answer.
+            # The APIs cannot represent reasoning after the answer, so it is dropped.
             return replace(self, body=Phase.GAP if self.answered else Phase.THOUGHT)
         return ANSWER if self.tokens.is_last(header, self) else replace(self, body=Phase.ANSWER, answered=True)
 
 
 class MessageTokens(MarkTokens):
-    """What a vocabulary means for such a format. end: of a message that another follows. choice: what stands in a
-    header before the model says which kind of message comes.
+    """The reasoning parser for a format of messages with headers.
+
+    `end` is the special token that ends a message when another follows. `choice` is the part of a header that precedes
+    the model's choice of the message's kind.
     """
 
     first_words: tuple[str, ...]
@@ -108,29 +115,30 @@ class MessageTokens(MarkTokens):
 
     def __init__(self, tokenizer: ChatTokenizer, form: CallFormat, end: str, choice: str = "") -> None:
         super().__init__(tokenizer, form.tokens)
-        self.end, self.ids = end, {text.decode(): token for token, text in self.shown.items()}
+        self.end = end
+        self.ids = {text.decode(): token for token, text in self.shown.items()}
         self._masks: dict[tuple[str | None, bool], NDArray[np.bool_]] = {}
         self._close = self._ids(f"{end}{START}assistant{choice}")
 
     @abstractmethod
     def call_start(self, header: str) -> int:
-        """Where the marker of a call is, or -1."""
+        """Return the index of the tool call marker in `header`, or -1."""
 
     @abstractmethod
     def is_for_user(self, header: str) -> bool: ...
 
     @abstractmethod
     def is_last(self, header: str, place: Channel) -> bool:
-        """Of a message for the user."""
+        """Return whether the message for the user that has this header is the last of the output."""
 
     @abstractmethod
     def header_rules(self, dialect: ToolDialect, offer: ToolOffer | None, has_answer: bool) -> list[str]:
-        """Lark for one header, with all that follows if it is a call's. Raises ApiError 400."""
+        """Return Lark rules for one header, and for all that follows a tool call's header. Raises ApiError 400."""
 
     def first_place(
         self, prompt: Sequence[int], begun: str | None, shaped: bool, calls: CallFormat | None = None
     ) -> Position:
-        """A template writes a message that is continued as one for the user."""
+        """Return the initial state. Templates render a continued message as one for the user."""
         place = Channel(self, shaped or calls is not None, shaped or (calls is not None and not calls.in_header))
         return place if begun is None else replace(place, body=Phase.ANSWER, answered=True)
 
@@ -138,11 +146,17 @@ class MessageTokens(MarkTokens):
         return isinstance(place, Channel) and place.body in (Phase.THOUGHT, Phase.GAP) and place.held != self.end
 
     def closing_mark(self, place: Position, token: int) -> tuple[int, ...]:
-        """It ends where the model chooses between a call and the answer."""
+        """Return the tokens that end the reasoning, up to where the model chooses between a tool call and the
+        answer.
+        """
         return self._close
 
     def in_message(self, held: str | None, may_end: bool, size: int) -> NDArray[np.bool_]:
-        """Any text. held: the beginning of a break, which letters must not complete; None where none can follow."""
+        """Return the token mask for free text in a message's body.
+
+        `held` is the beginning of a message separator, which ordinary tokens must not complete. It is None if no
+        further message can follow.
+        """
         if (held, may_end) not in self._masks:
             mask = self.any_text(size)
             mask[list(self._tokenizer.eos_ids)] = may_end
@@ -154,30 +168,31 @@ class MessageTokens(MarkTokens):
 
 
 @dataclass(frozen=True, eq=False)
-class Messages:
-    """A state of a grammar of messages. llguidance holds headers and calls, and free text has masks that never change.
+class ChannelGrammar:
+    """A grammar state for a series of messages. llguidance constrains headers and calls; free text has cached masks.
 
-    headers: the grammar of one header, with the arguments if it is a call's. state: where that stands, within a header.
-    answer: the grammar of the words for the user, if it has one. must_call: the text cannot end without a call.
+    `headers` is the grammar of one header, including a tool call's arguments. `header_state` is its current state, or
+    None outside a header. `answer` is the grammar of the content for the user, if any. With `must_call`, the output
+    cannot end without a tool call.
     """
 
     tokens: MessageTokens
     place: Position
     headers: Grammar
-    state: Grammar | None
+    header_state: Grammar | None
     answer: Grammar | None
     must_call: bool
 
     @property
     def costly(self) -> bool:
-        return self.state is not None and self.state.costly
+        return self.header_state is not None and self.header_state.costly
 
     def prepare(self) -> bool:
-        return self.state is None or self.state.prepare()
+        return self.header_state is None or self.header_state.prepare()
 
     def allowed(self) -> NDArray[np.bool_]:
-        if self.state is not None:
-            return self.state.allowed()
+        if self.header_state is not None:
+            return self.header_state.allowed()
         held = self.place.held if isinstance(self.place, Channel) else None
         may_end = self.place.phase is Phase.ANSWER and not self.must_call
         return self.tokens.in_message(held, may_end, self.headers.allowed().size)
@@ -187,20 +202,22 @@ class Messages:
             raise GrammarError(f"token {token} is not allowed in this message")
         ids = self.tokens.ids
         place = self.place.after(self.tokens.piece(token))[0]
-        if self.state is None:
+        if self.header_state is None:
             is_end = token == ids[self.tokens.end]
-            return replace(self, place=place, state=_Only(ids[START], self.headers) if is_end else None)
-        state = self.state.after(token)
+            return replace(self, place=place, header_state=_SingleToken(ids[START], self.headers) if is_end else None)
+        header_state = self.header_state.after(token)
         if token != ids[MESSAGE]:
-            return replace(self, place=place, state=state)
+            return replace(self, place=place, header_state=header_state)
         if isinstance(place, _InCall):
-            return state
-        return self.answer if place is ANSWER and self.answer is not None else replace(self, place=place, state=None)
+            return header_state
+        if place is ANSWER and self.answer is not None:
+            return self.answer
+        return replace(self, place=place, header_state=None)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Only:
-    """A grammar's first state, where just one of its tokens may come."""
+class _SingleToken:
+    """A grammar's first state, restricted to a single token."""
 
     token: int
     first: Grammar
@@ -226,7 +243,10 @@ async def message_grammar(
     offer: ToolOffer | None,
     answer: Grammar | None,
 ) -> tuple[Grammar, tuple[str, ...]]:
-    """Thoughts, and then a call or the answer; with the keywords that it leaves out. Raises ApiError 400."""
+    """Compile the grammar of reasoning followed by a tool call or the answer. Raises ApiError 400.
+
+    Also return the JSON Schema keywords that the grammar does not enforce.
+    """
     must_call = offer is not None and offer.required
     rules = tokens.header_rules(dialect, offer, answer is not None)
     schemas = () if offer is None else await argument_schemas(dialect, offer)
@@ -234,4 +254,4 @@ async def message_grammar(
     is_continued = start.phase is Phase.ANSWER
     if is_continued and answer is not None and not must_call:
         return answer, ()
-    return Messages(tokens, start, first, None if is_continued else first, answer, must_call), first.unenforced
+    return ChannelGrammar(tokens, start, first, None if is_continued else first, answer, must_call), first.unenforced

@@ -1,8 +1,8 @@
 """gpt-oss's harmony format. The header of each message names its channel:
 
-    <|channel|>analysis<|message|>a thought<|end|><|start|>assistant<|channel|>final<|message|>the answer
+    <|channel|>analysis<|message|>reasoning<|end|><|start|>assistant<|channel|>final<|message|>the answer
 
-`commentary` is the channel of calls, whose header names the function, and of words that announce one.
+`commentary` is the channel of tool calls, whose header names the function, and of preambles that announce a call.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ _CONTENT_TYPE = r"/[A-Za-z][A-Za-z0-9_.+\/-]{0,31}/"
 
 
 class HarmonyTokens(MessageTokens):
-    """What a vocabulary means for the format."""
+    """The reasoning parser for the harmony format."""
 
     first_words = (START, CHANNEL, " to=")
 
     def __init__(self, tokenizer: ChatTokenizer) -> None:
         super().__init__(tokenizer, HARMONY, END, CHANNEL)
-        self._final, self._commentary = self._ids("final"), self._ids("commentary")
+        self._final = self._ids("final")
+        self._commentary = self._ids("commentary")
 
     def call_start(self, header: str) -> int:
         return header.find(_RECIPIENT)
@@ -53,10 +54,12 @@ class HarmonyTokens(MessageTokens):
         opens, channel, constrain, message = (f"<[{self.ids[text]}]>" for text in (START, CHANNEL, CONSTRAIN, MESSAGE))
         headers = [f'{channel} "analysis" {message}']
         rules = [f'kind: (" " TYPE)? (" "? {constrain} " "? TYPE)? {message}', f"TYPE: {_CONTENT_TYPE}"]
-        headers += [] if must_call else [f'{channel} "final" kind']
+        if not must_call:
+            headers.append(f'{channel} "final" kind')
         if offer is not None:
-            headers += [] if has_answer or must_call else [f'{channel} "commentary" {message}']
-            # The model names the function behind the channel, and its template before it.
+            if not has_answer and not must_call:
+                headers.append(f'{channel} "commentary" {message}')
+            # The model names the function after the channel, whereas its template names it before.
             to = json.dumps(f" {_RECIPIENT}")
             on = f'{channel} ("commentary" | "analysis")'
             headers += [f"{on} {to} named_last", f"{to} named_first"]

@@ -1,4 +1,4 @@
-"""All that is found out about a model's chat template at the start, with the operator's defaults."""
+"""Detects a model's tool call and reasoning formats at start-up, by probing its chat template."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ _QUESTION = {"role": "user", "content": "hello"}
 
 @dataclass(frozen=True, slots=True)
 class Manner:
-    """thinking: None where no thought is set apart. warnings: for the operator."""
+    """A model's chat format. `thinking` is None if reasoning is not parsed. `warnings` are for the server's log."""
 
     dialect: ToolDialect
     thinking: MarkTokens | None
     warnings: list[str]
 
 
-def default_variables(typed: str) -> dict[str, Any]:
-    """Those of the option. Raises UserError."""
+def default_variables(option_value: str) -> dict[str, Any]:
+    """Parse the value of `--default-chat-template-kwargs`. Raises UserError."""
     try:
-        variables = json.loads(typed)
+        variables = json.loads(option_value)
     except ValueError:
         variables = None
     if not isinstance(variables, dict):
@@ -40,7 +40,10 @@ def default_variables(typed: str) -> dict[str, Any]:
 
 
 def find_manner(tokenizer: ChatTokenizer, parser: str | None, variables: str, budget: int) -> Manner:
-    """The last three are the operator's options. Raises UserError for variables that the template refuses."""
+    """Detect the chat format, or raise UserError if the template refuses the default variables.
+
+    `parser`, `variables` and `budget` are the server's reasoning parser, default template kwargs and reasoning budget.
+    """
     dialect = find_dialect(tokenizer)
     defaults = default_variables(variables)
     dialect = replace(dialect, switches=replace(dialect.switches, defaults=defaults, budget=budget))
@@ -60,5 +63,7 @@ def find_manner(tokenizer: ChatTokenizer, parser: str | None, variables: str, bu
             "Hermes's format instead, and may call tools badly"
         )
     if parser != "none" and has_unknown_thoughts(tokenizer, thinking):
-        warnings.append("the chat template marks thoughts in a way that dspark does not know: they stay in the answer")
+        warnings.append(
+            "the chat template has a reasoning format that dspark does not know: reasoning stays in `content`"
+        )
     return Manner(dialect, thinking, warnings)

@@ -1,4 +1,4 @@
-"""Finds marks in a text that comes in pieces."""
+"""Finds markers such as `<think>` in streamed text, where a chunk may end in the middle of one."""
 
 from __future__ import annotations
 
@@ -6,16 +6,22 @@ from collections.abc import Sequence
 
 
 def until_mark(text: str, marks: Sequence[str], is_last: bool = False) -> tuple[str, str, str]:
-    """As `str.partition` at the first mark. Without one, the third part is the end that may still become a mark."""
-    found = [(place, mark) for mark in marks if (place := text.find(mark)) >= 0]
+    """Split `text` at the first of `marks`, as `str.partition` does.
+
+    If there is none, the third part is the suffix that may still grow into a marker. With `is_last` it is empty.
+    """
+    found = [(index, mark) for mark in marks if (index := text.find(mark)) >= 0]
     if found:
         return text.partition(min(found)[1])
-    begun = 0 if is_last else max(size for mark in marks for size in range(len(mark)) if text.endswith(mark[:size]))
-    return text[: len(text) - begun], "", text[len(text) - begun :]
+    if is_last:
+        return text, "", ""
+    partial_length = max(size for mark in marks for size in range(len(mark)) if text.endswith(mark[:size]))
+    split = len(text) - partial_length
+    return text[:split], "", text[split:]
 
 
 def as_bytes(text: str) -> str:
-    """A character for each byte. Positions read texts so, since a token may be a part of a character."""
+    """Return one character per UTF-8 byte. The parsers work on this form, since a token may be part of a character."""
     return text.encode().decode("latin-1")
 
 

@@ -1,7 +1,7 @@
-"""Chat messages as templates want them: `role` and `content` are strings, the arguments of a call are an object.
+"""Normalizes chat messages for templates: `role` and `content` become strings, and tool call arguments an object.
 
-A history comes back in every later turn, so an error about it would end the conversation. Whatever a model, a tool or
-another server may have put there is therefore taken, as well as it can be shown.
+Clients resend the history in every turn, so rejecting it would end the conversation. Whatever a model, a tool or
+another server may have put there is therefore accepted, and rendered as well as possible.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PlainMessage = dict[str, Any]
 Value = TypeVar("Value")
 
 THOUGHT = "reasoning_content"
-"""The key under which templates look for the thought of an earlier answer."""
+"""The key under which templates look for the reasoning of an earlier answer."""
 
 _THOUGHT_PARTS = ("thinking", "reasoning", "redacted_thinking")
 _MEDIA = {"image": "images", "audio": "audio", "video": "video"}
@@ -37,17 +37,19 @@ _TEXT_KEYS = {
 
 
 def plain_messages(messages: Sequence[Message], passed_over: list[str]) -> list[PlainMessage]:
-    """passed_over: as for `plain_result`. Raises ApiError 400 with the path of the offending field."""
+    """Normalize `messages`, and append the paths of omitted parts to `passed_over`. Raises ApiError 400."""
     new = newest([message.role for message in messages])
-    return [_plain(one, f"messages[{index}]", passed_over, index >= new) for index, one in enumerate(messages)]
+    return [
+        _normalize_message(one, f"messages[{index}]", passed_over, index >= new) for index, one in enumerate(messages)
+    ]
 
 
 def newest(roles: Sequence[str | None]) -> int:
-    """Where the history ends. Some clients put instructions behind the last message."""
+    """Return the index of the newest message, ignoring the instructions that some clients put after it."""
     return max((index for index, role in enumerate(roles) if role not in ("system", "developer")), default=0)
 
 
-def _plain(message: Message, path: str, passed_over: list[str], is_new: bool) -> PlainMessage:
+def _normalize_message(message: Message, path: str, passed_over: list[str], is_new: bool) -> PlainMessage:
     for name in ("function_call", "audio") if is_new else ("function_call",):
         if (message.model_extra or {}).get(name):
             raise unsupported_parameter(f"{path}.{name}", remedy=_TEXT_MODEL.format(name) if name in _MEDIA else "")
@@ -58,15 +60,17 @@ def _plain(message: Message, path: str, passed_over: list[str], is_new: bool) ->
     if message.tool_calls:
         if message.role != "assistant":
             raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
-        plain["tool_calls"] = [_earlier(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)]
-    # Clients send one thought back under each name that they know.
+        plain["tool_calls"] = [
+            _normalize_call(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)
+        ]
+    # Clients send the same reasoning back under each name that they know.
     if thought := lines(dict.fromkeys([message.reasoning, message.reasoning_content, plain.get(THOUGHT)])):
         plain[THOUGHT] = thought
     return plain
 
 
 def joined(messages: Iterable[PlainMessage], roles: Container[str]) -> list[PlainMessage]:
-    """Neighbours that share one of these roles become one message, with all their texts, thoughts and calls."""
+    """Merge adjacent messages of the same role, if it is among `roles`, with their content, reasoning and calls."""
     turns: list[PlainMessage] = []
     for role, group in groupby(messages, lambda message: message["role"]):
         run = list(group)
@@ -83,11 +87,11 @@ def joined(messages: Iterable[PlainMessage], roles: Container[str]) -> list[Plai
 
 
 def lines(texts: Iterable[str | None]) -> str:
-    """Those that are not empty, each on a line of its own."""
+    """Join the non-empty texts with line breaks."""
     return "\n".join(filter(None, texts))
 
 
-def _earlier(call: EarlierCall, path: str) -> dict[str, Any]:
+def _normalize_call(call: EarlierCall, path: str) -> dict[str, Any]:
     if call.type == "custom":
         custom = present(call.custom, f"{path}.custom", "an object with name and input")
         return plain_call(call.id, custom.name, {CUSTOM_INPUT: custom.input or ""})
@@ -96,26 +100,27 @@ def _earlier(call: EarlierCall, path: str) -> dict[str, Any]:
 
 
 def plain_message(role: str, content: object, path: str, passed_over: list[str] | None = None) -> PlainMessage:
-    """`developer` is OpenAI's newer name for `system`; chat templates know only the older one.
+    """Build a normalized message. The role `developer` becomes `system`, the older name that chat templates know.
 
-    passed_over: of a message of the history, as for `plain_result`. Without it, a part that is no text is refused.
+    For a message of the history, `passed_over` collects the paths of non-text parts. Without it they are refused.
     """
-    if role == "assistant" and isinstance(content, list) and (thoughts := list(filter(_is_thought, content))):
-        texts = (part.get(key) for part in thoughts for key in ("thinking", "reasoning", "text"))
-        said = (
+    if role == "assistant" and isinstance(content, list) and (reasoning_parts := list(filter(_is_thought, content))):
+        texts = (part.get(key) for part in reasoning_parts for key in ("thinking", "reasoning", "text"))
+        contents = (
             _part_text(part, f"{path}[{i}]", passed_over) for i, part in enumerate(content) if not _is_thought(part)
         )
         thought = "\n".join(text for text in texts if isinstance(text, str))
-        return {"role": role, "content": "\n".join(said)} | ({THOUGHT: thought} if thought else {})
-    said_nothing = (role == "assistant" or passed_over is not None) and content in (None, [])
-    text = "" if said_nothing else _text(content, path, passed_over)
+        return {"role": role, "content": "\n".join(contents)} | ({THOUGHT: thought} if thought else {})
+    is_empty = (role == "assistant" or passed_over is not None) and content in (None, [])
+    text = "" if is_empty else _text(content, path, passed_over)
     return {"role": "system" if role == "developer" else role, "content": text}
 
 
 def plain_result(call_id: str | None, content: object, path: str, passed_over: list[str]) -> PlainMessage:
-    """A part that is no text becomes a note, and its path joins `passed_over`: no user chose what a tool returns.
+    """Build a normalized tool result. Content that is neither text nor a list of parts is rendered as JSON.
 
-    A value that is neither a text nor a list of parts is shown as JSON.
+    The user does not control what a tool returns, so a non-text part is not refused. It is replaced by a note, and its
+    path is appended to `passed_over`.
     """
     if isinstance(content, list) and (not content or any(map(_is_part, content))):
         content = _text(content or "", path, passed_over)
@@ -128,11 +133,11 @@ def instead_of(part: dict[str, Any], kind: str, path: str, passed_over: list[str
     passed_over.append(path)
     if kind == "tool_reference" and isinstance(name := part.get("tool_name"), str):
         return f"[The tool {clip(name)} can be called.]"
-    return _left_out(kind)
+    return _omission_note(kind)
 
 
 def _document_text(part: dict[str, Any]) -> str:
-    """Of a search result, or of a document that is sent as text, with its title. Empty for any other, such as a PDF."""
+    """Return the title and text of a search result or text document, or an empty string for others, such as a PDF."""
     source = part.get("source")
     body = part.get("content")
     if isinstance(source, dict):
@@ -143,7 +148,7 @@ def _document_text(part: dict[str, Any]) -> str:
     return lines(text for text in (part.get("title"), source, *texts) if isinstance(text, str))
 
 
-def _left_out(kind: str) -> str:
+def _omission_note(kind: str) -> str:
     """What the model reads in the place of a part of this type."""
     return f"[A part of the type {clip(kind)} was left out, because you can read only text.]"
 
@@ -157,14 +162,14 @@ def _is_thought(part: object) -> bool:
 
 
 def plain_call(call_id: str | None, name: str | None, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Some templates refuse a call without a name."""
+    """Build a normalized tool call. A missing name becomes "unknown", because some templates require one."""
     return {"id": call_id or "", "type": "function", "function": {"name": name or "unknown", "arguments": arguments}}
 
 
 def arguments_of(text: str | None) -> dict[str, Any]:
-    """Never an error: what a model wrote comes back in every later turn.
+    """Parse the arguments of an earlier tool call. This never fails, since the call comes back in every later turn.
 
-    Of a call that was cut off, as much as is there. Any other text that is no object is kept as a string.
+    Truncated JSON is parsed as far as it goes. Any other text that is not an object is kept as a string.
     """
     with suppress(ValueError):
         whole = without_halves((text or "").strip().encode() or b"{}")
@@ -180,7 +185,7 @@ def custom_input(arguments: str) -> str:
 
 
 def present(value: Value | None, path: str, allowed: str = "a string") -> Value:
-    """A field that only some kinds of message or tool need."""
+    """Return `value`, or raise ApiError 400 if it is missing. Only some kinds of message or tool need such a field."""
     if value is None:
         raise bad_request(f"{path}: missing; give {allowed}", path, "missing_parameter")
     return value
@@ -211,7 +216,7 @@ def _part_text(part: object, path: str, passed_over: list[str] | None) -> str:
 
 
 def refused_part(kind: str, path: str) -> ApiError:
-    """For a part that is no text. The APIs have many names for each medium, such as `image_url` and `input_image`."""
+    """Return the error for a non-text part. Each medium has many names, such as `image_url` and `input_image`."""
     media = next((plural for word, plural in _MEDIA.items() if word in kind), None)
     remedy = f"only text parts are supported, not {clip(kind)!r}" if media is None else _TEXT_MODEL.format(media)
     return unsupported_parameter(f"{path}.type", remedy=remedy)

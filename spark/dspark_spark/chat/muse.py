@@ -1,8 +1,8 @@
 """The format of Muse Glimmer and Muse Spark. The header of each message names who it is for:
 
-     to=self<|message|>a thought<|eom|><|start|>assistant to=user<|message|>the answer
+     to=self<|message|>reasoning<|eom|><|start|>assistant to=user<|message|>the answer
 
-Any other recipient is a function. Words for the user may come before calls.
+Any other recipient is a function. Content for the user may come before calls.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _NO_FUNCTIONS = ("self", *_FOR_USER)
 
 
 class MuseTokens(MessageTokens):
-    """What a vocabulary means for the format."""
+    """The reasoning parser for Muse's format."""
 
     first_words = (START, MESSAGE, _TO)
 
@@ -41,18 +41,20 @@ class MuseTokens(MessageTokens):
         return place.has_answer
 
     def to_answer(self, place: Position, token: int, must_call: bool, names: Sequence[str]) -> tuple[int, ...]:
-        """Where a call is required, the grammar allows no second thought."""
+        """Steer a header towards the user. If a call is required, the grammar already forbids more reasoning."""
         if must_call or not isinstance(place, Channel) or "assistant" not in place.held:
             return ()
-        said = place.held.partition("assistant")[2]
-        chosen = said + self.piece(token)
-        if not len(said) <= len(_TO) < len(chosen):
+        header = place.held.partition("assistant")[2]
+        chosen = header + self.piece(token)
+        if not len(header) <= len(_TO) < len(chosen):
             return ()
-        rest = self._ids(f"{_TO}user"[len(said) :])
-        begun = chosen[len(_TO) :]
+        rest = self._ids(f"{_TO}user"[len(header) :])
+        recipient = chosen[len(_TO) :]
         # `=s` is a token, and also begins `shell`.
-        thinks = begun == "self" or ("self".startswith(begun) and not any(name.startswith(begun) for name in names))
-        return rest if token == rest[0] or thinks else ()
+        starts_reasoning = recipient == "self" or (
+            "self".startswith(recipient) and not any(name.startswith(recipient) for name in names)
+        )
+        return rest if token == rest[0] or starts_reasoning else ()
 
     def header_rules(self, dialect: ToolDialect, offer: ToolOffer | None, has_answer: bool) -> list[str]:
         message = f"<[{self.ids[MESSAGE]}]>"

@@ -1,7 +1,7 @@
-"""Calls within a thought. Some models go from their thought straight to a call, and never close it.
+"""Detects tool calls inside reasoning. Some models go straight from reasoning to a call, without closing it.
 
-Such a call counts only if the turn ends right behind it, which the grammar allows only for a valid one. So it is held
-back until the model ends its turn, or shows by writing on that it has only mentioned the call.
+Such a call counts only if the turn ends right after it, which the grammar allows only for a valid call. Its text is
+therefore held back until the model either ends its turn, or continues and thereby shows that it only mentioned it.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from enum import Enum, auto
 from dspark_spark.chat.marks import as_bytes, until_mark
 from dspark_spark.chat.tools.formats import CallFormat
 
-_LONGEST_HEAD = 200
-"""From the marker to the arguments. A marker in prose delays the stream of the thought by so many bytes."""
+_MAX_HEAD_BYTES = 200
+"""The longest distance from a call's marker to its arguments. A marker in prose delays streaming by this much."""
 
 
 class _Stage(Enum):
     OUTSIDE = auto()
     HEAD = auto()
     ARGUMENTS = auto()
-    BEHIND = auto()
+    AFTER_CALL = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class CallWatch:
-    """Where a thought stands, however it was cut. held: text that has not been told apart yet."""
+    """The state of the search for tool calls in reasoning. `held` is text that cannot be classified yet."""
 
     marker: str
     head: re.Pattern[str]
@@ -40,27 +40,29 @@ class CallWatch:
 
     @property
     def may_be_whole(self) -> bool:
-        return self.stage is (_Stage.BEHIND if self.end else _Stage.ARGUMENTS)
+        return self.stage is (_Stage.AFTER_CALL if self.end else _Stage.ARGUMENTS)
 
     def after(self, text: str) -> tuple[CallWatch, list[tuple[bool, str]]]:
-        """Each stretch with whether it may be part of calls. One that is not, even an empty one, shows that those
-        before it were thought too."""
+        """Consume `text`, and return the new state and spans, each with whether it may be part of a tool call.
+
+        A span that is not, even an empty one, shows that the spans before it were reasoning too.
+        """
         stage = self.stage
         rest = self.held + text
         marker = self.marker
         stretches: list[tuple[bool, str]] = []
         while True:
             if stage is _Stage.OUTSIDE:
-                words, found, rest = until_mark(rest, (marker,))
-                stretches.append((False, words))
+                prose, found, rest = until_mark(rest, (marker,))
+                stretches.append((False, prose))
                 if not found:
                     break
                 stage = _Stage.HEAD
                 rest = found + rest
             elif stage is _Stage.HEAD:
-                if self.head.match(rest[:_LONGEST_HEAD]):
+                if self.head.match(rest[:_MAX_HEAD_BYTES]):
                     stage = _Stage.ARGUMENTS
-                elif len(rest) < _LONGEST_HEAD and marker not in rest[1:]:
+                elif len(rest) < _MAX_HEAD_BYTES and marker not in rest[1:]:
                     break
                 else:
                     stretches.append((False, marker))
@@ -71,7 +73,7 @@ class CallWatch:
                 stretches.append((True, inner + found))
                 if not found:
                     break
-                stage = _Stage.BEHIND
+                stage = _Stage.AFTER_CALL
             else:
                 count = len(rest) - len(rest.lstrip("\n"))
                 stretches.append((True, rest[:count]))
@@ -83,7 +85,7 @@ class CallWatch:
 
 
 def call_watch(form: CallFormat | None) -> CallWatch | None:
-    """None where no marker shows a call."""
+    """Return the initial state for a tool call format, or None if its marker cannot identify a call in reasoning."""
     if form is None or form.first_only or form.in_header:
         return None
     return CallWatch(as_bytes(form.markers[0]), re.compile(as_bytes(form.first_head.pattern)), as_bytes(form.end))

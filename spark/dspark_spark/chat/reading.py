@@ -1,4 +1,4 @@
-"""What the text of a conversation's answer means: a thought, a message, calls, and the frame between them."""
+"""Splits a model's streamed output into reasoning, content and tool calls, and drops the markup between them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dspark_spark.chat.marks import as_bytes, from_bytes, until_mark
-from dspark_spark.chat.thinking import ANSWER, Phase, Place, Position, Thinking
+from dspark_spark.chat.thinking import ANSWER, Phase, Place, Position, Stretches, Thinking
 from dspark_spark.chat.thought_budget import Budget
 from dspark_spark.chat.tools.formats import CallFormat
 from dspark_spark.chat.tools.offer import Offered, ToolOffer
@@ -17,7 +17,7 @@ from dspark_spark.monitoring.finish_reasons import FINISH_STOP
 
 
 class Parsed(NamedTuple):
-    """What further text adds to each part."""
+    """The reasoning, content and tool call deltas that a chunk of output adds."""
 
     thought: str
     message: str
@@ -26,10 +26,12 @@ class Parsed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """calls: how the model writes them, if it may. thinking: None where the text has no thought to set apart.
+    """The description of how one request's output is parsed.
 
-    kinds: of each function's parameters, for a notation that does not show them. budget: of the thought, where the
-    answer is free text. Behind a thought that it has cut short, the marks of thoughts are dropped from the message.
+    `calls` is the tool call format, if calls are allowed. `thinking` is None if reasoning is not parsed. `kinds` holds
+    the JSON types of each function's parameters, for notations that do not show them. `budget` is the reasoning budget,
+    if the answer is free text. After it has cut the reasoning short, stray reasoning markers are dropped from the
+    content.
     """
 
     calls: CallFormat | None = None
@@ -39,23 +41,26 @@ class Reading:
     budget: Budget | None = None
 
     def tool(self, name: str) -> Offered:
-        """The one that a call names."""
+        """Return the tool that a call names."""
         return next((tool for tool in (self.offer.allowed if self.offer else ()) if tool.name == name), Offered(name))
 
     def stop_scope(self) -> StopScope:
-        """Stop strings count in the message and in arguments: the client has no say in the frame or the thought."""
+        """Limit stop strings to content and arguments, since the client does not control markup or reasoning."""
         return AnswerParser(self).stretches
 
 
 class AnswerParser:
-    """One choice's text, however it is cut. answer_start: the characters so far of thought, marks and gap."""
+    """The streaming parser of one choice. Its result does not depend on how the output is chunked.
+
+    `answer_start` counts the characters so far that precede the answer: reasoning, markers and whitespace.
+    """
 
     def __init__(self, reading: Reading) -> None:
         self.calls = CallParser(reading.calls, reading.kinds)
         self.answer_start = 0
         self._place: Position = reading.thinking.start if reading.thinking else ANSWER
         self._answering = False
-        self._of_calls = Phase.CALL if reading.calls and reading.calls.in_header else Phase.ANSWER
+        self._call_phase = Phase.CALL if reading.calls and reading.calls.in_header else Phase.ANSWER
         self._open_call: list[str] = []
         self._budget = reading.budget
         self._strays: tuple[str, ...] = ()
@@ -69,21 +74,21 @@ class AnswerParser:
         for token in delta.token_ids if self._budget else ():
             self._budget = self._budget and self._budget.after(token)
             if self._budget and self._budget.cut_short:
-                self._strays = self._budget.marks.strays
+                self._strays = self._budget.parser.strays
                 self._budget = None
         ends_turn = delta.finish_reason == FINISH_STOP and delta.stop_reason is None
         return self.push(delta.text, delta.finish_reason is not None, ends_turn)
 
     def push(self, text: str, is_last: bool, ends_turn: bool = False) -> Parsed:
-        """ends_turn: the model itself has ended the text."""
+        """Parse the next chunk. `ends_turn` says that the model itself ended the output."""
         thought = ""
         message = ""
         pieces = []
         for phase, stretch, ends in self._split(text, is_last, ends_turn):
             self._answering |= phase in (Phase.ANSWER, Phase.CALL)
-            if phase is self._of_calls:
-                words, new = self.calls.push(stretch, ends)
-                message += words
+            if phase is self._call_phase:
+                content, new = self.calls.push(stretch, ends)
+                message += content
                 pieces += new
             elif phase is Phase.ANSWER:
                 message += stretch
@@ -92,10 +97,10 @@ class AnswerParser:
                 thought += stretch if phase is Phase.THOUGHT else ""
         return Parsed(thought, self._without_strays(message, is_last) if self._strays else message, pieces)
 
-    def _without_strays(self, words: str, is_last: bool) -> str:
-        """The model does see them: one that is kept from closing its thought would try again and again."""
+    def _without_strays(self, content: str, is_last: bool) -> str:
+        """Drop stray reasoning markers. They are not masked, since a model kept from closing would retry forever."""
         kept = ""
-        rest = self._held + words
+        rest = self._held + content
         while True:
             before, mark, rest = until_mark(rest, self._strays, is_last or self.calls.in_calls)
             kept += before
@@ -104,22 +109,25 @@ class AnswerParser:
                 return kept
 
     def stretches(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
-        """Instead of `push`: see `StopScope`."""
+        """Consume `text` in place of `push`, and return its spans, each with whether stop strings apply to it."""
         found = []
         for phase, stretch, ends in self._split(text, is_last):
-            is_read = phase is self._of_calls
-            found += self.calls.stretches(stretch, ends) if is_read else [(stretch, phase is Phase.ANSWER)]
+            may_have_calls = phase is self._call_phase
+            found += self.calls.stretches(stretch, ends) if may_have_calls else [(stretch, phase is Phase.ANSWER)]
         return found
 
     def _split(self, text: str, is_last: bool, ends_turn: bool = False) -> list[tuple[Phase, str, bool]]:
-        """Each stretch with whether it is the very last."""
+        """Split `text` into spans, each with its phase and whether it is the last of the output."""
         if self._place is ANSWER:
             return [(Phase.ANSWER, text, is_last)]
         place, found = self._place.after(as_bytes(text), is_last and not ends_turn)
         has_called = ends_turn and isinstance(place, Place) and place.watch is not None and place.watch.may_be_whole
-        place, more = (
-            (ANSWER, [(Phase.ANSWER, "")]) if has_called else place.after("", True) if ends_turn else (place, [])
-        )
+        more: Stretches = []
+        if has_called:
+            place = ANSWER
+            more = [(Phase.ANSWER, "")]
+        elif ends_turn:
+            place, more = place.after("", True)
         self._place = place
         stretches = []
         for phase, stretch in (*found, *more):

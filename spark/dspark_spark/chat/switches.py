@@ -1,4 +1,4 @@
-"""How a chat template is told whether to think, and how hard."""
+"""Finds and sets the chat template variables that turn reasoning on or off and choose the reasoning effort."""
 
 from __future__ import annotations
 
@@ -8,17 +8,18 @@ from typing import Any
 
 SWITCHES = ("enable_thinking", "thinking")
 _EFFORT_NAMES = ("reasoning_effort", "reasoning_strength")
-_DEGREES = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
-_MIDDLE = _DEGREES.index("medium")
-_MADE_UP = "sample_degree"
-_TAIL = 16
+_EFFORT_LEVELS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
+_MIDDLE = _EFFORT_LEVELS.index("medium")
+_UNKNOWN_LEVEL = "sample_degree"
+_TAIL_CHARS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Switches:
-    """names: the variables that turn thinking on and off. efforts: what `effort_name` gets for a degree of the APIs.
+    """The reasoning variables of one chat template.
 
-    defaults, budget: the operator's, for requests that say nothing.
+    `names` are the variables that turn reasoning on and off. `efforts` maps the APIs' effort levels to values of the
+    variable `effort_name`. `defaults` and `budget` are the server's settings for requests that specify nothing.
     """
 
     names: tuple[str, ...] = SWITCHES[:1]
@@ -27,47 +28,63 @@ class Switches:
     defaults: Mapping[str, Any] = field(default_factory=dict)
     budget: int = -1
 
-    def thinks(self, asked: bool | None, own: Mapping[str, Any]) -> bool | None:
-        """asked: by the request's fields. own: its variables. None leaves it to the template."""
-        wishes = (*map(own.get, SWITCHES), asked, *map(self.defaults.get, SWITCHES), None if self.budget else False)
-        return next((wish for wish in wishes if isinstance(wish, bool)), None)
+    def thinks(self, requested: bool | None, request_variables: Mapping[str, Any]) -> bool | None:
+        """Return whether reasoning is enabled, or None to leave that to the template.
 
-    def variables(self, asked: bool | None, effort: str | None, own: Mapping[str, Any]) -> dict[str, Any]:
+        The request's template variables take precedence, then its API fields (`requested`), then the server's defaults.
+        """
+        candidates = (
+            *map(request_variables.get, SWITCHES),
+            requested,
+            *map(self.defaults.get, SWITCHES),
+            None if self.budget else False,
+        )
+        return next((value for value in candidates if isinstance(value, bool)), None)
+
+    def variables(
+        self, requested: bool | None, effort: str | None, request_variables: Mapping[str, Any]
+    ) -> dict[str, Any]:
         chosen = dict(self.defaults)
-        thinks = self.thinks(asked, own)
+        thinks = self.thinks(requested, request_variables)
         if thinks is not None:
             chosen |= {name: thinks for name in SWITCHES if name in self.names or name in chosen}
-        if told := self.efforts.get("none" if thinks is False else effort or ""):
-            chosen[self.effort_name] = told
-        return chosen | dict(own)
+        if template_effort := self.efforts.get("none" if thinks is False else effort or ""):
+            chosen[self.effort_name] = template_effort
+        return chosen | dict(request_variables)
 
 
 def find_switches(prompt: Callable[..., str]) -> Switches:
-    """prompt: of a first question, with these variables; empty where the template refuses them."""
+    """Probe a template for its reasoning variables.
+
+    `prompt` renders a first question with the given variables, and returns an empty string if the template refuses
+    them.
+    """
     # Granite 3 has `thinking` too, which asks for an answer in tags. A switch changes how the answer begins.
-    has_second = prompt(thinking=True)[-_TAIL:] != prompt(thinking=False)[-_TAIL:]
-    names = SWITCHES[: 1 + has_second]
+    has_second = prompt(thinking=True)[-_TAIL_CHARS:] != prompt(thinking=False)[-_TAIL_CHARS:]
+    names = SWITCHES if has_second else SWITCHES[:1]
     for name in _EFFORT_NAMES:
         on = dict.fromkeys(names, True)
-        if efforts := _efforts({degree: prompt(**on, **{name: degree}) for degree in (*_DEGREES, _MADE_UP)}):
+        if efforts := _map_efforts(
+            {level: prompt(**on, **{name: level}) for level in (*_EFFORT_LEVELS, _UNKNOWN_LEVEL)}
+        ):
             return Switches(names, name, efforts)
     return Switches(names)
 
 
-def _efforts(prompts: Mapping[str, str]) -> dict[str, str]:
-    """The nearest degree that the template knows, and of two the higher one."""
-    unknown = prompts[_MADE_UP]
-    if _MADE_UP in unknown:  # it repeats any word; gpt-oss and Muse have learned these
+def _map_efforts(prompts: Mapping[str, str]) -> dict[str, str]:
+    """Map each effort level to the nearest one that the template knows, preferring the higher one in a tie."""
+    unknown = prompts[_UNKNOWN_LEVEL]
+    if _UNKNOWN_LEVEL in unknown:  # it repeats any word; gpt-oss and Muse have learned these
         known = ["low", "medium", "high"]
     else:
-        known = [degree for degree in _DEGREES if prompts[degree] not in ("", unknown)]
+        known = [level for level in _EFFORT_LEVELS if prompts[level] not in ("", unknown)]
     if len(set(prompts.values()) - {""}) < 2:
         return {}
     efforts = {}
-    for wanted, degree in enumerate(_DEGREES):
-        near = [place for place in map(_DEGREES.index, known) if place or not wanted]
-        # A template that passes over a degree has a usual one of its own, which is nearer than any on the other side.
-        near = [place for place in near if not unknown or place == wanted or (place - _MIDDLE) * (wanted - _MIDDLE) > 0]
+    for wanted, level in enumerate(_EFFORT_LEVELS):
+        near = [rank for rank in map(_EFFORT_LEVELS.index, known) if rank or not wanted]
+        # A template that ignores a level uses its own default, which is nearer than any level beyond the middle.
+        near = [rank for rank in near if not unknown or rank == wanted or (rank - _MIDDLE) * (wanted - _MIDDLE) > 0]
         if near:
-            efforts[degree] = _DEGREES[min((abs(place - wanted), -place, place) for place in near)[2]]
+            efforts[level] = _EFFORT_LEVELS[min((abs(rank - wanted), -rank, rank) for rank in near)[2]]
     return efforts

@@ -1,6 +1,7 @@
-"""Whether a model thinks, and between which marks.
+"""Chooses the reasoning parser for a model.
 
-The template tells. The vocabulary alone does not: Granite 4 and Qwen3-Coder have tokens for marks, and never think.
+The chat template decides. The vocabulary is not enough: Granite 4 and Qwen3-Coder have tokens for reasoning markers,
+but never reason.
 """
 
 from __future__ import annotations
@@ -23,33 +24,36 @@ _QUESTION = {"role": "user", "content": "hello"}
 def find_thinking(
     tokenizer: ChatTokenizer, parser: str | None, of_calls: Mapping[int, bytes] | None = None
 ) -> MarkTokens | None:
-    """None where no thought is set apart. parser: the operator's `--reasoning-parser`. of_calls: see `MarkTokens`."""
+    """Return the model's reasoning parser, or None if reasoning is not parsed.
+
+    `parser` is the value of `--reasoning-parser`. `of_calls` maps the special tokens of tool calls to their texts.
+    """
     template = tokenizer.template_source
     special = set(tokenizer.special_texts.values())
-    written = {text for text in special if text in template}
+    in_template = {text for text in special if text in template}
     # No option turns these two off: their calls could not be read without their headers.
-    if "<|channel|>" in written and special.issuperset(HARMONY.tokens):
+    if "<|channel|>" in in_template and special.issuperset(HARMONY.tokens):
         return HarmonyTokens(tokenizer)
-    if written.issuperset(MUSE.tokens):
+    if in_template.issuperset(MUSE.tokens):
         return MuseTokens(tokenizer)
     if parser == "none":
         return None
-    between = partial(ThinkingTokens, tokenizer, of_calls=of_calls)
-    if written >= {GEMMA.opening, GEMMA.close}:
-        return between(GEMMA)
+    tag_parser = partial(ThinkingTokens, tokenizer, of_calls=of_calls)
+    if in_template >= {GEMMA.opening, GEMMA.close}:
+        return tag_parser(GEMMA)
     if parser is not None:
-        return between(MISTRAL if parser == "mistral" else THINK)
-    if written >= {MISTRAL.opening, MISTRAL.close}:
-        return between(MISTRAL, _prompts_a_thought(tokenizer, MISTRAL))
+        return tag_parser(MISTRAL if parser == "mistral" else THINK)
+    if in_template >= {MISTRAL.opening, MISTRAL.close}:
+        return tag_parser(MISTRAL, _prompts_a_thought(tokenizer, MISTRAL))
     if THINK.opening in template or THINK.close in template:
-        return between(THINK, _prompts_a_thought(tokenizer, THINK))
+        return tag_parser(THINK, _prompts_a_thought(tokenizer, THINK))
     return None
 
 
 def _prompts_a_thought(tokenizer: ChatTokenizer, marks: Marks) -> bool:
-    """Whether the prompt of a first question can open a thought, close an empty one, or explain the marks.
+    """Return whether a first prompt can open reasoning, close empty reasoning, or explain the markers.
 
-    A template that only cuts thoughts out of the history may have been handed down to a model that does not think.
+    A template that only strips reasoning from the history may have been inherited by a model that does not reason.
     """
     switches: tuple[dict[str, bool], ...] = ({}, {"enable_thinking": True}, {"enable_thinking": False})
     prompts = (rendered(tokenizer, _QUESTION, **switch) for switch in switches)
@@ -57,15 +61,15 @@ def _prompts_a_thought(tokenizer: ChatTokenizer, marks: Marks) -> bool:
 
 
 def has_unknown_thoughts(tokenizer: ChatTokenizer, thinking: MarkTokens | None) -> bool:
-    """Whether the template writes an earlier thought in another way than `thinking` reads it."""
+    """Return whether the template renders earlier reasoning in a format that `thinking` does not parse."""
     if isinstance(thinking, MessageTokens):
         return False
     word = "sample_thought"
     call = plain_call("a" * 9, "f", {})
-    said = {"role": "assistant", "content": "", THOUGHT: word, "thinking": word}
-    # Some keep a thought only beside a call, and some refuse calls.
-    for message in (said | {"tool_calls": [call]}, said):
-        _, found, behind = rendered(tokenizer, _QUESTION, message, enable_thinking=True).partition(word)
+    answer = {"role": "assistant", "content": "", THOUGHT: word, "thinking": word}
+    # Some templates keep reasoning only next to a tool call, and some refuse calls.
+    for message in (answer | {"tool_calls": [call]}, answer):
+        _, found, after = rendered(tokenizer, _QUESTION, message, enable_thinking=True).partition(word)
         if found:
-            return thinking is None or not behind.lstrip().startswith(thinking.strays)
+            return thinking is None or not after.lstrip().startswith(thinking.strays)
     return False

@@ -1,8 +1,8 @@
-"""Orders of messages that a chat template drops, moves or refuses, and how each is rewritten so that all text arrives.
+"""Rewrites message orders that a chat template would drop, move or refuse, so that all text reaches the model.
 
-A conversation gets only the mends that its template was seen to need. No mend moves text across an answer of the
-assistant, so a conversation that grows keeps the beginning of its prompt, and with it its cached prefix. No mend makes
-the words of a user or a tool part of a system message.
+A conversation gets only the fixes that probing has shown its template to need. No fix moves text across an assistant
+message, so a growing conversation keeps its prompt prefix and hits the prefix cache. No fix moves text from a user or a
+tool into a system message.
 """
 
 from __future__ import annotations
@@ -17,35 +17,35 @@ Mend = Callable[[Messages], Messages]
 
 SAMPLE_FUNCTION = "sample_function"
 RETURNED = "The function returned: "
-"""In words: a small model that sees a result in tags answers in tags."""
+"""The prefix of a tool result. It is prose, because a small model that sees a result in tags answers in tags."""
 _FROM_SYSTEM = "System message: "
 _WITH_CALL = "You said with this call: "
 _ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool"}
 
 
 def results_behind_calls(messages: Messages) -> Messages:
-    """Results stand before whatever else follows their calls. One that follows no call is told by the user."""
-    mended: Messages = []
+    """Move tool results right after their calls. A result that follows no call becomes a user message."""
+    fixed: Messages = []
     for _, run in groupby(messages, lambda message: message["role"] == "assistant"):
-        if mended and "tool_calls" in mended[-1]:
-            mended += sorted(run, key=lambda message: message["role"] != "tool")
+        if fixed and "tool_calls" in fixed[-1]:
+            fixed += sorted(run, key=lambda message: message["role"] != "tool")
         else:
-            mended += (_user(RETURNED + one["content"]) if one["role"] == "tool" else one for one in run)
-    return mended
+            fixed += (_user(RETURNED + one["content"]) if one["role"] == "tool" else one for one in run)
+    return fixed
 
 
 def one_opening(messages: Messages) -> Messages:
-    """The system messages at the beginning become one."""
-    opening, rest = _opening(messages)
+    """Merge the leading system messages into one."""
+    opening, rest = _split_system_prompt(messages)
     return [{"role": "system", "content": _paragraphs(opening)}, *rest] if opening else rest
 
 
 def later_system_in_place(messages: Messages) -> Messages:
-    """A later system message goes to the end of the question or result before it, or else is told by the user.
+    """Append a later system message to the preceding user message or tool result, or else make it a user message.
 
-    Behind a result, a turn of its own would end the round of calls, and templates then rewrite the turns before it.
+    After a result, a separate turn would end the round of calls, and templates then rewrite the earlier turns.
     """
-    opening, rest = _opening(messages)
+    opening, rest = _split_system_prompt(messages)
     turns: list[Messages] = []
     for message in rest:
         if message["role"] != "system":
@@ -58,46 +58,47 @@ def later_system_in_place(messages: Messages) -> Messages:
 
 
 def opening_in_question(messages: Messages) -> Messages:
-    """The system's opening begins the user's first message."""
-    opening, rest = _opening(messages)
+    """Move the system prompt to the start of the first user message."""
+    opening, rest = _split_system_prompt(messages)
     count = 1 if rest and rest[0]["role"] == "user" else 0
     return [_user(_paragraphs(opening + rest[:count])), *rest[count:]] if opening else rest
 
 
 def question_first(messages: Messages) -> Messages:
-    """Where the user does not begin, an empty message does."""
-    opening, rest = _opening(messages)
+    """Insert an empty user message if the conversation does not begin with one."""
+    opening, rest = _split_system_prompt(messages)
     return messages if rest and rest[0]["role"] == "user" else [*opening, _user(""), *rest]
 
 
 def words_behind_calls(messages: Messages) -> Messages:
-    """What the assistant said beside its calls begins their first result, or else is told by the user."""
-    mended = messages[:1]
+    """Move the content that accompanies tool calls into their first result, or else into a user message."""
+    fixed = messages[:1]
     for before, message in pairwise(messages):
         turns = [message]
         if "tool_calls" in before and before["content"]:
-            mended[-1], words = before | {"content": ""}, _user(_WITH_CALL + before["content"])
+            fixed[-1] = before | {"content": ""}
+            words = _user(_WITH_CALL + before["content"])
             is_result = message["role"] == "tool"
             turns = [message | {"content": _paragraphs([words, message])}] if is_result else [words, message]
-        mended += turns
-    return mended
+        fixed += turns
+    return fixed
 
 
 def past_words_behind_calls(messages: Messages) -> Messages:
-    """The same for rounds of calls that are over, where words count as a thought and are dropped with it."""
+    """Move such content only in finished rounds of calls, where templates drop it along with the reasoning."""
     ends = [i for i, one in enumerate(messages) if one["role"] in ("user", "assistant") and "tool_calls" not in one]
     past = ends[-1] + 1 if ends else 0
     return words_behind_calls(messages[:past]) + messages[past:]
 
 
 def answer_before_question(messages: Messages) -> Messages:
-    """An answer ends a round of calls that the user breaks into. Mistral's newer templates refuse an empty one."""
-    mended = messages[:1]
+    """Insert an answer where the user interrupts a round of calls. Mistral's newer templates refuse an empty one."""
+    fixed = messages[:1]
     for before, message in pairwise(messages):
         if message["role"] == "user" and (before["role"] == "tool" or "tool_calls" in before):
-            mended.append({"role": "assistant", "content": "..."})
-        mended.append(message)
-    return mended
+            fixed.append({"role": "assistant", "content": "..."})
+        fixed.append(message)
+    return fixed
 
 
 _SAMPLES: dict[Mend, tuple[str, ...]] = {
@@ -110,27 +111,31 @@ _SAMPLES: dict[Mend, tuple[str, ...]] = {
     past_words_behind_calls: ("uwrau",),
     answer_before_question: ("ucru", "ucu"),
 }
-"""The mends in the order in which they apply, each with the conversations that show the need for it.
+"""The fixes in the order in which they apply, each with sample conversations that reveal the need for it.
 
-A letter is a message of the system, the user or the assistant, a call, a call with words, or a result.
+Each letter is a message: (s)ystem, (u)ser, (a)ssistant, tool (c)all, call (w)ith content, or tool (r)esult.
 """
 
 
 def needed_mends(prompt_of: Callable[[Messages, tuple[Mend, ...]], str]) -> tuple[Mend, ...]:
-    """prompt_of: what the template makes of a conversation after some mends; an empty text where it refuses."""
+    """Return the fixes that a template needs.
+
+    `prompt_of` renders a conversation after the given fixes, and returns an empty string if the template refuses it.
+    """
 
     def is_kept(letters: str, mends: tuple[Mend, ...]) -> bool:
         messages = _sample(letters)
         prompt = prompt_of(messages, mends)
-        places = [prompt.find(message["content"]) for message in messages if message["content"]]
-        return -1 not in places and places == sorted(places)
+        offsets = [prompt.find(message["content"]) for message in messages if message["content"]]
+        return -1 not in offsets and offsets == sorted(offsets)
 
     # A template that refuses even this may need variables from the request, and then no sample tells anything.
     if not is_kept("uau", (opening_in_question,)):
         return ()
     mends: tuple[Mend, ...] = ()
     for mend, samples in _SAMPLES.items():
-        mends += () if all(is_kept(letters, mends) for letters in samples) else (mend,)
+        if not all(is_kept(letters, mends) for letters in samples):
+            mends += (mend,)
     return mends
 
 
@@ -146,7 +151,7 @@ def _sample(letters: str) -> Messages:
     return messages
 
 
-def _opening(messages: Messages) -> tuple[Messages, Messages]:
+def _split_system_prompt(messages: Messages) -> tuple[Messages, Messages]:
     """The system messages at the beginning, and the rest."""
     opening = list(takewhile(lambda message: message["role"] == "system", messages))
     return opening, messages[len(opening) :]

@@ -27,10 +27,10 @@ _NO_TAPS: Taps = np.empty((0, 0), np.uint16)
 
 
 class Ask(NamedTuple):
-    """Up to `depth` drafts behind the lease's last token.
+    """A request for up to `depth` drafts after the lease's last token.
 
-    accepted: how many drafts of its last proposal were committed, None if it had none. round: keys the worker's draws,
-    so it must grow from one ask to the next; by default it is the anchor's position.
+    `accepted` is the number of drafts of its last proposal that were committed, or None if it had none. `round` keys
+    the worker's draws, so it must grow from one ask to the next. It defaults to the anchor's position.
     """
 
     lease: DraftLease
@@ -49,10 +49,12 @@ class Pending:
 
 
 class DraftClient:
-    """window: the most positions that a worker takes for a request. audit_rate: share of draws that are repeated.
+    """The client through which an engine gets drafts from its workers.
 
-    store: None for a drafter without taps; so is `taps` then. reads_tokens: the drafter gets every token, in place of
-    taps or beside them, and may end a chain early. skips_unread: see `KeptContexts`.
+    `window` is the longest context that a worker takes for a request. `audit_rate` is the fraction of draws that are
+    repeated to check them. `store` is None for a drafter without taps, and so is the attribute `taps`. `skips_unread`
+    is passed to `KeptContexts`. The attribute `reads_tokens` says that the drafter gets every token, instead of taps or
+    in addition to them, and may end a chain early.
     """
 
     def __init__(
@@ -71,13 +73,13 @@ class DraftClient:
         spec = drafter.config
         self.taps = None
         if store is not None:
-            reach = window_of(spec, spec.reach) if spec.reach else None
-            self.taps = KeptContexts(store, window, spec.tail, self.reads_tokens, reach, skips_unread)
+            draft_window = window_of(spec, spec.reach) if spec.reach else None
+            self.taps = KeptContexts(store, window, spec.tail, self.reads_tokens, draft_window, skips_unread)
         self._resumes = self.reads_tokens and store is not None and positions_read(spec) is None
         self.contexts = self.taps or TokenContexts(window)
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=self.reads_tokens)
         self.last_session = 0
-        self._put_aside: dict[int, list[bytes]] = {}
+        self._deferred_taps: dict[int, list[bytes]] = {}
         self._held_back: set[int] = set()
 
     def begin(
@@ -95,11 +97,13 @@ class DraftClient:
     ) -> DraftLease:
         """Start drafting for a request, or resume it after `end`.
 
-        slot: any number that no other running request has. tokens: the prompt, in a list to which the engine appends
-        what it commits. temperature, seed (signed 64-bit): of the worker's draws. computed: positions that the engine
-        has from its prefix cache. salt: whatever else than tokens the taps depend on, such as an adapter.
-        owner: a worker shares a cached prefix only between requests of one salt and owner; kept taps have no owner.
-        held_back: no worker hears of it before something is sent for it.
+        `slot` is any number that no other running request has. `tokens` holds the prompt, in a list to which the engine
+        appends what it commits. `temperature` and the signed 64-bit `seed` apply to the worker's draws. `computed` is
+        the number of positions that the engine took from its prefix cache.
+
+        `salt` stands for whatever the taps depend on besides the tokens, such as an adapter. A worker shares a cached
+        prefix only between requests with the same `salt` and `owner`, whereas stored taps have no owner. With
+        `held_back`, no worker learns of the request until something is sent for it.
         """
         self.last_session += 1
         # Ids are all that the match and greedy lanes use: their rows have one entry.
@@ -131,13 +135,15 @@ class DraftClient:
         return self.link.depth_limit(lease)
 
     def context(self, lease: DraftLease, *taps: Taps, send: bool = False) -> None:
-        """Copy the taps of the next committed positions. They travel with the next ask, or with `send` at once, so that
-        the worker takes in one chunk of a prompt while the engine computes the next.
+        """Copy the taps of the next committed positions.
 
-        taps: one array with the layers side by side, or one array for each layer. A drafter without taps needs none: it
+        They are sent with the next ask. With `send` they go at once, so that the worker prefills one chunk of a prompt
+        while the engine computes the next.
+
+        `taps` is one array with the layers side by side, or one array per layer. A drafter without taps needs none, and
         gets all tokens but the last.
         """
-        self._take_up(lease)
+        self._flush_deferred(lease)
         self.contexts.extend(lease, *taps)
         if send:
             self.feed(lease)
@@ -149,19 +155,21 @@ class DraftClient:
             self.link.feed(lease)
 
     def put_aside(self, lease: DraftLease, taps: Taps) -> None:
-        """`context` for a step after which no ask is expected. It copies twice, and still costs a small model less:
-        the store's code runs once for several steps."""
-        parts = self._put_aside.setdefault(lease.slot, [])
+        """Defer `context` for a step after which no ask is expected.
+
+        This copies the taps twice, but is still cheaper for a small model, since the store runs once for several steps.
+        """
+        parts = self._deferred_taps.setdefault(lease.slot, [])
         parts.append(taps.tobytes())  # `copy` would hand the interpreter lock to the endpoint's thread
         if len(parts) == BLOCK:
-            self._take_up(lease)
+            self._flush_deferred(lease)
 
     def given(self, lease: DraftLease) -> int:
-        """Where the taps end that it has been given, with those that are put aside."""
-        return lease.known + len(self._as_taps(self._put_aside.get(lease.slot, [])))
+        """Return the position up to which taps were supplied, including deferred ones."""
+        return lease.known + len(self._as_taps(self._deferred_taps.get(lease.slot, [])))
 
-    def _take_up(self, lease: DraftLease) -> None:
-        if parts := self._put_aside.pop(lease.slot, None):
+    def _flush_deferred(self, lease: DraftLease) -> None:
+        if parts := self._deferred_taps.pop(lease.slot, None):
             self.contexts.extend(lease, self._as_taps(parts))
 
     def _as_taps(self, parts: list[bytes]) -> Taps:
@@ -174,7 +182,7 @@ class DraftClient:
         reasons: dict[int, str] = {}
         leases: list[DraftLease] = []
         for lease, depth, accepted, round_ in asks:
-            self._take_up(lease)
+            self._flush_deferred(lease)
             if self.taps is None:
                 self.contexts.extend(lease)
             self._place(lease)
@@ -195,8 +203,9 @@ class DraftClient:
     def collect(self, pending: Pending, *, rows: bool = True, tables: bool = False) -> Answers:
         """Wait for the replies, at most until the round's deadline, then validate and audit them.
 
-        rows: False for an engine that judges without q. Its proposals have tokens only, and need no audit.
-        tables: for an engine that wants q in arrays. It comes checked in `Answers.tables`, whatever `rows` says.
+        An engine that verifies without the draft distribution q sets `rows` to False. Its proposals then have only
+        tokens, and need no audit. With `tables`, the validated q comes as arrays in `Answers.tables`, regardless of
+        `rows`.
         """
         ready = self.link.collect(pending.replies) if pending.replies else {}
         if tables:
@@ -206,8 +215,8 @@ class DraftClient:
     def end(self, lease: DraftLease) -> None:
         """The request has ended or is preempted. Its taps stay cached as far as there is room."""
         if self.taps is not None and self.taps.store.cache_limit:
-            self._take_up(lease)
-        self._put_aside.pop(lease.slot, None)
+            self._flush_deferred(lease)
+        self._deferred_taps.pop(lease.slot, None)
         if lease.slot in self._held_back:
             self._held_back.remove(lease.slot)
         else:

@@ -1,4 +1,4 @@
-"""From workers' addresses, or a file of them, to links and to a drafting client."""
+"""Opens links and a drafting client, given the workers' addresses or a workers file."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ def connect(
     cache_taps: bool = True,
     audit_rate: float = 1.0,
 ) -> Iterator[DraftClient]:
-    """A client for up to `slots` running requests. It does not wait for a worker. Raises UserError.
+    """Open a client for up to `slots` running requests, without waiting for a worker. Raises UserError.
 
-    workers: addresses, or a workers file, which is followed. worker_context: the workers' `--max-context`.
-    cache_taps: keep taps for hits in the engine's prefix cache, as far as `tap_memory_gib` has room.
+    `workers` lists addresses, or is a workers file that is watched for changes. `worker_context` is the workers'
+    `--max-context`. With `cache_taps`, taps are kept for hits in the engine's prefix cache, within `tap_memory_gib`.
     """
     store = _tap_store(tap_memory_gib, drafter, slots, cache_taps) if drafter.config.tap_width else None
     maker = MemberMaker(target, target.tokenizer(), drafter, security, min(slots, SLOTS_MAX), deadline_ms, False)
@@ -75,10 +75,10 @@ def _tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool) -
 def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
     """How many tokens' taps fit into the memory. Raises UserError if a slot gets too few blocks."""
     row_bytes = 2 * drafter.config.tap_width
-    least = (4 if drafter.config.reach else 2) * BLOCK * slots
+    min_positions = (4 if drafter.config.reach else 2) * BLOCK * slots
     positions = int(gib * GIB) // row_bytes
-    if positions < least:
-        needed = math.ceil(1000 * least * row_bytes / GIB) / 1000
+    if positions < min_positions:
+        needed = math.ceil(1000 * min_positions * row_bytes / GIB) / 1000
         raise UserError(f"tap_memory_gib {gib:g} is too little for {slots} requests: give at least {needed:g}")
     return positions
 
@@ -113,9 +113,10 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
 def open_beside_own(
     maker: MemberMaker, own: OwnDrafter | None, named: Sequence[str], joined: Callable[[], Sequence[Joined]] | None
 ) -> tuple[DraftLink | DraftPool, Machines | None]:
-    """`open_links` for `dspark serve`. joined: the paired machines, None if none can join.
+    """Open the links of `dspark serve`, which may have both a local drafter and remote ones.
 
-    Without other machines there is nothing to choose, and no round pays for a choice.
+    `joined` returns the paired machines, and is None if none can join. Without other machines there is nothing to
+    choose, so rounds do not pay for a choice.
     """
     here = replace(maker, security=NO_SECURITY)
 

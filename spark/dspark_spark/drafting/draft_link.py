@@ -47,7 +47,7 @@ from dspark_spark.drafting.link.sounding import Sounding
 logger = logging.getLogger(__name__)
 
 READS_MAX = 64
-"""Reads of the transport in one turn: a large reply comes in several, and must not be late once it is there."""
+"""The limit on transport reads per step. A large reply takes several, and must not time out once it has arrived."""
 
 
 class DraftLink:
@@ -67,11 +67,10 @@ class DraftLink:
         names: ModelNames | None = None,
         counts: LinkCounts | None = None,
     ) -> None:
-        """`now_ns` is the clock of every deadline and pause; a simulation gives its own, with its own client.
+        """Create the link. `now_ns` is the clock of every deadline and pause, which a simulation replaces.
 
-        connect: opens a transport, the first one too when there is no `client`, and another one after a failure.
-        quarantine: epochs of worker processes that sent invalid content; the links of a pool share one set.
-        counts: where to count; the links of a pool share that too.
+        `connect` opens a transport after a failure, and the first one if there is no `client`. `quarantine` holds the
+        epochs of worker processes that sent invalid content. The links of a pool share it, and also `counts`.
         """
         self.address = endpoint
         counts = counts or LinkCounts()
@@ -128,7 +127,7 @@ class DraftLink:
 
     @property
     def state(self) -> WorkerState:
-        """Any but `late`, which is for a pool to say."""
+        """The worker's state. It is never `late`, which only a pool decides."""
         return self._handshake.state
 
     @property
@@ -202,7 +201,7 @@ class DraftLink:
             self._handshake.leaves_ns = self._channel.now_ns()
 
     def fail(self, error: Exception) -> None:
-        """What nobody foresaw has happened in this link: start over, with another transport, after a pause."""
+        """Handle an unexpected exception: restart the link with a new transport after a pause."""
         if not self.health.failures:
             logger.error("the link to %s failed and starts over", self.address, exc_info=error)
         self._events.down("link_failed")
@@ -277,7 +276,7 @@ class DraftLink:
     def step(self, requests: Sequence[DraftRequest], shared: DraftRound | None = None) -> DraftRound:
         """Ask for all requests' proposals; `refusal` must have been empty for each. Give the round to `collect`.
 
-        shared: a round that other links serve too; it is given back with these requests added.
+        `shared` is a round that other links serve too. It is returned with these requests added.
         """
         round_ = shared or DraftRound(0, set())
         self._ask(requests, round_)
@@ -324,11 +323,11 @@ class DraftLink:
         return Keys(request.lease.seed, generation=self._rounds.resets[request.lease.slot], round=request.round)
 
     def invalid(self, lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:
-        """The lease's worker sent what passes every checksum and is wrong: quarantine this worker process.
+        """Quarantine the lease's worker process, which sent content that passes every checksum but is wrong.
 
-        cause: "invalid_row" for rows that are no distribution, "audit_failed" for a token that is not its row's draw.
-        Routine fallback would make a discard depend on drafted values, so this ends the link until another process
-        (another epoch) answers.
+        `cause` is "invalid_row" for an invalid distribution, or "audit_failed" for a token that was not drawn from its
+        distribution. A routine fallback would make discards depend on the drafted values, so the link stays down until
+        a process with another epoch answers.
         """
         epoch = self._rounds.asked_epochs[lease.slot]
         assert epoch is not None
@@ -339,5 +338,5 @@ class DraftLink:
         self._handshake.distrust(epoch, finding)
 
     def distrusts(self, lease: DraftLease) -> bool:
-        """Whether the worker process that the lease's last STEP went to has been found out since."""
+        """Whether the worker process that the lease's last STEP went to has been quarantined since."""
         return self._rounds.asked_epochs[lease.slot] in self._handshake.quarantine

@@ -1,4 +1,4 @@
-"""Many drafter workers behind the one `DraftSource` that the engine knows.
+"""Load balancing and failover across draft workers, which the engine sees as a single `DraftSource`.
 
 Each request has its lease at one worker and stays there while that worker serves it. New leases go to the least loaded
 healthy worker. Health is what the protocol has shown: a handshake that was accepted, rounds that were answered. A lease
@@ -50,11 +50,11 @@ MOVE_LOSSES = 2
 SEED_S = 10.0
 """How long a worker may take until a lease's context is there and a STEP may be sent."""
 SEED_ROWS = 2048
-"""Context rows of leases that one turn places: a worker that takes over many must still answer in time."""
+"""The limit on context tokens of the leases placed in one step, so that a worker still answers in time on failover."""
 
 
 class DraftPool:
-    """A `DraftSource` of any number of workers; `members` may be empty, and change. Then `shown` has their rows."""
+    """A `DraftSource` with a changing, possibly empty set of workers. `shown` is a snapshot of their status."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class DraftPool:
         now_ns: Callable[[], int] = time.monotonic_ns,
         choice: DrafterChoice | None = None,
     ) -> None:
-        """Raises TransportError for an address or a key that cannot be used."""
+        """Open a link to each member. Raises TransportError for an address or a key that cannot be used."""
         self._counts = counts = LinkCounts()
         self.discards = counts.discards
         self.takeovers = counts.takeovers
@@ -80,8 +80,8 @@ class DraftPool:
         self._changing = threading.Lock()
         self._changes: queue.SimpleQueue[list[PoolWorker]] = queue.SimpleQueue()
         self.set_members(members)
-        self._adopt()
-        self._show()
+        self._apply_member_changes()
+        self._publish_status()
 
     # -- from any thread ---------------------------------------------------------------------------------------
 
@@ -120,12 +120,12 @@ class DraftPool:
 
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
-        """With the totals as they are now: a client that has its answer finds it counted."""
+        """The status of all workers, with current totals, so that a finished request is already counted."""
         return tuple(
-            replace(row, drafted=own.drafted, accepted=own.accepted)
-            if (own := self._counts.by_worker.get(row.address))
-            else row
-            for row in (self.shown if self.choice is None else self.choice.rows(self.shown))
+            replace(status, drafted=totals.drafted, accepted=totals.accepted)
+            if (totals := self._counts.by_worker.get(status.address))
+            else status
+            for status in (self.shown if self.choice is None else self.choice.rows(self.shown))
         )
 
     @property
@@ -159,11 +159,11 @@ class DraftPool:
         """`trouble`, which its owner sets, or that of the first worker in use that has one."""
         return self.trouble or next((w.link.last_error for w in self._workers if w.is_used and w.link.last_error), None)
 
-    # -- the turn ----------------------------------------------------------------------------------------------
+    # -- the step ----------------------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Take what has arrived on every link, settle what is overdue, move leases, reconnect. Never blocks."""
-        self._adopt()
+        """Take what has arrived on every link, expire what is overdue, move leases, reconnect. Never blocks."""
+        self._apply_member_changes()
         for worker in self._workers:
             worker.link.listen()
         now = self._now_ns()
@@ -174,27 +174,27 @@ class DraftPool:
                 seat.is_outdated = True
         self._vacate_seats(now)
         self._fill_seats(now)
-        self._let_go()
+        self._close_removed_workers()
         for worker in self._workers:
             worker.link.tend()
-        self._show()
+        self._publish_status()
 
     def close(self) -> None:
         """Give every lease back and close the sockets."""
-        self._adopt()
+        self._apply_member_changes()
         for worker in self._workers:
             worker.link.close()
         self._seats.clear()
 
-    def _adopt(self) -> None:
-        """Take over what `set_members` was told last."""
+    def _apply_member_changes(self) -> None:
+        """Apply the changes that `set_members` has queued."""
         while not self._changes.empty():
             wanted = self._changes.get()
             for worker in self._workers:
                 worker.leaving = worker.leaving or worker not in wanted
             self._workers += [worker for worker in wanted if worker not in self._workers]
 
-    def _let_go(self) -> None:
+    def _close_removed_workers(self) -> None:
         """Close the links of workers that are no members any more and whose rounds are over."""
         for worker in [one for one in self._workers if one.leaving]:
             worker.link.retire()
@@ -205,7 +205,7 @@ class DraftPool:
             self._gone_drops.update(worker.link.drops)
             worker.link.close()
 
-    def _show(self) -> None:
+    def _publish_status(self) -> None:
         now = self._now_ns()
         self.shown = tuple(worker.status(now) for worker in self._workers)
 
@@ -229,7 +229,7 @@ class DraftPool:
             worker.link.feed(lease)
 
     def pace(self, rows: int | None) -> None:
-        """Until the next call, send each worker at most so many context rows; None for no limit."""
+        """Limit the context tokens sent to each worker until the next call. None means no limit."""
         for worker in self._workers:
             worker.link.pace(rows)
 
@@ -258,7 +258,7 @@ class DraftPool:
             worker = seat.worker
             if worker is None or worker.link.awaits(seat.lease):
                 continue
-            cause = self._reason_to_go(seat, worker, now)
+            cause = self._failover_cause(seat, worker, now)
             if cause:
                 worker.link.release(seat.lease)
                 seat.worker = None
@@ -266,7 +266,7 @@ class DraftPool:
                 if cause in ("late", "refused"):
                     seat.lease.worker_lost(now)
 
-    def _reason_to_go(self, seat: Seat, worker: PoolWorker, now: int) -> str:
+    def _failover_cause(self, seat: Seat, worker: PoolWorker, now: int) -> str:
         """Why the lease must leave its worker; empty when it stays."""
         state = worker.state(now)
         if state in ("draining", "quarantined"):
@@ -274,17 +274,22 @@ class DraftPool:
         if not worker.link.up:
             return "worker_down"
         lease = seat.lease
-        if seat.is_outdated and not worker.is_used and (best := self._best(lease, now, worker)) and best.is_used:
+        if (
+            seat.is_outdated
+            and not worker.is_used
+            and (best := self._least_loaded(lease, now, worker))
+            and best.is_used
+        ):
             return "chosen"
         fails = lease.lost and lease.losses >= MOVE_LOSSES and now >= seat.move_ns
         starves = seat.idle_ns is not None and now - seat.idle_ns >= SEED_S * NS
-        if not (fails or starves) or self._best(lease, now, worker) is None:
+        if not (fails or starves) or self._least_loaded(lease, now, worker) is None:
             return ""
         seat.move_ns = now + lease.pause_ns()
         return "late" if starves or worker.late_rounds else "refused"
 
     def _fill_seats(self, now: int) -> None:
-        """Place leases that wait for a worker, as many as one turn may seed."""
+        """Place leases that wait for a worker, as many as one step may seed."""
         rows = 0
         for seat in self._seats.values():
             length = seat.lease.known - seat.lease.start
@@ -292,23 +297,23 @@ class DraftPool:
                 rows += max(1, length)
 
     def _fill(self, seat: Seat, now: int) -> bool:
-        worker = self._best(seat.lease, now, seat.last if seat.cause in ("late", "refused") else None)
+        worker = self._least_loaded(seat.lease, now, seat.last if seat.cause in ("late", "refused") else None)
         if worker is None:
             return False
         if seat.last not in (None, worker):
             self.takeovers[seat.cause] += 1
         seat.worker = seat.last = worker
         worker.link.lease(seat.lease)
-        if seat.cause == "chosen":  # it goes on without drafts, and does not wait while its text is taken in
+        if seat.cause == "chosen":  # it goes on without drafts, and does not wait for the drafter's prefill
             seat.lease.ready_ns = now + seat.lease.intake_ns()
         seat.cause = ""
         seat.idle_ns = None
         seat.is_outdated = False
         return True
 
-    def _best(self, lease: DraftLease, now: int, but: PoolWorker | None) -> PoolWorker | None:
+    def _least_loaded(self, lease: DraftLease, now: int, excluded: PoolWorker | None) -> PoolWorker | None:
         """The least loaded worker that can take the lease, the first of equals."""
-        able = [worker for worker in self._workers if worker is not but and worker.can_take(lease, now)]
+        able = [worker for worker in self._workers if worker is not excluded and worker.can_take(lease, now)]
         return min(able, key=lambda worker: (not worker.is_used, worker.load), default=None)
 
     # -- rounds ------------------------------------------------------------------------------------------------
@@ -341,9 +346,9 @@ class DraftPool:
         return self._asked[request.lease.slot].proposal_keys(request)
 
     def invalid(self, lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:
-        """Who answered the lease's last round sent what passes every checksum and is wrong: quarantine it."""
+        """Quarantine the worker that answered the lease's last round with content that is well-formed but wrong."""
         self._asked[lease.slot].invalid(lease, reason, cause)
 
     def distrusts(self, lease: DraftLease) -> bool:
-        """Whether the worker process that the lease's last STEP went to has been found out since."""
+        """Whether the worker process that the lease's last STEP went to has been quarantined since."""
         return self._asked[lease.slot].distrusts(lease)

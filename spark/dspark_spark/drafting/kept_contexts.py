@@ -26,9 +26,10 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Kept:
-    """floor: where the window begins. cut: the request has lost taps to a full store.
+    """The taps that one running request holds.
 
-    name: the digest, without a scope, of the tokens up to the end of its last whole block.
+    `floor` is where its window begins. `cut` says that it has lost taps because the store was full. `name` is the
+    unscoped digest of the tokens up to the end of its last full block.
     """
 
     lease: DraftLease
@@ -41,14 +42,18 @@ class _Kept:
 
 
 class KeptContexts:
-    """The store needs at least two blocks for each running request, beside those of the opening of a `reach`.
+    """Manages the taps of running requests in a `TapStore`.
 
-    window: the most positions that a worker takes for a request, None for no limit.
-    tail, reach: the drafter's. Positions before them are neither held nor sent.
-    skips_unread: those of a prompt are not cached either, for an engine that computes again what `cached` lacks.
-    scoped: the digests on the wire start from a scope, which wire 2.0 does not have. Those that name the store's blocks
+    The store needs at least two blocks per running request, plus those for the opening of the draft context window.
+
+    `window` is the longest context that a worker takes for a request, or None for no limit. `tail` and `reach` describe
+    which positions the drafter reads. Earlier ones are neither held nor sent. With `skips_unread` those of a prompt are
+    not cached either, which suits an engine that recomputes whatever `cached` does not report.
+
+    With `scoped`, the digests on the wire start from a scope, which wire 2.0 lacks. The keys of the store's blocks
     never do, since requests of two scopes can have the same taps.
-    positions: totals of cached positions whose taps were "restored" or "missed", and of those "dropped" for room.
+
+    `positions` counts cached positions whose taps were "restored" or "missed", and those "dropped" from a full store.
     """
 
     def __init__(
@@ -62,7 +67,7 @@ class KeptContexts:
     ) -> None:
         self.store = store
         self._tail = tail
-        self._reach = reach
+        self._draft_window = reach
         self._skips_unread = skips_unread
         self._window = None if reach and window and reach.size + BLOCK < window else window
         self.opening = reach.opening if reach else 0
@@ -141,11 +146,11 @@ class KeptContexts:
                     self._hold_opening(kept, begin, blocks[-1])
             if lease.start < kept.floor:
                 self._drop_before(kept, min(kept.floor, lease.known) // BLOCK)
-            if self._reach is not None:
-                self._drop_before(kept, self._reach.first(lease.known) // BLOCK)
+            if self._draft_window is not None:
+                self._drop_before(kept, self._draft_window.first(lease.known) // BLOCK)
 
     def skip(self, lease: DraftLease, count: int) -> None:
-        """The next positions bring no taps. A context has no gap, so it begins anew behind them."""
+        """Skip `count` positions that have no taps. A context cannot have a gap, so it restarts after them."""
         kept = self._kept[lease.slot]
         end = lease.known + count
         kept.taps.drop(len(kept.taps.blocks))
@@ -160,11 +165,11 @@ class KeptContexts:
         return self._kept[lease.slot].floor
 
     def blocks_of(self, tokens: Sequence[int], salt: Hashable = None) -> list[int | None]:
-        """For each whole block of these tokens, the store's block with its taps if there is one."""
+        """Return the store's block for each full block of `tokens`, or None where it is not cached."""
         return [self.store.find((salt, end)) for end in _block_digests(tokens)[1:]]
 
     def is_needed(self, lease: DraftLease) -> bool:
-        """False while all its taps lie before the window, where no worker needs them."""
+        """Return whether any of the lease's taps lie inside the window, so that a worker needs them."""
         return lease.known > self._kept[lease.slot].floor
 
     def end(self, lease: DraftLease) -> None:
@@ -173,7 +178,7 @@ class KeptContexts:
             taps.drop(len(taps.blocks))
 
     def _hold_opening(self, kept: _Kept, position: int, block: int | None) -> None:
-        """If the block at this position is the next of it. No prompt is computed again for an opening that is gone."""
+        """Hold `block` if it is the next one of the text's opening. A missing opening is never recomputed."""
         if block is not None and kept.lease.opening_rows == position < self.opening:
             self.store.hold(block)
             kept.opening.blocks.append(block)
@@ -181,7 +186,7 @@ class KeptContexts:
 
     def _first_read(self, end: int) -> int:
         """Where the first block begins that the drafter reads of a context with this end."""
-        first = max(self._reach.first(end) if self._reach else 0, end - self._tail if self._tail else 0)
+        first = max(self._draft_window.first(end) if self._draft_window else 0, end - self._tail if self._tail else 0)
         return first // BLOCK * BLOCK
 
     def _restore(self, kept: _Kept, computed: int) -> None:
@@ -213,14 +218,14 @@ class KeptContexts:
             self.extend(lease, store.rows[partial * BLOCK :][:rest])
 
     def _move_window(self, kept: _Kept) -> None:
-        """By half its length at a time, since the worker then takes the rest in again."""
+        """Slide the window if it is full, by half its length, since the worker has to prefill the rest again."""
         length = len(kept.lease.tokens)
         if self._window is not None and length - kept.floor > self._window:
             kept.floor = (length - self._window // 2) // BLOCK * BLOCK
             kept.lease.restart = True
 
     def _new_block(self) -> int:
-        """In a full store the longest context loses its oldest block, which its worker has usually got already."""
+        """Allocate a block. A full store evicts the longest context's oldest, which its worker usually has already."""
         while (block := self.store.take()) is None:
             longest = max(self._kept.values(), key=lambda kept: len(kept.taps.blocks))
             if len(longest.taps.blocks) < 2:

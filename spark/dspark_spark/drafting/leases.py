@@ -1,4 +1,4 @@
-"""What the engine and its draft link hold of drafting: a request's lease, what it asks for in a round, and the round.
+"""The data that the engine and its draft link share: a request's lease, its request for drafts, and the round.
 
 Values only; `draft_link` and `draft_pool` decide when their state changes.
 """
@@ -16,14 +16,19 @@ from dspark_proto.native import maker
 
 LOSS_PAUSE_S = 0.2
 LOSS_PAUSE_MAX_S = 2.0
-LONG_CONTEXT, PAUSE_ROWS, MOST_PAUSES = 512, 128, 16
-"""From this length on, a lost slot gets a pause for every so many rows that its worker has to take in again."""
+LONG_CONTEXT = 512
+"""The context length from which a lost slot backs off longer: one pause per `PAUSE_ROWS` tokens to prefill again."""
+PAUSE_ROWS = 128
+MOST_PAUSES = 16
 NS = 1_000_000_000
 
 WorkerState = Literal["connecting", "up", "late", "draining", "quarantined", "away", "ended", "refused"]
-"""late: it is up, but its rounds keep timing out, so that it rests and gets no new leases. away: a paired machine
-without a link. ended: the server has ended its own worker, because another machine drafts. refused: it
-answers, but does not take this verifier."""
+"""The state of a worker, as operators see it.
+
+A `late` worker is up, but its rounds keep timing out, so it gets no new leases for a while. `away` is a paired machine
+without a link. `ended` is a local worker that was stopped because another machine drafts. A `refused` worker answers,
+but does not accept this verifier.
+"""
 
 WorkerPlace = Literal["own", "remote"]
 
@@ -46,58 +51,69 @@ class TapRows(Protocol):
 
 @dataclass(slots=True)
 class DraftLease:
-    """One request's share of a worker.
+    """One request's claim on a worker, with the context that any worker needs to draft for it.
 
-    slot: the engine's slot, by which rounds and replies name the request; `wire` is the slot of the worker's connection
-    that the link has given it, None without one. seed: signed 64-bit. support: entries per row, 0 for dense rows.
-    taps: bf16 [positions, taps * d] of the committed positions from `start` to `known`, kept for re-seeding;
-    `start_digest` and `digest` cover the tokens before these two, and start from `scope`. opening: the taps of the
-    first `opening_rows`, which the drafter reads however late `start` is. may_resume: a worker may be spared the taps
-    whose rows it has kept. restart: the worker must begin anew at `start`. tokens: the request's own list of committed
-    tokens, at least as long. answer_scope: within which a worker may learn from the answer; None forbids that.
-
-    The rest belongs to the link: `resumed`, the positions that it has spared the worker; `drafted_at`, the last anchor
-    that got drafts; `open` while the worker holds the slot; `lost` when its generation died and a reset is due at
-    `retry_ns`; no STEP before `ready_ns`; `losses` in a row; `replied` when the outcome of the last round may be
-    committed with the next STEP; `misfit` when the agreed version has no place for the lease; `asked_round`, the last
-    round that any worker was asked to draft; `asked_ns`, when the oldest round without an answer was asked for;
-    `lost_ns`, since when a lost worker has cost the request its proposals; `worker`, who was asked last, and `steps`,
-    how often since it has opened the lease.
+    The link maintains the fields from `resumed` on, except `answer_scope`.
     """
 
     slot: int
+    """The engine's slot, by which rounds and replies name the request."""
     session: int
     seed: int
+    """A signed 64-bit integer."""
     lane: Lane
     support: int
+    """The number of entries per draft distribution, or 0 for dense ones."""
     temperature: float
     taps: TapRows
+    """The bf16 taps [positions, taps * d] of the committed positions from `start` to `known`, kept for re-seeding."""
     tokens: Sequence[int]
+    """The request's list of committed tokens, which has at least `known` of them."""
     known: int = 0
     digest: bytes = EMPTY_DIGEST
+    """The digest of the tokens before `known`, starting from `scope`."""
     start: int = 0
     start_digest: bytes = EMPTY_DIGEST
+    """The digest of the tokens before `start`, starting from `scope`."""
     scope: bytes = EMPTY_DIGEST
     opening: TapRows | None = None
+    """The taps of the first `opening_rows` positions, which the drafter reads however late `start` is."""
     opening_rows: int = 0
     may_resume: bool = False
+    """Whether taps may be omitted for positions that the worker still has in its KV cache."""
     restart: bool = False
+    """Whether the worker must restart the context at `start`."""
     resumed: int = 0
+    """The number of positions whose taps were omitted."""
     drafted_at: int = 0
+    """The position of the last anchor that got drafts."""
     open: bool = False
+    """Whether the worker holds the slot."""
     lost: bool = False
+    """Whether the slot's generation has died. A reset is then due at `retry_ns`."""
     losses: int = 0
+    """The number of consecutive losses."""
     retry_ns: int = 0
     ready_ns: int = 0
+    """The earliest time for the next STEP."""
     replied: bool = False
+    """Whether the next STEP may commit the outcome of the last round."""
     misfit: bool = False
+    """Whether the negotiated terms cannot serve this lease."""
     wire: int | None = None
+    """The slot on the worker's connection, if the link has assigned one."""
     asked_round: int = -1
+    """The last round that any worker was asked to draft."""
     asked_ns: int | None = None
+    """The time at which the oldest unanswered round was requested."""
     lost_ns: int | None = None
+    """The time since which a lost worker has left the request without proposals."""
     answer_scope: int | None = None
+    """The scope within which a worker may remember the answer. None forbids that."""
     worker: WorkerTotals | None = None
+    """The worker that was asked last."""
     steps: int = 0
+    """The number of STEPs since that worker opened the lease."""
 
     def open_slot(self) -> int:
         """`wire` of a lease that is open."""
@@ -111,11 +127,11 @@ class DraftLease:
         return rows.data.cast("B") if rows.size else b""
 
     def raw_tokens(self, first: int, end: int | None = None) -> memoryview:
-        """The same of the token ids, as int32."""
+        """Return the int32 bytes of the token ids from position `first` to `end`."""
         return memoryview(array("i", self.tokens[first : self.known if end is None else end])).cast("B")
 
     def worker_lost(self, now: int) -> None:
-        """Its worker is gone: from here, or from the round that was not answered, until the next proposal."""
+        """Start the failover clock. It runs from now, or from the unanswered round, until the next proposal."""
         if self.lost_ns is None:
             self.lost_ns = now if self.asked_ns is None else self.asked_ns
 
@@ -125,7 +141,7 @@ class DraftLease:
         return self.losses > 0 and self.known - self.start >= LONG_CONTEXT
 
     def intake_ns(self) -> int:
-        """How long a worker that the lease has come to by choice is left alone with its text."""
+        """Return the time that a newly chosen worker gets to prefill the context before its first STEP."""
         return int(NS * LOSS_PAUSE_S * min((self.known - self.start) / PAUSE_ROWS, MOST_PAUSES))
 
     def pause_ns(self) -> int:
@@ -138,7 +154,7 @@ class DraftLease:
 class DraftRequest:
     """What one STEP asks: draft `depth` tokens after `anchor_token`, which sits at `anchor_position`.
 
-    accepted_count: drafts of the previous round that were committed, None when that round had no proposal.
+    `accepted_count` counts the previous round's committed drafts, and is None if that round had no proposal.
     """
 
     lease: DraftLease
@@ -166,12 +182,13 @@ class DraftRound:
 class WorkerStatus:
     """One worker as operators see it: how many requests it drafts for, and what went wrong last.
 
-    While it is up: the wire version and the slots that were agreed, and the epoch that names its process.
+    The `address` of a paired machine is its name. While a worker is up, `wire_version` and `slots` are what was
+    negotiated, and `epoch` identifies its process. `place` is "own" for a local worker. `is_used` says whether it is
+    chosen to draft now; an unused one raises no alarm. `note` says why it is unused, or how far a paired machine is
+    with loading its drafter.
 
-    address: of a joined machine, its name. place: "own" if the server runs it. is_used: whether it is chosen to draft
-    now; one that is not raises no alarm. note: why it is not, or how far a joined machine is with its drafter.
-    drafted, accepted: its tokens since start. gain: the speed with it over that with the own drafter, once both are
-    measured. freed_bytes: the memory of the own drafter that was ended for it.
+    `drafted` and `accepted` count tokens since the start. `gain` is its speedup over the local drafter, once both are
+    measured. `freed_bytes` is the memory of the local drafter that was stopped in its favour.
     """
 
     address: str

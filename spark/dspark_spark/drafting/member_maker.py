@@ -34,17 +34,17 @@ from dspark_spark.drafting.workers_file import WorkerLine
 
 @runtime_checkable
 class OwnWorker(Protocol):
-    """An `OwnDrafter` in this process, which takes its turn whenever its transport is polled."""
+    """An `OwnDrafter` in this process, which runs a step whenever its transport is polled."""
 
     def connect(self) -> ClientTransport: ...
 
     def load(self, target: Target, cache: Any, place_of: Callable[[int], tuple[int, int] | None]) -> None:
-        """Before the engine starts. place_of: see `Scheduler`. Raises UserError."""
+        """Load the drafter before the engine starts, or raise UserError. `place_of` is the `Scheduler`'s method."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberMaker:
-    """What all members have in common. slots: the engine's. deadline_ms: of a round."""
+    """Creates pool members from shared settings. `slots` is the engine's count, and `deadline_ms` limits a round."""
 
     source: TargetOutline
     tokenizer: ChatTokenizer | bytes
@@ -80,7 +80,7 @@ class MemberMaker:
         return Member(line.address, parameters, self.deadline_ms, connect, str(config.location), self.source.name)
 
     def _checked_config(self, line: WorkerLine) -> DrafterSpec:
-        """Of the checkpoint that this worker serves. What is wrong with the line is said with its place."""
+        """Return the configuration of the checkpoint that this worker serves. Errors name the offending line."""
         try:
             check_fits(line.address, self.security)
             return self.drafter.config if line.drafter is None else self._other_config(line.drafter)

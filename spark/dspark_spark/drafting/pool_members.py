@@ -1,4 +1,4 @@
-"""What a pool knows of its workers and of its requests: members, workers with their rest, seats.
+"""A pool's records: its members, their health and backoff, and the assignment of requests to them.
 
 Values and small rules; `draft_pool` decides who moves where.
 """
@@ -17,18 +17,18 @@ from dspark_spark.drafting.leases import NS, DraftLease, WorkerPlace, WorkerStat
 from dspark_spark.drafting.link.records import LinkCounts
 
 LATE_ROUNDS = 2
-"""Late rounds in a row after which a worker rests."""
+"""The number of consecutive late rounds after which the pool backs off from a worker."""
 REST_S = 1.0
 REST_MAX_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A worker that the pool is to use, and how to reach it.
+    """A worker that the pool should use, and how to reach it.
 
-    address: names it, also in metrics. parameters: HELLO, for the drafter checkpoint that this worker serves; the same
-    address with another `drafter` (a label, such as its directory) is another member. connect: opens the transport.
-    target: the target's name, for messages. is_attended: see `Journal`.
+    `address` names it, also in metrics. `parameters` is the HELLO for the checkpoint that it serves, and `drafter`
+    labels that checkpoint, for example by its directory. The same address with another `drafter` is another member.
+    `connect` opens the transport. `target` is the target's name, for messages. `is_attended` is passed to `Journal`.
     """
 
     address: str
@@ -63,9 +63,10 @@ class Member:
 
 @dataclass(slots=True, eq=False)
 class PoolWorker:
-    """A member, its link, and its health. leaving: it is no member any more, and goes when its rounds are over.
+    """A member with its link and health.
 
-    is_used: False where the pool's choice prefers others. It then gets only the leases that those cannot take.
+    A `leaving` worker is no longer a member, and is removed when its rounds are over. `is_used` is False if the pool's
+    choice prefers others. The worker then gets only the leases that those cannot take.
     """
 
     member: Member
@@ -76,7 +77,7 @@ class PoolWorker:
     late_rounds: int = 0
 
     def judge(self, now: int) -> None:
-        """Rest after late rounds, ever longer; healthy again with the first round that is answered."""
+        """Back off exponentially after late rounds. The first answered round ends the backoff."""
         late = self.late_rounds
         self.late_rounds = self.link.health.late_rounds
         if self.late_rounds < LATE_ROUNDS:
@@ -107,11 +108,11 @@ class PoolWorker:
 
 @dataclass(slots=True, eq=False)
 class Seat:
-    """A request's place in the pool.
+    """The assignment of a request to a worker.
 
-    worker: who drafts for it now, None while it waits for room. last: who did before, and `cause`, why it left.
-    idle_ns: since when its worker has not been ready for a STEP. move_ns: not to be moved for its own losses before.
-    is_outdated: the pool's choice has changed since it was placed.
+    `worker` drafts for it now, and is None while it waits for a free slot. `last` is the previous worker, and `cause`
+    why the request left it. `idle_ns` is the time since which its worker has not been ready for a STEP. Its own losses
+    do not move it before `move_ns`. `is_outdated` says that the pool's choice has changed since it was placed.
     """
 
     lease: DraftLease

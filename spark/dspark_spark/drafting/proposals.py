@@ -1,4 +1,4 @@
-"""From a completed reply to rows that the sampler may use: validate everything, copy out, audit the draws."""
+"""Validates a completed reply, copies out its draft distributions for the sampler, and audits the draws."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _IDS, _Q = np.dtype("<i4"), np.dtype("<f4")  # to parse these takes longer than 
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """Drafted target ids and the row behind each.
+    """Draft tokens, as target ids, and the distribution that each was drawn from.
 
-    confidences: what the worker's head gave each draft before it was drawn, in [0, 1]; 1 where there is no opinion.
-    copied: the verifier has made it, and no worker knows of it.
+    `confidences` are the drafter's estimates in [0, 1], made before each draw, or 1 where it has none. `copied` marks a
+    lookup draft, which the verifier made without any worker.
     """
 
     tokens: list[int]
@@ -40,9 +40,10 @@ _make_proposal = maker(Proposal)
 
 @dataclass(frozen=True, slots=True)
 class RowTable:
-    """Copies of the sparse rows of several replies as they came, behind each other. starts: each slot's first row.
+    """The sparse draft distributions of several replies, concatenated as they arrived.
 
-    tokens, entries: [rows]. ids, q: [rows, support]. Only the rows of a proposal that `Answers` holds may be used.
+    `starts` maps each slot to its first row. `tokens` and `entries` have the shape [rows], and `ids` and `q` [rows,
+    support]. Only the rows of a proposal that is in `Answers` may be used.
     """
 
     starts: dict[int, int]
@@ -116,5 +117,5 @@ def _sparse_rows(event: ProposalReady, vocab: int) -> Sequence[Row]:
 
 
 def audit_proposal(proposal: Proposal, anchor_position: int, keys: Keys, plan: AuditPlan) -> AuditReport:
-    """Repeat the draws that the plan wants, before anything of the proposal is judged. keys: the worker's."""
+    """Repeat the draws that `plan` selects with the worker's `keys`, before any of the proposal is verified."""
     return audit_rows(proposal.rows, proposal.tokens, anchor_position, keys, plan)

@@ -1,4 +1,4 @@
-"""From a round's replies to proposals that may be verified. A bad reply is discarded and counted, never repaired."""
+"""Turns a round's replies into proposals that may be verified. A bad reply is discarded and counted, never repaired."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from dspark_spark.drafting.source import DraftSource
 
 @dataclass(slots=True)
 class Answers:
-    """The sound proposals of a round, by slot; drafts that passed and failed the audit; the slowest worker's time.
+    """The valid proposals of a round by slot, the audit's counts, and the slowest worker's time.
 
-    confidences: of each proposal as they came, in units of 2^-24 and with those of its fillers.
+    `confidences` holds each proposal's confidences as they arrived, in units of 2^-24 and including the padding.
     """
 
     proposals: dict[int, Proposal] = field(default_factory=dict)
@@ -33,7 +33,7 @@ class Answers:
 class ReplyReader:
     """Validates and audits replies, and has the link quarantine a worker that fails either.
 
-    fillers: the drafter may end a chain early. Its rows from the first confidence of 0 on are dropped unread.
+    With `fillers`, the drafter may end a chain early. Its rows from the first confidence of 0 on are dropped unread.
     """
 
     def __init__(self, link: DraftSource, vocab: int, audit_rate: float, *, fillers: bool = False) -> None:
@@ -61,7 +61,8 @@ class ReplyReader:
                 if self._fillers and 0 in reply.confidences:
                     proposal = proposal.cut(reply.confidences.index(0))
                 if not (rows and proposal.tokens) or self._passes_audit(request, proposal, answers):
-                    answers.proposals[slot], answers.confidences[slot] = proposal, reply.confidences
+                    answers.proposals[slot] = proposal
+                    answers.confidences[slot] = reply.confidences
             finally:
                 reply.lease.release()
         answers.drafter_s = slowest_us / 1e6
@@ -71,7 +72,7 @@ class ReplyReader:
         return answers
 
     def read_tables(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> Answers:
-        """As `read`, for sparse rows, which are checked in one pass over all replies. Only `read` names a culprit."""
+        """Read sparse replies, checking all in one pass. If that fails, fall back to `read` to find the faulty one."""
         by_support: dict[int, dict[int, ProposalReady]] = {}
         for slot in asked:
             if (reply := ready.get(slot)) is not None:

@@ -14,10 +14,11 @@ from dspark_spark.drafting.link.sounding import Sounding
 
 
 class DraftSource(Protocol):
-    """Where drafts come from. Owned by the engine thread; only `collect` may block, and no call raises for a worker's
-    fault. Three totals are cleared by who reads them: `discards`, proposals that were asked for and never became ready,
-    by cause; `takeovers`, leases that went to another worker, by cause; `respeculations`, for each request whose worker
-    was lost, the seconds from then to its next proposal.
+    """The engine's source of drafts. Only `collect` may block, and no call raises for a worker's fault.
+
+    The engine thread owns it. Three totals are cleared by their reader. `discards` counts requested proposals that
+    never became ready, by cause. `takeovers` counts failovers of a lease to another worker, by cause. `respeculations`
+    holds, for each request whose worker was lost, the seconds until its next proposal.
     """
 
     discards: Counter[str]
@@ -38,7 +39,7 @@ class DraftSource(Protocol):
 
     @property
     def sent_bytes(self) -> int:
-        """Of the frames for requests, since start."""
+        """The bytes of the frames sent for requests since the start."""
 
     @property
     def last_error(self) -> str | None:
@@ -50,11 +51,11 @@ class DraftSource(Protocol):
 
     @property
     def choice(self) -> DrafterChoice | None:
-        """Of a server that chooses between its own drafter and others."""
+        """The choice between the local drafter and remote ones, if the server makes one."""
 
     @property
     def soundings(self) -> Sequence[Sounding]:
-        """Of its links."""
+        """The round-trip probes of the links."""
 
     @property
     def drops(self) -> Mapping[str, int]:
@@ -79,7 +80,7 @@ class DraftSource(Protocol):
         """Send context rows ahead of the first STEP, as far as credit goes."""
 
     def pace(self, rows: int | None) -> None:
-        """Until the next call, send each worker at most so many context rows; None, as at first, for no limit."""
+        """Limit the context tokens sent to each worker until the next call. None, the default, means no limit."""
 
     def depth_limit(self, lease: DraftLease) -> int:
         """Deepest proposal that the lease's worker takes; 0 while it is not there."""
@@ -100,4 +101,4 @@ class DraftSource(Protocol):
         """The lease's worker sent what passes every checksum and is wrong: quarantine this worker process."""
 
     def distrusts(self, lease: DraftLease) -> bool:
-        """Whether the worker process that the lease's last STEP went to has been found out since."""
+        """Whether the worker process that the lease's last STEP went to has been quarantined since."""

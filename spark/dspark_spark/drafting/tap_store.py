@@ -52,7 +52,7 @@ class TapStore:
         return block
 
     def name(self, block: int, key: Hashable) -> None:
-        """The block is full. It replaces an older one of the same key."""
+        """Cache a full block under `key`, replacing an older block of that key."""
         if not self.cache_limit:
             return
         older = self._by_key.get(key)
@@ -61,7 +61,8 @@ class TapStore:
             if older in self._idle:
                 del self._idle[older]
                 self._free.append(older)
-        self._by_key[key], self._keys[block] = block, key
+        self._by_key[key] = block
+        self._keys[block] = key
 
     def find(self, key: Hashable) -> int | None:
         return self._by_key.get(key)
@@ -102,7 +103,7 @@ class PagedTaps:
         self._store = store
 
     def __getitem__(self, positions: slice, /) -> Taps:
-        """A view where the blocks lie behind each other, else a copy."""
+        """Return a view if the blocks are contiguous, and otherwise a copy."""
         rows = self._store.rows
         count = positions.stop - positions.start
         if count <= 0:

@@ -12,7 +12,9 @@ from dspark_spark.drafting.scopes import Scopes
 
 
 class TokenContexts:
-    """window: the most positions that a worker takes for a request, None for no limit. A link ignores it for a
+    """Tracks token-only contexts.
+
+    `window` is the longest context that a worker takes for a request, or None for no limit. A link ignores it for a
     worker that takes texts of any length.
     """
 

@@ -81,9 +81,10 @@ def parse(raw: bytes, path: Path) -> tuple[WorkerLine, ...]:
 
 
 class WorkersWatch:
-    """Looks at the file again and again; `apply` gets what it says when it has changed, `report` what is wrong with it.
+    """Polls the workers file for changes.
 
-    apply: may raise UserError, and then has changed nothing. report: gets a text, or None when all is well again.
+    `apply` receives the new list of workers. If it raises UserError, it must have changed nothing. `report` receives an
+    error message, or None once the file is valid again.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class WorkersWatch:
         report: Callable[[str | None], None],
         period_s: float = PERIOD_S,
     ) -> None:
-        """`seen`: what the file held when it was read first."""
+        """Set up the watch. `seen` is the file's content when it was first read."""
         self._path = path
         self._apply = apply
         self._report = report

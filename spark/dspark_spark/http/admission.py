@@ -27,7 +27,7 @@ def checked_model(engine: AsyncEngine, settings: EndpointSettings, asked: str | 
 
 
 def require_engine(engine: AsyncEngine, settings: EndpointSettings) -> None:
-    """Raises ApiError 503 unless the engine takes requests."""
+    """Raise ApiError 503 unless the engine accepts requests."""
     if not engine.is_alive():
         raise unavailable("the engine has stopped; see the server's log", "engine_stopped", settings.retry_after_s)
     if not engine.is_ready():

@@ -41,16 +41,16 @@ from dspark_spark.requests.tokenizer import ChatTokenizer
 def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, settings: EndpointSettings) -> Starlette:
     """The application, with `state.warnings` for the operator. Raises UserError for settings that cannot be used."""
     defaults = settings.default_chat_template_kwargs, settings.reasoning_budget
-    manner = find_manner(tokenizer, settings.reasoning_parser, *defaults)
-    dialect = manner.dialect
-    thinking = manner.thinking
+    chat_format = find_manner(tokenizer, settings.reasoning_parser, *defaults)
+    dialect = chat_format.dialect
+    thinking = chat_format.thinking
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
-    gaps = find_gap_marks(tokenizer)
-    completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth, thinking, gaps)
+    fim_tokens = find_gap_marks(tokenizer)
+    completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth, thinking, fim_tokens)
     service = ServiceRoutes(engine, tokenizer, metrics, settings, dialect)
     routes = _routes(completions, service)
     infill = Route("/infill", completions.infill, methods=["POST"])
-    docs = ApiDocs([*routes, infill] if gaps else routes, settings)
+    docs = ApiDocs([*routes, infill] if fim_tokens else routes, settings)
     app = Starlette(
         routes=[
             *routes,
@@ -68,7 +68,7 @@ def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, s
             HTTPException: answer_http_exception,
         },
     )
-    app.state.warnings = manner.warnings
+    app.state.warnings = chat_format.warnings
     return app
 
 

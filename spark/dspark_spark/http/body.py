@@ -1,4 +1,4 @@
-"""From the bytes of a request to a validated model.
+"""Reads a request's body and validates it into a model.
 
 Purpose: the steps between the socket and a route, in order: content type, size, coding, JSON, refusals, types and
 ranges.
@@ -20,7 +20,7 @@ from dspark_spark.requests.errors import ApiError, bad_request, clip
 
 IGNORED_HEADER = "x-dspark-ignored-params"
 WITH_MEDIA = 8
-"""A conversation may be so many times larger, if the rest is pictures: an agent sends all of its own in every turn."""
+"""The factor by which media may take a body beyond the size limit. An agent resends all its images in every turn."""
 
 _MAX_IGNORED_NAMES = 20
 
@@ -35,10 +35,12 @@ async def read_model(
     *,
     media: bool = False,
 ) -> Model:
-    """The request's body as `model`. media: it may hold tools' results. Raises ApiError 400, 413 or 415."""
+    """Parse the body as `model`. With `media`, it may hold large files from tools. Raises ApiError 400, 413 or 415."""
     _require_json(request)
-    most = max_bytes * (WITH_MEDIA if media else 1)
-    body = unpacked(await _read(request, most), request.headers.get("content-encoding", ""), most)
+    read_limit_bytes = max_bytes * (WITH_MEDIA if media else 1)
+    body = unpacked(
+        await _read(request, read_limit_bytes), request.headers.get("content-encoding", ""), read_limit_bytes
+    )
     if len(body) > max_bytes and len(body := without_media(body)) > max_bytes:
         raise too_large(max_bytes)
     fields = without_refusals(json_object(body), refusals or {})
@@ -49,7 +51,7 @@ async def read_model(
 
 
 def ignored_headers(model: BaseModel, passed_over: Sequence[str] = ()) -> dict[str, str]:
-    """The response header that names what was passed over, then the unknown fields; empty if there is nothing.
+    """Return the response header that lists the ignored fields and then the unknown ones, if there are any.
 
     Header values are ASCII: other characters and commas of a name are replaced by "?".
     """

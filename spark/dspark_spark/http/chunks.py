@@ -75,7 +75,7 @@ class SpeculativeDecoding(msgspec.Struct, kw_only=True):
 
 
 class RequestMetrics(msgspec.Struct):
-    """Only for one choice of a server that speculates."""
+    """Per-request metrics, which a server that speculates sends for requests with one choice."""
 
     speculative_decoding: SpeculativeDecoding
 
@@ -163,7 +163,7 @@ class ChatDelta(msgspec.Struct, kw_only=True):
 
 
 class ChatMessage(msgspec.Struct, kw_only=True):
-    """A whole message. A thought has the name that vLLM gives it, and the one that DeepSeek's clients read."""
+    """A complete message. Reasoning appears both under vLLM's name and under the one that DeepSeek's clients read."""
 
     content: str | None
     role: str = "assistant"

@@ -57,7 +57,7 @@ COMPLETION_DEFAULT_TOKENS = 16
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """What the engine is to do, how its text is read, and the paths of what the request asked for in vain."""
+    """The engine's work for a request, how its output is parsed, and the request fields that have no effect."""
 
     prompts: Sequence[Ids]
     params: SamplingParams
@@ -67,9 +67,10 @@ class _Job:
 
 @dataclass(frozen=True, slots=True)
 class CompletionRoutes:
-    """The generating routes over one engine. depth: its `num_speculative_tokens`. thinking: if it is set apart.
+    """The generating routes of one engine.
 
-    gaps: if the model can fill in the middle.
+    `depth` is its `num_speculative_tokens`. `reasoning_parser` is None if reasoning is not parsed, and `fim_tokens` if
+    the model cannot fill in the middle.
     """
 
     engine: AsyncEngine
@@ -78,15 +79,15 @@ class CompletionRoutes:
     settings: EndpointSettings
     dialect: ToolDialect
     depth: int
-    thinking: MarkTokens | None
-    gaps: GapMarks | None
+    reasoning_parser: MarkTokens | None
+    fim_tokens: GapMarks | None
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
         fields = await read_model(request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT, media=True)
         head = self._head("chatcmpl-", fields)
         conversation = chat_conversation(fields, fields.messages)
-        job = await self._prepared(fields, conversation)
+        job = await self._chat_job(fields, conversation)
         last = conversation.messages[-1]
         echo = last["content"] if fields.echo and last["role"] == "assistant" else ""
         return await self._answer(request, fields, head, ChatReply(head, fields, job.params, job.reading, echo), job)
@@ -96,7 +97,7 @@ class CompletionRoutes:
         fields = await read_model(request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE, media=True)
         head = self._head("resp_", fields)
         try:
-            job = await self._prepared(fields, fields.as_conversation())
+            job = await self._chat_job(fields, fields.as_conversation())
             return await self._answer(request, fields, head, ResponseReply(head, fields, job.params, job.reading), job)
         except ContextOverflowError as error:
             if not fields.stream:
@@ -109,14 +110,14 @@ class CompletionRoutes:
         """Answer a conversation in the form of Anthropic's Messages API."""
         fields = await read_model(request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES, media=True)
         head = self._head("msg_", fields)
-        job = await self._prepared(fields, fields.as_conversation(self.thinking is not None))
+        job = await self._chat_job(fields, fields.as_conversation(self.reasoning_parser is not None))
         return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.reading), job)
 
     async def count_tokens(self, request: Request) -> Response:
         """How many tokens the prompt of such a conversation has."""
         fields = await read_model(request, CountRequest, self.settings.max_body_bytes, media=True)
         checked_model(self.engine, self.settings, fields.model)
-        conversation = fields.as_conversation(self.thinking is not None)
+        conversation = fields.as_conversation(self.reasoning_parser is not None)
         prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.dialect, self.engine.max_context)
         return json_response(
             TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.ignored(self.dialect))
@@ -130,31 +131,33 @@ class CompletionRoutes:
         limits = self.settings.max_prompts, self.engine.max_context
         if not fields.suffix:
             prompts = await asyncio.to_thread(completion_prompts, self.tokenizer, fields, *limits)
-        elif self.gaps is None:
+        elif self.fim_tokens is None:
             raise bad_request(f"suffix: {NO_MARKS}", "suffix", "unsupported_parameter")
         else:
-            prompts = await asyncio.to_thread(gap_prompts, self.gaps, fields, params, *limits)
-            params = self.gaps.ending(params)
+            prompts = await asyncio.to_thread(gap_prompts, self.fim_tokens, fields, params, *limits)
+            params = self.fim_tokens.ending(params)
         job = await self._raw_job(fields, prompts, params)
         return await self._answer(request, fields, head, TextReply(head, fields), job)
 
     async def infill(self, request: Request) -> Response:
         """Fill the gap between two texts, in the form of llama.cpp's server."""
-        if self.gaps is None:
+        if self.fim_tokens is None:
             raise ApiError(404, f"/infill: {NO_MARKS}", code="unsupported_route")
         fields = await read_model(request, InfillRequest, self.settings.max_body_bytes, refusals.INFILL)
         fields = fields.in_common_words()
         head = self._head("infill-", fields)
         context = self.engine.max_context
         params = replace(
-            self.gaps.ending(await self._params(fields, context)), dictation=fields.within_block(self.gaps)
+            self.fim_tokens.ending(await self._params(fields, context)), dictation=fields.within_block(self.fim_tokens)
         )
-        prompt, is_cut = await asyncio.to_thread(fields.fitted_prompt, self.gaps, gap_room(fields, params, context))
+        prompt, is_cut = await asyncio.to_thread(
+            fields.fitted_prompt, self.fim_tokens, gap_room(fields, params, context)
+        )
         job = await self._raw_job(fields, [prompt], params)
         return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
 
     async def _raw_job(self, fields: GenerationFields, prompts: Sequence[Ids], params: SamplingParams) -> _Job:
-        """Of a text that has neither thoughts nor calls."""
+        """Build the job of a plain completion, which has neither reasoning nor tool calls."""
         if (constraint := constraint_of(fields)) is None:
             return _Job(prompts, params, ())
         grammar = await constraint.compile(self.engine)
@@ -177,17 +180,18 @@ class CompletionRoutes:
             shapes=LogprobShapes(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
         )
 
-    async def _prepared(self, fields: GenerationFields, conversation: Conversation) -> _Job:
-        params, constraint = await self._params(fields, self.engine.max_context), constraint_of(fields)
+    async def _chat_job(self, fields: GenerationFields, conversation: Conversation) -> _Job:
+        params = await self._params(fields, self.engine.max_context)
+        constraint = constraint_of(fields)
         if constraint is not None:
             conversation = replace(conversation, answer_schema=constraint.schema)
         prompt = await asyncio.to_thread(self._prompt, fields, conversation, params)
         if fields.truncate_prompt_tokens is None and len(prompt) >= self.engine.max_context:
             raise ContextOverflowError(len(prompt), self.engine.max_context)  # before its tools take seconds to compile
         offer = conversation.offer
-        thinking = self._thinking(conversation, prompt, shaped=constraint is not None)
+        thinking = self._reasoning_start(conversation, prompt, shaped=constraint is not None)
         grammar, unenforced = await self._grammar(offer, constraint, thinking)
-        budget, ignored = self._budget(fields, conversation, thinking)
+        budget, ignored = self._reasoning_limit(fields, conversation, thinking)
         names = [tool.name for tool in offer.allowed] if offer else []
         dictation = thought_budget(thinking, budget, offer is not None and offer.required, names)
         reading = Reading(thinking=thinking, budget=None if constraint else dictation)
@@ -202,22 +206,22 @@ class CompletionRoutes:
         params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope, dictation=dictation)
         return _Job([prompt], params, [*ignored, *unenforced], reading)
 
-    def _budget(
+    def _reasoning_limit(
         self, fields: GenerationFields, conversation: Conversation, thinking: Thinking | None
     ) -> tuple[int | None, list[str]]:
-        """The tokens that the thought may have, and the paths of the wishes that have no effect."""
+        """Return the reasoning budget in tokens, and the request fields that have no effect."""
         asked = fields.thought_tokens()
         path, effort = conversation.effort
         ignored = conversation.ignored(self.dialect)
-        if self.thinking is None:
+        if self.reasoning_parser is None:
             return None, ignored if fields.thinking_token_budget is None else [*ignored, "thinking_token_budget"]
         if asked is not None:
             return asked, ignored
         switches = self.dialect.switches
         thinks = switches.thinks(conversation.thinks, conversation.variables)
         if thinks is False and thinking is not None and thinking.start.phase is Phase.THOUGHT:
-            return 0, ignored  # the template has no switch, and opens a thought all the same
-        # A model that is told the degree has learned to keep to it.
+            return 0, ignored  # the template has no switch, and opens reasoning regardless
+        # A model whose template takes the effort was trained to follow it, and needs no budget.
         if effort in EFFORT_TOKENS and effort not in switches.efforts:
             return EFFORT_TOKENS[effort], [one for one in ignored if one != path]
         return None if thinks and not switches.budget else switches.budget, ignored
@@ -225,7 +229,7 @@ class CompletionRoutes:
     async def _grammar(
         self, offer: ToolOffer | None, constraint: Constraint | None, thinking: Thinking | None
     ) -> tuple[Grammar | None, Sequence[str]]:
-        """Of the whole text, with the keywords that it leaves out."""
+        """Compile the grammar of the whole output, and return it with the schema keywords that it does not enforce."""
         in_header = offer if self.dialect.form.in_header else None
         grammar: Grammar | None = None
         unenforced: Sequence[str] = ()
@@ -236,11 +240,13 @@ class CompletionRoutes:
             grammar = compiled
             unenforced = compiled.unenforced
         match thinking:
-            case Thinking(MessageTokens() as tokens, start) if grammar or offer:
-                grammar, more = await message_grammar(self.engine, tokens, start, self.dialect, in_header, grammar)
+            case Thinking(MessageTokens() as channel_parser, start) if grammar or offer:
+                grammar, more = await message_grammar(
+                    self.engine, channel_parser, start, self.dialect, in_header, grammar
+                )
                 return grammar, (*unenforced, *more)
-            case Thinking(ThinkingTokens() as marks, start) if grammar:
-                return marks.before(start, grammar), unenforced
+            case Thinking(ThinkingTokens() as tag_parser, start) if grammar:
+                return tag_parser.before(start, grammar), unenforced
         return grammar, unenforced
 
     def _prompt(self, fields: GenerationFields, conversation: Conversation, params: SamplingParams) -> Ids:
@@ -249,16 +255,20 @@ class CompletionRoutes:
             conversation = conversation.latest(self.tokenizer, self.dialect, context, params)
         return conversation.prompt(self.tokenizer, self.dialect, context, fields.truncate_prompt_tokens is not None)
 
-    def _thinking(self, conversation: Conversation, prompt: Ids, shaped: bool) -> Thinking | None:
-        if self.thinking is None:
+    def _reasoning_start(self, conversation: Conversation, prompt: Ids, shaped: bool) -> Thinking | None:
+        if self.reasoning_parser is None:
             return None
         begun = conversation.messages[-1]["content"] if conversation.continues else None
-        start = self.thinking.first_place(prompt, begun, shaped, self.dialect.form if conversation.offer else None)
-        return None if start is ANSWER else Thinking(self.thinking, start)
+        start = self.reasoning_parser.first_place(
+            prompt, begun, shaped, self.dialect.form if conversation.offer else None
+        )
+        return None if start is ANSWER else Thinking(self.reasoning_parser, start)
 
-    async def _params(self, fields: GenerationFields, budget: int) -> SamplingParams:
-        """budget: the route's own, for requests that name none."""
-        return await asyncio.to_thread(sampling_params, fields, self.tokenizer, self.settings.defaults, budget)
+    async def _params(self, fields: GenerationFields, default_max_tokens: int) -> SamplingParams:
+        """Resolve the sampling parameters. `default_max_tokens` is the route's limit for requests that give none."""
+        return await asyncio.to_thread(
+            sampling_params, fields, self.tokenizer, self.settings.defaults, default_max_tokens
+        )
 
     async def _answer(
         self, request: Request, fields: GenerationFields, head: ReplyHead, reply: Reply, job: _Job

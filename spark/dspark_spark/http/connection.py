@@ -17,19 +17,23 @@ from dspark_spark.requests.errors import ApiError, bad_request, unavailable
 logger = logging.getLogger(__name__)
 
 
-def _most_connections() -> int:
-    """Fewer than the process may open: it must still be able to dial a worker and to read the key file."""
+def _default_max_connections() -> int:
+    """Stay below the limit on open files, since the process must still connect to workers and read the key file."""
     files = system.max_open_files()
     return 8192 if files is None else min(8192, files * 3 // 4)
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionLimits:
-    """client_timeout_s: for sending a whole request, and for reading on once the socket's buffers are full."""
+    """The limits on HTTP connections.
+
+    `client_timeout_s` is the time that a client has to send a whole request, and to resume reading once the socket's
+    buffers are full.
+    """
 
     client_timeout_s: float = 60.0
     max_head_bytes: int = 64 * 1024
-    max_connections: int = field(default_factory=_most_connections)
+    max_connections: int = field(default_factory=_default_max_connections)
 
 
 class LimitedConnection(HttpToolsProtocol):
@@ -38,7 +42,7 @@ class LimitedConnection(HttpToolsProtocol):
     def __init__(self, limits: ConnectionLimits, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._limits = limits
-        self._head_room: int | None = limits.max_head_bytes  # None while a body comes
+        self._head_bytes_left: int | None = limits.max_head_bytes  # None while a body comes
         self._receiving = False
         self._read_timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
@@ -71,13 +75,13 @@ class LimitedConnection(HttpToolsProtocol):
         """The parser collects a header of any length before it reports it, so it gets no more than a head may have."""
         while data and not self.transport.is_closing():
             size = len(data)
-            if self._head_room == 0:
+            if self._head_bytes_left == 0:
                 message = f"the request line and headers are larger than {self._limits.max_head_bytes} bytes; send less"
                 self._refuse(ApiError(431, message, code="headers_too_large"))
                 return
-            if self._head_room is not None:
-                size = min(size, self._head_room)
-                self._head_room -= size
+            if self._head_bytes_left is not None:
+                size = min(size, self._head_bytes_left)
+                self._head_bytes_left -= size
             super().data_received(data[:size])
             data = data[size:]
 
@@ -88,11 +92,12 @@ class LimitedConnection(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         super().on_headers_complete()
-        self._head_room = None
+        self._head_bytes_left = None
 
     def on_message_complete(self) -> None:
         super().on_message_complete()
-        self._receiving, self._head_room = False, self._limits.max_head_bytes
+        self._receiving = False
+        self._head_bytes_left = self._limits.max_head_bytes
         _cancel(self._read_timer)
 
     def pause_writing(self) -> None:
@@ -107,16 +112,16 @@ class LimitedConnection(HttpToolsProtocol):
         self._refuse(bad_request("the request is not valid HTTP/1.1", None, "invalid_http"))
 
     @property
-    def _behind_another(self) -> bool:
+    def _is_pipelined(self) -> bool:
         """The request that is being read waits for the answer to an earlier one."""
-        return bool(self.pipeline) or (self._head_room is not None and self.answering)
+        return bool(self.pipeline) or (self._head_bytes_left is not None and self.answering)
 
     def _await_request(self) -> None:
         _cancel(self._read_timer)
         self._read_timer = self.loop.call_later(self._limits.client_timeout_s, self._too_slow)
 
     def _too_slow(self) -> None:
-        if self._behind_another:
+        if self._is_pipelined:
             self._await_request()
         elif self._receiving:
             message = f"the request did not arrive within {self._limits.client_timeout_s:g} seconds; send it faster"
@@ -125,10 +130,10 @@ class LimitedConnection(HttpToolsProtocol):
             self.transport.close()
 
     def _refuse(self, error: ApiError) -> None:
-        """Close the connection; with an answer, unless that would land in or behind another one."""
+        """Close the connection; with an answer, unless that would land in or after another one."""
         logger.info("closed the connection of %s: %s", self.client[0] if self.client else "-", error)
-        answered = self._head_room is None and self.cycle.response_started
-        if not (answered or self._behind_another or self.transport.is_closing()):
+        answered = self._head_bytes_left is None and self.cycle.response_started
+        if not (answered or self._is_pipelined or self.transport.is_closing()):
             body = msgspec.json.encode(error.body)
             headers = {"content-type": "application/json", "content-length": len(body), "connection": "close"}
             lines = "".join(f"{name}: {value}\r\n" for name, value in (headers | error.headers).items())

@@ -38,7 +38,7 @@ class OriginHeaders:
 
 
 class Preflights:
-    """Before the key's check, because a browser asks without the page's headers."""
+    """Answers CORS preflights. It runs before the API key check, because browsers send them without the key."""
 
     def __init__(self, app: ASGIApp, origins: re.Pattern[str]) -> None:
         self._app = app

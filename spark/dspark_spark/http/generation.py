@@ -22,11 +22,11 @@ from dspark_spark.requests.errors import ApiError, bad_request, engine_error, un
 logger = logging.getLogger(__name__)
 
 CHOICES_AT_ONCE = 16
-"""Of one request, in the engine: its queue counts choices, and a large `n` would fill it for everybody."""
+"""The limit on one request's choices in the engine. Its queue counts choices, so a large `n` would fill it."""
 
 
 class ChoiceState:
-    """What one choice has received so far. first_at, last_at: when its deltas came, on the monotonic clock."""
+    """The output of one choice so far. `first_at` and `last_at` are the monotonic times of its first and last delta."""
 
     def __init__(self, index: int, request: GenerateRequest, thinking: Thinking | None = None) -> None:
         self.index = index
@@ -42,11 +42,11 @@ class ChoiceState:
         self.finish_reason: str | None = None
         self.stop_reason: str | int | None = None
         self.stats = SpeculationStats()
-        self._thought = None if thinking is None else ThoughtCount(thinking)
+        self._reasoning_counter = None if thinking is None else ThoughtCount(thinking)
 
     @property
     def reasoning_tokens(self) -> int:
-        return 0 if self._thought is None else self._thought.count
+        return 0 if self._reasoning_counter is None else self._reasoning_counter.count
 
     def add(self, delta: Delta) -> None:
         """Take the next delta."""
@@ -59,8 +59,8 @@ class ChoiceState:
         self.last_at = time.monotonic()
         self.first_at = self.first_at or self.last_at
         self.delta_count += 1
-        if self._thought is not None:
-            self._thought.add(delta.token_ids)
+        if self._reasoning_counter is not None:
+            self._reasoning_counter.add(delta.token_ids)
         if delta.finish_reason is not None:
             self.finish_reason = delta.finish_reason
             self.stop_reason = delta.stop_reason
@@ -105,7 +105,7 @@ class Generation:
     ) -> None:
         self.choices = [ChoiceState(index, request, thinking) for index, request in enumerate(requests)]
         self._record = record
-        self._places = asyncio.Semaphore(CHOICES_AT_ONCE)
+        self._permits = asyncio.Semaphore(CHOICES_AT_ONCE)
         self._retry_after_s = retry_after_s
         self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception]] = asyncio.Queue()
         self._readers = [
@@ -149,7 +149,7 @@ class Generation:
 
     async def _read(self, choice: ChoiceState, deltas: AsyncIterator[Delta]) -> None:
         try:
-            async with self._places:
+            async with self._permits:
                 async for delta in deltas:
                     self._arrivals.put_nowait((choice, delta))
         except Exception as error:

@@ -45,7 +45,7 @@ class RateLimit:
 
 
 class RequestLimits:
-    """Middleware behind the key's check. A request holds its place until its answer, or its stream, has ended."""
+    """Middleware after the API key check. A request holds its place until its answer, or its stream, has ended."""
 
     def __init__(self, app: ASGIApp, settings: EndpointSettings) -> None:
         self._app = app

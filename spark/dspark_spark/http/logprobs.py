@@ -26,9 +26,10 @@ class TextOffsets:
         return before
 
     @property
-    def reach(self) -> int:
-        """The characters so far, with one that has only begun."""
-        return self._count + bool(self._decoder.getstate()[0])
+    def end(self) -> int:
+        """The number of characters so far, including an incomplete one."""
+        pending_bytes = self._decoder.getstate()[0]
+        return self._count + 1 if pending_bytes else self._count
 
 
 class PlacedLogprobs:
@@ -45,10 +46,10 @@ class PlacedLogprobs:
             piece = self._shown.get(entry.token_id) or self._tokenizer.decode_bytes((entry.token_id,))
             start = self._offsets.take(piece)
             # A token without text, such as EOS, goes with the character that would come next.
-            self._waiting.append((start, max(start + 1, self._offsets.reach), entry))
+            self._waiting.append((start, max(start + 1, self._offsets.end), entry))
 
     def take(self, start: int, end: float = math.inf) -> list[TokenLogprob]:
-        """Those not yet taken whose tokens overlap these characters of the text. Earlier ones are dropped."""
+        """Remove and return the logprobs whose tokens overlap the characters `start` to `end`. Drop earlier ones."""
         taken = []
         while self._waiting and self._waiting[0][0] < end:
             _, token_end, entry = self._waiting.popleft()
@@ -59,7 +60,7 @@ class PlacedLogprobs:
 
 @dataclass(frozen=True, slots=True)
 class LogprobShapes:
-    """as_ids: tokens are named "token_id:7", for clients that must tell all of them apart."""
+    """Formats logprobs for each route. With `as_ids`, tokens are named like "token_id:7", which is unambiguous."""
 
     tokenizer: ChatTokenizer
     as_ids: bool = False

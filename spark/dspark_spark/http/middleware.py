@@ -115,7 +115,7 @@ class HostGuard:
 
 
 def _host_name(host: str) -> str:
-    """Without port, the brackets of IPv6, capitals and a final dot."""
+    """Normalize a host: convert it to lower case, and strip the port, IPv6 brackets and a trailing dot."""
     found = re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host)
     return (found[1] if found else host).strip("[]").rstrip(".").lower()
 

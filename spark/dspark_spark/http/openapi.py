@@ -1,4 +1,4 @@
-"""GET /openapi.json and GET /docs, made from the models that judge requests and the structs of the answers."""
+"""GET /openapi.json and GET /docs, made from the models that validate requests and the structs of the answers."""
 
 from __future__ import annotations
 

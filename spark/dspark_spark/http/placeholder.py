@@ -15,8 +15,10 @@ from dspark_spark.requests.errors import json_response, unavailable
 
 
 class StandIn:
-    """Serves in a thread of its own from `start` to `stop`. restarts: /health then stays 200, since a supervisor need
-    not step in. origins: the values of `--allowed-origins`. what: is down.
+    """A placeholder server, which runs in its own thread from `start` to `stop`.
+
+    `what` names the part that is down. If dspark `restarts` it, /health stays 200, since a supervisor need not step in.
+    `origins` holds the values of `--allowed-origins`.
     """
 
     def __init__(

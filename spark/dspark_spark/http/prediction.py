@@ -1,4 +1,4 @@
-"""OpenAI's Predicted Outputs: the text that a client expects, as tokens for the engine to copy drafts from."""
+"""OpenAI's Predicted Outputs: the text that a client expects, as tokens for the engine's prompt lookup."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PATH = "prediction.content"
 def with_prediction(
     requests: list[GenerateRequest], prediction: Prediction, tokenizer: ChatTokenizer, max_context: int
 ) -> list[GenerateRequest]:
-    """Raises ApiError 400 for content that is no text, or longer than any answer can be."""
+    """Attach the prediction to each request. Raises ApiError 400 if it is not text, or exceeds the context."""
     text = plain_message("user", prediction.content, _PATH)["content"]
     ids = text_prompt(tokenizer, text, max_context, add_special=False, path=_PATH)
     if len(ids) > max_context:

@@ -1,4 +1,4 @@
-"""How choices look in an answer: the two dialects of OpenAI's completions API.
+"""Builds the responses of OpenAI's chat and text completions APIs.
 
 All objects of one answer share id, created, model and fingerprint. A whole choice is built like a chunk that has all
 deltas at once, so a stream adds up to the whole answer.
@@ -31,7 +31,7 @@ from dspark_spark.requests.tokenizer import spelled
 
 @dataclass(frozen=True, slots=True)
 class ReplyHead:
-    """What every kind of answer needs. created: Unix time in seconds. depth: the server's `num_speculative_tokens`."""
+    """The data that every response needs. `created` is Unix time, and `depth` the server's `num_speculative_tokens`."""
 
     id: str
     created: int
@@ -89,7 +89,7 @@ class ChoicesReply(ABC):
 
     @abstractmethod
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
-        """The dialect's own part of a choice, and whether it has any text."""
+        """Build the route-specific part of a choice, and return it with whether it has any text."""
 
     def _chunk(self, choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> bytes:
         answer = self._answer(self.chunk_object)
@@ -116,7 +116,8 @@ class ChoicesReply(ABC):
 
     def _counted(self, kind: str, choices: Sequence[ChoiceState]) -> Answer[Choice]:
         answer = self._answer(kind)
-        answer.usage, answer.speculation = usage_of(choices), speculation_of(choices)
+        answer.usage = usage_of(choices)
+        answer.speculation = speculation_of(choices)
         answer.metrics = metrics_of(choices, self.head.depth)
         return answer
 
@@ -127,20 +128,20 @@ class ChoicesReply(ABC):
         )
 
 
-def _best(choices: Sequence[ChoiceState], shown: int, made: int) -> Sequence[ChoiceState]:
-    """Of the `made` choices of each prompt, those with the highest log probability per token."""
-    if shown == made:
+def _best(choices: Sequence[ChoiceState], n: int, best_of: int) -> Sequence[ChoiceState]:
+    """Return the `n` choices with the highest mean logprob among the `best_of` choices of each prompt."""
+    if n == best_of:
         return choices
 
     def surprise(choice: ChoiceState) -> float:
         return -sum(entry.logprob for entry in choice.logprobs) / max(1, len(choice.logprobs))
 
-    groups = (choices[start : start + made] for start in range(0, len(choices), made))
-    return [choice for group in groups for choice in sorted(group, key=surprise)[:shown]]
+    groups = (choices[start : start + best_of] for start in range(0, len(choices), best_of))
+    return [choice for group in groups for choice in sorted(group, key=surprise)[:n]]
 
 
 class ChatReply(ChoicesReply):
-    """/v1/chat/completions. echo: text that each choice begins with."""
+    """The response of /v1/chat/completions. Each choice begins with the text `echo`."""
 
     whole_object = "chat.completion"
     chunk_object = "chat.completion.chunk"
@@ -185,7 +186,7 @@ class ChatReply(ChoicesReply):
         return choice, bool(text or calls or new.reasoning)
 
     def _scored(self, index: int, delta: Delta) -> Sequence[TokenLogprob]:
-        """The logprobs behind the thought; but a client that gets the ids of all tokens pairs them with these."""
+        """Return the logprobs after the reasoning, or all if the client gets all token ids to pair them with."""
         if self._reading.thinking is None or self.fields.return_token_ids or self.fields.dspark_token_origins:
             return delta.logprobs
         parser = self._parsers[index]

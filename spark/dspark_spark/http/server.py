@@ -34,7 +34,7 @@ HANG_UP_S = 2.0
 
 
 def always() -> bool:
-    """For an app that cannot die."""
+    """Report that the app is alive. This is the default liveness check."""
     return True
 
 
@@ -150,10 +150,10 @@ def serve(
     limits: ConnectionLimits | None = None,
     on_signal: Callable[[], None] = lambda: None,
 ) -> None:
-    """Serve until a signal ends it, or `is_alive` says no; `on_listening` gets the port.
+    """Serve until a signal arrives or `is_alive` returns False. `on_listening` receives the port.
 
-    sockets: the port, when it was taken before. Without them SystemExit is raised when it cannot be opened; with them
-    OSError, when another program has come to listen there.
+    `sockets` may be bound in advance. OSError is then raised if another program has started to listen there. Without
+    them, SystemExit is raised if the port cannot be opened.
     """
     server = make_server(app, host, port, on_listening=on_listening, drain_s=drain_s, is_alive=is_alive, limits=limits)
     server.on_signal = on_signal

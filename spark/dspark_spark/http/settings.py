@@ -17,28 +17,31 @@ from dspark_spark.requests.defaults import SamplingDefaults
 
 @dataclass(frozen=True, slots=True)
 class EndpointSettings:
-    """Limits and identity of one endpoint.
+    """The limits and identity of one endpoint.
 
-    version: of dspark, for /version. system_fingerprint: sent with every completion, see `fingerprint`.
-    defaults: sampling parameters of requests that leave them out.
-    model_aliases: further names that `model` may carry. api_key_file: one key a line.
-    max_body_bytes: larger request bodies get 413. max_prompts: prompts that one /v1/completions call may
-    bring. keepalive_s: seconds of silence in a stream before a comment line is sent. admission_grace_s:
-    seconds that a stream's headers wait for the engine to refuse the request, so that "busy" is a 503 and
-    not a broken stream. retry_after_s: value of the Retry-After header of a 503.
     The fields from `allowed_host` on are options of the command line, and described there.
     """
 
     version: str = "unknown"
+    """The version of dspark, for /version."""
     system_fingerprint: str = "dspark"
+    """The value that is sent with every completion (see `fingerprint`)."""
     defaults: SamplingDefaults = field(default_factory=SamplingDefaults)
+    """The sampling parameters of requests that leave them out."""
     model_aliases: tuple[str, ...] = ()
+    """Further names that a request's `model` may have."""
     api_key_file: Path | None = None
+    """A file with one key per line."""
     max_body_bytes: int = 4 * 1024 * 1024
+    """The size above which a request body gets status 413."""
     max_prompts: int = 2048
+    """The limit on the prompts of one /v1/completions request."""
     keepalive_s: float = 15.0
+    """The silence in a stream after which a heartbeat is sent."""
     admission_grace_s: float = 0.02
+    """How long a stream's headers wait for the engine to refuse, so that "busy" is a 503 and not a broken stream."""
     retry_after_s: int = 1
+    """The value of the Retry-After header of a 503."""
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024

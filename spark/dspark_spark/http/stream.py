@@ -33,7 +33,7 @@ class Reply(Protocol):
     def opening(self) -> bytes: ...
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
-        """For a delta that `state` has already taken."""
+        """Return the events for a delta that has already been added to `state`."""
         ...
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:

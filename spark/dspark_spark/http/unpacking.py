@@ -1,4 +1,4 @@
-"""From the bytes on the wire to a JSON object.
+"""Decompresses a request's body and parses it into a JSON object.
 
 Purpose: content codings and strict JSON, with an error that names the field where there is one to name.
 Invariants: never more than `max_bytes` are unpacked.
@@ -28,7 +28,7 @@ _MEDIA = re.compile(
 
 
 def too_large(max_bytes: int) -> ApiError:
-    """413."""
+    """Return the error for a body that exceeds `max_bytes`."""
     return ApiError(413, f"the request body is larger than {max_bytes} bytes; send less", code="body_too_large")
 
 

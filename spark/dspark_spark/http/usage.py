@@ -45,7 +45,7 @@ def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
     lanes = {item.lane for item in stats}
     verified = sum(item.verified for item in stats)
     accepted = sum(item.accepted for item in stats)
-    copies = SourceCounts(sum(item.copied[0] for item in stats), sum(item.copied[1] for item in stats))
+    lookups = SourceCounts(sum(item.copied[0] for item in stats), sum(item.copied[1] for item in stats))
     return Speculation(
         lane=lanes.pop() if len(lanes) == 1 else "mixed",
         rounds=sum(item.rounds for item in stats),
@@ -54,8 +54,8 @@ def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
         accepted=accepted,
         target_only_steps=sum(item.target_only_steps for item in stats),
         mean_tokens_per_step=_mean_tokens_per_step(choices),
-        from_workers=SourceCounts(verified - copies.verified, accepted - copies.accepted),
-        from_copies=copies,
+        from_workers=SourceCounts(verified - lookups.verified, accepted - lookups.accepted),
+        from_copies=lookups,
         forced=sum(item.forced for item in stats) or UNSET,
     )
 
@@ -65,7 +65,7 @@ def metrics_of(choices: Sequence[ChoiceState], depth: int) -> RequestMetrics | U
     if len(choices) > 1 or not depth:
         return UNSET
     stats = choices[0].stats
-    longest = max((depth, *stats.per_step_accepted))  # a copy may be deeper than the drafter
+    longest = max((depth, *stats.per_step_accepted))  # a lookup draft may be deeper than the drafter
     figures = SpeculativeDecoding(
         mean_acceptance_length=1 + stats.accepted / max(1, stats.rounds),
         draft_acceptance_rate=stats.accepted / max(1, stats.drafted),
@@ -80,8 +80,12 @@ def metrics_of(choices: Sequence[ChoiceState], depth: int) -> RequestMetrics | U
 
 
 def _mean_tokens_per_step(choices: Sequence[ChoiceState]) -> float:
-    """Each step delivers accepted drafts, one token of the target's own (correction, bonus or plain) and forced tokens;
-    but a text that ends in a draft has lost its last step's own."""
+    """Return the mean number of tokens that a step has delivered.
+
+    A step delivers accepted drafts, forced tokens, and one token from the target (correction, bonus or plain sample). A
+    text that ends in a draft lacks that token in its last step.
+    """
     steps = sum(one.stats.rounds + one.stats.target_only_steps for one in choices)
-    others = sum(one.stats.accepted + one.stats.forced - any(one.from_draft[-1:]) for one in choices)
-    return 1 + others / steps if steps else 0.0
+    ending_in_draft = sum(1 for one in choices if one.from_draft and one.from_draft[-1])
+    extra_tokens = sum(one.stats.accepted + one.stats.forced for one in choices) - ending_in_draft
+    return 1 + extra_tokens / steps if steps else 0.0

@@ -34,7 +34,7 @@ class ZeroAcceptance:
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
-        self._fruitless = 0
+        self._rejected_in_a_row = 0
         self._reason = (
             f"no draft was accepted in the last {PROPOSALS} proposals: the drafter does not fit the target, it is "
             "broken, or a request's grammar or logit_bias bans its drafts; answers are right but no faster; "
@@ -43,8 +43,8 @@ class ZeroAcceptance:
 
     def judged(self, proposals: int, accepted: int) -> None:
         """`proposals` were verified, and the first draft of `accepted` of them was taken."""
-        self._fruitless = 0 if accepted else self._fruitless + proposals
-        self._alarms.set(self.NAME, self._reason if self._fruitless >= PROPOSALS else None)
+        self._rejected_in_a_row = 0 if accepted else self._rejected_in_a_row + proposals
+        self._alarms.set(self.NAME, self._reason if self._rejected_in_a_row >= PROPOSALS else None)
 
 
 class FadingAcceptance:
@@ -69,7 +69,7 @@ class FadingAcceptance:
         self._began_s = 0.0
 
     def judged(self, proposals: int, accepted: int, now_s: float) -> None:
-        """As `ZeroAcceptance.judged`."""
+        """Record that `proposals` were verified, of which `accepted` had their first draft accepted."""
         if not self._proposals:
             self._began_s = now_s
         self._proposals += proposals
@@ -117,7 +117,7 @@ class RestingDrafts:
         self._began_s = self._stepped_s = 0.0
 
     def stepped(self, with_drafts: int, without: Mapping[str, int], now_s: float) -> None:
-        """Count a turn's steps. Those that wanted no drafts, such as a request's last one, do not count."""
+        """Count the requests of one engine step. Those that wanted no drafts, as in their last step, do not count."""
         if not self._steps:
             self._began_s = now_s
         self._stepped_s = now_s
@@ -130,7 +130,7 @@ class RestingDrafts:
             self._end_window(self._reason())
 
     def tick(self, now_s: float) -> None:
-        """An idle server has no drafts that rest."""
+        """Clear the alarm once the server has been idle for a whole window."""
         if now_s - self._stepped_s >= self.WINDOW_S and self.NAME in self._alarms.raised:
             self._end_window(None)
 
@@ -150,7 +150,7 @@ class RestingDrafts:
 class DegradedPool:
     """Raised when at most half of the workers have been up for longer than a restart takes.
 
-    Also logs, at once, when the last worker goes and when the first one is back. If the server's own drafter can take
+    Also logs, at once, when the last worker goes and when the first one is back. If the local drafter can take
     over, that one is given the same time first.
     """
 
@@ -159,7 +159,7 @@ class DegradedPool:
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
-        self._well_s: float | None = None
+        self._healthy_s: float | None = None
         self._any_up: bool | None = None  # None until the first worker joins
         self._has_spare = False  # while a worker was up last
 
@@ -169,9 +169,9 @@ class DegradedPool:
         workers = [worker for worker in workers if worker.is_used]
         if up := sum(worker.state in ("up", "late") for worker in workers):
             self._has_spare = has_spare
-        if self._well_s is None or 2 * up > len(workers):
-            self._well_s = now_s
-        is_overdue = now_s - self._well_s >= self.PATIENCE_S
+        if self._healthy_s is None or 2 * up > len(workers):
+            self._healthy_s = now_s
+        is_overdue = now_s - self._healthy_s >= self.PATIENCE_S
         if self._any_up and not up and (is_overdue or not self._has_spare):
             logger.error("all workers are gone: requests go on without their drafts", extra=logs.event("all_gone"))
             self._any_up = False
@@ -189,7 +189,7 @@ class DegradedPool:
 
 
 class AlarmRules:
-    """All of them."""
+    """All alarm rules of a verifier."""
 
     NAMES: Final = (ZeroAcceptance.NAME, FadingAcceptance.NAME, RestingDrafts.NAME, DegradedPool.NAME)
 
@@ -197,16 +197,16 @@ class AlarmRules:
         self._pool = DegradedPool(alarms)
         self._zero = ZeroAcceptance(alarms)
         self._fading = FadingAcceptance(alarms)
-        self._resting = RestingDrafts(alarms)
+        self._paused = RestingDrafts(alarms)
 
     def tick(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
-        """Call it after every turn, and while the engine is idle."""
+        """Update the time-based alarms. Call this after every step, and while the engine is idle."""
         self._pool.seen(workers, now_s)
-        self._resting.tick(now_s)
+        self._paused.tick(now_s)
 
     def turned(self, proposals: int, accepted: int, target_only: Mapping[str, int], now_s: float) -> None:
-        """A turn verified `proposals`, and took the first draft of `accepted` of them."""
+        """Record a step that verified `proposals`, of which `accepted` had their first draft accepted."""
         if proposals:
             self._zero.judged(proposals, accepted)
             self._fading.judged(proposals, accepted, now_s)
-        self._resting.stepped(proposals, target_only, now_s)
+        self._paused.stepped(proposals, target_only, now_s)

@@ -45,7 +45,7 @@ _STAGE_SECONDS = (0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 
 
 class CopyCounts(NamedTuple):
-    """The part of a round's verified drafts that were copies. begun: proposals whose first draft was accepted."""
+    """The verified lookup drafts of a round. `begun` counts the proposals whose first draft was accepted."""
 
     proposals: int = 0
     tokens: int = 0
@@ -57,7 +57,7 @@ NO_COPIES = CopyCounts()
 
 
 class PrefixCounts(NamedTuple):
-    """Of the prefix cache: tokens that it has restored and evicted so far, and what it has saved beyond the slots."""
+    """The tokens that the prefix cache has restored and evicted so far, and the contents of its RAM tier."""
 
     restored: int = 0
     evicted: int = 0
@@ -67,30 +67,29 @@ class PrefixCounts(NamedTuple):
 
 @dataclass(slots=True)
 class RoundRecord:
-    """What one batched round did, summed over its requests.
-
-    drafts: proposals that were verified or discarded. drafted_tokens: tokens in them. verified_tokens:
-    drafted tokens that the target judged. accepted_per_position[i]: requests whose draft token at position
-    i was accepted. discards: cause -> proposals thrown away whole. target_only: cause -> requests that took
-    one token without a proposal. residual_identity_failures: corrections refused because sum(a-Kc)+ !=
-    sum(Kc-a)+. stage_seconds: stage -> wall time in seconds (for example draft_wait, validate, verify,
-    sample, commit). audits_passed, audits_failed: drafted tokens whose draw was repeated. verified_drafts: proposals
-    that the target judged.
-    prefix_queries, prefix_hits: prompt tokens of new requests, and those that were cached.
-    """
+    """What one batched round did, summed over its requests."""
 
     drafts: int = 0
+    """The proposals that were verified or discarded. `drafted_tokens` counts their tokens."""
     drafted_tokens: int = 0
     verified_tokens: int = 0
     accepted_per_position: tuple[int, ...] = ()
+    """The number of requests whose draft token at each position was accepted."""
     discards: Mapping[str, int] = field(default_factory=dict)
+    """The proposals that were discarded entirely, by cause."""
     target_only: Mapping[str, int] = field(default_factory=dict)
+    """The requests that decoded one token without a proposal, by cause."""
     residual_identity_failures: int = 0
+    """The corrections that were refused because sum(a-Kc)+ != sum(Kc-a)+."""
     stage_seconds: Mapping[str, float] = field(default_factory=dict)
+    """The wall time of each stage, such as validate, verify, sample and commit."""
     audits_passed: int = 0
+    """The draft tokens whose draw was repeated with the same result. `audits_failed` counts the mismatches."""
     audits_failed: int = 0
     verified_drafts: int = 0
+    """The proposals that the target verified. `verified_tokens` counts the draft tokens that it verified."""
     prefix_queries: int = 0
+    """The prompt tokens of new requests, of which `prefix_hits` were cached."""
     prefix_hits: int = 0
     preemptions: int = 0
     copies: CopyCounts = NO_COPIES
@@ -105,11 +104,11 @@ class WorkerSeries:
         (CounterMetricFamily, "accepted_tokens", "Draft tokens of a worker that were accepted", "accepted", 1),
         (GaugeMetricFamily, "used", "1 while a worker is chosen to draft", "is_used", 1),
         (GaugeMetricFamily, "round_trip_seconds", "Round trip of the link to a worker", "round_trip_ms", 1000),
-        (GaugeMetricFamily, "gain_ratio", "Speed with a worker over that with the own drafter", "gain", 1),
-        (GaugeMetricFamily, "freed_bytes", "Memory of the own drafter that was ended for a worker", "freed_bytes", 1),
+        (GaugeMetricFamily, "gain_ratio", "Speedup of a worker over the local drafter", "gain", 1),
+        (GaugeMetricFamily, "freed_bytes", "Memory freed by stopping the local drafter", "freed_bytes", 1),
     )
     _SUMMED = ("leases", "drafted", "accepted")
-    """Over a worker that leaves and its successor at the same address. Of other figures the later one counts."""
+    """The figures that are summed over a leaving worker and its successor at one address. Otherwise the later wins."""
 
     def __init__(self) -> None:
         self.workers: Sequence[WorkerStatus] = ()
@@ -120,7 +119,8 @@ class WorkerSeries:
             values: dict[str, float] = {}
             for worker in workers:
                 if (value := getattr(worker, figure)) is not None:
-                    values[worker.address] = value / divisor + values.get(worker.address, 0) * (figure in self._SUMMED)
+                    earlier = values.get(worker.address, 0) if figure in self._SUMMED else 0
+                    values[worker.address] = earlier + value / divisor
             family = kind(f"{_PREFIX}pool_{name}", text, labels=["worker"])
             for address, value in values.items():
                 family.add_metric([address], value)
@@ -169,13 +169,13 @@ class Metrics:
             self._target_only_steps.labels(reason).inc(count)
         self.record_stages(record.stage_seconds)
         first_accepted = record.accepted_per_position[0] if record.accepted_per_position else 0
-        copies = record.copies
-        if copies.proposals:
-            self._copied_tokens.inc(copies.tokens)
-            self._accepted_copied_tokens.inc(copies.accepted)
-        # The alarms are about the drafter: accepted copies must not hide a broken one.
-        proposals = record.verified_drafts - copies.proposals
-        self.rules.turned(proposals, first_accepted - copies.begun, record.target_only, time.monotonic())
+        lookups = record.copies
+        if lookups.proposals:
+            self._lookup_tokens.inc(lookups.tokens)
+            self._accepted_lookup_tokens.inc(lookups.accepted)
+        # The alarms are about the drafter: accepted lookup drafts must not hide a broken one.
+        proposals = record.verified_drafts - lookups.proposals
+        self.rules.turned(proposals, first_accepted - lookups.begun, record.target_only, time.monotonic())
 
     def record_stages(self, stage_seconds: Mapping[str, float]) -> None:
         """The times of one round."""
@@ -210,11 +210,11 @@ class Metrics:
         self._by_worker.workers = tuple(workers)
 
     def record_takeover(self, cause: str, count: int = 1) -> None:
-        """Leases that went from one worker to another."""
-        self._takeovers.labels(cause).inc(count)
+        """Count failovers of leases from one worker to another."""
+        self._failovers.labels(cause).inc(count)
 
     def record_respeculation(self, seconds: float) -> None:
-        """A request whose worker was lost has its next proposal, so long after."""
+        """Record the time from the loss of a request's worker to its next proposal."""
         self._respeculate.observe(seconds)
 
     def record_worker_reconnect(self) -> None:
@@ -264,65 +264,68 @@ class Metrics:
         self._waiting = self._gauge("num_requests_waiting", "Requests waiting for a slot")
         self._prompt_tokens = self._counter("prompt_tokens", "Prompt tokens handed to the engine")
         self._prefix_queries = self._counter("prefix_cache_queries", "Prompt tokens of requests that got a slot")
-        self._prefix_hits = self._counter("prefix_cache_hits", "Prompt tokens that the prefix cache had")
-        self._prefix_restored = self._counter("prefix_cache_restored", "Tokens that came back from saved prefixes")
-        self._prefix_evicted = self._counter("prefix_cache_evicted", "Cached tokens given up for lack of room")
-        self._saved_texts = self._gauge("prefix_cache_saved_prefixes", "Prefixes that are kept beyond the slots")
-        self._saved_bytes = self._gauge("prefix_cache_saved_bytes", "Memory of those prefixes, with their taps")
-        self._preemptions = self._counter("num_preemptions", "Requests that lost their slot and went on later")
+        self._prefix_hits = self._counter("prefix_cache_hits", "Prompt tokens served from the prefix cache")
+        self._prefix_restored = self._counter("prefix_cache_restored", "Tokens restored from offloaded prefixes")
+        self._prefix_evicted = self._counter("prefix_cache_evicted", "Tokens evicted from the prefix cache")
+        self._saved_texts = self._gauge("prefix_cache_saved_prefixes", "Prefixes in the prefix cache's RAM tier")
+        self._saved_bytes = self._gauge("prefix_cache_saved_bytes", "Size of the prefix cache's RAM tier, with taps")
+        self._preemptions = self._counter("num_preemptions", "Preemptions of running requests")
         self._generation_tokens = self._counter("generation_tokens", "Tokens delivered")
         self._finished = self._counter("request_success", "Requests that ended, by reason", "finished_reason")
         for reason in (FINISH_STOP, FINISH_LENGTH, FINISH_ABORT, FINISH_ERROR):
             self._finished.labels(reason)
         self._time_to_first_token = self._histogram(
-            "time_to_first_token_seconds", "Request to first tokens", _REQUEST_SECONDS
+            "time_to_first_token_seconds", "Time to first token (TTFT)", _REQUEST_SECONDS
         )
         self._inter_token_latency = self._histogram(
             "inter_token_latency_seconds",
-            "Between two deltas; a delta may hold several tokens",
+            "Inter-token latency (ITL) between deltas, each of which may hold several tokens",
             _TOKEN_SECONDS,
         )
-        self._e2e_latency = self._histogram("e2e_request_latency_seconds", "Request to end", _REQUEST_SECONDS)
+        self._e2e_latency = self._histogram("e2e_request_latency_seconds", "End-to-end latency", _REQUEST_SECONDS)
 
     def _make_speculation_series(self, num_speculative_tokens: int) -> None:
         self._drafts = self._counter("spec_decode_num_drafts", "Proposals")
-        self._verified_drafts = self._counter("spec_decode_num_verified_drafts", "Proposals that were judged")
+        self._verified_drafts = self._counter("spec_decode_num_verified_drafts", "Proposals that were verified")
         self._drafted_tokens = self._counter("spec_decode_num_draft_tokens", "Tokens in proposals")
-        self._verified_tokens = self._counter("spec_decode_num_verified_tokens", "Draft tokens that were judged")
+        self._verified_tokens = self._counter("spec_decode_num_verified_tokens", "Draft tokens that were verified")
         self._accepted_tokens = self._counter("spec_decode_num_accepted_tokens", "Draft tokens accepted")
-        self._copied_tokens = self._counter("spec_decode_num_copied_tokens", "Judged draft tokens that were copies")
-        self._accepted_copied_tokens = self._counter("spec_decode_num_accepted_copied_tokens", "Copies accepted")
+        self._lookup_tokens = self._counter("spec_decode_num_copied_tokens", "Prompt lookup tokens verified")
+        self._accepted_lookup_tokens = self._counter(
+            "spec_decode_num_accepted_copied_tokens", "Prompt lookup tokens accepted"
+        )
         self._accepted_per_position = self._counter(
             "spec_decode_num_accepted_tokens_per_pos", "Draft tokens accepted, by position", "position"
         )
         for position in range(num_speculative_tokens):
             self._accepted_per_position.labels(str(position))
-        self._discards = self._counter("proposal_discards", "Proposals thrown away whole, by cause", "reason")
+        self._discards = self._counter("proposal_discards", "Proposals discarded, by cause", "reason")
         self._target_only_steps = self._counter("target_only_steps", "Steps without a proposal, by cause", "reason")
         self._residual_identity_failures = self._counter(
             "residual_identity_failures", "Corrections whose residual identity did not hold"
         )
         audits = self._counter("draft_audits", "Drafted tokens whose draw was repeated, by result", "result")
-        self._audits_passed, self._audits_failed = audits.labels("passed"), audits.labels("failed")
+        self._audits_passed = audits.labels("passed")
+        self._audits_failed = audits.labels("failed")
         self._stages: dict[str, Histogram] = {}
-        self._round_stage = self._histogram("round_stage_seconds", "Stages of a round", _STAGE_SECONDS, "stage")
+        self._round_stage = self._histogram("round_stage_seconds", "Time per round stage", _STAGE_SECONDS, "stage")
 
     def _make_link_series(self) -> None:
         self._worker_up = self._gauge("worker_up", "1 while the drafter worker answers")
-        self._worker_reconnects = self._counter("worker_reconnects", "Links to the worker that came back")
+        self._worker_reconnects = self._counter("worker_reconnects", "Reconnections to workers")
         self._pool_workers = self._gauge("pool_workers", "Workers of the pool, by state", "state")
         for state in get_args(WorkerState):
             self._pool_workers.labels(state)
         self._by_worker = WorkerSeries()
         self._registry.register(self._by_worker)
-        self._takeovers = self._counter("lease_takeovers", "Leases that went to another worker, by cause", "cause")
+        self._failovers = self._counter("lease_takeovers", "Failovers to another worker, by cause", "cause")
         for cause in ("worker_down", "draining", "quarantined", "late", "refused", "chosen"):
-            self._takeovers.labels(cause)
+            self._failovers.labels(cause)
         self._respeculate = self._histogram(
-            "request_respeculate_seconds", "Loss of a request's worker to its next proposal", _RECOVERY_SECONDS
+            "request_respeculate_seconds", "Failover time, from losing a worker to the next proposal", _RECOVERY_SECONDS
         )
         self._generation_bumps = self._counter("generation_bumps", "Slot generations that went up")
-        self._sent_bytes = self._counter("wire_sent_bytes", "Bytes that went to workers")
+        self._sent_bytes = self._counter("wire_sent_bytes", "Bytes sent to workers")
         self._wire_drops = self._counter("wire_drops", "Messages dropped on arrival, by cause", "cause")
 
     def _counter(self, name: str, text: str, *labels: str) -> Counter:

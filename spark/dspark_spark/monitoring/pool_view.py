@@ -1,4 +1,4 @@
-"""A server's workers in words for people: `dspark status`, `dspark chat` and the page all say the same.
+"""Formats the status of a server's workers, for `dspark status`, `dspark chat` and the web page alike.
 
 It reads the workers as /ready lists them. A server of an earlier release lists fewer fields.
 """
@@ -17,12 +17,15 @@ _DOWN = {
     "draining": "is shutting down",
     "quarantined": "has sent wrong drafts",
 }
-"""Every state but `up` and `ended`, which is on purpose."""
+"""The descriptions of the states that count as down. `ended` does not, since that worker was stopped on purpose."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerView:
-    """figures: by their title; one that is not known is empty. why: a sentence on a worker that does not draft."""
+    """One worker, formatted for display.
+
+    `figures` maps titles to values, which are empty if unknown. `why` is a sentence on why the worker does not draft.
+    """
 
     name: str
     state: str
@@ -34,15 +37,17 @@ class WorkerView:
 
 
 def views(facts: Mapping[str, Any]) -> list[WorkerView]:
-    """facts: of the engine."""
+    """Format the workers in `facts`, which is the engine's description from /ready."""
     workers = facts.get("workers", ())
-    own = [worker["address"] for worker in workers if worker.get("place") == "own"]
-    names = {address: "own drafter" + f" {number}" * (len(own) > 1) for number, address in enumerate(own, 1)}
+    local = [worker["address"] for worker in workers if worker.get("place") == "own"]
+    names = {
+        address: f"own drafter {number}" if len(local) > 1 else "own drafter" for number, address in enumerate(local, 1)
+    }
     return [_view(printable(names.get(worker["address"], worker["address"])), worker) for worker in workers]
 
 
 def printable(text: str) -> str:
-    """Names and errors come from other machines, which must not steer a terminal."""
+    """Replace control characters. Names and errors come from other machines, which must not steer a terminal."""
     return "".join(letter if letter.isprintable() else "?" for letter in text)
 
 
@@ -52,7 +57,7 @@ def _view(name: str, worker: Mapping[str, Any]) -> WorkerView:
     why = _why(name, worker, is_drafting)
     shown = "unused" if state == "up" and not is_drafting else state
     is_own = worker.get("place") == "own"
-    # A machine that has joined and gets ready is missed by nobody.
+    # A paired machine that is still loading its drafter does not count as down.
     prepares = state == "connecting" and worker.get("note") and not (worker["last_error"] or worker["is_used"])
     is_down = state in _DOWN and not prepares
     return WorkerView(name, printable(shown), is_own, is_down, is_drafting, _figures(worker), printable(why))

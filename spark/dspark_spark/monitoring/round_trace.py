@@ -1,6 +1,6 @@
-"""The latest turns of the engine, as timelines for the page and as a trace file for Perfetto or Chrome.
+"""The latest steps of the engine, as timelines for the page and as a trace file for Perfetto or Chrome.
 
-The engine's thread only keeps each turn's record; whoever asks lays out the spans.
+The engine's thread only keeps each step's record; whoever asks lays out the spans.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ class RoundTrace:
     """Holds counts and times, never tokens. `add` belongs to the engine's thread; the rest is safe from any."""
 
     def __init__(self) -> None:
-        self._turns: deque[tuple[int, float, RoundRecord]] = deque(maxlen=TURNS)
+        self._steps: deque[tuple[int, float, RoundRecord]] = deque(maxlen=TURNS)
         self._count = 0
 
     def add(self, record: RoundRecord, end_s: float) -> None:
-        """A turn has ended at this time of `time.perf_counter`."""
+        """Record a step that ended at `end_s`, on the clock of `time.perf_counter`."""
         if not record.stage_seconds:
             return
         self._count += 1
-        self._turns.append((self._count, end_s, record))
+        self._steps.append((self._count, end_s, record))
         if logger.isEnabledFor(logging.DEBUG):
             times = {f"{stage}_ms": round(1e3 * seconds, 3) for stage, seconds in record.stage_seconds.items()}
             fields = _counts(record) | times
@@ -42,19 +42,19 @@ class RoundTrace:
         """Oldest first. `spans` are (stage, start, duration) in microseconds."""
         return [
             {"number": number, "counts": _counts(record), "spans": _spans(record, end_s)}
-            for number, end_s, record in list(self._turns.copy())[-count:]
+            for number, end_s, record in list(self._steps.copy())[-count:]
         ]
 
     def as_chrome_trace(self) -> dict[str, object]:
-        """In the Trace Event Format."""
+        """Return the recorded steps in the Trace Event Format."""
         events: list[dict[str, object]] = [{"ph": "M", "name": "process_name", "args": {"name": "dspark"}}]
         events += [{"ph": "M", "name": "thread_name", "tid": n, "args": {"name": name}} for name, n in _TRACKS.items()]
-        for turn in self.latest():
-            spans = turn["spans"]
-            counts = turn["counts"]
+        for step in self.latest():
+            spans = step["spans"]
+            counts = step["counts"]
             start = spans[0][1]
             total = sum(duration for *_, duration in spans)
-            events.append(_slice("round", "rounds", start, total) | {"args": {"number": turn["number"], **counts}})
+            events.append(_slice("round", "rounds", start, total) | {"args": {"number": step["number"], **counts}})
             events.append({"ph": "C", "name": "drafts", "ts": start, "args": {"accepted": counts["accepted"]}})
             events += [_slice(stage, stage if stage in _TRACKS else "verifier", *times) for stage, *times in spans]
         return {

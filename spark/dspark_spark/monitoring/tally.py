@@ -1,4 +1,4 @@
-"""Counts of one turn of the engine, and how the draft link's totals become metrics.
+"""Counts of one step of the engine, and how the draft link's totals become metrics.
 
 Invariant: drafts asked for = proposals verified + proposals discarded by cause.
 """
@@ -18,7 +18,7 @@ from dspark_spark.monitoring.metrics import NO_COPIES, CopyCounts, Metrics, Roun
 
 @dataclass
 class Tally:
-    """What happened in one turn."""
+    """What happened in one engine step."""
 
     drafts: int = 0
     drafted: int = 0
@@ -45,7 +45,8 @@ class Tally:
         for _ in range(times if copied else 0):
             self.copies = CopyCounts(*map(add, self.copies, (1, depth, accepted, accepted > 0)))
         self.verified += depth * times
-        self.verified_drafts += times * (depth > 0)
+        if depth > 0:
+            self.verified_drafts += times
         self.per_position += [0] * (accepted - len(self.per_position))
         for position in range(accepted):
             self.per_position[position] += times

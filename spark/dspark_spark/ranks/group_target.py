@@ -42,11 +42,11 @@ from dspark_spark.ranks.plans import (
 from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, Rank
 
 Loader = Callable[[int, Share], Target]
-"""Loads a share for so many positions."""
+"""A function that loads a rank's share of the model, for a given number of positions."""
 
 
 def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> Target:
-    """On rank 0: the target, once all ranks have loaded and computed a token's logits."""
+    """Load the target on rank 0, and return it once all ranks have loaded and computed one token's logits."""
     with group.together(Load(positions)):
         rank = _load(group, config, sampler, load, positions)
     target = GroupTarget(rank, config.vocab_size)
@@ -55,7 +55,7 @@ def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, po
 
 
 def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader) -> None:
-    """On another rank: load, then run rank 0's plans until it stops. Raises GroupBrokenError."""
+    """Load the target on a rank other than 0, and run rank 0's plans until it stops. Raises GroupBrokenError."""
     with group.following():
         first = next(group.plans(Decoder(Load)), None)
         if first is None:
@@ -80,7 +80,7 @@ def _load(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, p
 
 @dataclass(frozen=True)
 class _Saved:
-    """Stands for the shares that the ranks have saved. They drop them at the first save after this has gone."""
+    """A handle to the KV shards that the ranks have offloaded. They free them at the first save after it is deleted."""
 
     name: int
 
@@ -89,10 +89,10 @@ class GroupTarget:
     """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a rank has failed."""
 
     def __init__(self, rank: Rank, vocab_size: int) -> None:
-        own = rank.model.description
+        shard = rank.model.description
         self._rank = rank
-        state_bytes = rank.group.size * own.saved_state_bytes
-        self.description = replace(own, vocab_size=vocab_size, saved_state_bytes=state_bytes, layout="")
+        state_bytes = rank.group.size * shard.saved_state_bytes
+        self.description = replace(shard, vocab_size=vocab_size, saved_state_bytes=state_bytes, layout="")
         self._saved: WeakValueDictionary[int, _Saved] = WeakValueDictionary()
         self._saves = 0
 
@@ -104,7 +104,7 @@ class GroupTarget:
         self._change(CopyRows(cache, source, slot, count, start))
 
     def saved_bytes(self, cache: int, count: int) -> int:
-        """Of all ranks together."""
+        """Return the size of `count` offloaded KV entries, summed over all ranks."""
         rank = self._rank
         return rank.group.size * cast(SavingTarget, rank.model).saved_bytes(rank.caches[cache], count)
 
@@ -121,7 +121,7 @@ class GroupTarget:
         self._change(RestoreState(cache, state.name, slot))
 
     def starts(self, cache: int, slot: int) -> range:
-        """All ranks have the same."""
+        """Return rank 0's answer, which is the same on all ranks."""
         return cast(WindowTarget, self._rank.model).starts(self._rank.caches[cache], slot)
 
     def free_slot(self, cache: int, slot: int, keep: int = 0) -> None:

@@ -1,4 +1,6 @@
-"""All ranks judge a turn's requests on the logits that each holds, and compare their verdicts."""
+"""Distributed verification: each rank verifies a step's drafts on the logits that it holds, and all compare
+verdicts.
+"""
 
 from __future__ import annotations
 
@@ -23,31 +25,34 @@ from dspark_spark.ranks.rank import REQUESTS, Rank
 
 
 def judge(rank: Rank, cases: Sequence[Case], states: Sequence[BlockStates] = ()) -> list[Verdict | None]:
-    """A verdict for each case; None where a row defines no distribution. states: of their edits, on rank 0."""
+    """Return a verdict for each case, or None where its logits define no distribution.
+
+    `states` holds the states of the cases' logit processors, and is given only on rank 0.
+    """
     verdicts: list[Verdict | None] = [None] * len(cases)
     rank.expect(case.first_row + index for case in cases for index in range(len(case.drafts) + 1))
     owned = [index for index, case in enumerate(cases) if rank.sampler == REQUESTS and not case.is_edited]
     if owned:
         slots = [cases[index].slot for index in owned]
-        outcomes = request_shards.judge(rank.group, slots, lambda place: _alone(rank, cases[owned[place]]))
+        outcomes = request_shards.judge(rank.group, slots, lambda place: _verify_locally(rank, cases[owned[place]]))
         for index, outcome in zip(owned, outcomes, strict=True):
             verdicts[index] = outcome if isinstance(outcome, Verdict) else None
     for index, case in enumerate(cases):
         if index not in owned:
             with suppress(LogitsError, ResidualIdentityError):  # all ranks raise these at the same place
-                verdicts[index] = _together(rank, case, states[index] if states else None)
+                verdicts[index] = _verify_sharded(rank, case, states[index] if states else None)
     rank.group.agree(np.array([(v.accepted, v.token) if v else (-1, -1) for v in verdicts]), "verdict")
     return verdicts
 
 
-def _alone(rank: Rank, case: Case) -> Verdict:
+def _verify_locally(rank: Rank, case: Case) -> Verdict:
     def tickets_at(index: int) -> Int64s:
         return target_row(rank.part(case.first_row + index)[1], case.policy)
 
-    return _by_rule(Alone(), Shards((0, rank.vocab)), tickets_at, case)
+    return _verify_by_rule(Alone(), Shards((0, rank.vocab)), tickets_at, case)
 
 
-def _together(rank: Rank, case: Case, states: BlockStates | None) -> Verdict:
+def _verify_sharded(rank: Rank, case: Case, states: BlockStates | None) -> Verdict:
     group = rank.group
 
     def edits(index: int) -> _Edits | None:
@@ -57,14 +62,14 @@ def _together(rank: Rank, case: Case, states: BlockStates | None) -> Verdict:
         return target_shards.target_part(group, *rank.part(case.first_row + index), case.policy, edits(index))
 
     if case.rule != "greedy":
-        return _by_rule(group, rank.part(case.first_row)[0], tickets_at, case)
+        return _verify_by_rule(group, rank.part(case.first_row)[0], tickets_at, case)
     best: list[int] = []
     while best == case.drafts[: len(best)]:
         best.append(target_shards.greedy_token(group, *rank.part(case.first_row + len(best)), edits(len(best))))
     return verify_greedy(best, case.drafts[: len(best) - 1])
 
 
-def _by_rule(group: Group, shards: Shards, tickets_at: Callable[[int], Int64s], case: Case) -> Verdict:
+def _verify_by_rule(group: Group, shards: Shards, tickets_at: Callable[[int], Int64s], case: Case) -> Verdict:
     if case.rule == "match":
         return target_shards.verify_match(group, shards, tickets_at, case.drafts, case.anchor_position, case.keys)
     rows = [Row(np.frombuffer(ids, np.int32), np.frombuffer(counts, np.int64)) for ids, counts in case.q]
@@ -83,7 +88,7 @@ class _Edits:
     index: int
 
     def edit(self, logits: Float32s) -> Float32s:
-        """logits: a whole row, zero at the ids of other ranks."""
+        """Apply the edits to `logits`, which span the vocabulary and are zero at the ids of other ranks."""
         group = self.group
         state = None
         edited = None

@@ -63,7 +63,7 @@ class RestoreRows(_Plan):
 
 
 class SaveState(_Plan):
-    """See `SaveRows`."""
+    """Each rank saves its share of a recurrent state. `name` and `gone` are as in `SaveRows`."""
 
     cache: int
     slot: int
@@ -85,7 +85,10 @@ class Forward(_Plan):
 
 
 class Case(Struct, array_like=True):
-    """One request's round. first_row: among the logits of the last pass. q: ids and counts of each draft's row."""
+    """One request's round to verify.
+
+    `first_row` indexes the logits of the last pass. `q` holds the ids and counts of each draft distribution.
+    """
 
     slot: int
     first_row: int

@@ -1,7 +1,7 @@
 """What every rank of a Spark group does with a plan, rank 0 included.
 
-A rank holds weights, KV rows and the logits of the last pass, and nothing of a request. So there is no commit to agree
-on: the next plan says at which position a slot goes on, and the rows behind it are rewritten.
+A rank holds weights, KV entries and the logits of the last pass, and nothing of a request. So there is no commit to agree
+on: the next plan says at which position a slot goes on, and the entries after it are rewritten.
 """
 
 from __future__ import annotations
@@ -34,11 +34,13 @@ REQUESTS = "requests"
 
 
 class Rank:
-    """model: this rank's share. sampler: who computes which logits; every rank a range of ids (`vocabulary`), rank 0
-    all (`replicated`), or every rank the whole rows of its slots (`requests`).
+    """One tensor-parallel rank, with its share of the `model`.
 
-    best: the argmax of each row of the last pass, -1 where the maximum is not finite. It comes with the pass, so that
-    greedy requests need no further plan.
+    `sampler` says who computes which logits: each rank a range of token ids (`vocabulary`), rank 0 all of them
+    (`replicated`), or each rank the full logits of its slots (`requests`).
+
+    `best` holds the argmax of each row of the last pass, or -1 where the maximum is not finite. It is computed with the
+    pass, so that greedy requests need no further plan.
     """
 
     def __init__(self, group: RankGroup, model: Target, vocab: int, sampler: str) -> None:
@@ -52,7 +54,7 @@ class Rank:
         self._even = Shards.even(vocab, group.size)
         self._whole_on = [Shards((0,) * (rank + 1) + (vocab,) * (group.size - rank)) for rank in range(group.size)]
         self._shards: list[Shards] = []
-        self._own: dict[int, int] = {}  # of the rows that this rank has a part of, where that is in `_logits`
+        self._local_rows: dict[int, int] = {}  # index into `_logits`, for each row that this rank has a part of
         self._logits: Logits | DeviceLogits = np.empty((0, 0), np.float32)
         self._nothing = np.empty(0, np.float32)
 
@@ -84,12 +86,15 @@ class Rank:
             self._shards = [self._whole_on[owner_of(slots[row], self.group.size)] for row in plan.logit_rows]
         else:
             self._shards = [self._even if self.sampler == VOCABULARY else self._whole_on[0]] * len(plan.logit_rows)
-        own = [index for index, shards in enumerate(self._shards) if shards.of(self.group.rank)]
+        local = [index for index, shards in enumerate(self._shards) if shards.of(self.group.rank)]
         result = self.model.forward(
-            self.caches[plan.cache], plan.segments, tap_layers=tap_layers, logit_rows=[plan.logit_rows[i] for i in own]
+            self.caches[plan.cache],
+            plan.segments,
+            tap_layers=tap_layers,
+            logit_rows=[plan.logit_rows[i] for i in local],
         )
         if self.sampler != REPLICATED:
-            self._own = {row: place for place, row in enumerate(own)}
+            self._local_rows = {row: place for place, row in enumerate(local)}
             self._logits = result.logits
             self._find_best()
         self.group.check()  # an aborted NCCL call returns garbage and no error
@@ -97,7 +102,7 @@ class Rank:
 
     def part(self, row: int) -> tuple[Shards, Logits]:
         """Who holds which logits of a row of the last pass, and this rank's."""
-        if (place := self._own.get(row)) is None:
+        if (place := self._local_rows.get(row)) is None:
             return self._shards[row], self._nothing
         logits = self._logits
         return self._shards[row], logits.whole([place])[0] if isinstance(logits, DeviceLogits) else logits[place]
@@ -105,29 +110,30 @@ class Rank:
     def expect(self, rows: Iterable[int]) -> None:
         """The parts of these rows will be read: those on a GPU come in one copy."""
         if isinstance(self._logits, DeviceLogits):
-            self._logits.whole([self._own[row] for row in rows if row in self._own])
+            self._logits.whole([self._local_rows[row] for row in rows if row in self._local_rows])
 
     def fetch(self, rows: Sequence[int]) -> Logits:
         self.expect(rows)
         whole = np.empty((len(rows), self.vocab), np.float32)
         for row, out in zip(rows, whole, strict=True):
-            shards, own = self.part(row)
+            shards, local = self.part(row)
             spans = [shards.of(rank) for rank in range(self.group.size)]
-            out[: own.size] = own
+            out[: local.size] = local
             for span, part in zip(spans, self.group.all_gather(out[: max(map(len, spans))]), strict=True):
                 out[span.start : span.stop] = part[: len(span)]
         return whole
 
     def _find_best(self) -> None:
-        own = np.full((len(self._shards), 2), -np.inf)
-        for row, place in self._own.items():
+        local = np.full((len(self._shards), 2), -np.inf)
+        for row, place in self._local_rows.items():
             if isinstance(logits := self._logits, DeviceLogits):
                 best = logits.best[place]
                 peak = logits.peaks[place]
             else:
-                peak = logits[place, best := int(logits[place].argmax())]
-            own[row] = peak, self._shards[row].bounds[self.group.rank] + best
-        peaks = self.group.all_gather(own)
+                best = int(logits[place].argmax())
+                peak = logits[place, best]
+            local[row] = peak, self._shards[row].bounds[self.group.rank] + best
+        peaks = self.group.all_gather(local)
         # argmax takes a NaN for the maximum, and of equals the first: the lowest rank, which has the lowest ids.
-        winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(own))]
+        winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(local))]
         self.best = [int(token) if math.isfinite(peak) else -1 for peak, token in winners.tolist()]

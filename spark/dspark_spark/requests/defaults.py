@@ -16,7 +16,10 @@ _OTHER_NAMES = {"max_new_tokens": "max_tokens"}
 
 @dataclass(frozen=True, slots=True)
 class SamplingDefaults:
-    """Without an operator's or a model's word these are OpenAI's. `max_tokens` None: all the context that is left."""
+    """Default sampling parameters: OpenAI's, unless the operator or the model sets others.
+
+    A `max_tokens` of None means the rest of the context.
+    """
 
     temperature: float = 1.0
     top_p: float = 1.0
@@ -28,7 +31,7 @@ class SamplingDefaults:
     frequency_penalty: float = 0.0
 
     def changed(self) -> dict[str, float]:
-        """Those that are not OpenAI's, by name."""
+        """Return the defaults that differ from OpenAI's, by name."""
         return {
             field.name: getattr(self, field.name)
             for field in fields(self)
@@ -44,9 +47,10 @@ OBEYED = (*NAMES, *_OTHER_NAMES, "do_sample")
 def read_defaults(
     config: Mapping[str, object], where: str, typed: Mapping[str, object] | None = None
 ) -> SamplingDefaults:
-    """The defaults that a generation config sets; it may hold much else, which is passed over, and null is no value.
+    """Read the defaults from a generation config, ignoring other keys and nulls.
 
-    typed: the operator's, which win. Raises UserError, beginning with `where`, for a value that no request could have.
+    The operator's values in `typed` take precedence. Raises UserError, beginning with `where`, for a value that no
+    request could have.
     """
     config = {**config, **({"temperature": 0.0} if config.get("do_sample") is False else {}), **(typed or {})}
     renamed = {_OTHER_NAMES.get(name, name): value for name, value in config.items() if value is not None}
@@ -60,7 +64,7 @@ def read_defaults(
 
 
 def check_names(config: Mapping[str, object], where: str) -> None:
-    """Raises UserError for a name that sets nothing, which in a typed config is a mistake."""
+    """Raise UserError for a key that sets nothing, which is a mistake in a config that the operator wrote."""
     for name in config:
         if _OTHER_NAMES.get(name, name) not in NAMES:
             raise UserError(f"{where}: {name} sets no default here: use {', '.join(NAMES)}")

@@ -88,7 +88,7 @@ class ApiError(Exception):
 class ContextOverflowError(ApiError):
     """400: the prompt leaves no room for an answer. Agents know by these very words that they must shorten it.
 
-    tokens: of the prompt; the fewest that it can have, if it was not read because of its `size` in bytes.
+    `tokens` is the prompt's length, or a lower bound if it was not tokenized because of its `size` in bytes.
     """
 
     def __init__(self, tokens: int, max_context: int, param: str | None = None, size: int | None = None) -> None:
@@ -106,7 +106,7 @@ class ContextOverflowError(ApiError):
 
 
 class _ErrorResponse(Response):
-    """It takes its shape from the path when it is sent, so that no middleware or handler has to know the two."""
+    """An error response that picks OpenAI's or Anthropic's shape by the path, so that handlers need not know either."""
 
     def __init__(self, error: ApiError) -> None:
         super().__init__(msgspec.json.encode(error.body), error.status, error.headers, media_type="application/json")
@@ -129,7 +129,7 @@ def json_response(body: object, status: int = 200, headers: dict[str, str] | Non
 
 
 def clip(text: str) -> str:
-    """At most `MAX_ECHO` characters of what a client sent."""
+    """Truncate a client's text to `MAX_ECHO` characters."""
     return text if len(text) <= MAX_ECHO else text[:MAX_ECHO] + "..."
 
 
@@ -141,7 +141,7 @@ def bad_request(message: str, param: str | None, code: str | None = None) -> Api
 def unsupported_parameter(param: str, neutral: Sequence[object] = (), remedy: str = "") -> ApiError:
     """400: a feature that other servers have and this one does not honour.
 
-    neutral: values that ask for nothing; null always does. remedy: what to do where no other value helps.
+    `neutral` lists the values that ask for nothing, as null always does. `remedy` replaces the advice to send one.
     """
     values = " or ".join(msgspec.json.encode(value).decode() for value in neutral or (None,))
     remedy = remedy or f"remove it or send {values}"

@@ -1,6 +1,6 @@
-"""Halves of characters in JSON. JavaScript and Java count in UTF-16, so a text that they cut may end within an emoji.
+"""Replaces lone UTF-16 surrogates in JSON. JavaScript and Java produce them when they cut a text within an emoji.
 
-No tokenizer takes such a half, and `control_text` relies on there being none. It becomes U+FFFD.
+No tokenizer accepts them, and `control_text` relies on there being none. Each becomes U+FFFD.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ import re
 
 _HALF = rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}"
 _WHOLE = rb"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
-# An escaped backslash is matched too, so that the letters behind it are not taken for an escape.
+# An escaped backslash is matched too, so that the letters after it are not taken for an escape.
 _ESCAPES = re.compile(rb"\\\\|%b|(%b)" % (_WHOLE, _HALF))
 _ENCODED = re.compile(rb"\xed[\xa0-\xbf][\x80-\xbf]")
 
 
 def without_halves(text: bytes) -> bytes:
-    """The same JSON with whole characters only, whether a half was escaped or encoded as if it were a character."""
+    """Replace the lone surrogates in JSON `text`, whether they are escaped or encoded like characters."""
     escaped = _ENCODED.sub(lambda half: b"\\u%x" % ord(half[0].decode("utf-8", "surrogatepass")), text)
     return _ESCAPES.sub(lambda found: rb"\ufffd" if found[1] else found[0], escaped)

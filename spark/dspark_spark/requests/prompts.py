@@ -1,4 +1,4 @@
-"""From a validated request to prompt token ids.
+"""Converts the prompts of a validated request to token ids.
 
 Purpose: the four shapes of `prompt` (text, texts, ids, lists of ids).
 Invariants: every prompt that comes out has at least one token and only ids below the vocabulary size.
@@ -35,7 +35,7 @@ def text_prompt(
 
 
 def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
-    """Raises ApiError 400 for texts that no context could hold, however well they were encoded."""
+    """Raise ApiError 400 for texts that cannot fit the context, however well they tokenize."""
     size = sum(len(text.encode()) for text in texts)
     if size > most_bytes(tokenizer, max_context):
         raise ContextOverflowError(math.ceil(size / tokenizer.max_token_bytes), max_context, path, size)

@@ -36,7 +36,7 @@ def sampling_params(
     Raises ApiError 400 for an id outside the vocabulary or a word that has no tokens.
     """
     allowed = fields.allowed_token_ids
-    shown, made = fields.choice_counts()
+    n, best_of = fields.choice_counts()
     special = tokenizer.special_texts if fields.skip_special_tokens is False else {}
     params = SamplingParams(
         temperature=_given(fields.temperature, defaults.temperature),
@@ -55,7 +55,7 @@ def sampling_params(
         bad_words=word_sequences(tokenizer, fields.bad_words or ()),
         allowed_token_ids=None if allowed is None else check_ids(tokenizer, allowed, "allowed_token_ids"),
         max_tokens=_given(fields.asked_tokens(), min(budget, defaults.max_tokens or budget)),
-        logprobs=(fields.top_count() or 0) if made > shown else fields.top_count(),
+        logprobs=(fields.top_count() or 0) if best_of > n else fields.top_count(),
         prompt_logprobs=fields.prompt_top_count(),
         include_stop_str_in_output=bool(fields.include_stop_str_in_output),
         shown_tokens={token: text.encode() for token, text in special.items()},
@@ -82,7 +82,7 @@ def _require_a_first_token(params: SamplingParams, tokenizer: ChatTokenizer) -> 
 
 
 def _checked_lane(fields: GenerationFields, temperature: float) -> str:
-    """The lane asked for. Raises ApiError where the temperature does not allow it."""
+    """Return the requested acceptance mode. Raises ApiError where the temperature does not allow it."""
     lane = fields.dspark_lane or AUTO
     try:
         choose_lane(lane, temperature)
@@ -94,18 +94,22 @@ def _checked_lane(fields: GenerationFields, temperature: float) -> str:
 def engine_requests(
     fields: GenerationFields, prompts: Sequence[Ids], params: SamplingParams, max_context: int, name: str, key: str
 ) -> list[GenerateRequest]:
-    """One request for each choice of each prompt. name: of the answer. key: the caller's. Raises ApiError 400."""
-    shown, made = fields.choice_counts()
-    if made > 1 and made * len(prompts) > MAX_CHOICES:
-        param = "best_of" if made > shown else "n"
-        raise bad_request(f"{param}: {made * len(prompts)} choices of all prompts, at most {MAX_CHOICES}", param)
+    """Build an engine request for each choice of each prompt. Raises ApiError 400.
+
+    `name` is the response's id, and `key` identifies the caller's API key.
+    """
+    n, best_of = fields.choice_counts()
+    if best_of > 1 and best_of * len(prompts) > MAX_CHOICES:
+        param = "best_of" if best_of > n else "n"
+        raise bad_request(f"{param}: {best_of * len(prompts)} choices of all prompts, at most {MAX_CHOICES}", param)
     lane = _checked_lane(fields, params.temperature)
-    # When one prompt's masks are costly, the drafts of all are cut. With one seed that could tell of their own draws.
+    # When one prompt's masks are expensive, the drafts of all are cut. With a shared seed, that cut could depend on
+    # their own draws.
     entangled = lane == "ratio" and params.seed is not None and params.grammar is not None and len(prompts) > 1
     kept = [_truncated(ids, fields, params, max_context) for ids in prompts]
     requests = [
         GenerateRequest(
-            request_id=f"{name}-{index * made + choice}",
+            request_id=f"{name}-{index * best_of + choice}",
             prompt_ids=ids,
             params=_fitted(params, max_context, len(ids)),
             speculate=fields.dspark_speculate is not False and not entangled,
@@ -116,7 +120,7 @@ def engine_requests(
             cache_salt=key + (fields.cache_salt or ""),
         )
         for index, ids in enumerate(kept)
-        for choice in range(made)
+        for choice in range(best_of)
     ]
     # All are kept until the answer is sent. Those of one choice are bounded by the context.
     if len(requests) > 1 and (count := sum(map(_logprob_count, requests))) > MAX_LOGPROBS:
@@ -133,7 +137,7 @@ def _logprob_count(request: GenerateRequest) -> int:
 
 
 def prompt_room(params: SamplingParams, max_context: int, fixed: int = 0) -> int:
-    """How long a prompt that is cut to fit may be. fixed: how many of its tokens cannot be cut.
+    """Return the token budget of a prompt that is truncated to fit. `fixed` of its tokens cannot be cut.
 
     `max_tokens` is only a limit, which clients set as high as they may, so it must not crowd out the history.
     """
@@ -145,9 +149,11 @@ def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_c
     count = fields.truncate_prompt_tokens
     if count != -1:
         return ids if count is None else ids[-count:]
-    room = prompt_room(params, max_context)
-    step = max(1, min(max_context // 4, room // 2))  # a cut that moved with every turn would spoil the prefix cache
-    return ids[max(0, -((room - len(ids)) // step) * step) :]
+    prompt_budget = prompt_room(params, max_context)
+    step = max(
+        1, min(max_context // 4, prompt_budget // 2)
+    )  # a cut that moved with every turn would spoil the prefix cache
+    return ids[max(0, -((prompt_budget - len(ids)) // step) * step) :]
 
 
 def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]) -> dict[str, str]:

@@ -69,7 +69,7 @@ def as_mode(value: object) -> object:
 
 
 _WHOLE = BeforeValidator(_whole)
-"""It stands behind the bounds, or the OpenAPI document would not have them."""
+"""A validator that accepts 16.0 as 16. It must come after the bounds, or the OpenAPI document would lack them."""
 
 TokenId = Annotated[int, Field(ge=0, le=_INT32_MAX), _WHOLE]
 _Positive = Annotated[int, Field(ge=1, le=_INT32_MAX)]
@@ -96,15 +96,15 @@ Content = Annotated[
 Mode = Literal["auto", "none", "required"]
 Name = Annotated[str, Field(pattern=f"^{NAME}$")]
 NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
-ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is passed over')]
+ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is ignored')]
 Effort = Annotated[
-    str | None, Field(description='a string; "none" switches thinking off, and a degree such as "low" limits it')
+    str | None, Field(description='a string; "none" switches reasoning off, and an effort such as "low" limits it')
 ]
 ThoughtTokens = Annotated[
     Annotated[int, Field(ge=-1, le=_INT32_MAX), _WHOLE] | None,
-    Field(description=f"how many tokens the thought may have, from 0 to {_INT32_MAX}, or -1 for no limit"),
+    Field(description=f"a number of reasoning tokens, from 0 to {_INT32_MAX}, or -1 for no limit"),
 ]
-Verbosity = Annotated[str | None, Field(description='a string; any but "medium" is passed over')]
+Verbosity = Annotated[str | None, Field(description='a string; any but "medium" is ignored')]
 FormatType = Annotated[
     Literal["text", "json_object", "json_schema"], Field(description='"text", "json_object" or "json_schema"')
 ]
@@ -137,7 +137,7 @@ def optional(allowed: str) -> Any:
 
 
 class AnswerFormat(NamedTuple):
-    """What the answer's text must be. path: of the schema, for errors."""
+    """The required format of the answer. `path` locates the schema in the request, for error messages."""
 
     path: str
     type: str
@@ -167,7 +167,7 @@ class Prediction(StrictModel):
 
 
 class NamedSchema(StrictModel):
-    """With `strict`, a schema that cannot be enforced whole is refused."""
+    """A JSON schema with a name. With `strict`, one that cannot be fully enforced is refused."""
 
     json_schema: dict[str, Any] | None = Field(default=None, alias="schema", description=_SCHEMA)
     name: Text = None
@@ -260,7 +260,7 @@ class GenerationFields(StrictModel):
     prompt_cache_key: object = None
 
     def check_together(self) -> None:
-        """Raises ApiError 400 for values that are each in range, and cannot be served."""
+        """Raise ApiError 400 for values that are each in range, but cannot be served."""
         if self.stream_options is not None and not self.stream:
             raise bad_request("stream_options: only allowed with stream=true", "stream_options")
         if self.truncate_prompt_tokens == 0:
@@ -276,7 +276,7 @@ class GenerationFields(StrictModel):
         return self.thinking_token_budget
 
     def choice_counts(self) -> tuple[int, int]:
-        """For each prompt, how many choices are shown and how many are made."""
+        """Return how many choices per prompt are returned (`n`) and how many are generated (`best_of`)."""
         return 1, 1
 
     def top_count(self) -> int | None:
@@ -306,10 +306,10 @@ class ChoiceFields(GenerationFields):
 
     def check_together(self) -> None:
         super().check_together()
-        shown, made = self.choice_counts()
-        if made < shown:
-            raise bad_request(f"best_of: give at least n, which is {shown}", "best_of")
-        if made > shown and self.stream:
+        n, best_of = self.choice_counts()
+        if best_of < n:
+            raise bad_request(f"best_of: give at least n, which is {n}", "best_of")
+        if best_of > n and self.stream:
             raise bad_request("best_of: the best choices are known only at the end; remove it or stream", "best_of")
         if self.asked_tokens() == 0 and not self.echo and self.prompt_logprobs is None:
             raise bad_request("max_tokens: give 1 or more; 0 needs echo or prompt_logprobs", "max_tokens")
@@ -369,7 +369,7 @@ class AllowedTools(StrictModel):
 
 
 class ToolChoice(ToolMode):
-    """With the type "function" or "custom", the one to call."""
+    """How the model may use tools. The types "function" and "custom" name the one to call."""
 
     function: FunctionName | None = optional('{"name": NAME}')
     custom: FunctionName | None = optional('{"name": NAME}')
@@ -418,7 +418,7 @@ Messages = Annotated[list[Message], Field(min_length=1, max_length=MAX_MESSAGES,
 
 
 class ThinkingWish(StrictModel):
-    """Whether a model thinks, and how much, in the words of DeepSeek, GLM, OpenRouter and Ollama."""
+    """The reasoning options of DeepSeek, GLM, OpenRouter and Ollama."""
 
     type: Annotated[str | None, Field(description='"enabled" or "disabled"')] = None
     enabled: Switch = None
@@ -432,18 +432,19 @@ _SWITCH_WORDS = {
     **dict.fromkeys(("true", "1", "on", "yes", "enabled"), True),
     **dict.fromkeys(("", "auto", "default")),
 }
-"""Any other word is a degree, and turns thinking on."""
+"""The words that switch reasoning on or off. Any other word is an effort level, and turns it on."""
 
 
-def _as_wish(value: object) -> object:
+def _as_reasoning_option(value: object) -> object:
     if isinstance(value, (str, int)) and (word := str(value).lower()) in _SWITCH_WORDS:
         return {"enabled": _SWITCH_WORDS[word]}
     return {"effort": value} if isinstance(value, str) else value
 
 
-_Wish = Annotated[
-    Annotated[ThinkingWish, BeforeValidator(_as_wish, json_schema_input_type=bool | str | ThinkingWish)] | None,
-    Field(description='true, false, a degree such as "low", or an object such as {"type": "disabled"}'),
+_ReasoningOption = Annotated[
+    Annotated[ThinkingWish, BeforeValidator(_as_reasoning_option, json_schema_input_type=bool | str | ThinkingWish)]
+    | None,
+    Field(description='true, false, an effort such as "low", or an object such as {"type": "disabled"}'),
 ]
 
 
@@ -460,24 +461,27 @@ class TemplateFields(StrictModel):
     add_special_tokens: Switch = None
     chat_template_kwargs: Variables = None
     reasoning_effort: Effort = None
-    enable_thinking: _Wish = None
-    thinking: _Wish = None
-    reasoning: _Wish = None
-    think: _Wish = None
+    enable_thinking: _ReasoningOption = None
+    thinking: _ReasoningOption = None
+    reasoning: _ReasoningOption = None
+    think: _ReasoningOption = None
     verbosity: Verbosity = None
 
-    def wishes(self) -> dict[str, ThinkingWish]:
+    def reasoning_options(self) -> dict[str, ThinkingWish]:
         given = {name: getattr(self, name) for name in ("enable_thinking", "thinking", "reasoning", "think")}
-        return {name: wish for name, wish in given.items() if wish is not None}
+        return {name: option for name, option in given.items() if option is not None}
 
     def thinking_wish(self) -> tuple[bool | None, tuple[str, str | None]]:
-        """Whether to think, where any "no" wins; and the path and the value of the degree."""
-        wishes = self.wishes()
-        efforts = [("reasoning_effort", self.reasoning_effort), *((name, one.effort) for name, one in wishes.items())]
-        said = [one.enabled for one in wishes.values()]
-        said += [_SWITCH_WORDS.get(one.type, True) for one in wishes.values() if one.type is not None]
-        said += [effort != "none" for _, effort in efforts if effort is not None]
-        thinks = min((one for one in said if one is not None), default=None)
+        """Return whether to reason, where any "no" wins, and the field path and value of the reasoning effort."""
+        reasoning_options = self.reasoning_options()
+        efforts = [
+            ("reasoning_effort", self.reasoning_effort),
+            *((name, one.effort) for name, one in reasoning_options.items()),
+        ]
+        votes = [one.enabled for one in reasoning_options.values()]
+        votes += [_SWITCH_WORDS.get(one.type, True) for one in reasoning_options.values() if one.type is not None]
+        votes += [effort != "none" for _, effort in efforts if effort is not None]
+        thinks = min((one for one in votes if one is not None), default=None)
         return thinks, next((one for one in efforts if one[1] is not None), efforts[0])
 
 
@@ -499,7 +503,9 @@ class ChatRequest(TemplateFields, ChoiceFields):
 
     def thought_tokens(self) -> int | None:
         counts = [self.thinking_token_budget, self.reasoning_budget_tokens, self.thinking_budget_tokens]
-        counts += [count for wish in self.wishes().values() for count in (wish.budget_tokens, wish.max_tokens)]
+        counts += [
+            count for option in self.reasoning_options().values() for count in (option.budget_tokens, option.max_tokens)
+        ]
         return next((count for count in counts if count is not None), None)
 
     def top_count(self) -> int | None:

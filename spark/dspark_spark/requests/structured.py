@@ -16,14 +16,14 @@ ANY_OBJECT: dict[str, Any] = {"type": "object"}
 
 @dataclass(frozen=True, slots=True)
 class Constraint:
-    """A grammar, and the parameter that it came from. schema: as the client gave it, where the text is JSON."""
+    """A grammar, and the parameter that it came from. For JSON, `schema` is the client's original schema."""
 
     param: str
     spec: GrammarSpec
     schema: dict[str, Any] | None = None
 
     async def compile(self, engine: AsyncEngine) -> CompiledGrammar:
-        """Raises ApiError 400, for the schema that is at fault if one is."""
+        """Compile the grammar. Raises ApiError 400, which names the offending schema if there is one."""
         try:
             return await engine.compile_grammar(self.spec)
         except GrammarError as error:
@@ -33,7 +33,7 @@ class Constraint:
 
 
 def constraint_of(fields: GenerationFields) -> Constraint | None:
-    """Raises ApiError 400 where there are two."""
+    """Return the request's constraint, if any. Raises ApiError 400 if it has more than one."""
     found = list(_constraints(fields))
     if len(found) > 1:
         raise bad_request(f"{found[1].param}: {found[0].param} is given too; keep one of them", found[1].param)
@@ -44,19 +44,19 @@ def constraint_of(fields: GenerationFields) -> Constraint | None:
 
 
 def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
-    own = fields.structured_outputs or Structure()
-    whitespace = own.whitespace_pattern or fields.guided_whitespace_pattern
+    structure = fields.structured_outputs or Structure()
+    whitespace = structure.whitespace_pattern or fields.guided_whitespace_pattern
     param, kind, schema, strict = fields.answer_format()
     if kind == "json_schema" and schema is None:
         raise bad_request(f"{param}: missing; give a JSON schema", param, "missing_parameter")
     given: list[tuple[str, Any, object]] = [
         (param, "json_schema", {"json_schema": schema, "json_object": ANY_OBJECT}.get(kind)),
-        ("structured_outputs.json", "json_schema", own.json_schema),
-        ("structured_outputs.json_object", "json_schema", ANY_OBJECT if own.json_object else None),
+        ("structured_outputs.json", "json_schema", structure.json_schema),
+        ("structured_outputs.json_object", "json_schema", ANY_OBJECT if structure.json_object else None),
         ("guided_json", "json_schema", fields.guided_json),
     ]
     for name in ("regex", "choice", "grammar"):
-        given.append((f"structured_outputs.{name}", name, getattr(own, name)))
+        given.append((f"structured_outputs.{name}", name, getattr(structure, name)))
         given.append((f"guided_{name}", name, getattr(fields, f"guided_{name}")))
     for path, language, value in given:
         if isinstance(value, dict):

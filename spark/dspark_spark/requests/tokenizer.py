@@ -52,7 +52,7 @@ class ChatTokenizer(Protocol):
         ...
 
     def encode_behind(self, mark: str, text: str) -> list[int]:
-        """Ids of a control token and of a client's text behind it, in which control tokens are text."""
+        """Ids of a control token and of a client's text after it, in which control tokens are text."""
         ...
 
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
@@ -65,7 +65,7 @@ class ChatTokenizer(Protocol):
         """Token ids of a conversation; each message has `role` and `content`, and may have `APPENDED`. Its text is
         text, also where it spells a control token.
 
-        more: variables of the template, and `continue_final_message`.
+        `more` holds the variables of the template, and `continue_final_message`.
 
         Raises ValueError when the template refuses the messages (for example roles that do not alternate).
         """

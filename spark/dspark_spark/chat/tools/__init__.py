@@ -1,1 +1,1 @@
-"""Function calls: how a model is told of its tools, held to their schemas, and read."""
+"""Tool calling: renders tools into the prompt, constrains calls to their schemas, and parses them from the output."""

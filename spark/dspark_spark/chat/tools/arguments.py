@@ -11,7 +11,10 @@ from dspark_spark.engine.api import GEMMA_QUOTE, GEMMA_WORD, pieces, xml_values
 
 
 class Step(NamedTuple):
-    """size: of the text that was read. is_frame: it is no value, so stop strings do not count in it."""
+    """The result of one read: `size` characters were consumed and converted to `json`.
+
+    `is_frame` says that they were markup and not a value, so that stop strings do not apply to them.
+    """
 
     size: int
     json: str
@@ -19,17 +22,19 @@ class Step(NamedTuple):
 
 
 class ArgumentReader(Protocol):
-    """The grammar has shaped the text, so nothing is checked or repaired."""
+    """A streaming converter of arguments to JSON. It checks and repairs nothing, since a grammar constrains the
+    text.
+    """
 
     complete: bool
 
     def read(self, text: str) -> Step | None:
-        """The beginning of the text that has not been read yet. None where more is needed to tell what it means."""
+        """Convert a prefix of the unread `text`, or return None if more text is needed to interpret it."""
         ...
 
 
 class JsonReader:
-    """Only finds where the object or array ends."""
+    """Passes JSON through unchanged, and finds where the object or array ends."""
 
     def __init__(self) -> None:
         self.complete = self._quoted = self._escaped = False
@@ -52,7 +57,7 @@ class JsonReader:
 
 
 class GemmaReader:
-    """JSON but for its keys, which have no quotes, and its strings, which have no escapes."""
+    """Converts Gemma's notation, which is JSON with unquoted keys and unescaped strings."""
 
     _WORD = re.compile(f"({GEMMA_WORD})([]}},:])")
 
@@ -65,7 +70,7 @@ class GemmaReader:
             self._quoted = not self._quoted
             return Step(len(GEMMA_QUOTE), '"', is_frame=True)
         if self._quoted:
-            return _of_string(until_mark(text, (GEMMA_QUOTE,))[0])
+            return _string_step(until_mark(text, (GEMMA_QUOTE,))[0])
         if (sign := text[0]) in "{}[],:":
             self._depth += {"{": 1, "}": -1}.get(sign, 0)
             self.complete = not self._depth
@@ -78,7 +83,9 @@ class GemmaReader:
 
 
 class XmlReader:
-    """A value is passed on as it comes where its kind is certain, and else once it is whole."""
+    """Converts XML-like notations. A value is streamed if its type is certain, and otherwise buffered until
+    complete.
+    """
 
     def __init__(self, tags: xml_values.Tags, parameters: xml_values.ParameterKinds) -> None:
         self.complete = False
@@ -86,7 +93,7 @@ class XmlReader:
         self._parameters = parameters
         self._opening = "{"
         self._kinds: frozenset[str] | None = None
-        self._flowing: str | None = None
+        self._streaming: str | None = None
         self._container: JsonReader | None = None
 
     def read(self, text: str) -> Step | None:
@@ -95,21 +102,22 @@ class XmlReader:
         if self._container is not None and not self._container.complete:
             return self._container.read(text)  # its strings may spell the end of the value
         value, end, _ = until_mark(text, (self._tags.value_end,))
-        if end and not value and self._flowing:
-            closing = '"' if self._flowing == "string" else ""
+        if end and not value and self._streaming:
+            closing = '"' if self._streaming == "string" else ""
             self._kinds = None
-            self._flowing = None
+            self._streaming = None
             return Step(len(end), closing, is_frame=True)
-        if self._flowing:
-            return _of_string(value)
+        if self._streaming:
+            return _string_step(value)
         if value and xml_values.is_string(value[0], self._kinds):
-            self._flowing = "string"
+            self._streaming = "string"
             return Step(0, '"')
         if value[:1] in ("[", "{") and self._kinds != xml_values.ALL_KINDS:
-            self._flowing, self._container = "json", JsonReader()
+            self._streaming = "json"
+            self._container = JsonReader()
             return self._container.read(text)
         if end:
-            self._flowing = "json"
+            self._streaming = "json"
             return Step(len(value), xml_values.as_json(value, self._kinds))
         return None
 
@@ -132,5 +140,5 @@ def _string(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
-def _of_string(part: str) -> Step | None:
+def _string_step(part: str) -> Step | None:
     return Step(len(part), _string(part)[1:-1]) if part else None

@@ -1,7 +1,7 @@
-"""What the model's chat template knows about tools, and what the endpoint writes in its stead.
+"""Adapts conversations to a chat template, and supplies the tool support that the template lacks.
 
-The template is tried on a sample conversation, because neither a model's name nor its architecture tells: fine-tuned
-models bring other templates.
+The template is probed with sample conversations. A model's name or architecture would not be enough, because fine-tuned
+models bring their own templates.
 """
 
 from __future__ import annotations
@@ -32,35 +32,37 @@ To call a function, answer in this form:
 </tool_call>
 """
 _GRANITE_INSTRUCTIONS = "To use the tools that are listed below, answer with "
-"""Followed by the marker. Granite 3's template explains calls only where the request has no system message."""
+"""The text before the call marker. Granite 3's template explains calls only if the request has no system message."""
 _IN_WORDS = "If no function is needed, answer in words."
 _IN_JSON = "If no function is needed, answer with JSON that fits this schema: {schema}"
-_BEHIND_RESULTS = "Explain the result, unless you need more."
-"""Without a word of what to do next, a model that never learned tools makes the same call again, turn after turn."""
+_AFTER_RESULTS = "Explain the result, unless you need more."
+"""The instruction after tool results. Without one, a model that was not trained on tools repeats its call forever."""
 
 
 @dataclass(frozen=True, slots=True)
 class ToolDialect:
-    """lists_tools, writes_calls: what the template does. special: the format's special tokens.
-
-    alternates: the template refuses two messages of the user in a row. switches: of its thinking.
-    hidden: what it leaves out of a schema. is_foreign: it has a format of calls that is none of ours.
-    nests_results: it knows no role `tool`, and wants results within the message of their calls, as Gemma 4's first did.
-    mends: what it takes for the template to show every message in its place. mends_with_tools: the same where tools
-    are offered, for which many templates take another path.
-    """
+    """What a chat template supports, and how conversations are rewritten for it."""
 
     form: CallFormat = HERMES
     lists_tools: bool = False
+    """Whether the template renders the tool definitions."""
     writes_calls: bool = False
+    """Whether the template renders earlier tool calls."""
     alternates: bool = False
+    """Whether the template refuses two user messages in a row."""
     switches: Switches = field(default_factory=Switches)
     hidden: frozenset[str] = frozenset()
+    """The JSON Schema features that the template leaves out."""
     is_foreign: bool = False
+    """Whether the template has a tool call format that dspark does not know."""
     nests_results: bool = False
+    """Whether results belong inside the message of their calls. Gemma 4's first template has no role `tool`."""
     special: Mapping[str, int] = field(default_factory=dict)
+    """The ids of the format's special tokens, by their text."""
     mends: tuple[Mend, ...] = ()
+    """The rewrites that the template needs in order to render every message in its place."""
     mends_with_tools: tuple[Mend, ...] = ()
+    """The rewrites for a request with tools, for which many templates take another path."""
 
     @property
     def shown_tokens(self) -> dict[int, bytes]:
@@ -70,23 +72,12 @@ class ToolDialect:
     def for_template(
         self, messages: list[PlainMessage], functions: Sequence[Offered], answer: Mapping[str, Any] | None = None
     ) -> tuple[list[PlainMessage], dict[str, Any]]:
-        """The messages and the variables that the template gets. answer: the schema of an answer without calls."""
+        """Return the messages and variables for the template. `answer` is the schema of an answer without calls."""
         form = self.form
         mends = self.mends_with_tools if functions else self.mends
         for mend in mends:
             messages = mend(messages)
-        if form.thought_key is not None:
-            messages = [_words_in_thought(message, form.thought_key) for message in messages]
-        if form is GRANITE:
-            messages = [_with_call_list(message, self.special[form.markers[0]]) for message in messages]
-        elif not self.writes_calls:
-            messages = _calls_as_text(messages, "" if self.lists_tools else _BEHIND_RESULTS)
-        elif self.nests_results:
-            messages = _nested_results(messages)
-        elif form.short_ids:
-            messages = [_with_short_ids(message) for message in messages]
-        elif form.between is None:
-            messages = _single_calls(messages)
+        messages = self._rewrite_earlier_calls(messages)
         if self.alternates:
             messages = joined(messages, ("user",))
         if not functions:
@@ -94,10 +85,11 @@ class ToolDialect:
         text = "" if answer is None else _IN_JSON.format(schema=_json(answer))
         variables = {}
         if self.lists_tools:
-            tools = [{"type": "function", "function": _listed(as_shown(one, self.hidden))} for one in functions]
+            tools = [{"type": "function", "function": _function_spec(as_shown(one, self.hidden))} for one in functions]
             variables["tools"] = _defaults_as_text(tools) if form is HARMONY else tools
         else:
-            text = _INSTRUCTIONS.format(tools="\n".join(_json(_listed(one)) for one in functions)) + (text or _IN_WORDS)
+            listing = "\n".join(_json(_function_spec(one)) for one in functions)
+            text = _INSTRUCTIONS.format(tools=listing) + (text or _IN_WORDS)
         if text and (messages[0]["role"] == "system" or opening_in_question in mends):
             messages = [{**messages[0], "content": f"{messages[0]['content']}\n\n{text}"}, *messages[1:]]
         elif text:
@@ -107,21 +99,39 @@ class ToolDialect:
             messages = [{**messages[0], APPENDED: words}, *messages[1:]]
         return messages, variables
 
+    def _rewrite_earlier_calls(self, messages: list[PlainMessage]) -> list[PlainMessage]:
+        """Convert the history's tool calls and results to a shape that the template renders."""
+        form = self.form
+        if form.thought_key is not None:
+            messages = [_move_content_to_reasoning(message, form.thought_key) for message in messages]
+        if form is GRANITE:
+            return [_with_call_list(message, self.special[form.markers[0]]) for message in messages]
+        if not self.writes_calls:
+            return _calls_as_text(messages, "" if self.lists_tools else _AFTER_RESULTS)
+        if self.nests_results:
+            return _nested_results(messages)
+        if form.short_ids:
+            return [_with_short_ids(message) for message in messages]
+        if form.between is None:
+            return _single_calls(messages)
+        return messages
+
 
 def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
-    """How the template takes calls, and then which orders of messages it takes."""
-    dialect = _dialect_of_calls(tokenizer)
+    """Detect the template's tool call format, and then the message orders that it accepts."""
+    dialect = _detect_tool_format(tokenizer)
 
     def prompt_of(functions: Sequence[Offered], sample: list[PlainMessage], mends: tuple[Mend, ...]) -> str:
         messages, variables = replace(dialect, mends=mends, mends_with_tools=mends).for_template(sample, functions)
         return rendered(tokenizer, *messages, **variables)
 
-    plain, with_tools = (needed_mends(partial(prompt_of, offer)) for offer in ((), (Offered(SAMPLE_FUNCTION),)))
+    plain = needed_mends(partial(prompt_of, ()))
+    with_tools = needed_mends(partial(prompt_of, (Offered(SAMPLE_FUNCTION),)))
     return replace(dialect, mends=plain, mends_with_tools=with_tools)
 
 
 def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any) -> str:
-    """Empty where the template refuses."""
+    """Render a prompt as text, or return an empty string if the template refuses the messages."""
     try:
         ids = tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False, **variables)
     except ValueError:
@@ -129,17 +139,17 @@ def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any
     return spelled(tokenizer, ids).decode("utf-8", "replace")
 
 
-def _dialect_of_calls(tokenizer: ChatTokenizer) -> ToolDialect:
-    """The template's own format if it is a known one; else Hermes's, explained in the system message."""
+def _detect_tool_format(tokenizer: ChatTokenizer) -> ToolDialect:
+    """Detect the template's format. If it is unknown, fall back to Hermes's, explained in the system message."""
     prompt = partial(rendered, tokenizer)
     name = SAMPLE_FUNCTION
     user = {"role": "user", "content": "hello"}
-    tools = [{"type": "function", "function": _listed(Offered(name))}]
+    tools = [{"type": "function", "function": _function_spec(Offered(name))}]
     call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1}}}
-    said = {"role": "assistant", "content": "", "tool_calls": [call]}
+    call_message = {"role": "assistant", "content": "", "tool_calls": [call]}
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     listing = prompt(user, tools=tools)
-    history = prompt(user, said, result, tools=tools)
+    history = prompt(user, call_message, result, tools=tools)
     plain = ToolDialect(alternates=not prompt(user, user), switches=find_switches(partial(prompt, user)))
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     for form in (*FORMATS, GRANITE):
@@ -154,7 +164,9 @@ def _dialect_of_calls(tokenizer: ChatTokenizer) -> ToolDialect:
                 writes_calls=writes_calls,
                 nests_results=form.notation == "gemma" and f"response:{name}" not in history,
                 special={text: token for text, token in ids.items() if text in texts},
-                hidden=find_hidden(lambda one: prompt(user, tools=[{"type": "function", "function": _listed(one)}])),
+                hidden=find_hidden(
+                    lambda one: prompt(user, tools=[{"type": "function", "function": _function_spec(one)}])
+                ),
             )
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
     if name in listing and '<tool_call>\n{"name"' in listing:
@@ -164,7 +176,7 @@ def _dialect_of_calls(tokenizer: ChatTokenizer) -> ToolDialect:
     return replace(plain, is_foreign=name in listing or has_own_calls)
 
 
-def _listed(function: Offered) -> dict[str, Any]:
+def _function_spec(function: Offered) -> dict[str, Any]:
     parameters = function.parameters or {"type": "object", "properties": {}}
     return {"name": function.name, "description": function.description, "parameters": parameters}
 
@@ -174,8 +186,8 @@ def _json(value: object) -> str:
     return json.dumps(value, ensure_ascii=False).replace("<|", "<\\u007c")
 
 
-def _calls_as_text(messages: list[PlainMessage], behind_results: str) -> list[PlainMessage]:
-    """Results, and a user's words behind them, become one user turn: many templates want roles to alternate."""
+def _calls_as_text(messages: list[PlainMessage], after_results: str) -> list[PlainMessage]:
+    """Write calls and results as text. Results and the next user message merge, since roles often must alternate."""
     written: list[PlainMessage] = []
     previous = ""
     for message, following in zip_longest(messages, (message["role"] for message in messages[1:])):
@@ -184,11 +196,12 @@ def _calls_as_text(messages: list[PlainMessage], behind_results: str) -> list[Pl
         if role == "tool":
             role = "user"
             text = RETURNED + text
-            text += f"\n{behind_results}" if behind_results and following not in ("tool", "user") else ""
+            text += f"\n{after_results}" if after_results and following not in ("tool", "user") else ""
         calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         before = written.pop()["content"] if previous == "tool" and role == "user" else ""
         written.append({"role": role, "content": lines([before, text, *calls])})
-        written[-1] |= {THOUGHT: message[THOUGHT]} if THOUGHT in message else {}
+        if THOUGHT in message:
+            written[-1][THOUGHT] = message[THOUGHT]
         previous = message["role"]
     return written
 
@@ -200,8 +213,11 @@ def _with_call_list(message: PlainMessage, marker: int) -> PlainMessage:
     return {"role": message["role"], "content": message["content"], APPENDED: (marker, calls)}
 
 
-def _words_in_thought(message: PlainMessage, key: str) -> PlainMessage:
-    """Beside calls, gpt-oss's template refuses words with a thought, and Gemma 4's ends the turn too early."""
+def _move_content_to_reasoning(message: PlainMessage, key: str) -> PlainMessage:
+    """Move the content of a message with tool calls into its reasoning.
+
+    Next to calls, gpt-oss's template refuses content together with reasoning, and Gemma 4's ends the turn too early.
+    """
     if "tool_calls" not in message:
         return message
     thought = lines([message.get(THOUGHT), message["content"]])
@@ -211,7 +227,7 @@ def _words_in_thought(message: PlainMessage, key: str) -> PlainMessage:
 
 
 def _defaults_as_text(value: Any) -> Any:
-    """gpt-oss's template adds the default of a choice to a string, and fails unless it is one."""
+    """Convert the defaults of enums and unions to strings, because gpt-oss's template concatenates them to one."""
     if isinstance(value, list):
         return [_defaults_as_text(item) for item in value]
     if not isinstance(value, dict):
@@ -236,15 +252,15 @@ def _nested_results(messages: list[PlainMessage]) -> list[PlainMessage]:
 
 
 def _single_calls(messages: list[PlainMessage]) -> list[PlainMessage]:
-    """For a template that takes one call in a turn: each call is followed by its result, and the first has the text."""
+    """Split parallel calls into one turn each, followed by its result. The first turn keeps the content."""
     exchanges: list[list[PlainMessage]] = []
     unanswered: dict[str, list[list[PlainMessage]]] = {}
     for message in messages:
         if "tool_calls" in message:
             unanswered = {}
             for index, call in enumerate(message["tool_calls"]):
-                said = {"role": "assistant", "content": ""} if index else message
-                exchanges.append([said | {"tool_calls": [call]}])
+                call_message = {"role": "assistant", "content": ""} if index else message
+                exchanges.append([call_message | {"tool_calls": [call]}])
                 unanswered.setdefault(call["id"], []).append(exchanges[-1])
         elif message["role"] == "tool" and (waiting := unanswered.get(message["tool_call_id"])):
             waiting.pop(0).append(message)

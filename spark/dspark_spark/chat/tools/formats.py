@@ -1,4 +1,4 @@
-"""How model families write a call. Grammar, parser and the test of a chat template all read this one description."""
+"""The tool call formats of model families. The grammar, the parser and template detection share this description."""
 
 from __future__ import annotations
 
@@ -14,35 +14,42 @@ _GAP = pieces.GAP
 _BREAKS = pieces.BREAKS
 _DSML = xml_values.DSML
 SAME_NAME = re.compile(NAME)
-"""Among `before_arguments`: the function's name once more."""
+"""A placeholder in `before_arguments` for a repetition of the function's name."""
 
 
 @dataclass(frozen=True)
 class CallFormat:
-    """`marker opening NAME before_arguments {...} (between NAME before_arguments {...})* closing`.
+    """The syntax of one family's tool calls:
 
-    markers: any of them ends the message's text. between: None where a turn has one call. first_only: the markers also
-    occur in prose, and count only where the answer begins. lead: a special token that may come first. short_ids: the
-    template wants ids of nine letters and digits. notation: of the arguments. tokens: special ones without which it is
-    not this format. in_header: the marker counts only in the header of a message, which `harmony` reads.
-    thought_key: where the template wants an earlier thought. It has no place for words beside calls, so they join it.
-    end: the tag behind which a turn of calls may end, where there is one.
+    `marker opening NAME before_arguments {...} (between NAME before_arguments {...})* closing`
     """
 
     name: str
     markers: tuple[str, ...]
+    """The texts that end the content and begin the calls."""
     opening: Pieces
     before_arguments: Pieces
     between: Pieces | None
+    """The separator between calls, or None if a turn has only one."""
     closing: Pieces = ()
     first_only: bool = False
+    """Whether the markers also occur in prose, and so count only at the start of the answer."""
     lead: str | None = None
+    """A special token that may precede the marker."""
     short_ids: bool = False
+    """Whether the template requires call ids of nine letters and digits."""
     notation: Notation = "json"
+    """The notation of the arguments."""
     tokens: tuple[str, ...] = ()
+    """The special tokens that a vocabulary must have for this format."""
     in_header: bool = False
+    """Whether the marker counts only in a message header (see `envelopes`)."""
     thought_key: str | None = None
+    """The key for earlier reasoning, if the template has no place for content next to calls. Content moves there
+    too.
+    """
     end: str = ""
+    """The tag after which a turn of calls may end, if there is one."""
 
     @property
     def tags(self) -> xml_values.Tags | None:
@@ -50,22 +57,22 @@ class CallFormat:
 
     @cached_property
     def first_head(self) -> re.Pattern[str]:
-        """From the marker to the first call's arguments; group 1 is the name."""
+        """The pattern from the marker to the first call's arguments. Group 1 is the function's name."""
         marker = re.compile(f"(?:{'|'.join(map(re.escape, self.markers))})")
         return self._head((marker, *self.opening))
 
     @cached_property
     def next_head(self) -> re.Pattern[str]:
-        """From the end of a call's arguments to those of the next."""
+        """The pattern from the end of one call's arguments to the start of the next call's."""
         return self._head(self.between or (re.compile("(?!)"),))
 
     @property
     def literals(self) -> set[str]:
-        """Its texts, of which special tokens may be parts."""
-        own = (*self.markers, *self.opening, *self.before_arguments, *(self.between or ()), *self.closing)
+        """The format's literal texts, which may contain special tokens."""
+        outer = (*self.markers, *self.opening, *self.before_arguments, *(self.between or ()), *self.closing)
         tags = self.tags
         inner = (tags.key_start, tags.key_end, *tags.value_start, tags.value_end, tags.end) if tags else ()
-        return {piece for piece in (*own, *inner, *self.tokens, self.lead) if isinstance(piece, str)}
+        return {piece for piece in (*outer, *inner, *self.tokens, self.lead) if isinstance(piece, str)}
 
     def is_in(self, history: str, name: str) -> bool:
         """Whether the text has a call of this function, with 1 for its parameter `x`."""

@@ -27,14 +27,17 @@ from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.structured import ANY_OBJECT, Constraint
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
-_SAYS_WHICH = {"$ref", "allOf", "anyOf", "oneOf", "required", "patternProperties", "minProperties"}
+_PROPERTY_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "required", "patternProperties", "minProperties"}
 _OPENINGS = (b'{"', b"{", b"[", b'"')
 
 
 async def call_grammar(
     engine: AsyncEngine, tokenizer: ChatTokenizer, dialect: ToolDialect, offer: ToolOffer, answer: Constraint | None
 ) -> tuple[Grammar, tuple[str, ...]]:
-    """With the keywords that it leaves out. answer: what an answer without calls must fit. Raises ApiError 400."""
+    """Compile the grammar of an answer with tools, and return it with the schema keywords that it does not enforce.
+
+    `answer` constrains an answer without calls. Raises ApiError 400.
+    """
     form = dialect.form
     if answer is not None and not offer.required and (answer.schema is None or form.first_only):
         message = f'{answer.param}: such an answer cannot be told from a call; remove it, or send tool_choice "none"'
@@ -55,12 +58,12 @@ async def call_grammar(
 
 
 async def argument_schemas(dialect: ToolDialect, offer: ToolOffer) -> tuple[Schema, ...]:
-    """Of the functions that may be called. Raises ApiError 400."""
+    """Return the argument schemas of the functions that may be called. Raises ApiError 400."""
     return await asyncio.to_thread(lambda: tuple(_arguments(dialect, tool) for tool in offer.allowed))
 
 
 async def parameter_kinds(dialect: ToolDialect, offer: ToolOffer) -> dict[str, xml_values.ParameterKinds]:
-    """What the parser must know of each function, once its grammar has been compiled."""
+    """Return the JSON types of each function's parameters for the parser. Call this after compiling the grammar."""
     if dialect.form.tags is None:
         return {}
     return await asyncio.to_thread(
@@ -76,12 +79,12 @@ def _opening(tokenizer: ChatTokenizer, answer: Grammar, either: Grammar) -> int 
 
 
 def _arguments(dialect: ToolDialect, tool: Offered) -> Schema:
-    """A function whose list of parameters is empty takes none."""
+    """Return the schema of a tool's arguments. An empty list of parameters means that it takes none."""
     path = f"{tool.path}.{tool.schema_field}"
     schema = ANY_OBJECT | (tool.parameters or {"properties": {}}) | {"nullable": False}
     if schema["type"] != "object":
         raise bad_request(f'{path}: give a schema of the type "object"', path)
-    if schema.get("properties") == {} and not _SAYS_WHICH & schema.keys():
+    if schema.get("properties") == {} and not _PROPERTY_KEYWORDS & schema.keys():
         schema.setdefault("additionalProperties", False)
     special = tuple(dialect.special.items())
     return Schema(
@@ -89,60 +92,61 @@ def _arguments(dialect: ToolDialect, tool: Offered) -> Schema:
     )
 
 
-def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None, at_once: bool) -> list[str]:
-    """at_once: the parser takes a marker only at the very beginning."""
+def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None, only_at_start: bool) -> list[str]:
+    """Return the Lark rules up to the marker. With `only_at_start`, the parser accepts no text before it."""
     form = dialect.form
     special = dialect.special
     lead = f"<[{special[form.lead]}]>? " if form.lead and form.lead in special else ""
     calls = f"{lead}({' | '.join(pieces.as_lark((marker,), special) for marker in form.markers)}) calls"
     if required:
-        return [f"start: {'' if at_once or form.first_only else pieces.as_lark((pieces.BREAKS,), {})} {calls}"]
+        return [f"start: {'' if only_at_start or form.first_only else pieces.as_lark((pieces.BREAKS,), {})} {calls}"]
     if answer_rule is not None:
         return [f"start: {calls} | {answer_rule}"]
-    words = ["ANY: /(?s:.*)/", f"MARKER: {' | '.join(map(json.dumps, form.markers))}"]
+    terminals = ["ANY: /(?s:.*)/", f"MARKER: {' | '.join(map(json.dumps, form.markers))}"]
     if form.first_only:
-        return [f"start: {calls} | TEXT", "TEXT: ANY & ~(MARKER ANY)", *words]
+        return [f"start: {calls} | TEXT", "TEXT: ANY & ~(MARKER ANY)", *terminals]
     parts = {marker: pieces.until_token(marker, special) for marker in form.markers}
     tokens = [marker for marker, (_, rest) in parts.items() if rest]
     if not tokens:
-        return ["start: ANY | to_marker calls", "to_marker[lazy]: ANY MARKER", *words]
+        return ["start: ANY | to_marker calls", "to_marker[lazy]: ANY MARKER", *terminals]
     # The parser could not tell such a token from its letters.
-    words.append(f"TEXT: /(?s:.+)/ & ~(ANY ({' | '.join(map(json.dumps, tokens))}) ANY)")
-    ways = ["TEXT?"]
+    terminals.append(f"TEXT: /(?s:.+)/ & ~(ANY ({' | '.join(map(json.dumps, tokens))}) ANY)")
+    alternatives = ["TEXT?"]
     for number, (letters, rest) in enumerate(parts[marker] for marker in tokens):
-        words += [f"BEFORE_{number}: TEXT? {json.dumps(letters)}"] if letters else []
-        ways.append(f"{f'BEFORE_{number}' if letters else 'TEXT?'} {pieces.as_lark((rest,), special)} calls")
+        terminals += [f"BEFORE_{number}: TEXT? {json.dumps(letters)}"] if letters else []
+        alternatives.append(f"{f'BEFORE_{number}' if letters else 'TEXT?'} {pieces.as_lark((rest,), special)} calls")
     if spelled := " | ".join(json.dumps(marker) for marker in form.markers if marker not in tokens):
-        ways.append("to_marker calls")
-        words.append(f"to_marker[lazy]: TEXT? ({spelled})")
-    return [f"start: {' | '.join(ways)}", *words]
+        alternatives.append("to_marker calls")
+        terminals.append(f"to_marker[lazy]: TEXT? ({spelled})")
+    return [f"start: {' | '.join(alternatives)}", *terminals]
 
 
 def call_rules(dialect: ToolDialect, offer: ToolOffer) -> list[str]:
-    """`calls`, which is all that follows the marker."""
+    """Return the Lark rules of `calls`, which is all that follows the marker."""
     form = dialect.form
     lark = partial(pieces.as_lark, special=dialect.special)
     # A model that never learned calls does not know when to stop making them.
     parallel = dialect.lists_tools if offer.parallel is None else offer.parallel
     more = f"({lark(form.between)} call)*" if parallel and form.between else ""
-    behind = form.before_arguments
+    after_name = form.before_arguments
     heads = (
-        lark((tool.name, *(tool.name if piece is SAME_NAME else piece for piece in behind)))
-        if SAME_NAME in behind
+        lark((tool.name, *(tool.name if piece is SAME_NAME else piece for piece in after_name)))
+        if SAME_NAME in after_name
         else f"{json.dumps(tool.name)} behind_name"
         for tool in offer.allowed
     )
     return [
         f"calls: {lark(form.opening)} call {more} {lark(form.closing)}",
         "call: " + " | ".join(f"{head} schema_{index}" for index, head in enumerate(heads)),
-        *([] if SAME_NAME in behind else [f"behind_name: {lark(behind)}"]),
+        *([] if SAME_NAME in after_name else [f"behind_name: {lark(after_name)}"]),
     ]
 
 
 class CallOrAnswer:
-    """The first state where the answer is calls or JSON. The model chooses freely, and words begin the JSON.
+    """The first grammar state when the answer is either tool calls or JSON.
 
-    A mask would leave a model that sets out to answer in words the choice of `{` or a call, and it would take the call.
+    The first token is not masked, and one that fits neither is replaced by the JSON's opening. A mask would leave a
+    model that wants to answer in prose only `{` or a call, and it would take the call.
     """
 
     def __init__(self, start: Grammar, opening: int) -> None:
@@ -167,35 +171,35 @@ class CallOrAnswer:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FreeText:
-    """A state of a grammar that begins with any text, before the marker.
+    """A grammar state in the free text before a tool call marker, which reuses the initial mask.
 
-    A mask of free text takes llguidance a walk through the whole vocabulary. But behind whole characters that begin no
-    marker the same may follow as at the start, whose mask is there already. pending: the bytes since such a place.
+    llguidance walks the whole vocabulary to compute a mask for free text. But after complete characters that begin no
+    marker, the same tokens are allowed as at the start. `pending` holds the bytes since the last such point.
     """
 
     tokenizer: ChatTokenizer
     markers: tuple[bytes, ...]
     start: Grammar
-    state: Grammar
+    current: Grammar
     pending: bytes = b""
 
     @property
     def costly(self) -> bool:
-        return self.state.costly
+        return self.current.costly
 
     def prepare(self) -> bool:
-        return self.state.prepare()
+        return self.current.prepare()
 
     def allowed(self) -> NDArray[np.bool_]:
-        return self.state.allowed()
+        return self.current.allowed()
 
     def after(self, token: int) -> Grammar:
         piece = self.tokenizer.decode_bytes((token,))
         text = self.pending + piece
         is_text = piece and token not in self.tokenizer.eos_ids and self.allowed()[token]
         if not is_text or any(marker in text for marker in self.markers):
-            return self.state.after(token)
-        begun = any(text.endswith(marker[:size]) for marker in self.markers for size in range(1, len(marker)))
-        if begun or text.decode("utf-8", "replace").endswith("\ufffd"):
-            return replace(self, state=self.state.after(token), pending=text)
-        return replace(self, state=self.start, pending=b"") if self.pending else self
+            return self.current.after(token)
+        in_marker = any(text.endswith(marker[:size]) for marker in self.markers for size in range(1, len(marker)))
+        if in_marker or text.decode("utf-8", "replace").endswith("\ufffd"):
+            return replace(self, current=self.current.after(token), pending=text)
+        return replace(self, current=self.start, pending=b"") if self.pending else self

@@ -11,14 +11,15 @@ from dspark_spark.requests.errors import bad_request, clip
 from dspark_spark.requests.schema import NAME, CustomTool, Function
 
 CUSTOM_INPUT = "input"
-"""To the model a custom tool is a function with this one parameter, a string."""
+"""The name of the single string parameter with which a custom tool is presented to the model as a function."""
 
 
 @dataclass(frozen=True, slots=True)
 class Offered:
     """A tool as the model sees it.
 
-    name: with its namespace before it. path, schema_field: where the request has it, and its parameters.
+    `name` includes the namespace. For error messages, `path` locates the tool in the request, and `schema_field` names
+    the field that holds its parameters.
     """
 
     name: str
@@ -32,13 +33,13 @@ class Offered:
 
     @property
     def own_name(self) -> str:
-        """As the client knows it."""
+        """The name without the namespace, as the client knows it."""
         return self.name if self.namespace is None else self.name[len(self.namespace) + 1 :]
 
 
 @dataclass(frozen=True, slots=True)
 class ToolOffer:
-    """shown: what the prompt lists. allowed: what may be called."""
+    """A request's tools after applying `tool_choice`. The prompt lists `shown`, and the model may call `allowed`."""
 
     shown: Sequence[Offered]
     allowed: Sequence[Offered]
@@ -52,7 +53,9 @@ def full_name(namespace: str | None, name: str) -> str:
 
 @dataclass(slots=True)
 class Toolbox:
-    """Collects a request's tools. passed_over: the paths of what the model is not offered, or not held to."""
+    """Collects a request's tools. `passed_over` lists the tools that are omitted and the formats that are
+    unenforced.
+    """
 
     tools: list[Offered] = field(default_factory=list)
     passed_over: list[str] = field(default_factory=list)
@@ -62,7 +65,7 @@ class Toolbox:
         self._add(tool, namespace)
 
     def add_custom(self, path: str, custom: CustomTool, namespace: str | None = None) -> None:
-        """Its text stands in a JSON string, where a regular expression can be enforced and a Lark grammar cannot."""
+        """Add a custom tool. Its input is a JSON string, in which a regex can be enforced but a Lark grammar cannot."""
         text: dict[str, Any] = {"type": "string"}
         given = custom.format or {}
         grammar = inner if isinstance(inner := given.get("grammar"), dict) else given
@@ -82,16 +85,16 @@ class Toolbox:
         self.tools.append(replace(tool, name=name, namespace=namespace))
 
     def update(self, later: Toolbox) -> None:
-        """Takes the tools that a conversation brings on its way. Of several with one name, the last holds."""
+        """Add tools that were defined later in the conversation. Of several with the same name, the last one wins."""
         new = {tool.name: tool for tool in later.tools}
         self.tools = [new.pop(tool.name, tool) for tool in self.tools] + list(new.values())
         self.passed_over += later.passed_over
 
     def offer(self, mode: str, names: Sequence[str | None] | None, parallel: bool | None) -> ToolOffer | None:
-        """None where nothing may be called. Raises ApiError 400.
+        """Apply `tool_choice`, and return None if nothing may be called. Raises ApiError 400.
 
-        mode: "auto", "none", "required", or "function" or "custom" for one call. names: of the tools or namespaces that
-        may be called; None for all.
+        `mode` is "auto", "none" or "required", or else "function" or "custom" for exactly one call. `names` restricts
+        the tools or namespaces that may be called, and None allows all.
         """
         known: set[str | None] = set()
         for tool in self.tools:

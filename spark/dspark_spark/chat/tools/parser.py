@@ -1,7 +1,7 @@
-"""Splits generated text into the message and its calls, as it comes.
+"""The streaming tool parser: splits generated text into content and tool calls.
 
-The result does not depend on how the text is cut: one speculative round may end the message, hold a whole call and
-begin the next. The grammar has shaped the calls already, so nothing is repaired here.
+The result does not depend on how the text is chunked. One speculative round may end the content, hold a whole call and
+begin the next. A grammar has already constrained the calls, so nothing is repaired here.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ class CallPiece:
 
 
 class CallParser:
-    """One choice's text. Without a format all of it is the message. kinds: see `Reading`."""
+    """Parses the tool calls of one choice. Without a format, all text is content.
+
+    `kinds` holds the JSON types of each function's parameters.
+    """
 
     def __init__(self, form: CallFormat | None, kinds: Mapping[str, xml_values.ParameterKinds] | None = None) -> None:
         self.calls: list[Call] = []
@@ -50,7 +53,7 @@ class CallParser:
         self._taken: list[tuple[str, bool]] = []
 
     def push(self, text: str, is_last: bool) -> tuple[str, list[CallPiece]]:
-        """New text of the message, and new parts of calls. A call that is cut off before its name is dropped."""
+        """Consume `text`, and return the new content and call deltas. A call cut off before its name is dropped."""
         form = self._form
         self._taken = []
         self._held += text
@@ -60,7 +63,7 @@ class CallParser:
         return message, self._pieces(form) if self.in_calls else []
 
     def stretches(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
-        """Instead of `push`: the text itself, as far as it is known whether it is message or arguments, or frame."""
+        """Consume `text` in place of `push`, and return its classified spans: True for content and arguments."""
         self.push(text, is_last)
         if is_last:
             self._take(len(self._held), is_frame=True)
@@ -85,7 +88,7 @@ class CallParser:
                 return ""
             self._form = None
             return self._take(len(held))
-        # White space waits too: before a call it is layout.
+        # Trailing whitespace is held back too, because it is dropped if a call follows.
         return self._take(len(until_mark(held, form.markers)[0].rstrip()))
 
     def _pieces(self, form: CallFormat) -> list[CallPiece]:
@@ -103,7 +106,8 @@ class CallParser:
             arguments = self._arguments()
             call.arguments += arguments
             call.complete = self._reader.complete
-            pieces += [CallPiece(call, arguments, is_first)] if arguments or is_first else []
+            if arguments or is_first:
+                pieces.append(CallPiece(call, arguments, is_first))
             if not call.complete:
                 break
         return pieces

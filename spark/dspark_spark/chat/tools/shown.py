@@ -1,7 +1,7 @@
-"""A tool's schema for a template that does not print it as JSON, and shows only the keywords that it knows.
+"""Rewrites a tool's schema for templates that do not print it as JSON, but render only the keywords that they know.
 
-References and optional values are written out. What the template would still leave out follows the function's
-description, as JSON. The grammar keeps the client's own schema.
+References are inlined and optional values simplified. Whatever the template would still omit is appended to the
+function's description as JSON. The grammar keeps using the client's original schema.
 """
 
 from __future__ import annotations
@@ -15,132 +15,150 @@ from urllib.parse import unquote
 
 from dspark_spark.chat.tools.offer import Offered
 
-_SOUGHT = "sought_word_" * 5
-"""Long, because gpt-oss's template gives up on the items of an array only if they are."""
+_PROBE_WORD = "sought_word_" * 5
+"""The word to look for in a rendered sample. It is long, because gpt-oss's template omits only long array items."""
 _TEXT = {"type": "string"}
-_FIELD = {"type": "object", "properties": {_SOUGHT: _TEXT}}
+_FIELD = {"type": "object", "properties": {_PROBE_WORD: _TEXT}}
 _SAMPLES: dict[str, dict[str, Any]] = {
     "reference": {"x": {"$ref": "#/$defs/y"}},
     "optional": {"x": {"anyOf": [_FIELD, {"type": "null"}]}},
     "union": {"x": {"oneOf": [_FIELD, _TEXT]}},
     "object": {"x": _FIELD},
     "items": {"x": {"type": "array", "items": _FIELD}},
-    "inner words": {"x": {"type": "object", "properties": {"y": _TEXT | {"description": _SOUGHT}}}},
-    "default": {"x": _TEXT | {"default": _SOUGHT}},
-    "keyword as name": {"description": _TEXT | {"description": _SOUGHT}},
-    "other": {"x": _TEXT | {"pattern": _SOUGHT}},
+    "inner words": {"x": {"type": "object", "properties": {"y": _TEXT | {"description": _PROBE_WORD}}}},
+    "default": {"x": _TEXT | {"default": _PROBE_WORD}},
+    "keyword as name": {"description": _TEXT | {"description": _PROBE_WORD}},
+    "other": {"x": _TEXT | {"pattern": _PROBE_WORD}},
 }
-"""Parameters by what they have that a template may hide."""
+"""Sample parameters for each schema feature that a template may omit."""
 _KEYWORDS_AS_NAMES = ("description", "type", "properties", "required", "nullable")
 _DEFINITIONS = ("$defs", "definitions")
-_IDLE = ("title", "$schema", "$id", "$comment", *_DEFINITIONS)
-_SHOWN = ("type", "description", "nullable", "required", *_IDLE)
+_METADATA = ("title", "$schema", "$id", "$comment", *_DEFINITIONS)
+_ALWAYS_RENDERED = ("type", "description", "nullable", "required", *_METADATA)
 _TYPES = {str: "string", bool: "boolean", int: "integer", float: "number"}
-_MOST_GROWTH = 8
-_DEEPEST = 16
+_MAX_GROWTH_FACTOR = 8
+_MAX_REFERENCE_DEPTH = 16
 _DETAILS = "The parameters in detail, as JSON Schema: "
 
 
 def find_hidden(listing: Callable[[Offered], str]) -> frozenset[str]:
-    """listing: the prompt that offers this function."""
+    """Return the schema features that a template omits. `listing` renders a prompt that offers the given tool."""
 
     def hides(kind: str) -> bool:
         more = {"$defs": {"y": _FIELD}} if kind == "reference" else {}
-        return _SOUGHT not in listing(Offered("f", "", {"type": "object", "properties": _SAMPLES[kind], **more}))
+        return _PROBE_WORD not in listing(Offered("f", "", {"type": "object", "properties": _SAMPLES[kind], **more}))
 
     return frozenset(filter(hides, _SAMPLES))
 
 
 def as_shown(tool: Offered, hidden: frozenset[str]) -> Offered:
-    """hidden: as `find_hidden` gives it."""
+    """Rewrite `tool` so that the model sees its whole schema, although the template omits the `hidden` features."""
     if not hidden or not tool.parameters:
         return tool
-    writer = _Writer(tool.parameters)
-    schema = writer.written_out(tool.parameters, ("#",))
-    if not writer.has_references:
+    inliner = _ReferenceInliner(tool.parameters)
+    schema = inliner.inline(tool.parameters, ("#",))
+    if not inliner.has_references:
         schema = {key: value for key, value in schema.items() if key not in _DEFINITIONS}
     listed = schema.get("properties")
-    details = {key: value for key, value in schema.items() if hidden & set(_kinds({key: value}, -1))}
+    details = {key: value for key, value in schema.items() if hidden & set(_features({key: value}, -1))}
     if isinstance(listed, dict):
         details["properties"] = {
-            name: _without_words(one) if name not in _KEYWORDS_AS_NAMES else one
+            name: _without_description(one) if name not in _KEYWORDS_AS_NAMES else one
             for name, one in listed.items()
-            if hidden & set(_kinds({"properties": {name: one}}, 0))
+            if hidden & set(_features({"properties": {name: one}}, 0))
         }
     details = {key: value for key, value in details.items() if value != {}}
-    if details and writer.has_references:
+    if details and inliner.has_references:
         details |= {key: schema[key] for key in _DEFINITIONS if key in schema}
     text = _DETAILS + json.dumps(details, ensure_ascii=False, separators=(",", ":")) if details else ""
     return replace(tool, parameters=schema, description=" ".join(filter(None, (tool.description, text))))
 
 
-def _without_words(schema: Any) -> Any:
-    """Every template shows a parameter's own description."""
-    return {key: value for key, value in schema.items() if key not in ("description", *_IDLE)}
+def _without_description(schema: Any) -> Any:
+    """Drop a parameter's metadata and its description, which every template renders."""
+    return {key: value for key, value in schema.items() if key not in ("description", *_METADATA)}
 
 
-def _kinds(schema: Any, depth: int) -> Iterator[str]:
-    """Those of `_SAMPLES` that it has. depth: 1 for a parameter; -1 to look at no properties."""
+def _features(schema: Any, depth: int) -> Iterator[str]:
+    """Yield the features of `_SAMPLES` that `schema` uses. `depth` is 1 for a parameter, and -1 skips properties."""
     for key, value in schema.items() if isinstance(schema, dict) else ():
         if key == "properties" and isinstance(value, dict):
-            for name, inner in value.items() if depth >= 0 else ():
-                yield from ["object"] * (depth > 0) + ["keyword as name"] * (name in _KEYWORDS_AS_NAMES)
-                yield from _kinds(inner, depth + 1)
+            if depth >= 0:
+                yield from _property_features(value, depth)
         elif key == "items" and isinstance(value, dict):
-            yield from ["items"] * (value.keys() - set(_IDLE) != {"type"})
-            yield from _kinds(value, depth + 1)
+            if value.keys() - set(_METADATA) != {"type"}:
+                yield "items"
+            yield from _features(value, depth + 1)
         elif key == "oneOf" and isinstance(value, list) and depth >= 0:
             yield "union"
             for inner in value:
-                yield from _kinds(inner, depth + 1)
-        elif key == "description":
-            yield from ["inner words"] * (depth > 1)
-        elif key == "default":
-            yield from [] if value is None else ["inner words" if depth > 1 else "default"]
-        elif key == "enum":
-            yield from ["other"] * (schema.get("type") != "string")
-        elif key not in _SHOWN and not (key == "additionalProperties" and isinstance(value, bool)):
-            yield "other"
+                yield from _features(inner, depth + 1)
+        elif feature := _keyword_feature(schema, key, depth):
+            yield feature
 
 
-class _Writer:
-    """has_references: some were left, because they lead back or would make the text grow beyond all bounds."""
+def _property_features(properties: dict[str, Any], depth: int) -> Iterator[str]:
+    for name, inner in properties.items():
+        if depth > 0:
+            yield "object"
+        if name in _KEYWORDS_AS_NAMES:
+            yield "keyword as name"
+        yield from _features(inner, depth + 1)
+
+
+def _keyword_feature(schema: dict[str, Any], key: str, depth: int) -> str | None:
+    """Return the feature of a keyword that is not searched for subschemas, or None if nothing can be lost."""
+    value = schema[key]
+    if key == "description":
+        return "inner words" if depth > 1 else None
+    if key == "default":
+        if value is None:
+            return None
+        return "inner words" if depth > 1 else "default"
+    if key == "enum":
+        return None if schema.get("type") == "string" else "other"
+    is_harmless = key in _ALWAYS_RENDERED or (key == "additionalProperties" and isinstance(value, bool))
+    return None if is_harmless else "other"
+
+
+class _ReferenceInliner:
+    """Inlines `$ref`s. `has_references` says that some remain, because they are recursive or would grow too large."""
 
     def __init__(self, root: dict[str, Any]) -> None:
         self._root = root
-        self._room = _MOST_GROWTH * len(json.dumps(root))
+        self._budget_chars = _MAX_GROWTH_FACTOR * len(json.dumps(root))
         self.has_references = False
 
-    def written_out(self, schema: Any, within: tuple[str, ...]) -> Any:
-        """within: the references that have led here."""
+    def inline(self, schema: Any, within: tuple[str, ...]) -> Any:
+        """Return `schema` with its references inlined. `within` holds the references that are being expanded."""
         if not isinstance(schema, dict):
             return schema
-        own = {key: self._inner(key, value, within) for key, value in schema.items()}
-        if isinstance(reference := own.get("$ref"), str):
-            target = self._target(reference) if reference not in within and len(within) < _DEEPEST else None
+        node = {key: self._inner(key, value, within) for key, value in schema.items()}
+        if isinstance(reference := node.get("$ref"), str):
+            target = self._target(reference) if reference not in within and len(within) < _MAX_REFERENCE_DEPTH else None
             self.has_references |= target is None
             if target is not None:
-                del own["$ref"]
-                own = _merged(self.written_out(target, (*within, reference)), own)
-        if _are_schemas(own.get("allOf")):
-            for part in own.pop("allOf"):
-                own = _merged(part, own)
-        return _plain(own)
+                del node["$ref"]
+                node = _merged(self.inline(target, (*within, reference)), node)
+        if _are_schemas(node.get("allOf")):
+            for part in node.pop("allOf"):
+                node = _merged(part, node)
+        return _simplify(node)
 
     def _inner(self, key: str, value: Any, within: tuple[str, ...]) -> Any:
         if key == "properties" and isinstance(value, dict):
-            return {name: self.written_out(one, within) for name, one in value.items()}
+            return {name: self.inline(one, within) for name, one in value.items()}
         if key in ("anyOf", "oneOf", "allOf", "prefixItems") and isinstance(value, list):
-            return [self.written_out(one, within) for one in value]
-        return self.written_out(value, within) if key in ("items", "additionalProperties") else value
+            return [self.inline(one, within) for one in value]
+        return self.inline(value, within) if key in ("items", "additionalProperties") else value
 
     def _target(self, reference: str) -> dict[str, Any] | None:
         found: Any = self._root
         with suppress(LookupError, TypeError, ValueError):
             for step in unquote(reference).split("/")[1:]:
                 found = found[int(step) if isinstance(found, list) else step.replace("~1", "/").replace("~0", "~")]
-            if reference.startswith("#/") and isinstance(found, dict) and self._room > 0:
-                self._room -= len(json.dumps(found))
+            if reference.startswith("#/") and isinstance(found, dict) and self._budget_chars > 0:
+                self._budget_chars -= len(json.dumps(found))
                 return found
         return None
 
@@ -149,17 +167,17 @@ def _are_schemas(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(one, dict) for one in value)
 
 
-def _merged(part: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-    both = part | own
-    if isinstance(part.get("properties"), dict) and isinstance(own.get("properties"), dict):
-        both["properties"] = part["properties"] | own["properties"]
-    if isinstance(part.get("required"), list) and isinstance(own.get("required"), list):
-        both["required"] = part["required"] + own["required"]
+def _merged(part: dict[str, Any], node: dict[str, Any]) -> dict[str, Any]:
+    both = part | node
+    if isinstance(part.get("properties"), dict) and isinstance(node.get("properties"), dict):
+        both["properties"] = part["properties"] | node["properties"]
+    if isinstance(part.get("required"), list) and isinstance(node.get("required"), list):
+        both["required"] = part["required"] + node["required"]
     return both
 
 
-def _plain(schema: dict[str, Any]) -> dict[str, Any]:
-    """In the words that such templates know: `nullable`, `oneOf`, `enum`, and one `type`."""
+def _simplify(schema: dict[str, Any]) -> dict[str, Any]:
+    """Express `schema` in the keywords that such templates know: `nullable`, `oneOf`, `enum` and a single `type`."""
     for key in ("anyOf", "oneOf"):
         if _are_schemas(schema.get(key)) and (key == "oneOf" or "oneOf" not in schema):
             options = schema.pop(key)

@@ -1,1 +1,1 @@
-"""How `dspark serve` chooses between its own drafter and those of other machines."""
+"""Chooses between the local drafter of `dspark serve` and drafters on other machines."""

@@ -1,4 +1,4 @@
-"""The choice as a pool has it: it applies `rules` to the pool's workers, and adds what it knows to their rows."""
+"""Applies the choice of `rules` to a pool's workers, and explains it in their status reports."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from dspark_spark.drafting.pool_members import PoolWorker
 
 
 class DrafterChoice:
-    """Another thread may set these. outside: by address, rows for machines that are no members of the pool, or of which
-    more is known than their links know. freed_bytes: by ending the own drafter, while that is ended.
+    """The connection between a draft pool and the rules that choose its drafter.
+
+    Another thread may set two fields. `outside` maps addresses to the status of machines that are not in the pool, or
+    about which more is known than their link knows. `freed_bytes` is the memory that stopping the local drafter has
+    freed, for as long as it is stopped.
     """
 
     def __init__(self, *, has_own: bool, in_passes: bool) -> None:
@@ -35,44 +38,48 @@ class DrafterChoice:
         return has_changed
 
     def _round_trip_ms(self, worker: PoolWorker) -> float | None:
-        """A joined machine's link is timed in a thread of its own, and so also while the engine is busy."""
+        """Return the round-trip time. Prefer a paired machine's, which is measured even while the engine is busy."""
         known = self.outside.get(worker.member.address)
         return (known and known.round_trip_ms) or worker.link.health.round_trip_ms
 
     def timed(self, asked: Sequence[DraftLease], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
-        """See `Rules.timed`. A request's first round at a worker also waits for its text to be taken in."""
-        if is_lost:  # the wait is theirs alone, or one that the own drafter stands in for would never be measured
+        """Pass a step's wait to `Rules.timed`. A request's first round is skipped, as it includes the drafter's
+        prefill.
+        """
+        if is_lost:
+            # Blame only the workers that did not answer. Otherwise a machine for which the local drafter has taken
+            # over would never be measured.
             asked = [lease for lease in asked if lease.asked_ns is not None] or asked
         if is_lost or all(lease.steps > 1 for lease in asked):
             drafters = {_name(lease.worker) for lease in asked if lease.worker is not None}
             self.rules.timed(drafters, wait_s, target_s, depth, is_lost=is_lost)
 
     def rows(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:
-        """For any thread."""
+        """Return the status of every known worker, with why it is or is not used. Any thread may call this."""
         outside = dict(self.outside)
-        rows = [
-            replace(row, round_trip_ms=outside.pop(row.address, row).round_trip_ms or row.round_trip_ms)
-            for row in members
+        statuses = [
+            replace(status, round_trip_ms=outside.pop(status.address, status).round_trip_ms or status.round_trip_ms)
+            for status in members
         ]
-        rows += outside.values()
-        return tuple(sorted(map(self._explained, rows), key=lambda row: (row.place, row.address)))
+        statuses += outside.values()
+        return tuple(sorted(map(self._with_explanation, statuses), key=lambda status: (status.place, status.address)))
 
-    def _explained(self, row: WorkerStatus) -> WorkerStatus:
+    def _with_explanation(self, status: WorkerStatus) -> WorkerStatus:
         rules = self.rules
-        if row.place == "own":
+        if status.place == "own":
             is_used = OWN in rules.used
-            note = row.note or (None if is_used else "It is not used, because another machine drafts.")
-            return replace(row, is_used=is_used, note=note)
-        standing = rules.standings.get(row.address)
-        is_used = row.address in rules.used
-        note = row.note
-        if note is None and not is_used and row.state in ("up", "late"):
+            note = status.note or (None if is_used else "It is not used, because another machine drafts.")
+            return replace(status, is_used=is_used, note=note)
+        standing = rules.standings.get(status.address)
+        is_used = status.address in rules.used
+        note = status.note
+        if note is None and not is_used and status.state in ("up", "late"):
             why = standing and standing.why_not
             note = f"It is not used, because {why or 'another drafter is being measured'}."
         is_kept = is_used and standing is not None and standing.verdict == "kept"
         gain = standing.gain if standing else None
         freed = self.freed_bytes if is_kept else None
-        return replace(row, is_used=is_used, note=note, gain=gain, freed_bytes=freed)
+        return replace(status, is_used=is_used, note=note, gain=gain, freed_bytes=freed)
 
 
 def _name(worker: WorkerTotals) -> str:

@@ -1,6 +1,6 @@
-"""Keeps a choosing pool's members in step with the machines that are there, and starts and ends the own drafter.
+"""Keeps the pool's members in sync with the available machines, and starts and stops the local drafter.
 
-All of that may block, so it has a thread of its own, and no request waits for it.
+These operations may block, so they run in a separate thread and no request waits for them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PERIOD_S = 0.25
 
 
 class OwnDrafter(Protocol):
-    """The workers that a server runs itself. Their endpoints stay the same through every start."""
+    """The local workers that a server runs itself. Their endpoints stay the same across restarts."""
 
     @property
     def endpoints(self) -> Sequence[str]: ...
@@ -32,22 +32,26 @@ class OwnDrafter(Protocol):
         """Whether they have listened since their start."""
 
     def start(self) -> None:
-        """Unless they run. Returns at once."""
+        """Start the workers unless they are running, without waiting for them."""
 
     def stop(self) -> int | None:
-        """End them. Returns the bytes of memory that this frees, if the system tells."""
+        """Stop the workers, and return the bytes of memory that this frees, if the system reports it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """A paired machine. row: what is known of it. endpoint: where it drafts, None while it is not ready to."""
+    """A paired machine, with its status in `row`. `endpoint` is its worker's address, or None until that is ready."""
 
     row: WorkerStatus
     endpoint: str | None = None
 
 
 class Machines:
-    """named: members that are always there. member_at: makes one for an endpoint on this machine."""
+    """The background thread that updates a pool's members.
+
+    `named` are the members that are always present. `joined` returns the paired machines. `member_at` creates a member
+    for an endpoint on this machine.
+    """
 
     def __init__(
         self,
@@ -57,16 +61,16 @@ class Machines:
         joined: Callable[[], Sequence[Joined]],
         member_at: Callable[[str], Member],
     ) -> None:
-        """Raises TransportError for a named member that cannot be used."""
+        """Add the `named` members to the pool. Raises TransportError if one of them cannot be used."""
         assert pool.choice is not None
         self._pool = pool
         self._choice = pool.choice
-        self._own = own
+        self._local = own
         self._named = named
         self._joined = joined
         self._member_at = member_at
         self._listed: dict[str, Member] = {}
-        self._is_ended = False
+        self._is_local_stopped = False
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="drafting-machines", daemon=True)
         pool.set_members(named)
@@ -90,7 +94,8 @@ class Machines:
                 self._stop.wait(100 * PERIOD_S)
 
     def look(self) -> None:
-        machines = [*self._own_machines(), *self._joined()]
+        """Start or stop the local drafter as the rules ask, and update the pool's members."""
+        machines = [*self._sync_local_drafter(), *self._joined()]
         listed = {
             one.row.address: self._listed.get(one.row.address)
             or replace(self._member_at(one.endpoint), address=one.row.address, place=one.row.place, is_attended=True)
@@ -102,23 +107,29 @@ class Machines:
             self._pool.set_members([*self._named, *listed.values()])
             self._listed = listed
 
-    def _own_machines(self) -> list[Joined]:
-        """The own drafter is ended only once the pool has let it go, so that no round is lost."""
-        own = self._own
+    def _sync_local_drafter(self) -> list[Joined]:
+        """Start or stop the local drafter, and return its workers. To lose no round, it stops after leaving the
+        pool.
+        """
+        local = self._local
         is_wanted = self._choice.rules.wants_own
-        if own is None:
+        if local is None:
             return []
         if is_wanted:
-            own.start()
-            self._is_ended = False
+            local.start()
+            self._is_local_stopped = False
             self._choice.freed_bytes = None
-        elif not self._is_ended and not any(self._is_member(endpoint) for endpoint in own.endpoints):
-            self._is_ended, self._choice.freed_bytes = True, (freed := own.stop())
+        elif not self._is_local_stopped and not any(self._is_member(endpoint) for endpoint in local.endpoints):
+            freed = local.stop()
+            self._is_local_stopped = True
+            self._choice.freed_bytes = freed
             frees = f", which frees {freed / 2**20:.0f} MiB" if freed else ""
             logger.info("the own drafter is ended%s", frees, extra=logs.event("own_ended"))
         note = "It is starting." if is_wanted else "It is ended, since another machine drafts."
         row = WorkerStatus("", "connecting" if is_wanted else "ended", 0, None, place="own", note=note)
-        return [Joined(replace(row, address=one), one if is_wanted and own.is_ready else None) for one in own.endpoints]
+        return [
+            Joined(replace(row, address=one), one if is_wanted and local.is_ready else None) for one in local.endpoints
+        ]
 
     def _is_member(self, address: str) -> bool:
         return address in self._listed or any(row.address == address for row in self._pool.shown)

@@ -1,17 +1,19 @@
-"""Who drafts: the server's own drafter, or other machines, and whether the own one may be ended.
+"""Decides whether the local drafter or other machines draft, and whether the local drafter may be stopped.
 
-A machine that comes is *tried*: it drafts alone until it is measured, and then the own drafter does, unless that is
-measured already. It is *kept* unless it is clearly slower, and then *set aside*. A kept one that turns slow is tried
-again. The own drafter is ended while a machine is kept, and started when the last one takes its leave, when none has
-been up for a while, or when a trial is about to fail against an old measurement.
+A new machine gets a trial: it drafts alone until it is measured, and then the local drafter does, unless that has been
+measured already. The machine is *kept* unless it is clearly slower, in which case it is *set aside*. A kept machine
+that becomes slow gets a new trial.
 
-Against flapping: a kept machine may be slower than a new one, each further rejection lasts twice as long, and so does
-the time for which the own drafter stays after each further start.
+The local drafter is stopped while a machine is kept. It restarts when the last machine announces that it is leaving,
+when none has been up for a while, or when a trial is about to fail against a stale measurement.
 
-Exactness: it sees only times of turns that are over, and its choice is for rounds that have not been asked for, which
-draw with fresh keys. A round under way stays with its worker, and is verified as ever (`draft_pool`).
+Three rules prevent flapping. A kept machine may be slower than a new one. Each further rejection lasts twice as long.
+So does the local drafter's minimum uptime after each further restart.
 
-It reads no clock, starts nothing and never waits. Owned by the engine thread; others may read its fields.
+The choice is lossless, because it sees only the timings of finished steps, and applies only to future rounds, which
+draw with fresh keys. A round in flight stays with its worker and is verified as usual (`draft_pool`).
+
+This module reads no clock, starts nothing and never waits. The engine thread owns it; others may read its fields.
 """
 
 from __future__ import annotations
@@ -28,31 +30,42 @@ logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # the simulator sets up no log
 
 OWN = ""
-"""Stands for all own workers, among the addresses of the others."""
-TRIED_BELOW, KEPT_BELOW = 0.95, 0.90
-"""Gains that are clearly slower. A few percent are a fair price for the memory."""
+"""The name that stands for all local workers, among the addresses of the remote ones."""
+TRIED_BELOW = 0.95
+"""The speedup over the local drafter that passes a trial. A few percent are a fair price for the freed memory."""
+KEPT_BELOW = 0.90
+"""The speedup below which a kept machine gets a new trial."""
 ROUNDS = 12
-"""That measure a drafter, and between two looks at a kept one."""
-DRY_TURNS, LAST_ROUNDS = 16, 3
-"""Behind a very bad link drafting soon rests. After so many turns without drafts, the last rounds must do."""
+"""The number of rounds in a measurement, and between two reviews of a kept machine."""
+DRY_TURNS = 16
+"""The number of steps without drafts that end a measurement early. Over a very bad link, speculation soon pauses."""
+LAST_ROUNDS = 3
+"""The number of recent rounds by which a kept machine is reviewed in that case."""
 FRESH_ROUNDS = 64
-"""For so many rounds of others a measurement of the own drafter is good enough to set a machine aside."""
+"""The number of remote rounds for which a measurement of the local drafter is fresh enough to reject a machine."""
 LOST_ROUND = 0.5
-"""What a round without an answer costs beyond its wait, in passes of the target: the drafts that would have held."""
+"""The cost of an unanswered round beyond its wait, in target passes: the drafts that would have been accepted."""
 FAR_MS = 20.0
-"""Behind a longer round trip the own drafter is measured first, since that may spare the trial."""
+"""The round-trip time above which the local drafter is measured first, since that may make the trial unnecessary."""
 AWAY_S = 5.0
-STAY_S, LONGEST_STAY_S = 30.0, 3600.0
-"""How long the own drafter stays after a further start."""
+"""The time without a usable machine after which the local drafter restarts."""
+STAY_S = 30.0
+"""The local drafter's minimum uptime after a restart. It doubles up to `LONGEST_STAY_S`."""
+LONGEST_STAY_S = 3600.0
 RETRY_S = 600.0
+"""The time until a rejected machine gets a new trial. It doubles up to `LONGEST_RETRY_S`."""
 LONGEST_RETRY_S = 4 * 3600.0
 SOONER = 20
-"""So many times sooner a machine is tried again once its round trip has halved, or it has been away."""
+"""The factor by which that time shrinks once the machine's round-trip time has halved, or it has been away."""
 
 
 @dataclass(slots=True)
 class Standing:
-    """Of one other machine. aside_s, round_trip_ms: when it was set aside last, and what its link took then."""
+    """The measurements of one remote machine, and the verdict on it.
+
+    `gain` is its speedup over the local drafter. `aside_s` is when it was last set aside, `pause_s` for how long, and
+    `round_trip_ms` what its link took then.
+    """
 
     verdict: Literal["untried", "kept", "aside"] = "untried"
     waits: Waits = field(default_factory=Waits)
@@ -65,155 +78,179 @@ class Standing:
 
 
 class Rules:
-    """used: who is to get the requests. in_passes: each draft takes the drafter a pass of its own.
+    """The state of the choice between drafters.
 
-    on_change: called when what was learned of the drafter's times holds no longer.
+    `used` holds the drafters that should get requests, and `trial` the machine on trial. `wants_own` says whether the
+    local drafter should run. `in_passes` says that the drafter needs one forward pass per draft token. `on_change` is
+    called when earlier measurements of the draft latency no longer apply.
     """
 
     def __init__(self, *, has_own: bool, in_passes: bool) -> None:
-        self.wants_own = self._has_own = has_own
+        self.wants_own = self._has_local = has_own
         self.used: frozenset[str] = frozenset([OWN])
         self.trial: str | None = None
         self.standings: dict[str, Standing] = {}
         self.on_change: Callable[[], None] = lambda: None
         self._in_passes = in_passes
-        self._own = Waits()
-        self._target_s = self._up_s = self._own_since_s = self._stay_s = 0.0
-        self._own_age = self._dry = self._rounds = 0
+        self._local_waits = Waits()
+        self._target_s = 0.0  # moving average of the target's time per step
+        self._remote_seen_s = 0.0
+        self._local_changed_s = 0.0
+        self._min_uptime_s = 0.0
+        self._local_age_rounds = 0
+        self._draftless_steps = 0
+        self._rounds = 0  # since the choice last changed
 
     def timed(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
-        """A turn has waited for these. depth: of the deepest chain. is_lost: a proposal has not come."""
+        """Record that a step waited `wait_s` for `drafters`, and spent `target_s` in the target.
+
+        `depth` is the length of the longest chain. `is_lost` says that a proposal did not arrive.
+        """
         if target_s <= 0 or not (depth or is_lost) or (OWN in drafters and len(drafters) > 1):
             return
-        wait = Wait(wait_s / target_s + LOST_ROUND * is_lost, max(1, depth) if self._in_passes else 1)
-        self._dry, self._rounds = 0, self._rounds + 1
+        penalty = LOST_ROUND if is_lost else 0.0
+        passes = max(1, depth) if self._in_passes else 1
+        wait = Wait(wait_s / target_s + penalty, passes)
+        self._draftless_steps = 0
+        self._rounds += 1
         self._target_s += (target_s - self._target_s) / ROUNDS if self._target_s else target_s
-        if OWN in drafters and self._own_age > FRESH_ROUNDS:
-            self._own.clear()
-        self._own_age = 0 if OWN in drafters else self._own_age + 1
+        if OWN in drafters and self._local_age_rounds > FRESH_ROUNDS:
+            self._local_waits.clear()
+        self._local_age_rounds = 0 if OWN in drafters else self._local_age_rounds + 1
         for name in drafters:
             waits = self._waits(name)
             waits.seen.append(wait)
             waits.is_measured |= len(waits.seen) >= ROUNDS
             if name != OWN and self._rounds % ROUNDS == 0:
-                self._watch(self.standings[name], 0)
+                self._review_kept(self.standings[name], 0)
 
     def went_without(self) -> None:
-        """A turn has asked nobody, because drafting rests or the worker is not ready."""
-        self._dry += 1
-        for name in self.used if self._dry == DRY_TURNS and self._rounds > 1 else ():
+        """Record a step that asked for no drafts, because speculation is paused or the worker is not ready."""
+        self._draftless_steps += 1
+        if self._draftless_steps != DRY_TURNS or self._rounds <= 1:
+            return
+        for name in self.used:
             waits = self._waits(name)
             waits.is_measured = len(waits.seen) > 1
             if name != OWN:
-                self._watch(self.standings[name], -LAST_ROUNDS)
+                self._review_kept(self.standings[name], -LAST_ROUNDS)
 
     def look(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
-        """Returns whether `used` has changed. up: who could draft now, with the round trip in ms. leaving: said so."""
+        """Update the choice, and return whether `used` has changed.
+
+        `up` maps the drafters that are available to their round-trip times in milliseconds. `leaving` lists the
+        machines that have announced that they are shutting down.
+        """
         before = self.used, self.trial
-        others = {name: self.standings.setdefault(name, Standing()) for name in up if name != OWN}
+        remotes = {name: self.standings.setdefault(name, Standing()) for name in up if name != OWN}
         for name, standing in self.standings.items():
             if name not in up:
                 standing.was_away = True
-            elif not self._has_own:
+            elif not self._has_local:
                 standing.verdict = "kept"
-            elif standing.verdict == "aside" and _is_due(standing, now_s, up[name]):
+            elif standing.verdict == "aside" and _is_retry_due(standing, now_s, up[name]):
                 standing.verdict = "untried"
-        if self.trial not in others or not others[self.trial].waits.seen:
-            self.trial = next((name for name, one in others.items() if self._begins(name, one, up)), None)
-        lacks_own = self.trial is not None and self._judge(self.trial, now_s, up)
-        kept = frozenset(name for name, standing in others.items() if standing.verdict == "kept")
-        self._tend_own(now_s, leaving, is_needed=lacks_own, has_others=bool(kept or self.trial), is_spare=bool(kept))
+        if self.trial not in remotes or not remotes[self.trial].waits.seen:
+            self.trial = next((name for name, one in remotes.items() if self._try_begin_trial(name, one, up)), None)
+        needs_local = self.trial is not None and self._try_finish_trial(self.trial, now_s, up)
+        kept = frozenset(name for name, standing in remotes.items() if standing.verdict == "kept")
+        self._update_local_drafter(
+            now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_spare=bool(kept)
+        )
         if self.trial is not None:
-            self.used = frozenset([OWN if lacks_own and OWN in up else self.trial])
-        elif kept or self.wants_own:  # else those that have just gone are still the choice, and are missed
-            self.used = kept or frozenset([OWN] if OWN in up or not others else others)
+            self.used = frozenset([OWN if needs_local and OWN in up else self.trial])
+        elif kept or self.wants_own:  # otherwise the machines that were just lost stay chosen, and count as missing
+            self.used = kept or frozenset([OWN] if OWN in up or not remotes else remotes)
         if before != (self.used, self.trial):
-            self._dry = self._rounds = 0
+            self._draftless_steps = self._rounds = 0
             self.on_change()
         return before[0] != self.used
 
     def _waits(self, name: str) -> Waits:
-        return self._own if name == OWN else self.standings.setdefault(name, Standing()).waits
+        return self._local_waits if name == OWN else self.standings.setdefault(name, Standing()).waits
 
     @property
-    def _is_own_fresh(self) -> bool:
-        return self._own.is_measured and self._own_age <= FRESH_ROUNDS
+    def _is_local_fresh(self) -> bool:
+        return self._local_waits.is_measured and self._local_age_rounds <= FRESH_ROUNDS
 
-    def _begins(self, name: str, standing: Standing, up: Mapping[str, float | None]) -> bool:
-        """Whether its trial does. No round is spent on a machine whose round trip alone makes it clearly slower."""
+    def _try_begin_trial(self, name: str, standing: Standing, up: Mapping[str, float | None]) -> bool:
+        """Return whether the machine's trial begins. It does not if its round trip alone makes it clearly slower."""
         if standing.verdict != "untried":
             return False
-        if ((round_trip_ms := up[name]) or 0) > FAR_MS and OWN in up and not self._own.is_measured:
+        if ((round_trip_ms := up[name]) or 0) > FAR_MS and OWN in up and not self._local_waits.is_measured:
             return False
-        if round_trip_ms is not None and self._is_own_fresh:
-            wait_ms = 1e3 * self._target_s * mean_share(self._own.seen)
+        if round_trip_ms is not None and self._is_local_fresh:
+            wait_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
             target_ms = 1e3 * self._target_s
             if (target_ms + wait_ms) / (target_ms + round_trip_ms) < TRIED_BELOW:
                 why = f"a round trip to it takes {round_trip_ms:.3g} ms, and drafting here only {wait_ms:.3g} ms"
-                _say_why_not(name, standing, why)
+                _record_rejection(name, standing, why)
                 return False
         standing.waits.clear()
         return True
 
-    def _judge(self, name: str, now_s: float, up: Mapping[str, float | None]) -> bool:
-        """End the trial if it can be. Returns whether it waits for a measurement of the own drafter."""
+    def _try_finish_trial(self, name: str, now_s: float, up: Mapping[str, float | None]) -> bool:
+        """End the trial if possible. Return True if it still needs a measurement of the local drafter."""
         standing = self.standings[name]
-        if not (standing.waits.is_measured and self._own.is_measured):
+        if not (standing.waits.is_measured and self._local_waits.is_measured):
             return standing.waits.is_measured
-        gain = gain_over(self._own.seen, standing.waits.seen)
+        gain = gain_over(self._local_waits.seen, standing.waits.seen)
         if gain.at_best >= TRIED_BELOW:
             standing.verdict = "kept"
             standing.why_not = None
             text = "%s drafts from now on: answers are %.2f times as fast as with the own drafter"
             logger.info(text, name, gain.measured, extra=logs.event("chosen", worker=name))
-        elif self._is_own_fresh or any(self.standings[one].verdict == "kept" for one in up if one != OWN):
-            standing.verdict, standing.aside_s, standing.round_trip_ms = "aside", now_s, up[name]
+        elif self._is_local_fresh or any(self.standings[one].verdict == "kept" for one in up if one != OWN):
+            standing.verdict = "aside"
+            standing.aside_s = now_s
+            standing.round_trip_ms = up[name]
             standing.pause_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * standing.pause_s))
             standing.was_away = False
             link = "" if up[name] is None else f" (a round trip takes {up[name]:.3g} ms)"
-            _say_why_not(name, standing, f"with it answers were only {gain.measured:.2f} times as fast{link}")
+            _record_rejection(name, standing, f"with it answers were only {gain.measured:.2f} times as fast{link}")
         else:
             return True
         standing.gain = round(gain.measured, 3)
         self.trial = None
         return False
 
-    def _watch(self, standing: Standing, first: int) -> None:
-        """Doubt a kept machine if its waits from `first` on are too long."""
-        if standing.verdict == "kept" and self._own.is_measured and len(standing.waits.seen) > 1:
-            gain = gain_over(self._own.seen, list(standing.waits.seen)[first:])
+    def _review_kept(self, standing: Standing, first: int) -> None:
+        """Schedule a new trial for a kept machine if its waits from index `first` on are too long."""
+        if standing.verdict == "kept" and self._local_waits.is_measured and len(standing.waits.seen) > 1:
+            gain = gain_over(self._local_waits.seen, list(standing.waits.seen)[first:])
             if gain.at_best < KEPT_BELOW:
                 standing.verdict = "untried"
             elif not first:
                 standing.gain = round(gain.measured, 3)
 
-    def _tend_own(
-        self, now_s: float, leaving: Sequence[str], *, is_needed: bool, has_others: bool, is_spare: bool
+    def _update_local_drafter(
+        self, now_s: float, leaving: Sequence[str], *, is_needed: bool, has_remotes: bool, is_spare: bool
     ) -> None:
-        if has_others:
-            self._up_s = now_s
-        last = None if has_others else next((name for name in leaving if name in self.used), None)
+        """Decide whether the local drafter should run. A trial may need it, and a kept machine makes it spare."""
+        if has_remotes:
+            self._remote_seen_s = now_s
+        last_leaving = None if has_remotes else next((name for name in leaving if name in self.used), None)
         if self.wants_own:
-            if is_spare and self.trial is None and now_s - self._own_since_s >= self._stay_s:
+            if is_spare and self.trial is None and now_s - self._local_changed_s >= self._min_uptime_s:
                 self.wants_own = False
-                self._own_since_s = now_s
-        elif self._has_own and (is_needed or last or now_s - self._up_s > AWAY_S):
-            was_calm = now_s - self._own_since_s >= LONGEST_STAY_S
-            self._stay_s = STAY_S if was_calm else min(LONGEST_STAY_S, max(STAY_S, 2 * self._stay_s))
+                self._local_changed_s = now_s
+        elif self._has_local and (is_needed or last_leaving or now_s - self._remote_seen_s > AWAY_S):
+            was_calm = now_s - self._local_changed_s >= LONGEST_STAY_S
+            self._min_uptime_s = STAY_S if was_calm else min(LONGEST_STAY_S, max(STAY_S, 2 * self._min_uptime_s))
             self.wants_own = True
-            self._own_since_s = now_s
+            self._local_changed_s = now_s
             why = f"{self.trial} may be slower" if is_needed else f"no other machine has been of use for {AWAY_S:g} s"
-            why = f"{last} is leaving" if last else why
+            why = f"{last_leaving} is leaving" if last_leaving else why
             logger.info("the own drafter starts again, because %s", why, extra=logs.event("own_started"))
 
 
-def _is_due(standing: Standing, now_s: float, round_trip_ms: float | None) -> bool:
+def _is_retry_due(standing: Standing, now_s: float, round_trip_ms: float | None) -> bool:
     has_halved = round_trip_ms is not None and 2 * round_trip_ms < (standing.round_trip_ms or 0)
     return now_s - standing.aside_s >= standing.pause_s / (SOONER if has_halved or standing.was_away else 1)
 
 
-def _say_why_not(name: str, standing: Standing, why: str) -> None:
-    """In the log only once, until the machine has been kept."""
+def _record_rejection(name: str, standing: Standing, why: str) -> None:
+    """Record why a machine is not used. It is logged only once, until the machine has been kept again."""
     if standing.why_not is None:
         logger.warning("%s is not used, because %s", name, why, extra=logs.event("set_aside", worker=name))
     standing.why_not = why

@@ -1,8 +1,8 @@
-"""What rounds have waited for one drafter, and how fast that makes another one beside it.
+"""Estimates a remote drafter's speedup over the local one from how long rounds wait for each.
 
-Both run the same drafter, so its drafts are as good here as there, and only the wait differs. Tokens per second would
-need hundreds of rounds to show what waits show in a dozen, and would compare the texts more than the machines.
-A wait is a share of the target's time in the same turn, which cancels the drift of this machine's speed.
+Both run the same model, so their drafts are equally good and only the wait differs. Tokens per second would need
+hundreds of rounds to show what waits show in a dozen, and would compare the texts more than the machines. A wait is
+measured relative to the target's time in the same step, which cancels drift in this machine's speed.
 """
 
 from __future__ import annotations
@@ -14,25 +14,27 @@ from typing import NamedTuple
 
 KEPT = 64
 ERRORS = 2.0
-"""Standard errors that a drafter is given the benefit of."""
+"""The number of standard errors that a remote drafter is given as the benefit of the doubt."""
 
 
 class Wait(NamedTuple):
-    """passes: of the drafter, one after the other."""
+    """One round's wait as a `share` of the target's time, and the number of sequential draft `passes` in it."""
 
     share: float
     passes: int
 
 
 class Gain(NamedTuple):
-    """Speed over that with the own drafter. at_best: if luck has been against it."""
+    """A speedup over the local drafter: the measured value, and the upper end of its confidence interval."""
 
     measured: float
     at_best: float
 
 
 class Waits:
-    """The last ones. is_measured: they are enough for a verdict, or all that there will be."""
+    """The recent waits for one drafter. `is_measured` says that they suffice for a verdict, or that no more will
+    come.
+    """
 
     def __init__(self) -> None:
         self.seen: deque[Wait] = deque(maxlen=KEPT)
@@ -47,18 +49,21 @@ def mean_share(waits: Sequence[Wait]) -> float:
     return fsum(wait.share for wait in waits) / len(waits)
 
 
-def gain_over(own: Sequence[Wait], other: Sequence[Wait]) -> Gain:
-    """For chains as long as the other's were. Each needs two waits."""
-    own_passes, passes = (sum(wait.passes for wait in waits) / len(waits) for waits in (own, other))
-    each = mean_share(own) / own_passes
-    error = sqrt(_variance(other, each) + _variance(own, each) * (passes / own_passes) ** 2)
-    here = 1 + each * passes
-    there = 1 + mean_share(other)
-    return Gain(here / there, here / max(1.0, there - ERRORS * error))
+def gain_over(local: Sequence[Wait], remote: Sequence[Wait]) -> Gain:
+    """Estimate the speedup of `remote` over `local` at the remote's chain length. Each needs at least two waits."""
+    local_passes = sum(wait.passes for wait in local) / len(local)
+    remote_passes = sum(wait.passes for wait in remote) / len(remote)
+    share_per_pass = mean_share(local) / local_passes
+    error = sqrt(
+        _variance(remote, share_per_pass) + _variance(local, share_per_pass) * (remote_passes / local_passes) ** 2
+    )
+    local_step = 1 + share_per_pass * remote_passes
+    remote_step = 1 + mean_share(remote)
+    return Gain(local_step / remote_step, local_step / max(1.0, remote_step - ERRORS * error))
 
 
-def _variance(waits: Sequence[Wait], each: float) -> float:
-    """Of the mean of what they took beyond `each` for a pass."""
-    more = [wait.share - each * wait.passes for wait in waits]
-    mean = fsum(more) / len(more)
-    return fsum((one - mean) ** 2 for one in more) / (len(more) - 1) / len(more)
+def _variance(waits: Sequence[Wait], share_per_pass: float) -> float:
+    """Return the variance of the mean wait, after subtracting `share_per_pass` for each pass."""
+    residuals = [wait.share - share_per_pass * wait.passes for wait in waits]
+    mean = fsum(residuals) / len(residuals)
+    return fsum((one - mean) ** 2 for one in residuals) / (len(residuals) - 1) / len(residuals)

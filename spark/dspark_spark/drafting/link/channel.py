@@ -20,7 +20,7 @@ from dspark_spark.drafting.link.journal import Journal
 from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
 
 BULK_BYTES = 2 << 20
-"""Context goes out in pieces of this size, each behind no more than one other: the rest of a queue is for STEPs."""
+"""The size of a chunk of context. At most two are queued at a time, so that the rest of the queue is free for STEPs."""
 _BULK_WAIT_MS = 5
 
 

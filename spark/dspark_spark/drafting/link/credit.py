@@ -18,7 +18,7 @@ from dspark_spark.drafting.link.channel import BULK_BYTES, Channel
 from dspark_spark.drafting.link.kept_texts import KeptTexts
 
 PIECE_ROWS = 256
-"""Rows that are offered at a time: those that lie in scattered blocks are copied, also where credit then ends."""
+"""The number of tokens offered at a time. Taps in scattered blocks are copied even if the credit then runs out."""
 
 
 class ContextCredit:
@@ -42,7 +42,7 @@ class ContextCredit:
         self.kept.forget()
 
     def pace(self, rows: int | None) -> None:
-        """Until the next call, send at most so many rows; None for no limit."""
+        """Limit the context tokens sent until the next call. None means no limit."""
         self.allowance = rows
 
     def granted(self, rows: int) -> None:
@@ -71,8 +71,8 @@ class ContextCredit:
         opening = min(lease.opening_rows, tapped)
         while lease.known - end > keep or end < tapped:
             is_bare = opening <= end < tapped or self._takes_any_text()
-            most = CONTEXT_CHUNK_ROWS_MAX if is_bare else min(self._piece_rows, self.allowance or PIECE_ROWS)
-            stop = min(end + most, opening if end < opening else tapped if end < tapped else lease.known)
+            max_rows = CONTEXT_CHUNK_ROWS_MAX if is_bare else min(self._piece_rows, self.allowance or PIECE_ROWS)
+            stop = min(end + max_rows, opening if end < opening else tapped if end < tapped else lease.known)
             if (self.allowance == 0 and not is_bare) or not self._channel.takes_bulk():
                 return False
             try:
@@ -113,12 +113,14 @@ class ContextCredit:
         return end < lease.start and not self._takes_whole_text()
 
     def _takes_whole_text(self) -> bool:
-        """Not with the final norm, where bare tokens stand for rows that the worker has kept."""
+        """Return whether tokens may be sent without taps. For an MTP head, those would mean cached KV entries
+        instead.
+        """
         terms = self._channel.connection.negotiated
         return terms is not None and terms.bare_tokens and not terms.reads_final_norm
 
     def _takes_any_text(self) -> bool:
-        """Whether all rows are bare."""
+        """Return whether the worker reads only tokens, and takes a text of any length."""
         terms = self._channel.connection.negotiated
         return terms is not None and terms.bare_tokens and not terms.reads_taps
 

@@ -29,7 +29,7 @@ from dspark_spark.drafting.link.slot_table import SlotTable
 
 
 class Dispatcher:
-    """Also the one place where a link comes up and goes down, since that concerns every part."""
+    """Routes a connection's events. It also brings the link up and down, since that concerns every part."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class Dispatcher:
         elif frames and self._channel.connection.state is VerifierState.PROOF_SENT:
             self._handshake.prove(frames)
 
-    def _on(self, event: VerifierEvent) -> None:
+    def _on(self, event: VerifierEvent) -> None:  # noqa: C901, PLR0912 - a flat match on event types
         match event:
             case ProposalReady():
                 self._handshake.answered |= self._rounds.take(event)

@@ -1,8 +1,7 @@
-"""Keeps a fault that nobody foresaw inside the link in which it happens: the engine and the other links go on.
+"""Confines an unexpected exception to the link in which it occurs, so that the engine and the other links go on.
 
-`contained` guards the calls of a link: an exception ends this link, which gives its transport up and gets another one
-(`Reopening`), after a pause that grows. Causes that are known are mended where they are; this is for the others. Used
-by `draft_link`.
+`contained` guards the methods of a `DraftLink`. An exception takes that link down. It closes its transport and opens
+another one (`Reopening`) with backoff. Known failures are handled where they occur; this is for the others.
 """
 
 from __future__ import annotations
@@ -68,11 +67,11 @@ class Reopening:
         self._thread.start()
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """See `ClientTransport`."""
+        """Fail to send, since there is no connection."""
         return False
 
     def poll(self, timeout_ms: int) -> Sequence[memoryview]:
-        """See `ClientTransport`."""
+        """Return no frames, since there is no connection."""
         return ()
 
     def taken(self) -> ClientTransport | None:

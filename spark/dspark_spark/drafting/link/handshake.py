@@ -21,7 +21,7 @@ RETRY_S = 0.5
 RETRY_MAX_S = 2.0
 QUARANTINE_MAX_S = 60.0
 SILENT_HELLOS = 3
-"""After so many without an answer the link says so, even if the transport knows no cause."""
+"""The number of unanswered HELLOs after which the link reports a problem, even if the transport knows no cause."""
 
 
 def pause_ns(failures: int, longest_s: float) -> int:
@@ -30,7 +30,7 @@ def pause_ns(failures: int, longest_s: float) -> int:
 
 
 class Handshake:
-    """Brings the channel up and down. quarantine: epochs of worker processes that sent invalid content."""
+    """Brings the channel up and down. `quarantine` holds the epochs of worker processes that sent invalid content."""
 
     def __init__(self, channel: Channel, quarantine: set[int], names: ModelNames | None = None) -> None:
         self._names = names or ModelNames()
@@ -45,7 +45,7 @@ class Handshake:
 
     @property
     def state(self) -> WorkerState:
-        """`late` is for the pool to say: it depends on how long a worker has rested."""
+        """The worker's state. It is never `late`, which depends on the pool's backoff."""
         if self._channel.up:
             return "up" if self.leaves_ns is None else "draining"
         if self._has_left and self._channel.now_ns() < self.next_hello_ns:
@@ -59,7 +59,8 @@ class Handshake:
         version = self._channel.connection.parameters.versions[self._version]
         sent = self._channel.client.send([self._channel.connection.hello(now, version)])
         self.next_hello_ns = now + pause_ns(self._hellos_unanswered, RETRY_MAX_S)
-        self._hellos_unanswered += sent
+        if sent:
+            self._hellos_unanswered += 1
         self._introducing = self._has_left = False
         self._note_trouble(sent)
 
@@ -116,7 +117,8 @@ class Handshake:
         if (terms := self._channel.connection.negotiated) is not None:
             self._channel.health.far_end = terms.version.text, terms.max_slots, f"{terms.peer_epoch:016x}"
             self._channel.journal.joined(terms)
-        self._channel.counts.reconnects += self._was_up
+        if self._was_up:
+            self._channel.counts.reconnects += 1
         self._was_up = True
         self.leaves_ns = None
         self._has_left = False
@@ -149,7 +151,8 @@ class Handshake:
         channel = self._channel
         if epoch != channel.epoch():
             return
-        self._quarantines += channel.up
+        if channel.up:
+            self._quarantines += 1
         channel.last_error = f"the worker is quarantined: {reason}; restart it"
         channel.down("quarantined")
         self.next_hello_ns = channel.now_ns() + pause_ns(self._quarantines, QUARANTINE_MAX_S)

@@ -29,13 +29,16 @@ LOSSES = {
 
 
 class Journal:
-    """The log of one link. is_attended: who has started or paired its worker says when that goes, and knows why."""
+    """The log of one link.
+
+    `is_attended` says that the code that started or paired the worker reports its departure, and knows the cause.
+    """
 
     def __init__(self, address: str, now_ns: Callable[[], int]) -> None:
         self._address = address
         self._now_ns = now_ns
         self._epoch: int | None = None
-        self._down_ns = self._said_ns = now_ns()
+        self._down_ns = self._logged_ns = now_ns()
         self._obstacle = ""
         self.is_attended = False
 
@@ -43,10 +46,10 @@ class Journal:
         """The worker has accepted."""
         offer = f"wire {terms.version.text}, {terms.max_slots} slots, depth {terms.max_depth}"
         if self._epoch is None:
-            self._say(logging.INFO, "joined", "accepted", f"joined: {offer}")
+            self._log(logging.INFO, "joined", "accepted", f"joined: {offer}")
         else:
             cause = "reconnected" if terms.peer_epoch == self._epoch else "restarted"
-            self._say(logging.INFO, "back", cause, f"is back after {self._down_s():.1f} s, {cause}: {offer}")
+            self._log(logging.INFO, "back", cause, f"is back after {self._down_s():.1f} s, {cause}: {offer}")
         self._epoch = terms.peer_epoch
         self._obstacle = ""
 
@@ -54,47 +57,50 @@ class Journal:
         """A link that was up has gone down."""
         self._down_ns = self._now_ns()
         if cause == "draining":
-            self._say(logging.INFO, "drained", cause, "is drained: its rounds are finished and its slots given back")
+            self._log(logging.INFO, "drained", cause, "is drained: its rounds are finished and its slots given back")
         elif cause in LOSSES:
-            self._say(logging.WARNING, "lost", cause, f"is lost: {LOSSES[cause]}")
+            self._log(logging.WARNING, "lost", cause, f"is lost: {LOSSES[cause]}")
 
     def removed(self) -> None:
         """The pool has let the worker go."""
-        self._say(logging.INFO, "drained", "removed", "has left the pool: it is no longer listed")
+        self._log(logging.INFO, "drained", "removed", "has left the pool: it is no longer listed")
 
     def refused(self, cause: str, explanation: str) -> None:
         """The worker has refused a HELLO."""
-        self._say_obstacle("refused", cause, f"refused this verifier: {explanation}")
+        self._log_obstacle("refused", cause, f"refused this verifier: {explanation}")
 
     def unreachable(self, trouble: str) -> None:
         """A HELLO could not be sent, or got no answer."""
-        self._say_obstacle("unreachable", trouble.partition(":")[0], f"is unreachable: {trouble}")
+        self._log_obstacle("unreachable", trouble.partition(":")[0], f"is unreachable: {trouble}")
 
     def late(self, deadline_ms: int) -> None:
         """A round has missed its deadline."""
         text = f"is late: no drafts within {deadline_ms} ms; if it is only slow, raise --draft-deadline-ms"
-        self._say(logging.WARNING, "late", "deadline", text)
+        self._log(logging.WARNING, "late", "deadline", text)
 
     def step_failed(self, cause: str) -> None:
         """A round has ended without drafts, for another reason than time."""
-        likely = "; the request may be longer than its --max-context, or its --slots taken" * (cause == "draft_failed")
-        self._say(logging.WARNING, "step_failed", cause, f"gave no drafts for a round ({cause}): see its log{likely}")
+        likely = ""
+        if cause == "draft_failed":
+            likely = "; the request may be longer than its --max-context, or its --slots taken"
+        self._log(logging.WARNING, "step_failed", cause, f"gave no drafts for a round ({cause}): see its log{likely}")
 
     def quarantined(self, cause: str, reason: str) -> None:
         """The worker's process has sent invalid content for the first time."""
-        self._say(logging.ERROR, "quarantined", cause, f"is quarantined until it restarts: {reason}")
+        self._log(logging.ERROR, "quarantined", cause, f"is quarantined until it restarts: {reason}")
 
-    def _say_obstacle(self, event: str, cause: str, text: str) -> None:
+    def _log_obstacle(self, event: str, cause: str, text: str) -> None:
         """Every attempt meets the same obstacle: say it when it is new, and remind of it rarely."""
         is_new = text != self._obstacle
-        if is_new or self._now_ns() - self._said_ns >= REMIND_S * NS:
-            self._obstacle, self._said_ns = text, self._now_ns()
-            self._say(logging.WARNING, event, cause, text if is_new else f"{text} (down for {self._down_s():.0f} s)")
+        if is_new or self._now_ns() - self._logged_ns >= REMIND_S * NS:
+            self._obstacle = text
+            self._logged_ns = self._now_ns()
+            self._log(logging.WARNING, event, cause, text if is_new else f"{text} (down for {self._down_s():.0f} s)")
 
     def _down_s(self) -> float:
         return (self._now_ns() - self._down_ns) / NS
 
-    def _say(self, level: int, event: str, cause: str, text: str) -> None:
+    def _log(self, level: int, event: str, cause: str, text: str) -> None:
         if self.is_attended and event in ("drained", "unreachable"):
             level = logging.DEBUG
         fields = logs.event(event, worker=self._address, cause=cause)

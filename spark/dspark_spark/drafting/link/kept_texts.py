@@ -1,4 +1,4 @@
-"""The texts whose rows an MTP head has probably kept, so that a later turn of a chat need not bring their taps again.
+"""Tracks which texts an MTP head probably has in its KV cache, so that the next chat turn need not resend their taps.
 
 It is a guess: a worker keeps one text for each of its slots, and other verifiers may use those too. Where it is wrong,
 the worker fails one round, and then gets all taps.
@@ -20,25 +20,25 @@ class _Text(NamedTuple):
 
 
 class KeptTexts:
-    """Of one worker, the oldest first. They give way as the lines of `small_model.contexts` do."""
+    """The texts cached by one worker, oldest first. Eviction mirrors that of `small_model.contexts`."""
 
     def __init__(self) -> None:
         self._texts: list[_Text] = []
 
     def note(self, lease: DraftLease) -> None:
-        """Its request has ended. A worker may have put off the rows behind its last drafts."""
+        """Record a finished request's text up to its last drafts. The worker may not have computed the rest."""
         if lease.drafted_at:
             self._texts.append(_text(lease, lease.drafted_at + 1))
 
-    def take(self, lease: DraftLease, room: int) -> int:
-        """How many of a new lease's first positions need no taps. room: the worker's slots that stay free."""
-        own = _text(lease, len(lease.tokens) - 1)
-        shared = [_shared(own, other) for other in self._texts]
+    def take(self, lease: DraftLease, free_slots: int) -> int:
+        """Return how many leading positions of a new lease need no taps. `free_slots` of the worker remain unused."""
+        text = _text(lease, len(lease.tokens) - 1)
+        shared = [_shared(text, other) for other in self._texts]
         count = max(shared, default=0)
         if count and 2 * count >= len(self._texts[shared.index(count)].tokens):
             del self._texts[shared.index(count)]
-        del self._texts[: max(0, len(self._texts) - room)]
-        return max(0, count - 1)  # a row joins a tap with the token behind it
+        del self._texts[: max(0, len(self._texts) - free_slots)]
+        return max(0, count - 1)  # a KV entry combines a tap with the token after it
 
     def forget(self) -> None:
         self._texts.clear()

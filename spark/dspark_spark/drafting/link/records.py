@@ -37,15 +37,15 @@ class LinkHealth:
     round_trip_ms: float | None = None
 
     def status(self, state: WorkerState, leases: int, last_error: str | None) -> WorkerStatus:
-        own = self.totals
+        totals = self.totals
         return WorkerStatus(
-            own.address,
+            totals.address,
             state,
             leases,
             last_error,
             *self.far_end,
-            place=own.place,
+            place=totals.place,
             round_trip_ms=self.round_trip_ms if self.far_end[0] else None,
-            drafted=own.drafted,
-            accepted=own.accepted,
+            drafted=totals.drafted,
+            accepted=totals.accepted,
         )

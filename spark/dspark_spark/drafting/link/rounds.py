@@ -158,7 +158,7 @@ class Rounds:
 
     def _memory_for(self, items: Sequence[StepItem]) -> memoryview:
         """Memory of a STEP frame, the same for every round: a send is done with it when it returns."""
-        room = step_room(items)
-        if len(self._step_memory) < room:
-            self._step_memory = aligned_memory(2 * room)
+        size_bytes = step_room(items)
+        if len(self._step_memory) < size_bytes:
+            self._step_memory = aligned_memory(2 * size_bytes)
         return self._step_memory

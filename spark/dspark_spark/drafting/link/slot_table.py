@@ -90,7 +90,7 @@ class SlotTable:
         lease.retry_ns = self._channel.now_ns() + lease.pause_ns()
 
     def revive(self, now: int) -> None:
-        """Renew and re-seed lost slots that are due; each then rests once more while the worker takes the context."""
+        """Renew and re-seed lost slots that are due; each then pauses once more while the worker takes the context."""
         for lease in self.leases.values():
             if self._channel.up and lease.lost and now >= lease.retry_ns:
                 lease.lost = False
@@ -131,10 +131,11 @@ class SlotTable:
             self._channel.last_error = str(error)
             lease.misfit = True
             return
-        lease.wire, self.by_wire[wire] = wire, lease
+        lease.wire = wire
+        self.by_wire[wire] = lease
         lease.open = True
         if self._resumes(lease):
-            lease.resumed = self._credit.kept.take(lease, room=self.capacity - len(self.by_wire))
+            lease.resumed = self._credit.kept.take(lease, free_slots=self.capacity - len(self.by_wire))
         if self._channel.send([frame]):
             self._credit.feed(lease)
 

@@ -1,6 +1,6 @@
-"""Times a link's round trip while the engine is idle.
+"""Measures a link's round-trip time while the engine is idle.
 
-A heartbeat cannot: its PONG lies unread until the engine's next look, behind a sleep or a pass.
+Heartbeats cannot do that, because their PONG stays unread until the engine has finished a sleep or a forward pass.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ from dspark_spark.drafting.leases import NS
 from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.link.guard import contained
 
-EVERY_S, LONGEST_S = 3, 0.5
-"""The other links are not looked at meanwhile."""
+EVERY_S = 3
+LONGEST_S = 0.5
+"""The longest wait for a PONG. The other links are not polled meanwhile."""
 SLICE_MS = 1
-"""A request that comes meanwhile waits so long."""
+"""The longest time that a measurement delays a new request."""
 KEPT = 3
-"""The quickest of so many counts: the others may have waited for a busy worker, or for a core."""
+"""The number of samples whose minimum is reported. The others may have waited for a busy worker or for a core."""
 
 
 class Sounding:
-    """receive: takes what arrives within so many milliseconds. fail: the link's."""
+    """The round-trip probe of one link. `receive` polls it with a timeout in milliseconds, and `fail` restarts it."""
 
     def __init__(self, channel: Channel, receive: Callable[[int], object], fail: Callable[[Exception], None]) -> None:
         self._channel = channel

@@ -26,7 +26,7 @@ class TextBlock(Struct, tag="text"):
 
 
 class ThinkingBlock(Struct, tag="thinking"):
-    """A thinking model's thought; it is not signed."""
+    """The model's reasoning, which is not signed."""
 
     thinking: str = ""
     signature: str = ""
@@ -87,7 +87,8 @@ class MessageReply:
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
         events = b""
         if not self._begun:
-            self._begun, self._message.usage = True, _usage([state])
+            self._begun = True
+            self._message.usage = _usage([state])
             events = self._event("message_start", message=self._message)
         thought, text, pieces = self._parser.read(delta)
         for kind, name, new in ((ThinkingBlock, "thinking", thought), (TextBlock, "text", text)):
@@ -95,10 +96,10 @@ class MessageReply:
                 content = self._message.content
                 events += b"" if content and isinstance(content[-1], kind) else self._begin(kind())
                 setattr(content[-1], name, getattr(content[-1], name) + new)
-                events += self._of_block("delta", delta={"type": f"{name}_delta", name: new})
+                events += self._block_event("delta", delta={"type": f"{name}_delta", name: new})
         for piece in pieces:
             events += self._begin(ToolUseBlock(piece.call.id, piece.call.name)) if piece.is_first else b""
-            events += self._of_block("delta", delta={"type": "input_json_delta", "partial_json": piece.arguments})
+            events += self._block_event("delta", delta={"type": "input_json_delta", "partial_json": piece.arguments})
         return events
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
@@ -110,11 +111,13 @@ class MessageReply:
         reason = self._parser.calls.finish_reason(state.finish_reason)
         message.stop_reason = {FINISH_LENGTH: "max_tokens", "tool_calls": "tool_use"}.get(reason or "", "end_turn")
         if message.stop_reason == "end_turn" and isinstance(state.stop_reason, str):
-            message.stop_reason, message.stop_sequence = "stop_sequence", state.stop_reason
+            message.stop_reason = "stop_sequence"
+            message.stop_sequence = state.stop_reason
         message.usage = _usage(choices)
-        message.speculation, message.metrics = speculation_of(choices), metrics_of(choices, self._head.depth)
+        message.speculation = speculation_of(choices)
+        message.metrics = metrics_of(choices, self._head.depth)
         end = {"stop_reason": message.stop_reason, "stop_sequence": message.stop_sequence}
-        events = self._of_block("stop") if message.content else b""
+        events = self._block_event("stop") if message.content else b""
         return events + self._event("message_delta", delta=end, usage=message.usage) + self._event("message_stop")
 
     def failure(self, error: ApiError) -> bytes:
@@ -129,11 +132,11 @@ class MessageReply:
         return self._message
 
     def _begin(self, block: TextBlock | ThinkingBlock | ToolUseBlock) -> bytes:
-        events = self._of_block("stop") if self._message.content else b""
+        events = self._block_event("stop") if self._message.content else b""
         self._message.content.append(block)
-        return events + self._of_block("start", content_block=block)
+        return events + self._block_event("start", content_block=block)
 
-    def _of_block(self, kind: str, **fields: object) -> bytes:
+    def _block_event(self, kind: str, **fields: object) -> bytes:
         return self._event(f"content_block_{kind}", index=len(self._message.content) - 1, **fields)
 
     def _event(self, kind: str, **fields: object) -> bytes:

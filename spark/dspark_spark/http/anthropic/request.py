@@ -29,12 +29,12 @@ from dspark_spark.requests.schema import StrictModel, optional
 _MODES = {"auto": "auto", "none": "none", "any": "required", "tool": "function"}
 _BLOCK_TYPES = ("text", "tool_use", "tool_result", "thinking", "redacted_thinking")
 _HOSTED = ("server_tool_use", "mcp_tool_use", "_tool_result", "mcp_tool_listing")
-"""Endings of the types that record what another server did by itself; what came of it is in the text behind them."""
+"""The suffixes of block types that record another server's hosted tools. Their outcome is in the following text."""
 _TOOL_CHANGES = ("tool_addition", "tool_removal")
 
 
 class MessageTool(StrictModel):
-    """A function. One of another `type`, whose schema only Anthropic knows, is passed over."""
+    """A function. One of another `type`, whose schema only Anthropic knows, is ignored."""
 
     type: schema.Text = None
     name: schema.Name | None = optional(schema.NAMING)
@@ -52,7 +52,7 @@ class ChangedTool(StrictModel):
 
 
 class Block(StrictModel):
-    """A text, a call (id, name, input), its result (tool_use_id, content), a thought, or a further `tool`."""
+    """A text, a call (id, name, input), its result (tool_use_id, content), reasoning, or a further `tool`."""
 
     type: Annotated[str, Field(description='"text", "tool_use", "tool_result" or "thinking"')]
     text: schema.Text = None
@@ -84,7 +84,7 @@ class Turn(StrictModel):
 
 
 class MessageToolChoice(StrictModel):
-    """With the type "tool", the one to call."""
+    """How the model may use tools. With the type "tool", `name` is the one to call."""
 
     type: Annotated[Literal["auto", "any", "tool", "none"], Field(description='"auto", "any", "tool" or "none"')]
     name: schema.Text = None
@@ -92,7 +92,7 @@ class MessageToolChoice(StrictModel):
 
 
 class ThinkingSwitch(StrictModel):
-    """Whether a thinking model thinks, and for how long."""
+    """Whether a reasoning model reasons, and its token budget."""
 
     type: Annotated[
         Literal["enabled", "adaptive", "between_tools", "disabled"],
@@ -109,7 +109,7 @@ class OutputFormat(StrictModel):
 
 
 class OutputConfig(StrictModel):
-    """About the answer's text, and how much the model thinks before it."""
+    """The answer's format and the reasoning effort."""
 
     format: OutputFormat | None = optional('an object such as {"type": "json_schema", "schema": {...}}')
     effort: schema.Text = None
@@ -129,42 +129,44 @@ class CountRequest(StrictModel):
     chat_template_kwargs: schema.Variables = None
     cache_control: object = None
 
-    def own_format(self) -> tuple[str, OutputFormat | None]:
+    def requested_format(self) -> tuple[str, OutputFormat | None]:
         if self.output_config is not None and self.output_config.format is not None:
             return "output_config.format.schema", self.output_config.format
         return "output_format.schema", self.output_format
 
-    def as_conversation(self, sets_thoughts_apart: bool) -> Conversation:
-        """A last message of the assistant is continued. Raises ApiError 400."""
-        box = Toolbox()
+    def as_conversation(self, parses_reasoning: bool) -> Conversation:
+        """Convert the request, continuing a final assistant message. Raises ApiError 400."""
+        toolbox = Toolbox()
         later = Toolbox()
         for index, tool in enumerate(self.tools or ()):
-            _offer(box, tool, f"tools[{index}]")
-        messages = _plain("system", self.system, "system", later) if self.system else []
+            _add_tool(toolbox, tool, f"tools[{index}]")
+        messages = _normalize_blocks("system", self.system, "system", later) if self.system else []
         # Clients of this API join a message that was refused with the next, so that no picture in it ever gets old.
-        is_new, last = "assistant" not in (roles := [turn.role for turn in self.messages]), newest(roles)
+        roles = [turn.role for turn in self.messages]
+        is_new = "assistant" not in roles
+        last = newest(roles)
         # Messages of one role that follow each other are one turn in this API.
         for _, run in groupby(enumerate(self.messages), lambda numbered: numbered[1].role):
-            parts = (part for at, turn in run for part in _of_turn(turn, at, later, is_new and at == last))
+            parts = (part for at, turn in run for part in _normalize_turn(turn, at, later, is_new and at == last))
             messages += sorted(parts, key=lambda part: part["role"] != "tool")
         messages = joined(present(messages or None, "messages", "a message with text"), ("system", "user", "assistant"))
-        box.update(later)
+        toolbox.update(later)
         choice = self.tool_choice or MessageToolChoice(type="auto")
         parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
         thinks = None if self.thinking is None else self.thinking.type != "disabled"
         continues = messages[-1]["role"] == "assistant" and "tool_calls" not in messages[-1]
-        answer = self.own_format()[1]
+        answer = self.requested_format()[1]
         effort = self.output_config.effort if self.output_config else None
-        wishes = {"thinking": thinks and not sets_thoughts_apart, "output_config.effort": effort}
+        requested = {"thinking": thinks and not parses_reasoning, "output_config.effort": effort}
         return Conversation(
             messages,
-            box.offer(_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
+            toolbox.offer(_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
             self.chat_template_kwargs or {},
             add_generation_prompt=not continues,
             continues=continues,
             thinks=thinks,
             answer_schema=answer.json_schema if answer else None,
-            passed_over=[*box.passed_over, *(path for path, wish in wishes.items() if wish)],
+            passed_over=[*toolbox.passed_over, *(path for path, value in requested.items() if value)],
             effort=("output_config.effort", effort),
         )
 
@@ -183,61 +185,72 @@ class MessageRequest(CountRequest, schema.GenerationFields):
         return self.thinking.budget_tokens if given is None and self.thinking else given
 
     def answer_format(self) -> schema.AnswerFormat:
-        path, given = self.own_format()
+        path, given = self.requested_format()
         return super().answer_format() if given is None else schema.AnswerFormat(path, given.type, given.json_schema)
 
 
-def _offer(box: Toolbox, tool: MessageTool, path: str) -> None:
+def _add_tool(toolbox: Toolbox, tool: MessageTool, path: str) -> None:
     if tool.type in (None, "custom"):
         name = present(tool.name, f"{path}.name")
         text = tool.description or ""
-        box.tools.append(Offered(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
+        toolbox.tools.append(Offered(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
     else:
-        box.passed_over.append(path)
+        toolbox.passed_over.append(path)
 
 
-def _of_turn(turn: Turn, index: int, box: Toolbox, is_new: bool) -> list[PlainMessage]:
+def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, is_new: bool) -> list[PlainMessage]:
     path = f"messages[{index}].content"
     if turn.role != "system":
-        return _plain(turn.role, present(turn.content, path, _BLOCKS), path, box, is_new)
-    return [message for message in _plain(turn.role, turn.content or (), path, box, is_new) if message["content"]]
+        return _normalize_blocks(turn.role, present(turn.content, path, _BLOCKS), path, toolbox, is_new)
+    return [
+        message
+        for message in _normalize_blocks(turn.role, turn.content or (), path, toolbox, is_new)
+        if message["content"]
+    ]
 
 
-def _plain(role: str, blocks: Sequence[Block], path: str, box: Toolbox, is_new: bool = True) -> list[PlainMessage]:
-    """Results are messages of their own for a template, and stand before the user's words.
+def _normalize_blocks(
+    role: str, blocks: Sequence[Block], path: str, toolbox: Toolbox, is_new: bool = True
+) -> list[PlainMessage]:
+    """Convert content blocks to messages. Tool results become separate messages, before the user's text.
 
-    box: gets the tools that the blocks define, and the paths of those that are passed over. is_new: a block that
-    is no text is refused.
+    `toolbox` receives the tools that the blocks define, and the paths of ignored blocks. If the message `is_new`, a
+    non-text block is refused.
     """
     results = []
     texts = []
-    thoughts = []
+    reasoning_parts = []
     calls = []
-    has_results = any(block.type == "tool_result" for block in blocks)
+    # Agents also put what a tool has read, such as a PDF, next to its result.
+    refuses_media = is_new and not any(block.type == "tool_result" for block in blocks)
     for index, block in enumerate(blocks):
         at = f"{path}[{index}]"
-        if block.type == "tool_addition" and block.tool and block.tool.definition:
-            _offer(box, block.tool.definition, f"{at}.tool.definition")
-        elif block.type in _TOOL_CHANGES or block.type.endswith(_HOSTED):
-            box.passed_over.append(at)
+        if block.type in _TOOL_CHANGES or block.type.endswith(_HOSTED):
+            _add_tool_or_ignore(toolbox, block, at)
         elif block.type not in _BLOCK_TYPES:
-            # Agents also put what a tool has read, such as a PDF, beside its result.
-            if is_new and not has_results:
+            if refuses_media:
                 raise refused_part(block.type, at)
-            texts.append(instead_of(dict(block), block.type, at, box.passed_over))
+            texts.append(instead_of(dict(block), block.type, at, toolbox.passed_over))
         elif block.type == "text":
             texts.append(present(block.text, f"{at}.text"))
         elif role != ("user" if block.type == "tool_result" else "assistant"):
             raise bad_request(f"{at}.type: a {block.type} block does not belong to the role {role}", f"{at}.type")
         elif block.type == "tool_result":
-            result = plain_result(block.tool_use_id, block.content, f"{at}.content", box.passed_over)
+            result = plain_result(block.tool_use_id, block.content, f"{at}.content", toolbox.passed_over)
             result["content"] = f"Error: {result['content']}" if block.is_error else result["content"]
             results.append(result)
         elif block.type == "tool_use":
             calls.append(plain_call(block.id, block.name, arguments_of(block.input)))
         elif block.thinking:
-            thoughts.append(block.thinking)
+            reasoning_parts.append(block.thinking)
     message: PlainMessage = {"role": role, "content": "\n".join(texts)}
     message |= {"tool_calls": calls} if calls else {}
-    message |= {THOUGHT: "\n".join(thoughts)} if thoughts else {}
+    message |= {THOUGHT: "\n".join(reasoning_parts)} if reasoning_parts else {}
     return results if results and not texts else [*results, message]
+
+
+def _add_tool_or_ignore(toolbox: Toolbox, block: Block, path: str) -> None:
+    if block.type == "tool_addition" and block.tool and block.tool.definition:
+        _add_tool(toolbox, block.tool.definition, f"{path}.tool.definition")
+    else:
+        toolbox.passed_over.append(path)

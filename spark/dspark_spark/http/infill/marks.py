@@ -1,4 +1,4 @@
-"""The tokens with which a model fills a gap in a text, and the prompt that asks it to."""
+"""A model's fill-in-the-middle (FIM) tokens, and the prompts that are built from them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NO_MARKS = "this model has no tokens to fill in the middle; serve one that has, 
 
 
 class _Form(NamedTuple):
-    """The marks before the prefix, the suffix and the answer. Without the last, the suffix comes first."""
+    """The FIM tokens before the prefix, the suffix and the middle. Without the last, the suffix comes first."""
 
     prefix: str
     suffix: str
@@ -32,7 +32,7 @@ _FORMS = (
 )
 _FILES = ("<|file_sep|>", "<|file_separator|>", "<file_sep>", "<|filename|>", "<filename>")
 _ENDS = ("<|fim_pad|>", "<fim_pad>", "<|repo_name|>", "<|reponame|>", "<reponame>", "<|endoftext|>")
-"""Besides all marks: what follows a document in training. An instruct model need not name it as an EOS."""
+"""Further stop tokens, which follow a document in training. An instruct model may not list them as EOS."""
 
 Files = Sequence[tuple[str, str]]
 """Names and texts of other code, the most important last."""
@@ -40,9 +40,10 @@ Files = Sequence[tuple[str, str]]
 
 @dataclass(frozen=True, slots=True)
 class GapMarks:
-    """Of one model. file: the mark before a file's name, or "".
+    """The FIM tokens of one model.
 
-    ends: the tokens that show that the gap is filled. The first is the mark before a prefix.
+    `file` is the token before a file's name, or empty. `ends` are the stop tokens, the first of which is the prefix
+    token.
     """
 
     tokenizer: ChatTokenizer
@@ -57,46 +58,50 @@ class GapMarks:
         self,
         prefixes: Iterable[str],
         suffix: str,
-        room: int | None,
+        budget: int | None,
         files: Files = (),
         add_special: bool = True,
         in_steps: bool = False,
     ) -> Iterator[tuple[Ids, bool]]:
-        """For each prefix the ids, and whether text was left out to keep them within `room`.
+        """Yield the prompt for each prefix, and whether it was truncated to fit into `budget` tokens.
 
-        First whole files go, and then what is farthest from the gap. The suffix can claim a quarter of the room.
-        in_steps: a prefix loses up to a further quarter, so that it begins at the same place while the user types.
+        Whole files are dropped first, then the text farthest from the gap. The suffix can claim a quarter of the
+        budget. With `in_steps`, a prefix loses up to another quarter, so that its start stays the same while the user
+        types.
         """
         tokenizer = self.tokenizer
         form = self.form
-        room = room or sys.maxsize
+        budget = budget or sys.maxsize
         framed = tokenizer.encode(form.prefix, add_special)
         middle = tokenizer.encode(form.middle, False)
         start = framed[: framed.index(self.ends[0])]
-        left = room - len(start) - len(middle)
+        left = budget - len(start) - len(middle)
         # More characters than could fit, so that a text that is cut here is also found too long below.
-        most = room * tokenizer.max_token_bytes + 1
-        whole_suffix = tokenizer.encode_behind(form.suffix, suffix[:most])
+        max_chars = budget * tokenizer.max_token_bytes + 1
+        whole_suffix = tokenizer.encode_behind(form.suffix, suffix[:max_chars])
         step = max(1, left // 4) if in_steps else 1
         for prefix in prefixes:
-            before = tokenizer.encode_behind(form.prefix, prefix[-most:])
-            is_cut = len(before) + len(whole_suffix) > left
-            behind = whole_suffix[: max(1, left // 4, left - len(before))]
-            spare = left - len(before) - len(behind)
-            del before[1 : 1 + max(0, -(spare // step) * step)]
+            prefix_ids = tokenizer.encode_behind(form.prefix, prefix[-max_chars:])
+            is_cut = len(prefix_ids) + len(whole_suffix) > left
+            suffix_ids = whole_suffix[: max(1, left // 4, left - len(prefix_ids))]
+            spare = left - len(prefix_ids) - len(suffix_ids)
+            del prefix_ids[1 : 1 + max(0, -(spare // step) * step)]
             others, count = self._files(files, spare)
-            gap = (*before, *behind, *middle) if middle else (*behind, *before)
+            gap = (*prefix_ids, *suffix_ids, *middle) if middle else (*suffix_ids, *prefix_ids)
             yield (*start, *others, *gap), is_cut or count < len(files)
 
-    def _files(self, files: Files, room: int) -> tuple[list[int], int]:
-        """As many of the last as fit, and how many those are. The edited file, whose name no client sends, follows."""
+    def _files(self, files: Files, budget: int) -> tuple[list[int], int]:
+        """Return the tokens of the last files that fit, and how many files those are.
+
+        The header of the edited file follows them, with a dummy name, since no client sends the real one.
+        """
         parts = [self._file("file", "")] if self.file else [[]]
-        room -= len(parts[0])
+        budget -= len(parts[0])
         for name, text in reversed(files):
-            if len(name) + len(text) > room * self.tokenizer.max_token_bytes:
+            if len(name) + len(text) > budget * self.tokenizer.max_token_bytes:
                 break
             ids = self._file(name, text if text.endswith("\n") else f"{text}\n")
-            if (room := room - len(ids)) < 0:
+            if (budget := budget - len(ids)) < 0:
                 break
             parts.append(ids)
         return [token for part in reversed(parts) for token in part] if parts[1:] else [], len(parts) - 1
@@ -114,12 +119,12 @@ def gap_room(fields: GenerationFields, params: SamplingParams, max_context: int)
 
 
 def find_gap_marks(tokenizer: ChatTokenizer) -> GapMarks | None:
-    """None for a vocabulary that has none."""
+    """Return the vocabulary's FIM tokens, or None if it has none."""
     for form in _FORMS:
         marks = list(filter(None, form))
-        if len(own := _tokens(tokenizer, marks)) == len(marks):
+        if len(found := _tokens(tokenizer, marks)) == len(marks):
             files = _tokens(tokenizer, _FILES)
-            ends = own | files | _tokens(tokenizer, _ENDS)
+            ends = found | files | _tokens(tokenizer, _ENDS)
             return GapMarks(tokenizer, form, next(iter(files), ""), tuple(ends.values()))
     return None
 

@@ -31,7 +31,7 @@ class InfillRequest(schema.GenerationFields):
     """Body of POST /infill. `prompt` is the end of the prefix: editors send the cursor's line there."""
 
     input_prefix: Annotated[str, Field(description="the text before the gap")]
-    input_suffix: Annotated[str, Field(description="the text behind the gap")]
+    input_suffix: Annotated[str, Field(description="the text after the gap")]
     input_extra: Annotated[list[ExtraFile], Field(max_length=_MAX_FILES)] | None = optional(
         f"a list of at most {_MAX_FILES} objects with filename and text"
     )
@@ -48,17 +48,17 @@ class InfillRequest(schema.GenerationFields):
         return super().asked_tokens() if self.n_predict in (None, -1) else self.n_predict
 
     def in_common_words(self) -> Self:
-        """With what llama.cpp says in another way moved to the fields of all routes."""
+        """Return a copy in which llama.cpp's seed and penalty are converted to the fields that all routes share."""
         seed = None if self.seed == _RANDOM_SEED else self.seed
         penalty = self.repeat_penalty or self.repetition_penalty
         return self.model_copy(update={"seed": seed, "repetition_penalty": penalty})
 
-    def fitted_prompt(self, marks: GapMarks, room: int) -> tuple[Ids, bool]:
+    def fitted_prompt(self, marks: GapMarks, budget: int) -> tuple[Ids, bool]:
         """The ids, and whether text was left out. Editors do not know the context, and count on being cut to it."""
         files = [(file.filename or "", file.text) for file in self.input_extra or ()]
         prefix = self.input_prefix + (self.prompt or "")
         in_steps = self.truncate_prompt_tokens in (None, -1)
-        return next(marks.prompts([prefix], self.input_suffix, room, files, in_steps=in_steps))
+        return next(marks.prompts([prefix], self.input_suffix, budget, files, in_steps=in_steps))
 
     def within_block(self, marks: GapMarks) -> Dictation | None:
         """Ends the text where a line has less indentation than `n_indent`."""
@@ -69,11 +69,14 @@ class InfillRequest(schema.GenerationFields):
 
 @dataclass(frozen=True, slots=True)
 class _Indented:
-    """outside: the beginning of a line that ends the text. line: what may become one, or is one."""
+    """Forces a stop token at the first line with too little indentation.
+
+    `outside` matches the start of such a line. `line` is the current line, as long as it is or may become one.
+    """
 
     marks: GapMarks
     outside: re.Pattern[bytes]
-    least: int
+    min_indent: int
     line: bytes = b""
 
     def instead(self, token: int) -> int:
@@ -87,7 +90,7 @@ class _Indented:
         if found := self.outside.search(text):
             return replace(self, line=found[0])
         _, newline, line = text.rpartition(b"\n")
-        return replace(self, line=newline + line if newline and len(line) < self.least else b"")
+        return replace(self, line=newline + line if newline and len(line) < self.min_indent else b"")
 
     def _with(self, token: int) -> bytes:
         return self.line + self.marks.tokenizer.decode_bytes((token,))

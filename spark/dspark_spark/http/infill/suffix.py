@@ -19,15 +19,15 @@ def gap_prompts(
     max_prompts = min(max_prompts, MAX_CHOICES)  # each holds the suffix, which the body has only once
     if not isinstance(given, list) or not 0 < len(given) <= max_prompts or not all(type(one) is str for one in given):
         raise bad_request(f"prompt: with a suffix, give a string or a list of 1 to {max_prompts} strings", "prompt")
-    room = None
+    budget = None
     suffix = fields.suffix or ""
     if fields.truncate_prompt_tokens is None:
         check_size(marks.tokenizer, (max(given, key=len), suffix), max_context, "prompt")
     else:
-        room = gap_room(fields, params, max_context)
+        budget = gap_room(fields, params, max_context)
     prompts = []
     add_special = fields.add_special_tokens is not False
-    for ids, _ in marks.prompts(given, suffix, room, (), add_special, in_steps=fields.truncate_prompt_tokens == -1):
+    for ids, _ in marks.prompts(given, suffix, budget, (), add_special, in_steps=fields.truncate_prompt_tokens == -1):
         if len(ids) >= max_context:
             raise ContextOverflowError(len(ids), max_context)
         prompts.append(ids)

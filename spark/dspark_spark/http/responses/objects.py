@@ -49,13 +49,13 @@ class OutputCustomCall(Struct, tag="custom_tool_call"):
 
 
 class ReasoningText(Struct, tag="reasoning_text"):
-    """The one part of a thought."""
+    """The text of a reasoning item."""
 
     text: str = ""
 
 
 class OutputReasoning(Struct, tag="reasoning"):
-    """A thinking model's thought, whole and without a summary."""
+    """The model's complete reasoning, without a summary."""
 
     id: str
     status: str = "in_progress"

@@ -36,7 +36,7 @@ from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowErro
 
 
 class ResponseReply:
-    """Implements `stream.Reply`. The output is a thought, a message and calls, or some of them."""
+    """Implements `stream.Reply`. The output is reasoning, a message and calls, or some of them."""
 
     def __init__(self, head: ReplyHead, fields: ResponseRequest, params: SamplingParams, reading: Reading) -> None:
         self._head = head
@@ -100,7 +100,8 @@ class ResponseReply:
             output_tokens_details={"reasoning_tokens": usage.completion_tokens_details.reasoning_tokens},
             total_tokens=usage.total_tokens,
         )
-        response.speculation, response.metrics = speculation_of(choices), metrics_of(choices, self._head.depth)
+        response.speculation = speculation_of(choices)
+        response.metrics = metrics_of(choices, self._head.depth)
         complete = self._is_complete(was_cut=response.status == "incomplete")
         return self._end_item(complete) + self._event(response.status, response=response)
 
@@ -119,7 +120,7 @@ class ResponseReply:
         return self._response
 
     def _is_complete(self, was_cut: bool) -> bool:
-        """Whether the last item is. A text that was cut may have been cut behind it, in a mark or a call's frame."""
+        """Return whether the last item is complete. The output may have been cut after it, within markup."""
         calls = self._parser.calls
         if calls.calls:
             return calls.calls[-1].complete
@@ -128,7 +129,7 @@ class ResponseReply:
         return not was_cut or (calls.in_calls and bool(self._text.text))
 
     def _take_logprobs(self, count: int, is_last: bool) -> list[TokenLogprob]:
-        """Those of the message's next `count` characters, and of the tokens that end it unless a call follows."""
+        """Return the logprobs of the next `count` characters, and of the final tokens unless a call follows."""
         start = self._parser.answer_start
         is_all = is_last and not self._parser.calls.in_calls
         return self._logprobs.take(start, math.inf if is_all else start + len(self._text.text) + count)
@@ -137,22 +138,26 @@ class ResponseReply:
         events = b""
         if not self._response.output:
             item = OutputReasoning(f"rs_{uuid.uuid4().hex}")
-            events = self._begin_item(item) + self._of_item("content_part.added", content_index=0, part=self._thought)
+            events = self._begin_item(item) + self._item_event(
+                "content_part.added", content_index=0, part=self._thought
+            )
             item.content.append(self._thought)
         self._thought.text += text
-        return events + self._of_item("reasoning_text.delta", content_index=0, delta=text)
+        return events + self._item_event("reasoning_text.delta", content_index=0, delta=text)
 
     def _add_text(self, text: str, entries: Sequence[TokenLogprob]) -> bytes:
         events = b""
         output = self._response.output
         if not (output and isinstance(output[-1], OutputMessage)):
             message = OutputMessage(f"msg_{uuid.uuid4().hex}")
-            events = self._begin_item(message) + self._of_item("content_part.added", content_index=0, part=self._text)
+            events = self._begin_item(message) + self._item_event(
+                "content_part.added", content_index=0, part=self._text
+            )
             message.content.append(self._text)
         logprobs = self._head.shapes.chat(entries)
         self._text.text += text
         self._text.logprobs += logprobs
-        return events + self._of_item("output_text.delta", content_index=0, delta=text, logprobs=logprobs)
+        return events + self._item_event("output_text.delta", content_index=0, delta=text, logprobs=logprobs)
 
     def _add_call(self, piece: CallPiece) -> bytes:
         events = b""
@@ -165,7 +170,7 @@ class ResponseReply:
         self._arguments = piece.call.arguments
         if isinstance(item, OutputCall) and piece.arguments:
             item.arguments = self._arguments
-            events += self._of_item("function_call_arguments.delta", delta=piece.arguments)
+            events += self._item_event("function_call_arguments.delta", delta=piece.arguments)
         elif isinstance(item, OutputCustomCall) and piece.call.complete:
             item.input = custom_input(self._arguments)
         return events
@@ -182,20 +187,20 @@ class ResponseReply:
         item = output[-1]
         item.status = "completed" if complete else "incomplete"
         if isinstance(item, OutputCall):
-            events = self._of_item("function_call_arguments.done", name=item.name, arguments=item.arguments)
+            events = self._item_event("function_call_arguments.done", name=item.name, arguments=item.arguments)
         elif isinstance(item, OutputCustomCall):
             item.input = custom_input(self._arguments)
-            events = self._of_item("custom_tool_call_input.delta", delta=item.input)
-            events += self._of_item("custom_tool_call_input.done", input=item.input)
+            events = self._item_event("custom_tool_call_input.delta", delta=item.input)
+            events += self._item_event("custom_tool_call_input.done", input=item.input)
         elif isinstance(item, OutputReasoning):
-            events = self._of_item("reasoning_text.done", content_index=0, text=self._thought.text)
-            events += self._of_item("content_part.done", content_index=0, part=self._thought)
+            events = self._item_event("reasoning_text.done", content_index=0, text=self._thought.text)
+            events += self._item_event("content_part.done", content_index=0, part=self._thought)
         else:
-            events = self._of_item("output_text.done", content_index=0, text=part.text, logprobs=part.logprobs)
-            events += self._of_item("content_part.done", content_index=0, part=part)
+            events = self._item_event("output_text.done", content_index=0, text=part.text, logprobs=part.logprobs)
+            events += self._item_event("content_part.done", content_index=0, part=part)
         return events + self._event("output_item.done", output_index=len(output) - 1, item=item)
 
-    def _of_item(self, kind: str, **fields: object) -> bytes:
+    def _item_event(self, kind: str, **fields: object) -> bytes:
         output = self._response.output
         return self._event(kind, item_id=output[-1].id, output_index=len(output) - 1, **fields)
 

@@ -32,11 +32,11 @@ _HOSTED = (
     *("web_search_call", "file_search_call", "code_interpreter_call", "image_generation_call"),
     *("tool_search_call", "mcp_list_tools", "mcp_call"),
 )
-"""Records of what another server did by itself; what came of it is in the message behind them."""
+"""The item types that record another server's hosted tools. Their outcome is in the following message."""
 
 
 class InnerTool(StrictModel):
-    """A function or a custom tool. The server runs no tools of its own: one of another type is passed over."""
+    """A function or a custom tool. The server runs no tools of its own: one of another type is ignored."""
 
     type: schema.ToolType
     name: schema.Name | None = optional(schema.NAMING)
@@ -47,13 +47,13 @@ class InnerTool(StrictModel):
 
 
 class ResponseTool(InnerTool):
-    """Or, with the type "namespace", a group of them."""
+    """A function, a custom tool or, with the type "namespace", a group of them."""
 
     tools: Annotated[list[InnerTool], schema.FEW_ENOUGH] | None = optional(schema.TOOLS)
 
 
 class InputItem(StrictModel):
-    """A message (role, content), a thought (content), a call (call_id, name, arguments or input), its `output`, or
+    """A message (role, content), reasoning (content), a call (call_id, name, arguments or input), its `output`, or
     further `tools`."""
 
     type: schema.Text = None
@@ -88,7 +88,7 @@ class NamedTool(StrictModel):
 
 
 class ResponseToolChoice(schema.ToolMode):
-    """With the type "function" or "custom", the one to call; with "allowed_tools", those that may be called."""
+    """The tool to call (type "function" or "custom"), or those that may be called (type "allowed_tools")."""
 
     name: schema.Text = None
     namespace: schema.Text = None
@@ -99,14 +99,14 @@ class ResponseToolChoice(schema.ToolMode):
         """The mode and the names, for `Toolbox.offer`."""
         if self.type == "allowed_tools":
             tools = present(self.tools, "tool_choice.tools", schema.TOOLS)
-            own = [tool for tool in tools if tool.type in ("function", "custom", "namespace")]
-            return self.mode or "auto", [tool.name and full_name(tool.namespace, tool.name) for tool in own]
+            supported = [tool for tool in tools if tool.type in ("function", "custom", "namespace")]
+            return self.mode or "auto", [tool.name and full_name(tool.namespace, tool.name) for tool in supported]
         is_one = self.type in ("function", "custom")
         return self.type, [self.name and full_name(self.namespace, self.name)] if is_one else None
 
 
 class ReasoningOptions(StrictModel):
-    """Whether a thinking model thinks, and how much. No summary is made."""
+    """The reasoning effort. No summary is made."""
 
     effort: schema.Effort = None
 
@@ -167,59 +167,59 @@ class ResponseRequest(schema.GenerationFields):
         return schema.AnswerFormat("text.format.schema", given.type, given.json_schema, bool(given.strict))
 
     def as_conversation(self) -> Conversation:
-        """Raises ApiError 400."""
+        """Convert the request's items and tools to a conversation. Raises ApiError 400."""
         messages = [plain_message("system", self.instructions, "instructions")] if self.instructions else []
-        box = Toolbox()
+        toolbox = Toolbox()
         later = Toolbox()
         for index, tool in enumerate(self.tools or ()):
-            _offer(box, tool, f"tools[{index}]")
+            _add_tool(toolbox, tool, f"tools[{index}]")
         new = newest([item.role for item in self.input])
         for index, item in enumerate(self.input):
             path = f"input[{index}]"
             if item.type in _HOSTED:
-                box.passed_over.append(path)
+                toolbox.passed_over.append(path)
             elif item.type in _WITH_TOOLS:
                 for number, tool in enumerate(present(item.tools, f"{path}.tools", schema.TOOLS)):
-                    _offer(later, tool, f"{path}.tools[{number}]")
-            elif message := _plain(item, path, box.passed_over, index >= new):
+                    _add_tool(later, tool, f"{path}.tools[{number}]")
+            elif message := _normalize_item(item, path, toolbox.passed_over, index >= new):
                 messages.append(message)
-        box.update(later)
+        toolbox.update(later)
         present(messages or None, "input", "at least one message")
         effort = self.reasoning.effort if self.reasoning else None
         verbosity = self.text.verbosity if self.text else None
         return Conversation(
-            # Thoughts and calls are items of their own here; for a template they belong to the assistant's message.
+            # Reasoning and calls are items of their own here; for a template they belong to the assistant's message.
             joined(messages, ("assistant",)),
-            box.offer(*(self.tool_choice or ResponseToolChoice(type="auto")).chosen(), self.parallel_tool_calls),
+            toolbox.offer(*(self.tool_choice or ResponseToolChoice(type="auto")).chosen(), self.parallel_tool_calls),
             self.chat_template_kwargs or {},
             "input",
             thinks=None if effort is None else effort != "none",
             drops_oldest=self.truncation == "auto",
-            passed_over=box.passed_over + unheard(("reasoning.effort", effort), ("text.verbosity", verbosity)),
+            passed_over=toolbox.passed_over + unheard(("reasoning.effort", effort), ("text.verbosity", verbosity)),
             effort=("reasoning.effort", effort),
         )
 
 
-def _offer(box: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = None) -> None:
+def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = None) -> None:
     is_group = tool.type == "namespace" and group is None
     if not is_group and tool.type not in ("function", "custom"):
-        box.passed_over.append(path)
+        toolbox.passed_over.append(path)
         return
     name = present(tool.name, f"{path}.name", schema.NAMING)
     namespace = group.name if group else None
     text = lines([group.description if group else None, tool.description])
     if is_group and isinstance(tool, ResponseTool):
         for index, inner in enumerate(present(tool.tools, f"{path}.tools", schema.TOOLS)):
-            _offer(box, inner, f"{path}.tools[{index}]", tool)
+            _add_tool(toolbox, inner, f"{path}.tools[{index}]", tool)
     elif tool.type == "custom":
-        box.add_custom(path, schema.CustomTool(name=name, description=text, format=tool.format), namespace)
+        toolbox.add_custom(path, schema.CustomTool(name=name, description=text, format=tool.format), namespace)
     else:
         function = schema.Function(name=name, description=text, parameters=tool.parameters, strict=tool.strict)
-        box.add_function(path, function, namespace)
+        toolbox.add_function(path, function, namespace)
 
 
-def _plain(item: InputItem, path: str, passed_over: list[str], is_new: bool) -> PlainMessage | None:
-    """None for a thought without text, such as one that another server has encrypted."""
+def _normalize_item(item: InputItem, path: str, passed_over: list[str], is_new: bool) -> PlainMessage | None:
+    """Convert an item to a message, or return None if it has nothing to show, such as encrypted reasoning."""
     if item.type in (None, "message"):
         role = present(item.role, f"{path}.role")
         return plain_message(role, item.content, f"{path}.content", None if is_new else passed_over)
