@@ -21,15 +21,15 @@ from dspark_spark.drafting.reply_reader import Answers
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from dspark_spark.monitoring.tally import LinkReporter, Tally
 from dspark_vllm.confidences import handed_over
-from dspark_vllm.load import Rest
+from dspark_vllm.load import LoadPause
 from dspark_vllm.requests import Computed, PrefixOwners, Request, new_request
 
 logger = logging.getLogger(__name__)
 
 PUMP_S = 0.1
-ROWS_AHEAD = 256
+TAPS_BEFORE_ROUND = 256
 """The limit on prompt taps sent to a worker before a round, which has to wait for them."""
-ROWS_BEHIND = 512
+TAPS_AFTER_ROUND = 512
 """The limit on prompt taps sent after a round, while vLLM computes."""
 
 
@@ -59,7 +59,7 @@ class BatchDrafter:
         self._running = running
         self._rows = rows
         self._history = history
-        self._pause = Rest(largest)
+        self._pause = LoadPause(largest)
         self._tell_up = tell_up
         self._requests: dict[int, Request] = {}
         self._owners = PrefixOwners(shared_from)
@@ -81,7 +81,7 @@ class BatchDrafter:
             self._requests[slot] = request
             if self._client.reads_tokens:  # such a drafter may keep what it has computed for a prefix
                 request.owner = self._owners.of(data)
-            if self._client.taps is None and not self._pause.resting:  # the worker prefills meanwhile
+            if self._client.taps is None and not self._pause.is_paused:  # the worker prefills meanwhile
                 self._remove_preempted()
                 self._client.link.pump()
                 self._client.context(self._lease(slot, request), send=True)
@@ -93,9 +93,9 @@ class BatchDrafter:
                 self._remove(slot)
         self.publish()
 
-    def rests(self, requests: int) -> bool:
+    def pauses_for(self, requests: int) -> bool:
         """Return whether speculation pauses at this batch size. A pause ends all contexts, which cannot have gaps."""
-        before = self._pause.resting
+        before = self._pause.is_paused
         if not self._pause.during(requests):
             return False
         with self._lock:
@@ -111,7 +111,7 @@ class BatchDrafter:
             client = self._client
             link = self._client.link
             self._remove_preempted()
-            link.pace(None if client.taps is None else ROWS_AHEAD)
+            link.pace(None if client.taps is None else TAPS_BEFORE_ROUND)
             link.pump()
             asks, chunks = self._asks(computed, depth)
             pending = client.ask(asks)
@@ -229,7 +229,7 @@ class BatchDrafter:
         """Send pending context. A prefill chunk may go whole, since the worker has time during the next chunk."""
         link = self._client.link
         if self._client.taps is not None:
-            link.pace(ROWS_BEHIND + sum(rows for _, rows in chunks))
+            link.pace(TAPS_AFTER_ROUND + sum(rows for _, rows in chunks))
         seeding = [self._requests[slot].lease for slot, reason in reasons.items() if reason == "seeding"]
         for lease in (*seeding, *(lease for lease, _ in chunks)):
             if lease is not None and self._client.contexts.is_needed(lease):

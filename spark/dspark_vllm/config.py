@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 for _root in ("dspark", "dspark_proto", "dspark_spark", "dspark_vllm"):
     logging.getLogger(_root).parent = logging.getLogger("vllm")
 
-outage.teach(Scheduler, VllmConfig)
+outage.patch_vllm(Scheduler, VllmConfig)
 
 
 class RemoteConfig(SpeculatorConfig):

@@ -15,12 +15,12 @@ from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)
 
-REST_ABOVE = 2.0
+PAUSE_ABOVE = 2.0
 """The multiple of the largest drafted batch above which the plugin pauses.
 
 A smaller batch may soon shrink, so the drafter's contexts are kept up to date for it.
 """
-WAKE_AT = 1.5
+RESUME_AT = 1.5
 """The multiple at which a paused plugin resumes."""
 
 Schedule = Sequence[tuple[int, int, int]]
@@ -47,19 +47,19 @@ def largest_drafted(plan: Schedule | None) -> float:
     return largest
 
 
-class Rest:
+class LoadPause:
     """Decides when the plugin skips steps entirely, since whatever it does for one request delays the others."""
 
     def __init__(self, largest: float) -> None:
         self.largest = largest
-        self.resting = False
+        self.is_paused = False
 
     def during(self, requests: int) -> bool:
-        self.resting = requests > self.largest * (WAKE_AT if self.resting else REST_ABOVE)
-        return self.resting
+        self.is_paused = requests > self.largest * (RESUME_AT if self.is_paused else PAUSE_ABOVE)
+        return self.is_paused
 
 
-class RoomCheck:
+class SlotCapacityCheck:
     """Warns if the workers' slots differ from what the schedule assumes, which is fixed before they connect."""
 
     def __init__(self, largest: float, max_num_seqs: int, batches: int) -> None:

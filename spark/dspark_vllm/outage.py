@@ -50,7 +50,7 @@ def _is_ours(vllm_config: Any) -> bool:
     return spec is not None and spec.custom_method == METHOD and bool(spec.num_speculative_tokens_per_batch_size)
 
 
-def teach(scheduler: Any, config: Any) -> None:
+def patch_vllm(scheduler: Any, config: Any) -> None:
     """Patch vLLM's classes `Scheduler` and `VllmConfig`."""
     if hasattr(config, "get_decode_cudagraph_query_lens"):
         _patch_graphs(config)

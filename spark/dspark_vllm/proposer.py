@@ -105,7 +105,7 @@ class Proposer:
         if drafter is not None:
             self._catch_up(drafter)
             try:
-                if not drafter.rests(count):
+                if not drafter.pauses_for(count):
                     download.start(batch, taps, sampled, rejected, last_sampled)
                     if not download.copies or (depth and drafter.up):
                         computed = download.finish()

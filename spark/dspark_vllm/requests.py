@@ -15,7 +15,7 @@ from dspark_proto import Lane
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE
 
-HOTTEST_DRAFTS = 4.0
+MAX_DRAFT_TEMPERATURE = 4.0
 
 
 class Computed(NamedTuple):
@@ -90,7 +90,7 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Reque
     # vLLM warms its kernels up with requests of nonsense. The ids of real ones never begin like theirs.
     if params is None or (data.req_id.startswith("_") and "warmup" in data.req_id):
         return None
-    lane, hottest = (Lane.RATIO, HOTTEST_DRAFTS) if rows else (Lane.MATCH, MATCH_DRAFT_TEMPERATURE)
+    lane, hottest = (Lane.RATIO, MAX_DRAFT_TEMPERATURE) if rows else (Lane.MATCH, MATCH_DRAFT_TEMPERATURE)
     if draft_temperature is None or not params.temperature:
         draft_temperature = min(params.temperature, hottest)
     return Request(

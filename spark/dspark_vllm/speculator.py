@@ -103,7 +103,7 @@ class RemoteSpeculator(BaseSpeculator):
             shared_from=shortest_shared_hit(self._config),  # the size of a block is known only after loading
             tell_up=Outage(self._engine).tell,
         )
-        enter(drafter.heartbeats(load.RoomCheck(self._largest, self._slots, self._batches).look))
+        enter(drafter.heartbeats(load.SlotCapacityCheck(self._largest, self._slots, self._batches).look))
         if not client.link.wait_up(FIRST_WORKER_S):
             reason = client.link.last_error or "none has answered"
             logger.warning("no dspark worker is up (%s): requests run without drafts until one is", reason)

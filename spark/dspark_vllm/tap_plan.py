@@ -14,7 +14,7 @@ from dspark_spark.drafting.tap_store import BLOCK
 
 USUAL_GIB = 4.0
 TAIL_CACHE_GIB = 0.5
-HIT_REACH = 1024
+HIT_MARGIN_TOKENS = 1024
 """A later request may share a prompt up to here before its end, and still finds the tail of taps that it needs."""
 _REPLAYS = "deepseek_v41"
 
@@ -39,7 +39,7 @@ def plan_taps(drafter: DrafterSpec, slots: int, replayed: int, gib: float | None
     running = slots * (tail + drafter.max_depth + 3 * BLOCK) * 2 * drafter.tap_width / GIB
     if tail <= replayed:
         return TapPlan(tail, gib or running, False)
-    return TapPlan(tail + HIT_REACH, gib or min(USUAL_GIB, running + TAIL_CACHE_GIB), True)
+    return TapPlan(tail + HIT_MARGIN_TOKENS, gib or min(USUAL_GIB, running + TAIL_CACHE_GIB), True)
 
 
 def replayed_window(vllm_config: Any) -> int:

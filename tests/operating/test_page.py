@@ -196,8 +196,8 @@ def test_the_gain_of_copies_is_called_so(page):
     page.route("**/completions", lambda route: route.fulfill(body=f"data: {json.dumps(last)}\n\ndata: [DONE]\n\n"))
     page.fill("#prompt", "hello")
     page.click("#compare")
-    assert "with copies alone" in page.inner_text(".verdict b")
-    assert "3 of 4 drafts accepted, all copied from the text" in page.inner_text(".note")
+    assert "with prompt lookup alone" in page.inner_text(".verdict b")
+    assert "3 of 4 drafts accepted, all from prompt lookup" in page.inner_text(".note")
 
 
 def test_a_sampled_answer_is_the_same_without_and_with_drafts(page):

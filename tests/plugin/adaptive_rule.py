@@ -12,7 +12,7 @@ from dspark.lab.proof.vllm_admission import divided
 
 
 def differences(cases):
-    """Between vLLM's kernel and the proof's model of it. The confidences have many ties, and exact products."""
+    """Count where vLLM's kernel and the proof's model differ. The confidences have many ties, and exact products."""
     rng, found = random.Random(0), 0
     for _ in range(cases):
         requests, depth = rng.randint(1, 4), rng.randint(2, 5)
@@ -20,12 +20,13 @@ def differences(cases):
         budget, depths = rng.randrange(1, requests * depth), torch.full((requests,), depth, dtype=torch.int32)
         scratch = torch.zeros(requests * depth, dtype=torch.int32)
         assign_draft_token_budget(torch.tensor(chains).float(), torch.arange(requests), depths, budget, scratch)
-        found += depths.tolist() != divided(budget, chains)
+        if depths.tolist() != divided(budget, chains):
+            found += 1
     return found
 
 
 def graphs(target, drafter):
-    """For which rows of a request vLLM would capture graphs, where every batch gets drafts."""
+    """Return the query lengths for which vLLM would capture graphs if every batch gets drafts."""
     own = {"workers": "tcp://127.0.0.1:7777", "drafter": drafter}
     arguments = EngineArgs(target, enforce_eager=True, max_model_len=128, max_num_seqs=4, dtype="float32")
     arguments.speculative_config = {"method": "dspark_remote", "num_speculative_tokens": 3, "speculator_options": own}

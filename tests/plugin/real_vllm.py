@@ -137,7 +137,7 @@ def is_shown(line):
 
 
 def logits_of(pair, text):
-    """By our own reference network."""
+    """Compute the logits with dspark's reference network."""
     source = open_target(str(pair.target))
     model = load_target(source, device="cpu", dtype=torch.float32)
     hidden = model.forward(model.new_cache(1, len(text)), [Segment(0, 0, text)]).hidden

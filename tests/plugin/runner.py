@@ -102,7 +102,7 @@ class Runner:
             del self.running[name]
 
     def step(self, depth=None, **plan):
-        """For each request the length of its chunk, or, once it has drafts, how many of them are accepted."""
+        """Run a step. `plan` gives each request's chunk length or, once it has drafts, how many are accepted."""
         scheduled, counts = [], []
         for name, number in plan.items():
             text, first, drafts = self.texts[name], self.computed[name], self.drafts.get(name)

@@ -24,7 +24,7 @@ def make(packed_pair, sibling_pair):
 
 
 def drafts_after(make, text):
-    """Of a request that has this text from one step."""
+    """Return the drafts of a request that computed `text` in one step."""
     fresh = make()
     fresh.add("fresh", 0, text[:-1])
     (drafts,) = fresh.step(fresh=len(text) - 1)

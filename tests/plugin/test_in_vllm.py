@@ -72,7 +72,7 @@ def check_ranks(pair, server):
 
 
 def check_law(pair, server, requests):
-    """Under the target's law, a token's place in the cumulative distribution of its row is uniform."""
+    """Check that each token's place in the target's cumulative distribution is uniform."""
     prompt, rng = PROMPTS[0], np.random.default_rng(0)
     answers = server.complete([prompt], 100, temperature=1.3, n=requests, seed=1)
 
@@ -301,7 +301,7 @@ def test_a_worker_drafts_with_the_mtp_head_of_a_hybrid_target(tmp_path, monkeypa
 
 
 def check_taps(target, text, told, rows):
-    """By position, what a worker was told of this text; both are emptied."""
+    """Check the tokens and taps that a worker received for `text`, by position, and clear both records."""
     assert [told[position] for position in range(len(rows))] == text[: len(rows)]
     assert len(rows) >= len(text) - 8
     model = load_target(open_target(str(target)), device="cpu", dtype=torch.float32)

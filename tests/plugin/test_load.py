@@ -24,7 +24,7 @@ def gpu():
 
 
 def counted(gpu, runner):
-    """From now on: for each step of rank 0, its counts and the most device memory that it took."""
+    """Record the counts and the peak device memory of each further step of rank 0."""
     steps = []
 
     @contextmanager
@@ -87,7 +87,7 @@ def test_a_users_own_schedule_says_when_the_plugin_may_rest(plan, largest):
     ],
 )
 def test_slots_that_differ_from_the_schedule_are_named_once(caplog, largest, most, slots, said):
-    check = load.RoomCheck(largest, most, 1)
+    check = load.SlotCapacityCheck(largest, most, 1)
     for state in ("connecting", "up", "up", "connecting", "up"):
         check.look([WorkerStatus("one", state, 0, None, slots=slots)])
     assert len(caplog.messages) == bool(said)
@@ -167,8 +167,8 @@ def test_the_dummy_run_takes_all_the_memory_that_a_prompt_will(parts, gpu, dtype
 
 
 def test_no_round_waits_for_more_than_a_few_rows_of_a_prompt(parts, monkeypatch):
-    monkeypatch.setattr(batch_drafter, "ROWS_AHEAD", 10)
-    monkeypatch.setattr(batch_drafter, "ROWS_BEHIND", 20)
+    monkeypatch.setattr(batch_drafter, "TAPS_BEFORE_ROUND", 10)
+    monkeypatch.setattr(batch_drafter, "TAPS_AFTER_ROUND", 20)
     runner, ahead = started(Runner(parts), "a"), []
     counters, ask = runner.wire.worker.counters, runner.link.step
     monkeypatch.setattr(runner.link, "step", lambda asked: ahead.append(counters.context_rows) or ask(asked))
@@ -186,7 +186,7 @@ def test_no_round_waits_for_more_than_a_few_rows_of_a_prompt(parts, monkeypatch)
 
 
 def test_a_chunk_inside_a_prompt_goes_out_whole(parts, monkeypatch):
-    monkeypatch.setattr(batch_drafter, "ROWS_BEHIND", 20)
+    monkeypatch.setattr(batch_drafter, "TAPS_AFTER_ROUND", 20)
     runner = Runner(parts)
     runner.add("a", 0, PROMPT * 2)
     runner.step(depth=0, a=70)

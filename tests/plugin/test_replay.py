@@ -21,7 +21,7 @@ from tests.worker_thread import serving
 
 
 def record(parts, path, device="cpu", rounds=12):
-    """Only a and b can be recorded. The plugin stands in for vLLM's own drafter."""
+    """Record with the plugin in place of vLLM's own drafter. Only the requests a and b are eligible."""
     runner, writer = Runner(parts, device=device), Recorder(path, torch.device(device))
     propose, layers = runner.ranks[0].propose, parts.drafter.config.target_layer_ids
 

@@ -1,4 +1,4 @@
-"""In the rig: outages, the ends of long prompts, vLLM's adaptive rule, and a recording of its own drafter."""
+"""Tests in a real vLLM: outages, the ends of long prompts, its adaptive rule, and a recording of its own drafter."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from dspark.startup.speculative import EMBEDDED_DRAFTER
 from dspark.targets.source import open_target
 from dspark.training import portable
 from dspark_vllm import recording
-from dspark_vllm.tap_plan import HIT_REACH
+from dspark_vllm.tap_plan import HIT_MARGIN_TOKENS
 from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair, worker_arguments
 from tests.plugin.real_vllm import (
@@ -84,7 +84,7 @@ def check_long_prompt(pair, server, rows):
     assert ((seen - wanted).norm(dim=1) / wanted.norm(dim=1)).max() < 0.004  # one step of bf16 in every feature
     until(lambda: server.count("dspark:tap_memory_bytes", "running") == 0)
     kept = (server.count("dspark:tap_memory_bytes") - cached) / 256
-    assert kept == pytest.approx(TAIL + HIT_REACH, abs=32)
+    assert kept == pytest.approx(TAIL + HIT_MARGIN_TOKENS, abs=32)
 
 
 @pytest.mark.parametrize("asynchronous", "01")

@@ -76,7 +76,7 @@ def test_a_draft_model_is_named_or_chosen_as_a_worker_chooses(sibling_pair, monk
         spec(sibling_pair, **{"drafter": None} | ({field: small} if field else {})), said.append
     ).drafter
     assert (drafter.directory, drafter.config.target_layer_ids, drafter.depth) == (sibling_pair.drafter, (), 8)
-    assert [small in line for line in said] == [True] * (field is None)
+    assert [small in line for line in said] == ([True] if field is None else [])
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def vllm(tmp_path, monkeypatch):
         )
         return Scheduler(vllm_config=config, dynamic_sd_lookup=by_size)
 
-    outage.teach(Scheduler, Config)
+    outage.patch_vllm(Scheduler, Config)
     return scheduler
 
 
@@ -51,7 +51,7 @@ def test_where_the_scheduler_cannot_be_told_the_log_says_so_once(caplog, monkeyp
     sign = outage.Outage(0)
     for up in (False, True, False):
         sign.tell(up)
-    outage.teach(object, object)
+    outage.patch_vllm(object, object)
     assert [message.count("fillers") for message in caplog.messages] == [1, 1]
 
 

@@ -85,7 +85,7 @@ def test_a_confidence_is_the_heads_value_at_the_token_before(network: DrafterNet
 
 
 def test_a_confidence_does_not_know_its_own_draft_or_a_later_one(network: DrafterNetwork, hidden: Tensor) -> None:
-    """Over many draws: one value for each run of tokens before it, however the draft itself came out."""
+    """A confidence depends only on the tokens before it, however its own draft comes out over many draws."""
     values: dict[tuple[int, ...], set[int]] = defaultdict(set)
     drafts: dict[tuple[int, ...], set[int]] = defaultdict(set)
     for round_ in range(150):

@@ -239,7 +239,7 @@ def test_a_spoiled_capture_gives_the_stream_back_and_names_its_first_error(targe
 
     @contextmanager
     def spoiled(graph, **options):
-        """As torch's: the end of the capture raises an error of its own, before the stream is set back."""
+        """Fail as torch does: the end of the capture raises its own error, before the stream is restored."""
         streams.append("capturing")
         try:
             with capture(graph):

@@ -131,7 +131,7 @@ def test_a_large_reply_leaves_while_it_is_made(parts: Parts, monkeypatch: pytest
 
 @pytest.mark.usefixtures("one_row_each")
 def test_the_rows_of_several_requests_are_not_mixed(parts: Parts) -> None:
-    """They are packed into memory that all requests share: a reply is filled before the next one is packed."""
+    """Rows are packed into memory that all requests share: a reply is filled before the next one is packed."""
     together, alone = dense_spark(parts, 0, 1), dense_spark(parts, 0, 1)
     server = asked(together, 0, 1)
     turn(together.worker, server, 0)
@@ -247,7 +247,7 @@ def test_a_prompt_is_left_alone_while_its_step_may_follow(parts: Parts, monkeypa
     assert idle.pending
     turn(spark.worker, server, 200)
     now.return_value += STEP_FOLLOWS_NS - 1
-    idle.context_came(now())  # a steady stream of rows must not put the work off for good
+    idle.on_context(now())  # a steady stream of rows must not put the work off for good
     turn(spark.worker, server, 200)
     assert idle.pending
     now.return_value += 1

@@ -30,7 +30,7 @@ from dspark_proto import (
 from dspark_proto.transports.base import PeerFrame
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
 from dspark_workers.leases import STALE_NS
-from dspark_workers.worker import STRANGER_NS
+from dspark_workers.worker import UNACCEPTED_PEER_TIMEOUT_NS
 from tests.conftest import TinyPair
 from tests.rig import Parts, load_parts
 from tests.workers.verifier_side import TAPS, Spark, drafts, hear, open_lane, spark_of
@@ -288,7 +288,7 @@ def test_silent_verifiers_and_strangers_are_forgotten(parts: Parts) -> None:
     for i in range(50):
         worker.receive([PeerFrame(b"stranger%d" % i, memoryview(b"hi"))], 0)
     assert len(worker.peers) == 51
-    worker.expire(STRANGER_NS - 1)
+    worker.expire(UNACCEPTED_PEER_TIMEOUT_NS - 1)
     assert len(worker.peers) == 51
     worker.expire(61 * SECOND)  # heartbeat 1 s: 60 of them
     assert worker.peers == {}

@@ -109,7 +109,7 @@ class Guesses:
 
 
 @lru_cache(maxsize=1024)
-def is_elsewhere(host: str) -> bool:
+def is_remote_host(host: str) -> bool:
     """Whether a verifier's address is another machine's: one to which no socket can be bound here."""
     try:
         family, kind, *_, address = socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)[0]

@@ -10,7 +10,7 @@ import numpy as np
 
 from dspark.drafters.kind import DrafterSlots
 from dspark_proto import StepItem
-from dspark_workers.ahead import MAX_REQUESTS, Guesses, is_elsewhere
+from dspark_workers.ahead import MAX_REQUESTS, Guesses, is_remote_host
 from dspark_workers.chain import Draft
 from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import WorkerCounters, logger
@@ -47,7 +47,7 @@ class IdleWork:
         self._guessing: list[Lease] = []
         self._due_ns = 0
 
-    def context_came(self, now_ns: int) -> None:
+    def on_context(self, now_ns: int) -> None:
         if not self.pending:
             self.pending = True
             self._due_ns = now_ns + STEP_FOLLOWS_NS
@@ -63,7 +63,7 @@ class IdleWork:
         """Return whether to work ahead for `peer`, given the total number of `requests` on this worker."""
         if self._ahead == "off" or requests > MAX_REQUESTS:
             return False
-        return self._ahead == "on" or is_elsewhere(peer.host)
+        return self._ahead == "on" or is_remote_host(peer.host)
 
     def replied(self, lease: Lease, draft: Draft) -> None:
         if self._guesses_after and draft.chain.remember and draft.drawn:

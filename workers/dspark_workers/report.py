@@ -65,6 +65,7 @@ class VerifierLog:
     def __init__(self, counters: WorkerCounters) -> None:
         self.names = ModelNames()
         self.origin: Callable[[PeerFrame], str] = lambda arrival: "local"
+        self.routine_level = logging.INFO  # of verifiers that join, and of the drain at the end
         self._counters = counters
         self._targets: dict[str, str] = {}  # what refused verifiers call their targets, by identity
         self._latest: dict[str, Peer] = {}  # the connection of each host that was accepted last
@@ -73,14 +74,14 @@ class VerifierLog:
         """Learn hosts and refused keys from the transport, if it is one on a network."""
         if isinstance(server, KnowsHosts):
             self.origin = server.origin
-            server.on_refusal = self.turned_away
+            server.on_refusal = self.transport_refused
 
     def joined(self, peer: Peer, hello: Hello | None) -> None:
         """Log that a verifier's HELLO was accepted."""
         peer.is_probe |= hello is not None and (hello.max_slots, hello.max_in_flight) == PROBE_OFFER
         if not peer.is_probe:
             self._latest[peer.host] = peer
-        _log_event(logging.INFO, peer, "joined", "accepted", "joined")
+        _log_event(self.routine_level, peer, "joined", "accepted", "joined")
 
     def refused(self, peer: Peer, code: ErrorCode, mismatch: Mismatch | None = None, hello: Hello | None = None) -> str:
         """Log that a verifier's HELLO was refused, and return the remark for the REJECT.
@@ -113,7 +114,7 @@ class VerifierLog:
         _log_event(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
         return reject_remark
 
-    def turned_away(self, host: str, cause: str, remedy: str) -> None:
+    def transport_refused(self, host: str, cause: str, remedy: str) -> None:
         """Log that the transport refused a verifier's key or certificate."""
         self._counters.refusals[cause] += 1
         fields = logs.event("refused", verifier=host, cause=cause)

@@ -254,6 +254,8 @@ def _worker(
         answers=answers,
     )
     worker.log.names = ModelNames(target.name, str(spec.location))
+    if settings.parent_pid is not None or loading.beside:  # whoever started this worker reports these events
+        worker.log.routine_level = logging.DEBUG
     return worker
 
 
@@ -374,7 +376,8 @@ def _drain(worker: Worker, server: ServerTransport, abort: threading.Event) -> N
             break
         turn(worker, server, 20)
     held = sum(len(peer.leases) for peer in worker.peers.values())
-    logger.info("drained after %d rounds, %d slots held", worker.counters.rounds, held, extra=logs.event("drained"))
+    text = "drained after %d rounds, %d slots held"
+    logger.log(worker.log.routine_level, text, worker.counters.rounds, held, extra=logs.event("drained"))
 
 
 def _parent_lives(pid: int | None) -> bool:

@@ -54,7 +54,7 @@ from dspark_workers.samplers import sampler_for
 from dspark_workers.slots import DraftSlots
 
 MICRO = 1_000_000
-STRANGER_NS = 60_000_000_000
+UNACCEPTED_PEER_TIMEOUT_NS = 60_000_000_000
 """A peer that holds no accepted connection is forgotten after this time without a frame."""
 
 
@@ -127,7 +127,7 @@ class Worker:
                 self._handle_event(event, peer, now_ns)
             self._send(peer, peer.connection.frames_to_send())
             accepted = peer.connection.state in (DrafterState.ACTIVE, DrafterState.DRAINING)
-            if not accepted and now_ns - peer.heard_ns >= STRANGER_NS:
+            if not accepted and now_ns - peer.heard_ns >= UNACCEPTED_PEER_TIMEOUT_NS:
                 self._leases.forget(peer)
 
     def draft_pending(self) -> None:
@@ -264,7 +264,7 @@ class Worker:
             case ContextArrived():
                 peer.connection.context_consumed(event.credit_rows)
                 self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps, event.token_ids)
-                self.idle.context_came(now_ns)
+                self.idle.on_context(now_ns)
                 if (lease := peer.leases.get(event.slot)) and lease.answer and event.token_ids:
                     lease.answer.record(event.first_position, _ids(event.token_ids))
             case HelloReceived():

@@ -9,17 +9,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dspark_spark.chat.messages import PlainMessage, joined, plain_messages, present
-from dspark_spark.chat.tools.dialect import ToolDialect
-from dspark_spark.chat.tools.offer import Toolbox, ToolOffer
+from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
+from dspark_spark.chat.tools.selection import Toolbox, ToolSelection
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.requests.errors import ContextOverflowError, bad_request, clip
-from dspark_spark.requests.prompts import Ids, check_size, most_bytes, not_empty, text_end
-from dspark_spark.requests.sampling_parameters import prompt_room
+from dspark_spark.requests.prompts import Ids, check_size, max_prompt_bytes, not_empty, text_end
+from dspark_spark.requests.sampling_parameters import max_prompt_tokens
 from dspark_spark.requests.schema import Message, TemplateFields, ToolChoice
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer
 
-OWN_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}
+RESERVED_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}
 """The template variables that the server sets, and that requests therefore may not."""
 _OTHER_PROMPT_KEYS = ("tool_calls", "tool_responses", APPENDED)
 """The message keys besides `content` that reach the prompt, and so count towards its size."""
@@ -34,32 +34,32 @@ class Conversation:
     """The messages, tools and template options of a request, in the form that all chat APIs are converted to.
 
     `variables` holds the client's `chat_template_kwargs`. `param` names the request field that the messages came from.
-    `thinks` says whether a reasoning model should reason, and is None if the request does not say. `effort` holds the
-    field path and the value of the requested reasoning effort. `answer_schema` is the schema of a JSON answer.
-    `drops_oldest` allows dropping old messages to fit the context. `passed_over` lists the request fields that have no
-    effect.
+    `enable_reasoning` says whether a reasoning model should reason, and is None if the request does not say. `effort`
+    holds the field path and the value of the requested reasoning effort. `answer_schema` is the schema of a JSON
+    answer. `drops_oldest` allows dropping old messages to fit the context. `ignored_fields` lists the request fields
+    that have no effect.
     """
 
     messages: list[PlainMessage]
-    offer: ToolOffer | None
+    selection: ToolSelection | None
     variables: Mapping[str, Any] = field(default_factory=dict)
     param: str = "messages"
     add_generation_prompt: bool = True
     continues: bool = False
     add_special: bool = False
-    thinks: bool | None = None
+    enable_reasoning: bool | None = None
     answer_schema: Mapping[str, Any] | None = None
     drops_oldest: bool = False
-    passed_over: Sequence[str] = ()
+    ignored_fields: Sequence[str] = ()
     effort: tuple[str, str | None] = ("", None)
 
-    def ignored(self, dialect: ToolDialect) -> list[str]:
+    def ignored(self, adapter: TemplateAdapter) -> list[str]:
         """Return the fields that have no effect. The reasoning effort is not among them if this model supports it."""
         path, effort = self.effort
-        return [one for one in self.passed_over if not (one == path and effort in dialect.switches.efforts)]
+        return [one for one in self.ignored_fields if not (one == path and effort in adapter.switches.efforts)]
 
-    def latest(
-        self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, params: SamplingParams
+    def truncate_history(
+        self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, max_context: int, params: SamplingParams
     ) -> Conversation:
         """Drop the oldest messages until an answer fits into the context, or until none is left to drop.
 
@@ -78,15 +78,15 @@ class Conversation:
 
         def length(start: int) -> int:
             try:
-                return len(since(start).prompt(tokenizer, dialect, max_context))
+                return len(since(start).prompt(tokenizer, adapter, max_context))
             except ContextOverflowError:
                 return max_context
 
         starts = [index for index, one in enumerate(messages) if one["role"] in ("user", "assistant")]
-        if not starts or (full_length := length(0)) <= prompt_room(params, max_context):
+        if not starts or (full_length := length(0)) <= max_prompt_tokens(params, max_context):
             return self
         min_length = length(starts[-1])
-        budget = prompt_room(params, max_context, min_length)
+        budget = max_prompt_tokens(params, max_context, min_length)
         if full_length <= budget:
             return self
         first = bisect_left(starts, True, hi=len(starts) - 1, key=lambda start: length(start) <= budget)
@@ -96,22 +96,24 @@ class Conversation:
         # length or more.
         return since(starts[max(range(first, end), key=lambda number: number & -number or len(starts))])
 
-    def prompt(self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, truncated: bool = False) -> Ids:
+    def prompt(
+        self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, max_context: int, truncated: bool = False
+    ) -> Ids:
         """Apply the chat template and return the prompt's token ids. Raises ApiError 400.
 
         With `truncated`, the caller uses only the end of the prompt, so a text of any length is accepted.
         """
-        for name in OWN_VARIABLES & self.variables.keys():
+        for name in RESERVED_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
-        listed_tools = self.offer.shown if self.offer else ()
-        may_answer = not (self.offer and self.offer.required)
+        listed_tools = self.selection.listed if self.selection else ()
+        may_answer = not (self.selection and self.selection.required)
         messages = _without_attribution(self.messages)
-        messages, variables = dialect.for_template(messages, listed_tools, self.answer_schema if may_answer else None)
-        variables |= dialect.switches.variables(self.thinks, self.effort[1], self.variables)
+        messages, variables = adapter.for_template(messages, listed_tools, self.answer_schema if may_answer else None)
+        variables |= adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
         others = [*variables.values(), *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one)]
         texts = [json.dumps(value, ensure_ascii=False) for value in others]
         if truncated:
-            messages = _last_bytes(messages, most_bytes(tokenizer, max_context))
+            messages = _last_bytes(messages, max_prompt_bytes(tokenizer, max_context))
         else:
             texts += [message["content"] for message in messages]
         check_size(tokenizer, texts, max_context, self.param)
@@ -137,38 +139,40 @@ def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Co
     for index, tool in enumerate(fields.tools or ()):
         path = f"tools[{index}].{tool.type}"
         if tool.type == "function":
-            toolbox.add_function(path, present(tool.function, path, "an object with name, description and parameters"))
+            toolbox.add_function(
+                path, require_field(tool.function, path, "an object with name, description and parameters")
+            )
         elif tool.type == "custom":
-            toolbox.add_custom(path, present(tool.custom, path, "an object with name, description and format"))
+            toolbox.add_custom(path, require_field(tool.custom, path, "an object with name, description and format"))
         else:
-            toolbox.passed_over.append(f"tools[{index}]")
-    thinks, effort = fields.thinking_wish()
+            toolbox.ignored_fields.append(f"tools[{index}]")
+    enable_reasoning, effort = fields.requested_reasoning()
     return Conversation(
-        joined(plain_messages(messages, toolbox.passed_over), ("assistant",)),
-        toolbox.offer(*_parse_tool_choice(choice), fields.parallel_tool_calls),
+        merge_adjacent(plain_messages(messages, toolbox.ignored_fields), ("assistant",)),
+        toolbox.select(*_parse_tool_choice(choice), fields.parallel_tool_calls),
         fields.chat_template_kwargs or {},
         add_generation_prompt=fields.add_generation_prompt is not False and not continues,
         continues=continues,
         add_special=bool(fields.add_special_tokens),
-        thinks=thinks,
-        passed_over=toolbox.passed_over + unheard(effort, ("verbosity", fields.verbosity)),
+        enable_reasoning=enable_reasoning,
+        ignored_fields=toolbox.ignored_fields + non_default_fields(effort, ("verbosity", fields.verbosity)),
         effort=effort,
     )
 
 
-def unheard(effort: tuple[str, str | None], verbosity: tuple[str, str | None]) -> list[str]:
+def non_default_fields(effort: tuple[str, str | None], verbosity: tuple[str, str | None]) -> list[str]:
     """Return the field paths of `effort` and `verbosity`, each only if it asks for more than the neutral value."""
     return [path for (path, value), usual in ((effort, "none"), (verbosity, "medium")) if value not in (None, usual)]
 
 
 def _parse_tool_choice(choice: ToolChoice | None) -> tuple[str, list[str | None] | None]:
-    """Return the mode and the tool names of `choice`, as `Toolbox.offer` takes them."""
+    """Return the mode and the tool names of `choice`, as `Toolbox.select` takes them."""
     if choice is None or choice.type in ("auto", "none", "required"):
         return choice.type if choice else "auto", None
     if choice.type != "allowed_tools":
         named = choice.function or choice.custom
         return choice.type, [named.name if named else None]
-    allowed = present(choice.allowed_tools, "tool_choice.allowed_tools", "an object with mode and tools")
+    allowed = require_field(choice.allowed_tools, "tool_choice.allowed_tools", "an object with mode and tools")
     return allowed.mode, [named.name for tool in allowed.tools if (named := tool.function or tool.custom)]
 
 

@@ -11,11 +11,11 @@ import json
 import re
 from collections.abc import Sequence
 
-from dspark_spark.chat.envelopes import MESSAGE, START, Channel, MessageTokens
-from dspark_spark.chat.thinking import Position
-from dspark_spark.chat.tools.dialect import ToolDialect
+from dspark_spark.chat.channels import MESSAGE, START, ChannelReasoningParser, ChannelState
+from dspark_spark.chat.thinking import ParserState
 from dspark_spark.chat.tools.formats import HARMONY
-from dspark_spark.chat.tools.offer import ToolOffer
+from dspark_spark.chat.tools.selection import ToolSelection
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 _, CHANNEL, CONSTRAIN, _, END = HARMONY.tokens
@@ -24,7 +24,7 @@ _CONTENT_TYPE = r"/[A-Za-z][A-Za-z0-9_.+\/-]{0,31}/"
 """The template writes `json`, and the model also `code` and others, before the same arguments."""
 
 
-class HarmonyTokens(MessageTokens):
+class HarmonyReasoningParser(ChannelReasoningParser):
     """The reasoning parser for the harmony format."""
 
     first_words = (START, CHANNEL, " to=")
@@ -40,23 +40,25 @@ class HarmonyTokens(MessageTokens):
     def is_for_user(self, header: str) -> bool:
         return not (header.rpartition(CHANNEL)[2].startswith("analysis") or re.search(" to=(?!assistant)", header))
 
-    def is_last(self, header: str, place: Channel) -> bool:
-        return place.shaped and header.rpartition(CHANNEL)[2].startswith("final")
+    def is_last(self, header: str, state: ChannelState) -> bool:
+        return state.constrained and header.rpartition(CHANNEL)[2].startswith("final")
 
-    def to_answer(self, place: Position, token: int, must_call: bool, names: Sequence[str]) -> tuple[int, ...]:
+    def tokens_to_answer(
+        self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
+    ) -> tuple[int, ...]:
         name = self._commentary if must_call else self._final
-        if not (isinstance(place, Channel) and place.held.endswith(CHANNEL)):
+        if not (isinstance(state, ChannelState) and state.pending.endswith(CHANNEL)):
             return ()
         return name if token == name[0] or self.piece(token).startswith("a") else ()  # only `analysis` begins so
 
-    def header_rules(self, dialect: ToolDialect, offer: ToolOffer | None, has_answer: bool) -> list[str]:
-        must_call = offer is not None and offer.required
+    def header_rules(self, adapter: TemplateAdapter, selection: ToolSelection | None, has_answer: bool) -> list[str]:
+        must_call = selection is not None and selection.required
         opens, channel, constrain, message = (f"<[{self.ids[text]}]>" for text in (START, CHANNEL, CONSTRAIN, MESSAGE))
         headers = [f'{channel} "analysis" {message}']
         rules = [f'kind: (" " TYPE)? (" "? {constrain} " "? TYPE)? {message}', f"TYPE: {_CONTENT_TYPE}"]
         if not must_call:
             headers.append(f'{channel} "final" kind')
-        if offer is not None:
+        if selection is not None:
             if not has_answer and not must_call:
                 headers.append(f'{channel} "commentary" {message}')
             # The model names the function after the channel, whereas its template names it before.
@@ -65,6 +67,8 @@ class HarmonyTokens(MessageTokens):
             headers += [f"{on} {to} named_last", f"{to} named_first"]
             rules.append(f"on: {on}")
             for rule, between in (("named_last", ""), ("named_first", "on")):
-                calls = (f"{json.dumps(tool.name)} {between} kind schema_{n}" for n, tool in enumerate(offer.allowed))
+                calls = (
+                    f"{json.dumps(tool.name)} {between} kind schema_{n}" for n, tool in enumerate(selection.allowed)
+                )
                 rules.append(f"{rule}: {' | '.join(calls)}")
         return [*rules, f'start: ({opens} "assistant")? ({" | ".join(headers)})']

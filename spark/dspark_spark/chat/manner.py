@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dspark.errors import UserError
-from dspark_spark.chat.conversation import OWN_VARIABLES
-from dspark_spark.chat.thinkers import find_thinking, has_unknown_thoughts
-from dspark_spark.chat.thinking import MarkTokens
-from dspark_spark.chat.tools.dialect import ToolDialect, find_dialect, rendered
+from dspark_spark.chat.conversation import RESERVED_VARIABLES
+from dspark_spark.chat.reasoning_detection import detect_reasoning_parser, has_unknown_reasoning_format
+from dspark_spark.chat.thinking import ReasoningParser
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter, probe_template, rendered
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 _OPTION = "--default-chat-template-kwargs"
@@ -18,11 +18,14 @@ _QUESTION = {"role": "user", "content": "hello"}
 
 
 @dataclass(frozen=True, slots=True)
-class Manner:
-    """A model's chat format. `thinking` is None if reasoning is not parsed. `warnings` are for the server's log."""
+class ChatFormat:
+    """A model's chat format.
 
-    dialect: ToolDialect
-    thinking: MarkTokens | None
+    `reasoning_parser` is None if reasoning is not parsed. `warnings` are for the server's log.
+    """
+
+    adapter: TemplateAdapter
+    reasoning_parser: ReasoningParser | None
     warnings: list[str]
 
 
@@ -34,20 +37,21 @@ def default_variables(option_value: str) -> dict[str, Any]:
         variables = None
     if not isinstance(variables, dict):
         raise UserError(f'{_OPTION}: give a JSON object such as {{"enable_thinking": false}}')
-    for name in OWN_VARIABLES & variables.keys():
+    for name in RESERVED_VARIABLES & variables.keys():
         raise UserError(f"{_OPTION}: the server sets {name}; remove it")
     return variables
 
 
-def find_manner(tokenizer: ChatTokenizer, parser: str | None, variables: str, budget: int) -> Manner:
+def detect_chat_format(tokenizer: ChatTokenizer, parser_name: str | None, variables: str, budget: int) -> ChatFormat:
     """Detect the chat format, or raise UserError if the template refuses the default variables.
 
-    `parser`, `variables` and `budget` are the server's reasoning parser, default template kwargs and reasoning budget.
+    `parser_name`, `variables` and `budget` are the server's reasoning parser, default template kwargs and reasoning
+    budget.
     """
-    dialect = find_dialect(tokenizer)
+    adapter = probe_template(tokenizer)
     defaults = default_variables(variables)
-    dialect = replace(dialect, switches=replace(dialect.switches, defaults=defaults, budget=budget))
-    thinking = find_thinking(tokenizer, parser, dialect.shown_tokens)
+    adapter = replace(adapter, switches=replace(adapter.switches, defaults=defaults, budget=budget))
+    reasoning_parser = detect_reasoning_parser(tokenizer, parser_name, adapter.shown_tokens)
     warnings = []
     try:
         tokenizer.encode_chat([_QUESTION], add_generation_prompt=True, add_special=False, **defaults)
@@ -57,13 +61,13 @@ def find_manner(tokenizer: ChatTokenizer, parser: str | None, variables: str, bu
         if tokenizer.template_source:
             remedy = f"{_OPTION} gives it variables, and --chat-template-file replaces it"
             warnings.append(f"the chat template refuses a plain question ({error}); {remedy}")
-    if dialect.is_foreign:
+    if adapter.has_unknown_format:
         warnings.append(
             "the chat template has a format of tool calls that dspark does not know: the model is asked to write "
             "Hermes's format instead, and may call tools badly"
         )
-    if parser != "none" and has_unknown_thoughts(tokenizer, thinking):
+    if parser_name != "none" and has_unknown_reasoning_format(tokenizer, reasoning_parser):
         warnings.append(
             "the chat template has a reasoning format that dspark does not know: reasoning stays in `content`"
         )
-    return Manner(dialect, thinking, warnings)
+    return ChatFormat(adapter, reasoning_parser, warnings)

@@ -13,18 +13,18 @@ from typing import Any, TypeVar
 
 from pydantic_core import from_json
 
-from dspark_spark.chat.tools.offer import CUSTOM_INPUT
+from dspark_spark.chat.tools.selection import CUSTOM_INPUT
 from dspark_spark.requests.errors import ApiError, bad_request, clip, unsupported_parameter
-from dspark_spark.requests.half_characters import without_halves
 from dspark_spark.requests.schema import EarlierCall, Message, as_text
+from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 PlainMessage = dict[str, Any]
 Value = TypeVar("Value")
 
-THOUGHT = "reasoning_content"
+REASONING_KEY = "reasoning_content"
 """The key under which templates look for the reasoning of an earlier answer."""
 
-_THOUGHT_PARTS = ("thinking", "reasoning", "redacted_thinking")
+_REASONING_PARTS = ("thinking", "reasoning", "redacted_thinking")
 _MEDIA = {"image": "images", "audio": "audio", "video": "video"}
 _TEXT_MODEL = "it takes no {}, because only the text model is served, also of a multimodal one: send text"
 _TEXT_KEYS = {
@@ -36,27 +36,28 @@ _TEXT_KEYS = {
 }
 
 
-def plain_messages(messages: Sequence[Message], passed_over: list[str]) -> list[PlainMessage]:
-    """Normalize `messages`, and append the paths of omitted parts to `passed_over`. Raises ApiError 400."""
-    new = newest([message.role for message in messages])
+def plain_messages(messages: Sequence[Message], ignored_fields: list[str]) -> list[PlainMessage]:
+    """Normalize `messages`, and append the paths of omitted parts to `ignored_fields`. Raises ApiError 400."""
+    new = newest_index([message.role for message in messages])
     return [
-        _normalize_message(one, f"messages[{index}]", passed_over, index >= new) for index, one in enumerate(messages)
+        _normalize_message(one, f"messages[{index}]", ignored_fields, index >= new)
+        for index, one in enumerate(messages)
     ]
 
 
-def newest(roles: Sequence[str | None]) -> int:
+def newest_index(roles: Sequence[str | None]) -> int:
     """Return the index of the newest message, ignoring the instructions that some clients put after it."""
     return max((index for index, role in enumerate(roles) if role not in ("system", "developer")), default=0)
 
 
-def _normalize_message(message: Message, path: str, passed_over: list[str], is_new: bool) -> PlainMessage:
+def _normalize_message(message: Message, path: str, ignored_fields: list[str], is_new: bool) -> PlainMessage:
     for name in ("function_call", "audio") if is_new else ("function_call",):
         if (message.model_extra or {}).get(name):
             raise unsupported_parameter(f"{path}.{name}", remedy=_TEXT_MODEL.format(name) if name in _MEDIA else "")
     if message.role == "tool":
-        plain = plain_result(message.tool_call_id, message.content, f"{path}.content", passed_over)
+        plain = plain_result(message.tool_call_id, message.content, f"{path}.content", ignored_fields)
     else:
-        plain = plain_message(message.role, message.content, f"{path}.content", None if is_new else passed_over)
+        plain = plain_message(message.role, message.content, f"{path}.content", None if is_new else ignored_fields)
     if message.tool_calls:
         if message.role != "assistant":
             raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
@@ -64,12 +65,12 @@ def _normalize_message(message: Message, path: str, passed_over: list[str], is_n
             _normalize_call(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)
         ]
     # Clients send the same reasoning back under each name that they know.
-    if thought := lines(dict.fromkeys([message.reasoning, message.reasoning_content, plain.get(THOUGHT)])):
-        plain[THOUGHT] = thought
+    if reasoning := lines(dict.fromkeys([message.reasoning, message.reasoning_content, plain.get(REASONING_KEY)])):
+        plain[REASONING_KEY] = reasoning
     return plain
 
 
-def joined(messages: Iterable[PlainMessage], roles: Container[str]) -> list[PlainMessage]:
+def merge_adjacent(messages: Iterable[PlainMessage], roles: Container[str]) -> list[PlainMessage]:
     """Merge adjacent messages of the same role, if it is among `roles`, with their content, reasoning and calls."""
     turns: list[PlainMessage] = []
     for role, group in groupby(messages, lambda message: message["role"]):
@@ -80,8 +81,8 @@ def joined(messages: Iterable[PlainMessage], roles: Container[str]) -> list[Plai
         turn: PlainMessage = {"role": role, "content": lines(message["content"] for message in run)}
         if calls := [call for message in run for call in message.get("tool_calls", ())]:
             turn["tool_calls"] = calls
-        if thought := lines(message.get(THOUGHT) for message in run):
-            turn[THOUGHT] = thought
+        if reasoning := lines(message.get(REASONING_KEY) for message in run):
+            turn[REASONING_KEY] = reasoning
         turns.append(turn)
     return turns
 
@@ -93,44 +94,50 @@ def lines(texts: Iterable[str | None]) -> str:
 
 def _normalize_call(call: EarlierCall, path: str) -> dict[str, Any]:
     if call.type == "custom":
-        custom = present(call.custom, f"{path}.custom", "an object with name and input")
+        custom = require_field(call.custom, f"{path}.custom", "an object with name and input")
         return plain_call(call.id, custom.name, {CUSTOM_INPUT: custom.input or ""})
-    function = present(call.function, f"{path}.function", "an object with name and arguments")
+    function = require_field(call.function, f"{path}.function", "an object with name and arguments")
     return plain_call(call.id, function.name, arguments_of(function.arguments))
 
 
-def plain_message(role: str, content: object, path: str, passed_over: list[str] | None = None) -> PlainMessage:
+def plain_message(role: str, content: object, path: str, ignored_fields: list[str] | None = None) -> PlainMessage:
     """Build a normalized message. The role `developer` becomes `system`, the older name that chat templates know.
 
-    For a message of the history, `passed_over` collects the paths of non-text parts. Without it they are refused.
+    For a message of the history, `ignored_fields` collects the paths of non-text parts. Without it they are refused.
     """
-    if role == "assistant" and isinstance(content, list) and (reasoning_parts := list(filter(_is_thought, content))):
+    if (
+        role == "assistant"
+        and isinstance(content, list)
+        and (reasoning_parts := list(filter(_is_reasoning_part, content)))
+    ):
         texts = (part.get(key) for part in reasoning_parts for key in ("thinking", "reasoning", "text"))
         contents = (
-            _part_text(part, f"{path}[{i}]", passed_over) for i, part in enumerate(content) if not _is_thought(part)
+            _part_text(part, f"{path}[{i}]", ignored_fields)
+            for i, part in enumerate(content)
+            if not _is_reasoning_part(part)
         )
-        thought = "\n".join(text for text in texts if isinstance(text, str))
-        return {"role": role, "content": "\n".join(contents)} | ({THOUGHT: thought} if thought else {})
-    is_empty = (role == "assistant" or passed_over is not None) and content in (None, [])
-    text = "" if is_empty else _text(content, path, passed_over)
+        reasoning = "\n".join(text for text in texts if isinstance(text, str))
+        return {"role": role, "content": "\n".join(contents)} | ({REASONING_KEY: reasoning} if reasoning else {})
+    is_empty = (role == "assistant" or ignored_fields is not None) and content in (None, [])
+    text = "" if is_empty else _text(content, path, ignored_fields)
     return {"role": "system" if role == "developer" else role, "content": text}
 
 
-def plain_result(call_id: str | None, content: object, path: str, passed_over: list[str]) -> PlainMessage:
+def plain_result(call_id: str | None, content: object, path: str, ignored_fields: list[str]) -> PlainMessage:
     """Build a normalized tool result. Content that is neither text nor a list of parts is rendered as JSON.
 
     The user does not control what a tool returns, so a non-text part is not refused. It is replaced by a note, and its
-    path is appended to `passed_over`.
+    path is appended to `ignored_fields`.
     """
     if isinstance(content, list) and (not content or any(map(_is_part, content))):
-        content = _text(content or "", path, passed_over)
+        content = _text(content or "", path, ignored_fields)
     return {"role": "tool", "content": as_text(content) or "", "tool_call_id": call_id or ""}
 
 
-def instead_of(part: dict[str, Any], kind: str, path: str, passed_over: list[str]) -> str:
+def placeholder_for(part: dict[str, Any], kind: str, path: str, ignored_fields: list[str]) -> str:
     if kind in ("document", "search_result") and (text := _document_text(part)):
         return text
-    passed_over.append(path)
+    ignored_fields.append(path)
     if kind == "tool_reference" and isinstance(name := part.get("tool_name"), str):
         return f"[The tool {clip(name)} can be called.]"
     return _omission_note(kind)
@@ -157,8 +164,8 @@ def _is_part(part: object) -> bool:
     return isinstance(part, dict) and "type" in part
 
 
-def _is_thought(part: object) -> bool:
-    return isinstance(part, dict) and part.get("type") in _THOUGHT_PARTS
+def _is_reasoning_part(part: object) -> bool:
+    return isinstance(part, dict) and part.get("type") in _REASONING_PARTS
 
 
 def plain_call(call_id: str | None, name: str | None, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -172,7 +179,7 @@ def arguments_of(text: str | None) -> dict[str, Any]:
     Truncated JSON is parsed as far as it goes. Any other text that is not an object is kept as a string.
     """
     with suppress(ValueError):
-        whole = without_halves((text or "").strip().encode() or b"{}")
+        whole = replace_lone_surrogates((text or "").strip().encode() or b"{}")
         values = from_json(whole, allow_inf_nan=False, allow_partial="trailing-strings")
         if isinstance(values, dict):
             return values
@@ -184,31 +191,31 @@ def custom_input(arguments: str) -> str:
     return str(arguments_of(arguments).get(CUSTOM_INPUT, ""))
 
 
-def present(value: Value | None, path: str, allowed: str = "a string") -> Value:
+def require_field(value: Value | None, path: str, allowed: str = "a string") -> Value:
     """Return `value`, or raise ApiError 400 if it is missing. Only some kinds of message or tool need such a field."""
     if value is None:
         raise bad_request(f"{path}: missing; give {allowed}", path, "missing_parameter")
     return value
 
 
-def _text(content: object, path: str, passed_over: list[str] | None) -> str:
+def _text(content: object, path: str, ignored_fields: list[str] | None) -> str:
     if isinstance(content, str):
         return content
     if isinstance(content, list) and content:
-        return "\n".join(_part_text(part, f"{path}[{index}]", passed_over) for index, part in enumerate(content))
+        return "\n".join(_part_text(part, f"{path}[{index}]", ignored_fields) for index, part in enumerate(content))
     raise _wrong_content(path)
 
 
-def _part_text(part: object, path: str, passed_over: list[str] | None) -> str:
-    if passed_over is not None and not _is_part(part):
+def _part_text(part: object, path: str, ignored_fields: list[str] | None) -> str:
+    if ignored_fields is not None and not _is_part(part):
         return as_text(part) or ""
     if not isinstance(part, dict):
         raise _wrong_content(path)
     key = _TEXT_KEYS.get(kind := str(part.get("type")))
     if key is None:
-        if passed_over is None:
+        if ignored_fields is None:
             raise refused_part(kind, path)
-        return instead_of(part, kind, path, passed_over)
+        return placeholder_for(part, kind, path, ignored_fields)
     text = part.get(key)
     if not isinstance(text, str):
         raise _wrong_content(f"{path}.{key}")

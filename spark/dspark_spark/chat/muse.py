@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dspark_spark.chat.envelopes import MESSAGE, START, Channel, MessageTokens
-from dspark_spark.chat.thinking import Position
-from dspark_spark.chat.tools.dialect import ToolDialect
+from dspark_spark.chat.channels import MESSAGE, START, ChannelReasoningParser, ChannelState
+from dspark_spark.chat.thinking import ParserState
 from dspark_spark.chat.tools.formats import MUSE
 from dspark_spark.chat.tools.grammar import call_rules
-from dspark_spark.chat.tools.offer import ToolOffer
+from dspark_spark.chat.tools.selection import ToolSelection
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
@@ -23,7 +23,7 @@ _FOR_USER = ("user", "commentary")
 _NO_FUNCTIONS = ("self", *_FOR_USER)
 
 
-class MuseTokens(MessageTokens):
+class MuseReasoningParser(ChannelReasoningParser):
     """The reasoning parser for Muse's format."""
 
     first_words = (START, MESSAGE, _TO)
@@ -37,14 +37,16 @@ class MuseTokens(MessageTokens):
     def is_for_user(self, header: str) -> bool:
         return _recipient(header) in _FOR_USER
 
-    def is_last(self, header: str, place: Channel) -> bool:
-        return place.has_answer
+    def is_last(self, header: str, state: ChannelState) -> bool:
+        return state.has_answer
 
-    def to_answer(self, place: Position, token: int, must_call: bool, names: Sequence[str]) -> tuple[int, ...]:
+    def tokens_to_answer(
+        self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
+    ) -> tuple[int, ...]:
         """Steer a header towards the user. If a call is required, the grammar already forbids more reasoning."""
-        if must_call or not isinstance(place, Channel) or "assistant" not in place.held:
+        if must_call or not isinstance(state, ChannelState) or "assistant" not in state.pending:
             return ()
-        header = place.held.partition("assistant")[2]
+        header = state.pending.partition("assistant")[2]
         chosen = header + self.piece(token)
         if not len(header) <= len(_TO) < len(chosen):
             return ()
@@ -56,18 +58,18 @@ class MuseTokens(MessageTokens):
         )
         return rest if token == rest[0] or starts_reasoning else ()
 
-    def header_rules(self, dialect: ToolDialect, offer: ToolOffer | None, has_answer: bool) -> list[str]:
+    def header_rules(self, adapter: TemplateAdapter, selection: ToolSelection | None, has_answer: bool) -> list[str]:
         message = f"<[{self.ids[MESSAGE]}]>"
         later = f'<[{self.ids[START]}]> "assistant"'
-        for tool in offer.allowed if offer else ():
+        for tool in selection.allowed if selection else ():
             if tool.name in _NO_FUNCTIONS:
                 path = f"{tool.path}.name"
                 raise bad_request(f"{path}: to this model {tool.name!r} names no function; rename it", path)
-        rules = [] if offer is None else call_rules(dialect, offer)
-        if offer is not None and offer.required:
+        rules = [] if selection is None else call_rules(adapter, selection)
+        if selection is not None and selection.required:
             return [*rules, f'start: "{_TO}" ("self" {message} | calls) | {later} "{_TO}" calls']
         names = ("self", "user") if has_answer else _NO_FUNCTIONS
-        recipients = [*(f'"{name}" {message}' for name in names), *(["calls"] if offer else [])]
+        recipients = [*(f'"{name}" {message}' for name in names), *(["calls"] if selection else [])]
         return [*rules, f'start: ({later})? ("{_TO}" ({" | ".join(recipients)}) | {message})']
 
 

@@ -2,7 +2,7 @@
 
 A reasoning model's output is an opening marker such as `<think>`, the reasoning, a closing marker, up to two line
 breaks, and the answer. One immutable state machine, `Place`, tracks that for the output parser, the grammar and the
-count of reasoning tokens, so they always agree. `envelopes` has its counterpart for gpt-oss and Muse.
+count of reasoning tokens, so they always agree. `channels` has its counterpart for gpt-oss and Muse.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark_spark.chat.marks import from_bytes, until_mark
-from dspark_spark.chat.open_calls import CallWatch, call_watch
-from dspark_spark.chat.tools.formats import CallFormat
+from dspark_spark.chat.calls_in_reasoning import CallWatch, call_watch
+from dspark_spark.chat.markers import from_bytes, split_at_marker
+from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import Grammar, GrammarError, StandIn
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
@@ -32,22 +32,25 @@ _TAIL_TOKENS = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Marks:
-    """The markers around reasoning. `name` follows the opening one. With `recur`, they may also occur in the answer."""
+class ReasoningMarkers:
+    """The markers around reasoning.
+
+    `name` follows the opening one. With `may_recur`, they may also occur in the answer.
+    """
 
     opening: str
     close: str
     name: str = ""
-    recur: bool = False
+    may_recur: bool = False
 
     @property
     def open(self) -> str:
         return self.opening + self.name
 
 
-THINK = Marks("<think>", "</think>")
-MISTRAL = Marks("[THINK]", "[/THINK]")
-GEMMA = Marks("<|channel>", "<channel|>", "thought\n", recur=True)
+THINK = ReasoningMarkers("<think>", "</think>")
+MISTRAL = ReasoningMarkers("[THINK]", "[/THINK]")
+GEMMA = ReasoningMarkers("<|channel>", "<channel|>", "thought\n", may_recur=True)
 
 
 class Phase(Enum):
@@ -65,16 +68,16 @@ class Phase(Enum):
     """A span inside reasoning. It is a tool call if the turn ends there, and reasoning if more reasoning follows."""
 
 
-Stretches = list[tuple[Phase, str]]
+Spans = list[tuple[Phase, str]]
 
 
-class Position(Protocol):
+class ParserState(Protocol):
     """An immutable state of a reasoning parser."""
 
     @property
     def phase(self) -> Phase: ...
 
-    def after(self, text: str, is_last: bool = False) -> tuple[Position, Stretches]:
+    def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
         """Consume `text`, encoded by `as_bytes`, and return the new state and the spans that are now certain."""
         ...
 
@@ -83,13 +86,13 @@ class Position(Protocol):
 class Place:
     """The parser state for reasoning between two markers.
 
-    `held` is text that may be the beginning of a marker. `breaks` counts the line breaks since the closing marker.
+    `pending` is text that may be the beginning of a marker. `breaks` counts the line breaks since the closing marker.
     `watch` looks for tool calls inside the reasoning, if calls are allowed.
     """
 
     phase: Phase
-    marks: Marks = THINK
-    held: str = ""
+    markers: ReasoningMarkers = THINK
+    pending: str = ""
     breaks: int = 0
     watch: CallWatch | None = None
 
@@ -97,58 +100,60 @@ class Place:
     def in_call(self) -> bool:
         return self.watch is not None and self.watch.in_call
 
-    def after(self, text: str, is_last: bool = False) -> tuple[Place, Stretches]:
+    def after(self, text: str, is_last: bool = False) -> tuple[Place, Spans]:
         phase = self.phase
-        marks = self.marks
-        rest = self.held + text
+        markers = self.markers
+        rest = self.pending + text
         breaks = self.breaks
-        stretches: Stretches = []
+        spans: Spans = []
         if phase is Phase.START:
             lead = _line_breaks(rest, len(_GAP))
-            if rest.startswith(marks.open, lead):
-                stretches.append((phase, rest[: lead + len(marks.open)]))
+            if rest.startswith(markers.open, lead):
+                spans.append((phase, rest[: lead + len(markers.open)]))
                 phase = Phase.THOUGHT
-                rest = rest[lead + len(marks.open) :]
-            elif not is_last and marks.open.startswith(rest[lead:]):
-                return Place(phase, marks, rest, watch=self.watch), []
+                rest = rest[lead + len(markers.open) :]
+            elif not is_last and markers.open.startswith(rest[lead:]):
+                return Place(phase, markers, rest, watch=self.watch), []
         if phase is Phase.THOUGHT:
-            thought, close, rest = until_mark(rest, (marks.close,), is_last)
-            watch, parts = self.watch.after(thought) if self.watch else (None, [(False, thought)])
-            stretches += [(Phase.OPEN_CALL if is_call else phase, part) for is_call, part in parts]
+            reasoning, close, rest = split_at_marker(rest, (markers.close,), is_last)
+            watch, parts = self.watch.after(reasoning) if self.watch else (None, [(False, reasoning)])
+            spans += [(Phase.OPEN_CALL if is_call else phase, part) for is_call, part in parts]
             if watch and (close or is_last):
-                stretches.append((phase, watch.held))
+                spans.append((phase, watch.pending))
             if not close:
-                return Place(phase, marks, rest, watch=None if is_last else watch), stretches
+                return Place(phase, markers, rest, watch=None if is_last else watch), spans
             phase = Phase.GAP
-            stretches.append((phase, close))
+            spans.append((phase, close))
         if phase is Phase.GAP:
             count = _line_breaks(rest, len(_GAP) - breaks)
-            stretches.append((phase, rest[:count]))
+            spans.append((phase, rest[:count]))
             rest = rest[count:]
             breaks += count
             if not rest and breaks < len(_GAP):
-                return Place(phase, marks, breaks=breaks), stretches
-        if not marks.recur:
-            return ANSWER, [*stretches, (Phase.ANSWER, rest)]
-        return _parse_answer_with_markers(rest, marks, stretches, is_last)
+                return Place(phase, markers, breaks=breaks), spans
+        if not markers.may_recur:
+            return ANSWER, [*spans, (Phase.ANSWER, rest)]
+        return _parse_answer_with_markers(rest, markers, spans, is_last)
 
 
 ANSWER = Place(Phase.ANSWER)
 """The final state, in which all further text is the answer."""
 
 
-def _parse_answer_with_markers(rest: str, marks: Marks, stretches: Stretches, is_last: bool) -> tuple[Place, Stretches]:
+def _parse_answer_with_markers(
+    rest: str, markers: ReasoningMarkers, spans: Spans, is_last: bool
+) -> tuple[Place, Spans]:
     """Append the spans of an answer in which reasoning may recur. The APIs cannot represent that, so it is dropped."""
     while True:
-        content, mark, rest = until_mark(rest, (marks.opening, marks.close), is_last)
-        stretches.append((Phase.ANSWER, content))
-        if mark == marks.opening and marks.close not in rest:
-            open_end: Stretches = [(Phase.GAP, mark + rest)] if is_last else []
-            return Place(Phase.ANSWER, marks, mark + rest), stretches + open_end
-        if not mark:
-            return Place(Phase.ANSWER, marks, rest), stretches
-        dropped, close, rest = rest.partition(marks.close) if mark == marks.opening else ("", "", rest)
-        stretches.append((Phase.GAP, mark + dropped + close))
+        content, marker, rest = split_at_marker(rest, (markers.opening, markers.close), is_last)
+        spans.append((Phase.ANSWER, content))
+        if marker == markers.opening and markers.close not in rest:
+            open_end: Spans = [(Phase.GAP, marker + rest)] if is_last else []
+            return Place(Phase.ANSWER, markers, marker + rest), spans + open_end
+        if not marker:
+            return Place(Phase.ANSWER, markers, rest), spans
+        dropped, close, rest = rest.partition(markers.close) if marker == markers.opening else ("", "", rest)
+        spans.append((Phase.GAP, marker + dropped + close))
 
 
 def _line_breaks(text: str, limit: int) -> int:
@@ -156,24 +161,24 @@ def _line_breaks(text: str, limit: int) -> int:
     return min(len(text) - len(text.lstrip("\n")), limit)
 
 
-class MarkTokens(ABC):
+class ReasoningParser(ABC):
     """A model's reasoning format, resolved against its vocabulary and shared by all requests.
 
-    A piece is a token's bytes read as Latin-1, which leaves the markers unchanged. `of_calls` maps the special tokens
-    of tool calls to their texts.
+    A piece is a token's bytes read as Latin-1, which leaves the markers unchanged. `call_tokens` maps the special
+    tokens of tool calls to their texts.
     """
 
-    strays: tuple[str, ...] = ()
+    stray_markers: tuple[str, ...] = ()
     """The markers that a model may write into its answer if it has not noticed that its reasoning was closed."""
 
     def __init__(
-        self, tokenizer: ChatTokenizer, marks: Container[str], of_calls: Mapping[int, bytes] | None = None
+        self, tokenizer: ChatTokenizer, markers: Container[str], call_tokens: Mapping[int, bytes] | None = None
     ) -> None:
         self._tokenizer = tokenizer
         self.ends = list(tokenizer.eos_ids)
-        self.shown = {i: text.encode() for i, text in tokenizer.special_texts.items() if text in marks}
+        self.special_markers = {i: text.encode() for i, text in tokenizer.special_texts.items() if text in markers}
         """The markers that are special tokens, which the detokenizer would otherwise skip."""
-        self._special_texts = {**(of_calls or {}), **self.shown}
+        self._special_texts = {**(call_tokens or {}), **self.special_markers}
         self._pieces = [self.piece(token) for token in range(tokenizer.vocab_size)]
         self._is_text = np.array([bool(piece) for piece in self._pieces])
         self._is_text[[token for token in (*self.ends, *self._special_texts) if token < tokenizer.vocab_size]] = False
@@ -183,31 +188,33 @@ class MarkTokens(ABC):
     def piece(self, token: int) -> str:
         return (self._special_texts.get(token) or self._tokenizer.decode_bytes((token,))).decode("latin-1")
 
-    def any_text(self, size: int) -> NDArray[np.bool_]:
+    def text_mask(self, size: int) -> NDArray[np.bool_]:
         """Return a new mask that allows all tokens except special and EOS tokens."""
         mask = np.zeros(size, np.bool_)
         mask[: self._is_text.size] = self._is_text[:size]
         return mask
 
     @abstractmethod
-    def first_place(
-        self, prompt: Sequence[int], begun: str | None, shaped: bool, calls: CallFormat | None = None
-    ) -> Position:
+    def initial_state(
+        self, prompt: Sequence[int], continued_text: str | None, constrained: bool, calls: ToolCallFormat | None = None
+    ) -> ParserState:
         """Return the state in which the output after `prompt` begins.
 
-        `begun` is the text of the message that is continued, if any. `shaped` says that the answer is structured
-        output. `calls` is the tool call format, if calls are allowed.
+        `continued_text` is the text of the message that is continued, if any. `constrained` says that the answer is
+        structured output. `calls` is the tool call format, if calls are allowed.
         """
 
     @abstractmethod
-    def is_thought(self, place: Position) -> bool:
+    def is_reasoning(self, state: ParserState) -> bool:
         """Return whether further text would be reasoning, including reasoning that is dropped."""
 
     @abstractmethod
-    def closing_mark(self, place: Position, token: int) -> tuple[int, ...]:
+    def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
         """Return the tokens to force in order to end the reasoning here, given that the model has chosen `token`."""
 
-    def to_answer(self, place: Position, token: int, must_call: bool, names: Sequence[str]) -> tuple[int, ...]:
+    def tokens_to_answer(
+        self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
+    ) -> tuple[int, ...]:
         """Return the tokens to force after the closing marker, so that the answer begins.
 
         There are none unless `token` would begin more reasoning, or is itself the first of them. `names` are the
@@ -221,27 +228,30 @@ class MarkTokens(ABC):
         return tuple(ids[1:] if self.piece(ids[0]) == " " else ids)
 
 
-class ThinkingTokens(MarkTokens):
-    """The parser for reasoning between two markers. `is_sure` is False if the model only appears to reason."""
+class ThinkingTokens(ReasoningParser):
+    """The parser for reasoning between two markers.
+
+    `is_known_to_reason` is False if the model only appears to reason.
+    """
 
     def __init__(
         self,
         tokenizer: ChatTokenizer,
-        marks: Marks = THINK,
-        is_sure: bool = True,
-        of_calls: Mapping[int, bytes] | None = None,
+        markers: ReasoningMarkers = THINK,
+        is_known_to_reason: bool = True,
+        call_tokens: Mapping[int, bytes] | None = None,
     ) -> None:
-        self.strays = (marks.opening, marks.close)
-        super().__init__(tokenizer, self.strays, of_calls)
-        self._is_sure = is_sure
-        self._marks = marks
+        self.stray_markers = (markers.opening, markers.close)
+        super().__init__(tokenizer, self.stray_markers, call_tokens)
+        self._is_known_to_reason = is_known_to_reason
+        self._markers = markers
         pieces = self._pieces
-        whole = marks.open
+        whole = markers.open
         self.breaks = {token: piece for token, piece in enumerate(pieces) if piece.startswith("\n")}
         ending = {token: piece for token, piece in enumerate(pieces) if whole[-1] in piece}
         parts = {token: piece for token, piece in enumerate(pieces) if piece and piece in whole}
         # Where the model has a token for the marker, it need not be able to spell it.
-        unspelled = len(marks.opening) if marks.opening in pieces else 0
+        unspelled = len(markers.opening) if markers.opening in pieces else 0
         self.opening = {
             whole[:size]: [token for token, piece in ending.items() if piece.startswith(whole[size:])]
             + [i for i, piece in parts.items() if whole.startswith(piece, size) and size + len(piece) >= unspelled]
@@ -249,48 +259,55 @@ class ThinkingTokens(MarkTokens):
         }
         """The tokens that continue the opening marker, by the prefix of it that has been generated."""
         self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
-        close = marks.close
+        close = markers.close
         self._close = (pieces.index(close),) if close in pieces else self._ids(close)
         self._cut = self._ids(_CUT)
         # A model that spells the marker may be within it at the end of its budget.
         suffixes = {close[:size]: self._ids(close[size:]) for size in range(1, len(close)) if close not in pieces}
         self._close_suffixes = {
-            held: ids for held, ids in suffixes.items() if held + "".join(map(self.piece, ids)) == close
+            pending: ids for pending, ids in suffixes.items() if pending + "".join(map(self.piece, ids)) == close
         }
 
-    def first_place(
-        self, prompt: Sequence[int], begun: str | None, shaped: bool = False, calls: CallFormat | None = None
+    def initial_state(
+        self,
+        prompt: Sequence[int],
+        continued_text: str | None,
+        constrained: bool = False,
+        calls: ToolCallFormat | None = None,
     ) -> Place:
         """Return the initial state. The template may have opened the reasoning, or written an empty one."""
         # A grammar allows no markers in the answer.
-        marks = replace(self._marks, recur=False) if shaped or calls else self._marks
+        markers = replace(self._markers, may_recur=False) if constrained or calls else self._markers
         tail = spelled(self._tokenizer, prompt[-_TAIL_TOKENS:]).decode("latin-1").rstrip()
-        if tail.endswith(marks.open.rstrip()) or (begun and begun.rfind(marks.open) > begun.rfind(marks.close)):
-            return Place(Phase.THOUGHT, marks, watch=call_watch(calls))
-        if tail.endswith(marks.close) or begun:
-            return Place(Phase.ANSWER, marks) if marks.recur else ANSWER
-        return Place(Phase.START, marks, watch=call_watch(calls))
+        if tail.endswith(markers.open.rstrip()) or (
+            continued_text and continued_text.rfind(markers.open) > continued_text.rfind(markers.close)
+        ):
+            return Place(Phase.THOUGHT, markers, watch=call_watch(calls))
+        if tail.endswith(markers.close) or continued_text:
+            return Place(Phase.ANSWER, markers) if markers.may_recur else ANSWER
+        return Place(Phase.START, markers, watch=call_watch(calls))
 
-    def is_thought(self, place: Position) -> bool:
-        assert isinstance(place, Place)
-        return place.phase is Phase.THOUGHT or place.held.startswith(place.marks.open)
+    def is_reasoning(self, state: ParserState) -> bool:
+        assert isinstance(state, Place)
+        return state.phase is Phase.THOUGHT or state.pending.startswith(state.markers.open)
 
-    def closing_mark(self, place: Position, token: int) -> tuple[int, ...]:
-        assert isinstance(place, Place)
-        return self._close_suffixes.get(place.held) or (
-            self._close if token == self._close[0] else self._cut + self._close
-        )
+    def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
+        assert isinstance(state, Place)
+        rest_of_marker = self._close_suffixes.get(state.pending)
+        if rest_of_marker:
+            return rest_of_marker
+        return self._close if token == self._close[0] else self._cut + self._close
 
-    def in_thought(self, place: Place, size: int) -> NDArray[np.bool_]:
+    def reasoning_mask(self, state: Place, size: int) -> NDArray[np.bool_]:
         """Return the token mask inside reasoning: any text, but no EOS and no token that extends into the answer."""
-        held = place.held
-        may_call = place.watch is not None
-        key = (held, may_call)
+        pending = state.pending
+        may_call = state.watch is not None
+        key = (pending, may_call)
         if key not in self._masks:
-            mask = self.any_text(size)
-            mask[list(self._special_texts if may_call else self.shown)] = True
+            mask = self.text_mask(size)
+            mask[list(self._special_texts if may_call else self.special_markers)] = True
             after_close = {
-                token: (held + piece).partition(self._marks.close)[2] for token, piece in self.closing.items()
+                token: (pending + piece).partition(self._markers.close)[2] for token, piece in self.closing.items()
             }
             mask[[token for token, text in after_close.items() if not _GAP.startswith(text)]] = False
             self._masks[key] = mask
@@ -299,17 +316,21 @@ class ThinkingTokens(MarkTokens):
     def ids_of(self, pieces: str) -> Sequence[int]:
         return self._ids(from_bytes(pieces))
 
-    def before(self, start: Position, grammar: Grammar) -> Grammar:
+    def before(self, start: ParserState, grammar: Grammar) -> Grammar:
         """Wrap `grammar` so that the model may reason before it has to follow it."""
         assert isinstance(start, Place)
         # A model that does not reason would take the marker as its only way around the grammar, and never close it.
-        if start.phase is Phase.START and not self._is_sure and not grammar.allowed()[self.opening[""]].any():
+        if (
+            start.phase is Phase.START
+            and not self._is_known_to_reason
+            and not grammar.allowed()[self.opening[""]].any()
+        ):
             return grammar
-        return BeforeAnswer(self, start, grammar, grammar if start.phase is Phase.START else None)
+        return ReasoningGrammar(self, start, grammar, grammar if start.phase is Phase.START else None)
 
 
 @dataclass(frozen=True, eq=False)
-class BeforeAnswer:
+class ReasoningGrammar:
     """A grammar state that lets the model reason before a constrained answer.
 
     `answer` is the initial state of the answer's grammar. Two more states of that grammar track what the text may turn
@@ -317,8 +338,8 @@ class BeforeAnswer:
     reasoning, `call` assumes that the answer began at the tool call marker. Each is None once that is impossible.
     """
 
-    tokens: ThinkingTokens
-    place: Place
+    parser: ThinkingTokens
+    state: Place
     answer: Grammar
     direct: Grammar | None
     call: Grammar | None = None
@@ -335,22 +356,22 @@ class BeforeAnswer:
 
     @property
     def _opening(self) -> list[int]:
-        return self.tokens.opening[self.place.held.lstrip("\n")]
+        return self.parser.opening[self.state.pending.lstrip("\n")]
 
     @cached_property
     def _mask(self) -> NDArray[np.bool_]:
-        place = self.place
-        tokens = self.tokens
+        state = self.state
+        parser = self.parser
         first = self.answer.allowed()
-        if place.phase is Phase.THOUGHT:
-            mask = tokens.in_thought(place, first.size)
-            if place.watch and place.watch.may_be_whole and _advance_grammar(self.call, tokens.ends[:1]):
+        if state.phase is Phase.THOUGHT:
+            mask = parser.reasoning_mask(state, first.size)
+            if state.watch and state.watch.may_be_complete and _advance_grammar(self.call, parser.ends[:1]):
                 mask = mask.copy()
-                mask[tokens.ends] = True
+                mask[parser.ends] = True
             return mask
-        if place.phase is Phase.GAP:
+        if state.phase is Phase.GAP:
             mask = first.copy()
-            mask[list(tokens.breaks)] = [_GAP[place.breaks :].startswith(piece) for piece in tokens.breaks.values()]
+            mask[list(parser.breaks)] = [_GAP[state.breaks :].startswith(piece) for piece in parser.breaks.values()]
             return mask
         mask = np.zeros_like(first) if self.direct is None else self.direct.allowed().copy()
         mask[self._opening] = True
@@ -359,32 +380,32 @@ class BeforeAnswer:
     def after(self, token: int) -> Grammar:
         if not self._mask[token]:
             raise GrammarError(f"token {token} is not allowed before the answer")
-        piece = self.tokens.piece(token)
-        if self.call is not None and token in self.tokens.ends:
+        piece = self.parser.piece(token)
+        if self.call is not None and token in self.parser.ends:
             return self.call.after(token)
-        place, stretches = self.place.after(piece)
-        if not piece or any(text for phase, text in stretches if phase is Phase.ANSWER):
+        state, spans = self.state.after(piece)
+        if not piece or any(text for phase, text in spans if phase is Phase.ANSWER):
             return (self.direct or self.answer).after(token)
-        if place.phase is Phase.ANSWER:
+        if state.phase is Phase.ANSWER:
             return self.answer
-        direct = self.direct if place.phase is Phase.START else None
+        direct = self.direct if state.phase is Phase.START else None
         direct = direct.after(token) if direct is not None and direct.allowed()[token] else None
         if isinstance(direct, StandIn):
-            return replace(self, place=place, direct=None) if token in self._opening else direct
-        call = self._next_call_state(token, place, stretches)
-        if place == self.place and call is self.call:
+            return replace(self, state=state, direct=None) if token in self._opening else direct
+        call = self._next_call_state(token, state, spans)
+        if state == self.state and call is self.call:
             return self
-        return BeforeAnswer(self.tokens, place, self.answer, direct, call)
+        return ReasoningGrammar(self.parser, state, self.answer, direct, call)
 
-    def _next_call_state(self, token: int, place: Place, stretches: Stretches) -> Grammar | None:
-        if place.watch is None or not place.in_call:
+    def _next_call_state(self, token: int, state: Place, spans: Spans) -> Grammar | None:
+        if state.watch is None or not state.in_call:
             return None
-        if all(phase is Phase.OPEN_CALL for phase, _ in stretches):
+        if all(phase is Phase.OPEN_CALL for phase, _ in spans):
             return _advance_grammar(self.call, (token,))
         # The marker may have begun within a token.
-        call_spans = reversed(list(takewhile(lambda one: one[0] is Phase.OPEN_CALL, reversed(stretches))))
-        text = "".join(part for _, part in call_spans) + place.watch.held + place.held
-        return _advance_grammar(self.answer, self.tokens.ids_of(text))
+        call_spans = reversed(list(takewhile(lambda one: one[0] is Phase.OPEN_CALL, reversed(spans))))
+        text = "".join(part for _, part in call_spans) + state.watch.pending + state.pending
+        return _advance_grammar(self.answer, self.parser.ids_of(text))
 
 
 def _advance_grammar(grammar: Grammar | None, tokens: Iterable[int]) -> Grammar | None:
@@ -401,32 +422,32 @@ def _advance_grammar(grammar: Grammar | None, tokens: Iterable[int]) -> Grammar 
 class Thinking:
     """The reasoning parser of one request, with the state in which its output begins."""
 
-    tokens: MarkTokens
-    start: Position
+    parser: ReasoningParser
+    start: ParserState
 
 
-class ThoughtCount:
+class ReasoningTokenCounter:
     """Counts the reasoning tokens of one choice, including the markers."""
 
-    def __init__(self, thinking: Thinking) -> None:
+    def __init__(self, reasoning: Thinking) -> None:
         self.count = 0
         self._seen = self._before_call = 0
-        self._tokens = thinking.tokens
-        self._place = thinking.start
+        self._parser = reasoning.parser
+        self._state = reasoning.start
 
     def add(self, token_ids: Iterable[int]) -> None:
         for token in token_ids:
-            before = self._place.phase
+            before = self._state.phase
             if before not in (Phase.START, Phase.THOUGHT):
                 return
-            in_call = isinstance(self._place, Place) and self._place.in_call
-            if in_call and token in self._tokens.ends:
+            in_call = isinstance(self._state, Place) and self._state.in_call
+            if in_call and token in self._parser.ends:
                 self.count = self._before_call
-                self._place = ANSWER
+                self._state = ANSWER
                 return
-            self._place, stretches = self._place.after(self._tokens.piece(token))
-            if not in_call or any(phase is Phase.THOUGHT for phase, _ in stretches):
+            self._state, spans = self._state.after(self._parser.piece(token))
+            if not in_call or any(phase is Phase.THOUGHT for phase, _ in spans):
                 self._before_call = self._seen
             self._seen += 1
-            if Phase.THOUGHT in (before, self._place.phase):
+            if Phase.THOUGHT in (before, self._state.phase):
                 self.count = self._seen

@@ -42,7 +42,7 @@ from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
 from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.rounds import Rounds
 from dspark_spark.drafting.link.slot_table import SlotTable
-from dspark_spark.drafting.link.sounding import Sounding
+from dspark_spark.drafting.link.sounding import RoundTripProbe
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +99,7 @@ class DraftLink:
         self._events: Dispatcher = Dispatcher(
             channel, self._handshake, self._credit, self._slots, self._rounds, self._liveness
         )
-        self.soundings = (Sounding(channel, self._events.receive, self.fail),)
+        self.soundings = (RoundTripProbe(channel, self._events.receive, self.fail),)
 
     @property
     def up(self) -> bool:

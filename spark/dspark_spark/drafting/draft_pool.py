@@ -42,7 +42,7 @@ from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerStatus
 from dspark_spark.drafting.link.liveness import PROBE_MS
 from dspark_spark.drafting.link.records import LinkCounts
-from dspark_spark.drafting.link.sounding import Sounding
+from dspark_spark.drafting.link.sounding import RoundTripProbe
 from dspark_spark.drafting.pool_members import Member, PoolWorker, Seat
 
 SLICE_MS = 2
@@ -129,7 +129,7 @@ class DraftPool:
         )
 
     @property
-    def soundings(self) -> list[Sounding]:
+    def soundings(self) -> list[RoundTripProbe]:
         return [sounding for worker in self._workers for sounding in worker.link.soundings]
 
     @property
@@ -258,7 +258,7 @@ class DraftPool:
             worker = seat.worker
             if worker is None or worker.link.awaits(seat.lease):
                 continue
-            cause = self._failover_cause(seat, worker, now)
+            cause = self._reason_to_go(seat, worker, now)
             if cause:
                 worker.link.release(seat.lease)
                 seat.worker = None
@@ -266,7 +266,7 @@ class DraftPool:
                 if cause in ("late", "refused"):
                     seat.lease.worker_lost(now)
 
-    def _failover_cause(self, seat: Seat, worker: PoolWorker, now: int) -> str:
+    def _reason_to_go(self, seat: Seat, worker: PoolWorker, now: int) -> str:
         """Why the lease must leave its worker; empty when it stays."""
         state = worker.state(now)
         if state in ("draining", "quarantined"):
@@ -305,7 +305,7 @@ class DraftPool:
         seat.worker = seat.last = worker
         worker.link.lease(seat.lease)
         if seat.cause == "chosen":  # it goes on without drafts, and does not wait for the drafter's prefill
-            seat.lease.ready_ns = now + seat.lease.intake_ns()
+            seat.lease.ready_ns = now + seat.lease.prefill_grace_ns()
         seat.cause = ""
         seat.idle_ns = None
         seat.is_outdated = False

@@ -17,9 +17,9 @@ from dspark_proto.native import maker
 LOSS_PAUSE_S = 0.2
 LOSS_PAUSE_MAX_S = 2.0
 LONG_CONTEXT = 512
-"""The context length from which a lost slot backs off longer: one pause per `PAUSE_ROWS` tokens to prefill again."""
-PAUSE_ROWS = 128
-MOST_PAUSES = 16
+"""The context length from which a lost slot backs off longer, since its worker has to prefill it again."""
+TOKENS_PER_PAUSE = 128
+MAX_PAUSES = 16
 NS = 1_000_000_000
 
 WorkerState = Literal["connecting", "up", "late", "draining", "quarantined", "away", "ended", "refused"]
@@ -140,13 +140,13 @@ class DraftLease:
         """Whether it gets no drafts, probably for its length: the worker's context is shorter, or takes it too long."""
         return self.losses > 0 and self.known - self.start >= LONG_CONTEXT
 
-    def intake_ns(self) -> int:
+    def prefill_grace_ns(self) -> int:
         """Return the time that a newly chosen worker gets to prefill the context before its first STEP."""
-        return int(NS * LOSS_PAUSE_S * min((self.known - self.start) / PAUSE_ROWS, MOST_PAUSES))
+        return int(NS * LOSS_PAUSE_S * min((self.known - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES))
 
     def pause_ns(self) -> int:
         """How long to leave the slot alone: nothing after one loss, then doubling."""
-        pauses = min((self.known - self.start) / PAUSE_ROWS, MOST_PAUSES) if self.is_too_long else 1
+        pauses = min((self.known - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES) if self.is_too_long else 1
         return int(NS * pauses * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2 ** min(16, max(0, self.losses - 1)) - 1)))
 
 

@@ -18,7 +18,7 @@ from dspark_spark.drafting.link.records import LinkCounts
 
 LATE_ROUNDS = 2
 """The number of consecutive late rounds after which the pool backs off from a worker."""
-REST_S = 1.0
+BACKOFF_S = 1.0
 REST_MAX_S = 5.0
 
 
@@ -58,6 +58,7 @@ class Member:
         )
         link.health.totals.place = self.place
         link.journal.is_attended = self.is_attended
+        link.journal.is_local = self.place == "own"
         return link
 
 
@@ -73,7 +74,7 @@ class PoolWorker:
     link: DraftLink
     leaving: bool = False
     is_used: bool = True
-    rest_until_ns: int = 0
+    backoff_until_ns: int = 0
     late_rounds: int = 0
 
     def judge(self, now: int) -> None:
@@ -81,14 +82,14 @@ class PoolWorker:
         late = self.late_rounds
         self.late_rounds = self.link.health.late_rounds
         if self.late_rounds < LATE_ROUNDS:
-            self.rest_until_ns = 0
+            self.backoff_until_ns = 0
         elif self.late_rounds > late:
-            rest_s = min(REST_MAX_S, REST_S * 2 ** min(16, self.late_rounds - LATE_ROUNDS))
-            self.rest_until_ns = now + int(rest_s * NS)
+            backoff_s = min(REST_MAX_S, BACKOFF_S * 2 ** min(16, self.late_rounds - LATE_ROUNDS))
+            self.backoff_until_ns = now + int(backoff_s * NS)
 
     def can_take(self, lease: DraftLease, now: int) -> bool:
         """Whether the lease may go there: it is up and healthy, has room, and speaks what the lease needs."""
-        fit = not self.leaving and now >= self.rest_until_ns
+        fit = not self.leaving and now >= self.backoff_until_ns
         return fit and self.link.room > 0 and self.link.takes(lease)
 
     @property
@@ -100,7 +101,7 @@ class PoolWorker:
         state = self.link.state
         if self.leaving:
             return "draining"
-        return "late" if state == "up" and now < self.rest_until_ns else state
+        return "late" if state == "up" and now < self.backoff_until_ns else state
 
     def status(self, now: int) -> WorkerStatus:
         return self.link.health.status(self.state(now), self.link.held, self.link.last_error)

@@ -10,7 +10,7 @@ from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, WorkerStatus
-from dspark_spark.drafting.link.sounding import Sounding
+from dspark_spark.drafting.link.sounding import RoundTripProbe
 
 
 class DraftSource(Protocol):
@@ -54,7 +54,7 @@ class DraftSource(Protocol):
         """The choice between the local drafter and remote ones, if the server makes one."""
 
     @property
-    def soundings(self) -> Sequence[Sounding]:
+    def soundings(self) -> Sequence[RoundTripProbe]:
         """The round-trip probes of the links."""
 
     @property

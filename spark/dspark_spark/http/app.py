@@ -16,7 +16,7 @@ from starlette.routing import Route
 
 from dspark.process.api_keys import KeyFile, key_digests
 from dspark.process.origins import origin_pattern
-from dspark_spark.chat.manner import find_manner
+from dspark_spark.chat.manner import detect_chat_format
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
@@ -41,13 +41,13 @@ from dspark_spark.requests.tokenizer import ChatTokenizer
 def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, settings: EndpointSettings) -> Starlette:
     """The application, with `state.warnings` for the operator. Raises UserError for settings that cannot be used."""
     defaults = settings.default_chat_template_kwargs, settings.reasoning_budget
-    chat_format = find_manner(tokenizer, settings.reasoning_parser, *defaults)
-    dialect = chat_format.dialect
-    thinking = chat_format.thinking
+    chat_format = detect_chat_format(tokenizer, settings.reasoning_parser, *defaults)
+    adapter = chat_format.adapter
+    reasoning_parser = chat_format.reasoning_parser
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
     fim_tokens = find_gap_marks(tokenizer)
-    completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth, thinking, fim_tokens)
-    service = ServiceRoutes(engine, tokenizer, metrics, settings, dialect)
+    completions = CompletionRoutes(engine, tokenizer, metrics, settings, adapter, depth, reasoning_parser, fim_tokens)
+    service = ServiceRoutes(engine, tokenizer, metrics, settings, adapter)
     routes = _routes(completions, service)
     infill = Route("/infill", completions.infill, methods=["POST"])
     docs = ApiDocs([*routes, infill] if fim_tokens else routes, settings)

@@ -50,13 +50,13 @@ async def read_model(
         raise _first_problem(model, error) from None
 
 
-def ignored_headers(model: BaseModel, passed_over: Sequence[str] = ()) -> dict[str, str]:
+def ignored_headers(model: BaseModel, ignored_fields: Sequence[str] = ()) -> dict[str, str]:
     """Return the response header that lists the ignored fields and then the unknown ones, if there are any.
 
     Header values are ASCII: other characters and commas of a name are replaced by "?".
     """
-    within = tuple(f"{path}." for path in passed_over[:_MAX_IGNORED_NAMES])
-    names = [*passed_over, *(name for name in _unknown_names(model, "") if not name.startswith(within))]
+    within = tuple(f"{path}." for path in ignored_fields[:_MAX_IGNORED_NAMES])
+    names = [*ignored_fields, *(name for name in _unknown_names(model, "") if not name.startswith(within))]
     shown = [_header_safe(name) for name in names[:_MAX_IGNORED_NAMES]]
     return {IGNORED_HEADER: ", ".join(shown)} if shown else {}
 

@@ -15,14 +15,14 @@ from dataclasses import dataclass, field, replace
 from starlette.requests import Request
 from starlette.responses import Response
 
+from dspark_spark.chat.channels import ChannelReasoningParser, message_grammar
 from dspark_spark.chat.conversation import Conversation, chat_conversation
-from dspark_spark.chat.envelopes import MessageTokens, message_grammar
-from dspark_spark.chat.reading import Reading
-from dspark_spark.chat.thinking import ANSWER, MarkTokens, Phase, Thinking, ThinkingTokens
+from dspark_spark.chat.output_parser import OutputSpec
+from dspark_spark.chat.thinking import ANSWER, Phase, ReasoningParser, Thinking, ThinkingTokens
 from dspark_spark.chat.thought_budget import EFFORT_TOKENS, thought_budget
-from dspark_spark.chat.tools.dialect import ToolDialect
 from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
-from dspark_spark.chat.tools.offer import ToolOffer
+from dspark_spark.chat.tools.selection import ToolSelection
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, Grammar, SamplingParams
 from dspark_spark.http import refusals
 from dspark_spark.http.admission import checked_model, require_engine
@@ -31,10 +31,10 @@ from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.generation import Generation
-from dspark_spark.http.infill.marks import NO_MARKS, GapMarks, gap_room
+from dspark_spark.http.infill.marks import NO_FIM_TOKENS, FimTokens, fim_prompt_budget
 from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
-from dspark_spark.http.infill.suffix import gap_prompts
+from dspark_spark.http.infill.suffix import fim_prompts
 from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.prediction import with_prediction
@@ -61,8 +61,8 @@ class _Job:
 
     prompts: Sequence[Ids]
     params: SamplingParams
-    passed_over: Sequence[str]
-    reading: Reading = field(default_factory=Reading)
+    ignored_fields: Sequence[str]
+    output_spec: OutputSpec = field(default_factory=OutputSpec)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,10 +77,10 @@ class CompletionRoutes:
     tokenizer: ChatTokenizer
     metrics: Metrics
     settings: EndpointSettings
-    dialect: ToolDialect
+    adapter: TemplateAdapter
     depth: int
-    reasoning_parser: MarkTokens | None
-    fim_tokens: GapMarks | None
+    reasoning_parser: ReasoningParser | None
+    fim_tokens: FimTokens | None
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
@@ -90,7 +90,9 @@ class CompletionRoutes:
         job = await self._chat_job(fields, conversation)
         last = conversation.messages[-1]
         echo = last["content"] if fields.echo and last["role"] == "assistant" else ""
-        return await self._answer(request, fields, head, ChatReply(head, fields, job.params, job.reading, echo), job)
+        return await self._answer(
+            request, fields, head, ChatReply(head, fields, job.params, job.output_spec, echo), job
+        )
 
     async def respond(self, request: Request) -> Response:
         """Answer a conversation in the form of the Responses API; nothing is stored."""
@@ -98,29 +100,31 @@ class CompletionRoutes:
         head = self._head("resp_", fields)
         try:
             job = await self._chat_job(fields, fields.as_conversation())
-            return await self._answer(request, fields, head, ResponseReply(head, fields, job.params, job.reading), job)
+            return await self._answer(
+                request, fields, head, ResponseReply(head, fields, job.params, job.output_spec), job
+            )
         except ContextOverflowError as error:
             if not fields.stream:
                 raise
             # Codex takes any 400 for a wrong request, and knows an overflow only from the stream.
             params = await self._params(fields, self.engine.max_context)
-            return failed_stream(ResponseReply(head, fields, params, Reading()), error)
+            return failed_stream(ResponseReply(head, fields, params, OutputSpec()), error)
 
     async def message(self, request: Request) -> Response:
         """Answer a conversation in the form of Anthropic's Messages API."""
         fields = await read_model(request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES, media=True)
         head = self._head("msg_", fields)
         job = await self._chat_job(fields, fields.as_conversation(self.reasoning_parser is not None))
-        return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.reading), job)
+        return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.output_spec), job)
 
     async def count_tokens(self, request: Request) -> Response:
         """How many tokens the prompt of such a conversation has."""
         fields = await read_model(request, CountRequest, self.settings.max_body_bytes, media=True)
         checked_model(self.engine, self.settings, fields.model)
         conversation = fields.as_conversation(self.reasoning_parser is not None)
-        prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.dialect, self.engine.max_context)
+        prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.adapter, self.engine.max_context)
         return json_response(
-            TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.ignored(self.dialect))
+            TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.ignored(self.adapter))
         )
 
     async def text(self, request: Request) -> Response:
@@ -132,9 +136,9 @@ class CompletionRoutes:
         if not fields.suffix:
             prompts = await asyncio.to_thread(completion_prompts, self.tokenizer, fields, *limits)
         elif self.fim_tokens is None:
-            raise bad_request(f"suffix: {NO_MARKS}", "suffix", "unsupported_parameter")
+            raise bad_request(f"suffix: {NO_FIM_TOKENS}", "suffix", "unsupported_parameter")
         else:
-            prompts = await asyncio.to_thread(gap_prompts, self.fim_tokens, fields, params, *limits)
+            prompts = await asyncio.to_thread(fim_prompts, self.fim_tokens, fields, params, *limits)
             params = self.fim_tokens.ending(params)
         job = await self._raw_job(fields, prompts, params)
         return await self._answer(request, fields, head, TextReply(head, fields), job)
@@ -142,16 +146,16 @@ class CompletionRoutes:
     async def infill(self, request: Request) -> Response:
         """Fill the gap between two texts, in the form of llama.cpp's server."""
         if self.fim_tokens is None:
-            raise ApiError(404, f"/infill: {NO_MARKS}", code="unsupported_route")
+            raise ApiError(404, f"/infill: {NO_FIM_TOKENS}", code="unsupported_route")
         fields = await read_model(request, InfillRequest, self.settings.max_body_bytes, refusals.INFILL)
-        fields = fields.in_common_words()
+        fields = fields.normalized()
         head = self._head("infill-", fields)
         context = self.engine.max_context
         params = replace(
             self.fim_tokens.ending(await self._params(fields, context)), dictation=fields.within_block(self.fim_tokens)
         )
         prompt, is_cut = await asyncio.to_thread(
-            fields.fitted_prompt, self.fim_tokens, gap_room(fields, params, context)
+            fields.fitted_prompt, self.fim_tokens, fim_prompt_budget(fields, params, context)
         )
         job = await self._raw_job(fields, [prompt], params)
         return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
@@ -188,61 +192,68 @@ class CompletionRoutes:
         prompt = await asyncio.to_thread(self._prompt, fields, conversation, params)
         if fields.truncate_prompt_tokens is None and len(prompt) >= self.engine.max_context:
             raise ContextOverflowError(len(prompt), self.engine.max_context)  # before its tools take seconds to compile
-        offer = conversation.offer
-        thinking = self._reasoning_start(conversation, prompt, shaped=constraint is not None)
-        grammar, unenforced = await self._grammar(offer, constraint, thinking)
-        budget, ignored = self._reasoning_limit(fields, conversation, thinking)
-        names = [tool.name for tool in offer.allowed] if offer else []
-        dictation = thought_budget(thinking, budget, offer is not None and offer.required, names)
-        reading = Reading(thinking=thinking, budget=None if constraint else dictation)
+        selection = conversation.selection
+        reasoning = self._reasoning_start(conversation, prompt, constrained=constraint is not None)
+        grammar, unenforced = await self._grammar(selection, constraint, reasoning)
+        budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
+        names = [tool.name for tool in selection.allowed] if selection else []
+        dictation = thought_budget(reasoning, budget, selection is not None and selection.required, names)
+        output_spec = OutputSpec(reasoning=reasoning, budget=None if constraint else dictation)
         shown = dict(params.shown_tokens)
-        if offer is not None:
+        if selection is not None:
             # In an answer that is JSON, a marker is part of a string.
-            form = self.dialect.form if constraint is None else replace(self.dialect.form, first_only=True)
-            reading = replace(reading, calls=form, offer=offer, kinds=await parameter_kinds(self.dialect, offer))
-            shown |= self.dialect.shown_tokens
-        shown |= thinking.tokens.shown if thinking else {}
-        scope = reading.stop_scope if offer or thinking else None
+            call_format = (
+                self.adapter.call_format if constraint is None else replace(self.adapter.call_format, first_only=True)
+            )
+            output_spec = replace(
+                output_spec,
+                calls=call_format,
+                selection=selection,
+                kinds=await parameter_kinds(self.adapter, selection),
+            )
+            shown |= self.adapter.shown_tokens
+        shown |= reasoning.parser.special_markers if reasoning else {}
+        scope = output_spec.stop_scope if selection or reasoning else None
         params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope, dictation=dictation)
-        return _Job([prompt], params, [*ignored, *unenforced], reading)
+        return _Job([prompt], params, [*ignored, *unenforced], output_spec)
 
     def _reasoning_limit(
-        self, fields: GenerationFields, conversation: Conversation, thinking: Thinking | None
+        self, fields: GenerationFields, conversation: Conversation, reasoning: Thinking | None
     ) -> tuple[int | None, list[str]]:
         """Return the reasoning budget in tokens, and the request fields that have no effect."""
-        asked = fields.thought_tokens()
+        asked = fields.reasoning_token_limit()
         path, effort = conversation.effort
-        ignored = conversation.ignored(self.dialect)
+        ignored = conversation.ignored(self.adapter)
         if self.reasoning_parser is None:
             return None, ignored if fields.thinking_token_budget is None else [*ignored, "thinking_token_budget"]
         if asked is not None:
             return asked, ignored
-        switches = self.dialect.switches
-        thinks = switches.thinks(conversation.thinks, conversation.variables)
-        if thinks is False and thinking is not None and thinking.start.phase is Phase.THOUGHT:
+        switches = self.adapter.switches
+        enable_reasoning = switches.is_enabled(conversation.enable_reasoning, conversation.variables)
+        if enable_reasoning is False and reasoning is not None and reasoning.start.phase is Phase.THOUGHT:
             return 0, ignored  # the template has no switch, and opens reasoning regardless
         # A model whose template takes the effort was trained to follow it, and needs no budget.
         if effort in EFFORT_TOKENS and effort not in switches.efforts:
             return EFFORT_TOKENS[effort], [one for one in ignored if one != path]
-        return None if thinks and not switches.budget else switches.budget, ignored
+        return None if enable_reasoning and not switches.budget else switches.budget, ignored
 
     async def _grammar(
-        self, offer: ToolOffer | None, constraint: Constraint | None, thinking: Thinking | None
+        self, selection: ToolSelection | None, constraint: Constraint | None, reasoning: Thinking | None
     ) -> tuple[Grammar | None, Sequence[str]]:
         """Compile the grammar of the whole output, and return it with the schema keywords that it does not enforce."""
-        in_header = offer if self.dialect.form.in_header else None
+        in_header = selection if self.adapter.call_format.in_header else None
         grammar: Grammar | None = None
         unenforced: Sequence[str] = ()
-        if offer is not None and in_header is None:
-            grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.dialect, offer, constraint)
+        if selection is not None and in_header is None:
+            grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.adapter, selection, constraint)
         elif constraint is not None:
             compiled = await constraint.compile(self.engine)
             grammar = compiled
             unenforced = compiled.unenforced
-        match thinking:
-            case Thinking(MessageTokens() as channel_parser, start) if grammar or offer:
+        match reasoning:
+            case Thinking(ChannelReasoningParser() as channel_parser, start) if grammar or selection:
                 grammar, more = await message_grammar(
-                    self.engine, channel_parser, start, self.dialect, in_header, grammar
+                    self.engine, channel_parser, start, self.adapter, in_header, grammar
                 )
                 return grammar, (*unenforced, *more)
             case Thinking(ThinkingTokens() as tag_parser, start) if grammar:
@@ -252,15 +263,15 @@ class CompletionRoutes:
     def _prompt(self, fields: GenerationFields, conversation: Conversation, params: SamplingParams) -> Ids:
         context = self.engine.max_context
         if conversation.drops_oldest:
-            conversation = conversation.latest(self.tokenizer, self.dialect, context, params)
-        return conversation.prompt(self.tokenizer, self.dialect, context, fields.truncate_prompt_tokens is not None)
+            conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
+        return conversation.prompt(self.tokenizer, self.adapter, context, fields.truncate_prompt_tokens is not None)
 
-    def _reasoning_start(self, conversation: Conversation, prompt: Ids, shaped: bool) -> Thinking | None:
+    def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> Thinking | None:
         if self.reasoning_parser is None:
             return None
-        begun = conversation.messages[-1]["content"] if conversation.continues else None
-        start = self.reasoning_parser.first_place(
-            prompt, begun, shaped, self.dialect.form if conversation.offer else None
+        continued_text = conversation.messages[-1]["content"] if conversation.continues else None
+        start = self.reasoning_parser.initial_state(
+            prompt, continued_text, constrained, self.adapter.call_format if conversation.selection else None
         )
         return None if start is ANSWER else Thinking(self.reasoning_parser, start)
 
@@ -277,12 +288,12 @@ class CompletionRoutes:
         record["answer_id"] = head.id
         key = str(record.get("key", ""))
         requests = engine_requests(fields, job.prompts, job.params, self.engine.max_context, head.id, key)
-        headers = ignored_headers(fields, job.passed_over) | capped_headers(fields, requests)
+        headers = ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
             context = self.engine.max_context
             requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
         generation = Generation(
-            self.engine, self.metrics, requests, self.settings.retry_after_s, record, job.reading.thinking
+            self.engine, self.metrics, requests, self.settings.retry_after_s, record, job.output_spec.reasoning
         )
         if fields.stream:
             return await self._stream(generation, reply, headers)

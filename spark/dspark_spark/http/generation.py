@@ -12,7 +12,7 @@ import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
-from dspark_spark.chat.thinking import Thinking, ThoughtCount
+from dspark_spark.chat.thinking import ReasoningTokenCounter, Thinking
 from dspark_spark.engine.api import AsyncEngine, Delta, EngineBusyError, GenerateRequest, SpeculationStats, TokenLogprob
 from dspark_spark.http.meter import RequestMeter
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
@@ -28,7 +28,7 @@ CHOICES_AT_ONCE = 16
 class ChoiceState:
     """The output of one choice so far. `first_at` and `last_at` are the monotonic times of its first and last delta."""
 
-    def __init__(self, index: int, request: GenerateRequest, thinking: Thinking | None = None) -> None:
+    def __init__(self, index: int, request: GenerateRequest, reasoning: Thinking | None = None) -> None:
         self.index = index
         self.request = request
         self.text: list[str] = []
@@ -42,7 +42,7 @@ class ChoiceState:
         self.finish_reason: str | None = None
         self.stop_reason: str | int | None = None
         self.stats = SpeculationStats()
-        self._reasoning_counter = None if thinking is None else ThoughtCount(thinking)
+        self._reasoning_counter = None if reasoning is None else ReasoningTokenCounter(reasoning)
 
     @property
     def reasoning_tokens(self) -> int:
@@ -101,9 +101,9 @@ class Generation:
         requests: Sequence[GenerateRequest],
         retry_after_s: int,
         record: dict[str, object],
-        thinking: Thinking | None = None,
+        reasoning: Thinking | None = None,
     ) -> None:
-        self.choices = [ChoiceState(index, request, thinking) for index, request in enumerate(requests)]
+        self.choices = [ChoiceState(index, request, reasoning) for index, request in enumerate(requests)]
         self._record = record
         self._permits = asyncio.Semaphore(CHOICES_AT_ONCE)
         self._retry_after_s = retry_after_s

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from msgspec import UNSET, UnsetType
 
 from dspark_spark.chat.messages import custom_input
-from dspark_spark.chat.reading import AnswerParser, Reading
+from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.thinking import Phase
-from dspark_spark.chat.tools.parser import Call, CallPiece
+from dspark_spark.chat.tools.parser import Call, ToolCallDelta
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http import chunks
 from dspark_spark.http.chunks import Answer, Choice
@@ -147,12 +147,12 @@ class ChatReply(ChoicesReply):
     chunk_object = "chat.completion.chunk"
 
     def __init__(
-        self, head: ReplyHead, fields: ChatRequest, params: SamplingParams, reading: Reading, echo: str
+        self, head: ReplyHead, fields: ChatRequest, params: SamplingParams, output_spec: OutputSpec, echo: str
     ) -> None:
         super().__init__(head, fields)
-        self._parsers: dict[int, AnswerParser] = defaultdict(lambda: AnswerParser(reading))
-        self._reading = reading
-        self._shows_thought = fields.include_reasoning is not False
+        self._parsers: dict[int, OutputParser] = defaultdict(lambda: OutputParser(output_spec))
+        self._output_spec = output_spec
+        self._includes_reasoning = fields.include_reasoning is not False
         self._echo = echo
         self._have_role: set[int] = set()
         self._logprobs: dict[int, PlacedLogprobs] = defaultdict(
@@ -162,7 +162,7 @@ class ChatReply(ChoicesReply):
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         parser = self._parsers[state.index]
         is_last = delta.finish_reason is not None
-        thought, text, pieces = parser.read(delta)
+        reasoning, text, pieces = parser.read(delta)
         if is_first:
             text = self._echo + text
         calls: list[chunks.ToolCall] | UnsetType = self._calls(pieces, parser.calls.calls[-1:], is_last) or UNSET
@@ -178,8 +178,8 @@ class ChatReply(ChoicesReply):
         else:
             new = chunks.ChatMessage(content=text if text or not pieces else None, tool_calls=calls)
             choice = chunks.ChatChoice(index=state.index, message=new)
-        if thought and self._shows_thought:
-            new.reasoning = new.reasoning_content = thought
+        if reasoning and self._includes_reasoning:
+            new.reasoning = new.reasoning_content = reasoning
         choice.finish_reason = parser.calls.finish_reason(delta.finish_reason)
         if self._with_logprobs:
             choice.logprobs = chunks.ChatLogprobs(self.head.shapes.chat(self._scored(state.index, delta)))
@@ -187,7 +187,7 @@ class ChatReply(ChoicesReply):
 
     def _scored(self, index: int, delta: Delta) -> Sequence[TokenLogprob]:
         """Return the logprobs after the reasoning, or all if the client gets all token ids to pair them with."""
-        if self._reading.thinking is None or self.fields.return_token_ids or self.fields.dspark_token_origins:
+        if self._output_spec.reasoning is None or self.fields.return_token_ids or self.fields.dspark_token_origins:
             return delta.logprobs
         parser = self._parsers[index]
         logprobs = self._logprobs[index]
@@ -195,15 +195,15 @@ class ChatReply(ChoicesReply):
         is_known = parser.phase is Phase.ANSWER or delta.finish_reason is not None
         return logprobs.take(parser.answer_start) if is_known else ()
 
-    def _calls(self, pieces: list[CallPiece], latest: list[Call], is_last: bool) -> list[chunks.ToolCall]:
+    def _calls(self, pieces: list[ToolCallDelta], latest: list[Call], is_last: bool) -> list[chunks.ToolCall]:
         """A custom tool's text is known when its call is complete, or cut off."""
         if is_last and not pieces:
-            pieces = [CallPiece(call, "", False) for call in latest if not call.complete]
+            pieces = [ToolCallDelta(call, "", False) for call in latest if not call.complete]
         calls = []
         for piece in pieces:
             made = piece.call
             call = chunks.ToolCall(index=piece.call.index if self.fields.stream else UNSET)
-            if not self._reading.tool(made.name).custom:
+            if not self._output_spec.tool(made.name).custom:
                 call.function = chunks.FunctionCall(arguments=piece.arguments)
                 if piece.is_first:
                     call.id = made.id

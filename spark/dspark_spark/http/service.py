@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from dspark_spark.chat.conversation import chat_conversation
-from dspark_spark.chat.tools.dialect import ToolDialect
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.admission import checked_model, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
@@ -79,7 +79,7 @@ class ServiceRoutes:
     tokenizer: ChatTokenizer
     metrics: Metrics
     settings: EndpointSettings
-    dialect: ToolDialect
+    adapter: TemplateAdapter
     started: int = field(default_factory=lambda: int(time.time()))
 
     async def models(self, request: Request) -> Response:
@@ -149,7 +149,7 @@ class ServiceRoutes:
             {
                 "version": self.settings.version,
                 "system_fingerprint": self.settings.system_fingerprint,
-                "tool_calls": {"format": self.dialect.form.name, "from_template": self.dialect.lists_tools},
+                "tool_calls": {"format": self.adapter.call_format.name, "from_template": self.adapter.lists_tools},
                 "engine": self.engine.describe(),
             }
         )
@@ -167,6 +167,6 @@ class ServiceRoutes:
             raise bad_request("prompt: give either prompt or messages", "prompt")
         if fields.messages is not None:
             conversation = chat_conversation(fields, fields.messages)
-            return conversation.prompt(self.tokenizer, self.dialect, self.engine.max_context)
+            return conversation.prompt(self.tokenizer, self.adapter, self.engine.max_context)
         add_special = fields.add_special_tokens is not False
         return text_prompt(self.tokenizer, fields.prompt or "", self.engine.max_context, add_special)

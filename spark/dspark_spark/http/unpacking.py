@@ -17,7 +17,7 @@ from contextlib import suppress
 import msgspec
 
 from dspark_spark.requests.errors import ApiError, bad_request, clip
-from dspark_spark.requests.half_characters import without_halves
+from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 _CODINGS = "gzip, deflate"
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
@@ -77,7 +77,7 @@ def _decoded(body: bytes) -> object:
     """A history with half a character comes back in every turn. Only a body that fails is searched for one."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError):
         return msgspec.json.decode(body)
-    return msgspec.json.decode(without_halves(body))
+    return msgspec.json.decode(replace_lone_surrogates(body))
 
 
 def path_of(location: tuple[str | int, ...]) -> str:

@@ -93,7 +93,7 @@ class FadingAcceptance:
         self._alarms.set(self.NAME, reason if latest < limit * first else None)
 
 
-class RestingDrafts:
+class PausedSpeculation:
     """Raised when most steps of a window had no drafts, with the most frequent cause."""
 
     NAME: Final = "drafts_resting"
@@ -104,7 +104,7 @@ class RestingDrafts:
     CAUSES: Final = {
         "adaptive_depth": "the target is quicker alone at this load, link and acceptance",
         "worker_down": "no worker answers",
-        "no_lease": "the workers are full or behind: add one, or raise their --slots",
+        "no_lease": "the workers are full or lagging: add one, or raise their --slots",
         "load": "vLLM's batches are larger than the workers' slots: raise --slots and worker_slots, or add a worker",
         "in_flight_limit": "the workers take no more rounds at once: add one",
         "discarded": "proposals are late or refused: see the workers' logs",
@@ -191,13 +191,13 @@ class DegradedPool:
 class AlarmRules:
     """All alarm rules of a verifier."""
 
-    NAMES: Final = (ZeroAcceptance.NAME, FadingAcceptance.NAME, RestingDrafts.NAME, DegradedPool.NAME)
+    NAMES: Final = (ZeroAcceptance.NAME, FadingAcceptance.NAME, PausedSpeculation.NAME, DegradedPool.NAME)
 
     def __init__(self, alarms: Alarms) -> None:
         self._pool = DegradedPool(alarms)
         self._zero = ZeroAcceptance(alarms)
         self._fading = FadingAcceptance(alarms)
-        self._paused = RestingDrafts(alarms)
+        self._paused = PausedSpeculation(alarms)
 
     def tick(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
         """Update the time-based alarms. Call this after every step, and while the engine is idle."""

@@ -53,7 +53,7 @@ class CopyCounts(NamedTuple):
     begun: int = 0
 
 
-NO_COPIES = CopyCounts()
+NO_LOOKUPS = CopyCounts()
 
 
 class PrefixCounts(NamedTuple):
@@ -92,7 +92,7 @@ class RoundRecord:
     """The prompt tokens of new requests, of which `prefix_hits` were cached."""
     prefix_hits: int = 0
     preemptions: int = 0
-    copies: CopyCounts = NO_COPIES
+    copies: CopyCounts = NO_LOOKUPS
 
 
 class WorkerSeries:
@@ -209,7 +209,7 @@ class Metrics:
             self._pool_workers.labels(state).set(states[state])
         self._by_worker.workers = tuple(workers)
 
-    def record_takeover(self, cause: str, count: int = 1) -> None:
+    def record_failover(self, cause: str, count: int = 1) -> None:
         """Count failovers of leases from one worker to another."""
         self._failovers.labels(cause).inc(count)
 

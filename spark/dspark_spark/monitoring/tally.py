@@ -13,7 +13,7 @@ from operator import add
 
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.source import DraftSource
-from dspark_spark.monitoring.metrics import NO_COPIES, CopyCounts, Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import NO_LOOKUPS, CopyCounts, Metrics, RoundRecord
 
 
 @dataclass
@@ -33,7 +33,7 @@ class Tally:
     prefix_queries: int = 0
     prefix_hits: int = 0
     preemptions: int = 0
-    copies: CopyCounts = NO_COPIES
+    copies: CopyCounts = NO_LOOKUPS
 
     def asked(self, depth: int, times: int = 1) -> None:
         """A proposal was asked for."""
@@ -105,7 +105,7 @@ class LinkReporter:
             self._workers = workers
             self._metrics.set_pool(workers)
         for cause, count in link.takeovers.items():
-            self._metrics.record_takeover(cause, count)
+            self._metrics.record_failover(cause, count)
         for seconds in link.respeculations:
             self._metrics.record_respeculation(seconds)
         link.takeovers.clear()

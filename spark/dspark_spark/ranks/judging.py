@@ -49,7 +49,7 @@ def _verify_locally(rank: Rank, case: Case) -> Verdict:
     def tickets_at(index: int) -> Int64s:
         return target_row(rank.part(case.first_row + index)[1], case.policy)
 
-    return _verify_by_rule(Alone(), Shards((0, rank.vocab)), tickets_at, case)
+    return _by_rule(Alone(), Shards((0, rank.vocab)), tickets_at, case)
 
 
 def _verify_sharded(rank: Rank, case: Case, states: BlockStates | None) -> Verdict:
@@ -62,14 +62,14 @@ def _verify_sharded(rank: Rank, case: Case, states: BlockStates | None) -> Verdi
         return target_shards.target_part(group, *rank.part(case.first_row + index), case.policy, edits(index))
 
     if case.rule != "greedy":
-        return _verify_by_rule(group, rank.part(case.first_row)[0], tickets_at, case)
+        return _by_rule(group, rank.part(case.first_row)[0], tickets_at, case)
     best: list[int] = []
     while best == case.drafts[: len(best)]:
         best.append(target_shards.greedy_token(group, *rank.part(case.first_row + len(best)), edits(len(best))))
     return verify_greedy(best, case.drafts[: len(best) - 1])
 
 
-def _verify_by_rule(group: Group, shards: Shards, tickets_at: Callable[[int], Int64s], case: Case) -> Verdict:
+def _by_rule(group: Group, shards: Shards, tickets_at: Callable[[int], Int64s], case: Case) -> Verdict:
     if case.rule == "match":
         return target_shards.verify_match(group, shards, tickets_at, case.drafts, case.anchor_position, case.keys)
     rows = [Row(np.frombuffer(ids, np.int32), np.frombuffer(counts, np.int64)) for ids, counts in case.q]

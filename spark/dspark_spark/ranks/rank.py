@@ -1,7 +1,7 @@
 """What every rank of a Spark group does with a plan, rank 0 included.
 
-A rank holds weights, KV entries and the logits of the last pass, and nothing of a request. So there is no commit to agree
-on: the next plan says at which position a slot goes on, and the entries after it are rewritten.
+A rank holds weights, KV entries and the logits of the last pass, and nothing of a request. So there is no commit to
+agree on: the next plan says at which position a slot goes on, and later entries are rewritten.
 """
 
 from __future__ import annotations

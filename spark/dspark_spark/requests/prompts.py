@@ -16,7 +16,7 @@ from dspark_spark.requests.tokenizer import ChatTokenizer
 Ids = tuple[int, ...]
 
 
-def most_bytes(tokenizer: ChatTokenizer, max_context: int) -> int:
+def max_prompt_bytes(tokenizer: ChatTokenizer, max_context: int) -> int:
     """The longest text that could fit the context."""
     return max_context * tokenizer.max_token_bytes
 
@@ -37,7 +37,7 @@ def text_prompt(
 def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
     """Raise ApiError 400 for texts that cannot fit the context, however well they tokenize."""
     size = sum(len(text.encode()) for text in texts)
-    if size > most_bytes(tokenizer, max_context):
+    if size > max_prompt_bytes(tokenizer, max_context):
         raise ContextOverflowError(math.ceil(size / tokenizer.max_token_bytes), max_context, path, size)
 
 
@@ -69,7 +69,7 @@ def check_ids(tokenizer: ChatTokenizer, ids: Sequence[int], path: str) -> Ids:
 
 def _one_prompt(tokenizer: ChatTokenizer, fields: CompletionRequest, item: object, max_context: int, path: str) -> Ids:
     if isinstance(item, str):
-        text = text_end(item, most_bytes(tokenizer, max_context)) if fields.truncate_prompt_tokens else item
+        text = text_end(item, max_prompt_bytes(tokenizer, max_context)) if fields.truncate_prompt_tokens else item
         return not_empty(text_prompt(tokenizer, text, max_context, fields.add_special_tokens is not False, path), path)
     if isinstance(item, list) and item and _all_ints(item):
         return check_ids(tokenizer, item, path)

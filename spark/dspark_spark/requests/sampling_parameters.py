@@ -136,7 +136,7 @@ def _logprob_count(request: GenerateRequest) -> int:
     return sum(tokens * (top + 1) for tokens, top in scored if top is not None)
 
 
-def prompt_room(params: SamplingParams, max_context: int, fixed: int = 0) -> int:
+def max_prompt_tokens(params: SamplingParams, max_context: int, fixed: int = 0) -> int:
     """Return the token budget of a prompt that is truncated to fit. `fixed` of its tokens cannot be cut.
 
     `max_tokens` is only a limit, which clients set as high as they may, so it must not crowd out the history.
@@ -149,7 +149,7 @@ def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_c
     count = fields.truncate_prompt_tokens
     if count != -1:
         return ids if count is None else ids[-count:]
-    prompt_budget = prompt_room(params, max_context)
+    prompt_budget = max_prompt_tokens(params, max_context)
     step = max(
         1, min(max_context // 4, prompt_budget // 2)
     )  # a cut that moved with every turn would spoil the prefix cache

@@ -100,7 +100,7 @@ ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of a
 Effort = Annotated[
     str | None, Field(description='a string; "none" switches reasoning off, and an effort such as "low" limits it')
 ]
-ThoughtTokens = Annotated[
+ReasoningTokens = Annotated[
     Annotated[int, Field(ge=-1, le=_INT32_MAX), _WHOLE] | None,
     Field(description=f"a number of reasoning tokens, from 0 to {_INT32_MAX}, or -1 for no limit"),
 ]
@@ -229,7 +229,7 @@ class GenerationFields(StrictModel):
     allowed_token_ids: Annotated[list[TokenId], Field(min_length=1, max_length=MAX_IDS)] | None = optional(
         f"a list of 1 to {MAX_IDS} token ids"
     )
-    thinking_token_budget: ThoughtTokens = None
+    thinking_token_budget: ReasoningTokens = None
     stream: Switch = None
     stream_options: StreamOptions | None = optional('an object, for example {"include_usage": true}')
     response_format: ResponseFormat | None = optional('an object, for example {"type": "json_object"}')
@@ -272,7 +272,7 @@ class GenerationFields(StrictModel):
     def asked_tokens(self) -> int | None:
         return self.max_completion_tokens or self.max_tokens
 
-    def thought_tokens(self) -> int | None:
+    def reasoning_token_limit(self) -> int | None:
         return self.thinking_token_budget
 
     def choice_counts(self) -> tuple[int, int]:
@@ -423,8 +423,8 @@ class ThinkingWish(StrictModel):
     type: Annotated[str | None, Field(description='"enabled" or "disabled"')] = None
     enabled: Switch = None
     effort: Effort = None
-    budget_tokens: ThoughtTokens = None
-    max_tokens: ThoughtTokens = None
+    budget_tokens: ReasoningTokens = None
+    max_tokens: ReasoningTokens = None
 
 
 _SWITCH_WORDS = {
@@ -471,7 +471,7 @@ class TemplateFields(StrictModel):
         given = {name: getattr(self, name) for name in ("enable_thinking", "thinking", "reasoning", "think")}
         return {name: option for name, option in given.items() if option is not None}
 
-    def thinking_wish(self) -> tuple[bool | None, tuple[str, str | None]]:
+    def requested_reasoning(self) -> tuple[bool | None, tuple[str, str | None]]:
         """Return whether to reason, where any "no" wins, and the field path and value of the reasoning effort."""
         reasoning_options = self.reasoning_options()
         efforts = [
@@ -481,8 +481,8 @@ class TemplateFields(StrictModel):
         votes = [one.enabled for one in reasoning_options.values()]
         votes += [_SWITCH_WORDS.get(one.type, True) for one in reasoning_options.values() if one.type is not None]
         votes += [effort != "none" for _, effort in efforts if effort is not None]
-        thinks = min((one for one in votes if one is not None), default=None)
-        return thinks, next((one for one in efforts if one[1] is not None), efforts[0])
+        enable_reasoning = min((one for one in votes if one is not None), default=None)
+        return enable_reasoning, next((one for one in efforts if one[1] is not None), efforts[0])
 
 
 class ChatRequest(TemplateFields, ChoiceFields):
@@ -490,8 +490,8 @@ class ChatRequest(TemplateFields, ChoiceFields):
 
     messages: Messages
     include_reasoning: Switch = None
-    thinking_budget_tokens: ThoughtTokens = None
-    reasoning_budget_tokens: ThoughtTokens = None
+    thinking_budget_tokens: ReasoningTokens = None
+    reasoning_budget_tokens: ReasoningTokens = None
     logprobs: Switch = None
     top_logprobs: TopCount = None
     prediction: Prediction | None = optional('an object such as {"type": "content", "content": "the expected text"}')
@@ -501,7 +501,7 @@ class ChatRequest(TemplateFields, ChoiceFields):
         if self.top_logprobs and not self.logprobs:
             raise bad_request("top_logprobs: only allowed with logprobs=true", "top_logprobs")
 
-    def thought_tokens(self) -> int | None:
+    def reasoning_token_limit(self) -> int | None:
         counts = [self.thinking_token_budget, self.reasoning_budget_tokens, self.thinking_budget_tokens]
         counts += [
             count for option in self.reasoning_options().values() for count in (option.budget_tokens, option.max_tokens)

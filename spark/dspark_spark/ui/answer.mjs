@@ -60,7 +60,7 @@ export class Answer {
   pieces = []; // the arguments of `add` so far, from which the answer can be made again
   #views = { text: new Markdown(), thought: new Markdown() };
   #changed = new Set();
-  #fold = element("details", "thought", element("summary", "", "Thought"), this.#views.thought.node);
+  #fold = element("details", "thought", element("summary", "", "Reasoning"), this.#views.thought.node);
   #isFoldedByHand = false;
 
   constructor(pieces = []) {
@@ -70,7 +70,7 @@ export class Answer {
     this.draw();
   }
 
-  // `part` is "text" or "thought".
+  // `part` is "text", or "thought" for reasoning. Stored chats contain these names.
   add(part, text, drafted) {
     if (!text) return;
     const last = this.pieces.at(-1);
@@ -81,7 +81,7 @@ export class Answer {
     this.#changed.add(this.#views[part]);
   }
 
-  // The thought is open until the text begins.
+  // The reasoning is unfolded until the text begins.
   draw() {
     for (const view of this.#changed) view.draw();
     this.#changed.clear();

@@ -69,22 +69,22 @@ function piecesOf(text, origins) {
 const inSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;
 const rateOf = ({ usage, seconds }) => `${(usage.completion_tokens / seconds).toFixed(1)} tokens/s`;
 
-const hasOnlyCopies = (speculation) => speculation.from_workers?.verified === 0;
+const usedOnlyLookup = (speculation) => speculation.from_workers?.verified === 0;
 
 // A chat that the browser has kept may be from an earlier release, which did not say.
 function sources(speculation) {
-  const { from_workers: workers, from_copies: copies } = speculation;
+  const { from_workers: workers, from_copies: lookup } = speculation;
   if (!workers) return "";
-  if (hasOnlyCopies(speculation)) return ", all copied from the text";
-  if (!copies.verified) return ", all from workers";
-  return ` (workers ${workers.accepted} of ${workers.verified}, copies ${copies.accepted} of ${copies.verified})`;
+  if (usedOnlyLookup(speculation)) return ", all from prompt lookup";
+  if (!lookup.verified) return ", all from workers";
+  return ` (workers ${workers.accepted} of ${workers.verified}, prompt lookup ${lookup.accepted} of ${lookup.verified})`;
 }
 
 function counts({ usage, speculation, seconds, isCut }) {
   const parts = [`${usage.completion_tokens} tokens in ${inSeconds(seconds)}${isCut ? ", cut at the limit" : ""}`];
   if (speculation?.verified) {
     parts.push(`${speculation.accepted} of ${speculation.verified} drafts accepted${sources(speculation)}`);
-    parts.push(`${speculation.mean_tokens_per_step.toFixed(2)} tokens per step`);
+    parts.push(`acceptance length ${speculation.mean_tokens_per_step.toFixed(2)}`);
   } else parts.push("no drafts");
   return parts.join(" · ");
 }
@@ -289,7 +289,7 @@ function verdictOn([first, second], [alone, drafted]) {
   const same = element("span", "same", "✓ The text is the same");
   if (!drafted.speculation?.verified) return [element("b", "", "No drafts were used: the server's log says why"), same];
   const gain = alone.seconds / drafted.seconds;
-  const what = hasOnlyCopies(drafted.speculation) ? "with copies alone" : "with drafts";
+  const what = usedOnlyLookup(drafted.speculation) ? "with prompt lookup alone" : "with drafts";
   if (gain > EVEN) return [element("b", "good", `${gain.toFixed(2)} times as fast ${what}`), same];
   return [element("b", "", gain < 1 / EVEN ? `Slower ${what} this time` : `About as fast ${what}`), same];
 }
@@ -334,9 +334,9 @@ class Comparison {
 // The server's state.
 
 const MEANINGS = {
-  accepted: "Its draft tokens that became text, since the server started",
-  gain: "The speed with it over the speed with the server's own drafter",
-  freed: "The memory of the server's own drafter, which was ended",
+  accepted: "Its accepted draft tokens since the server started",
+  gain: "Its speedup over the local drafter",
+  freed: "The memory that stopping the local drafter has freed",
 };
 
 function workerRow({ name, state, is_down, is_drafting, figures, why }) {

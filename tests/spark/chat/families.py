@@ -97,7 +97,7 @@ TEMPLATES = {
     ),
 }
 TEMPLATES |= {f"{name} in special tokens": TEMPLATES[name] for name in ("glm", "deepseek_v4", "muse")}
-THINKERS = [name for name in TEMPLATES if name not in ("granite", "mistral_v13", "qwen3_coder")]
+REASONING_FAMILIES = [name for name in TEMPLATES if name not in ("granite", "mistral_v13", "qwen3_coder")]
 
 
 def tokenizer_of(template, special=False):
@@ -138,7 +138,7 @@ def _xml(name, arguments):
 
 
 def _tagged(parameter, arguments):
-    """parameter: with places for the key, the value, and whether that is a string."""
+    """Format the arguments. `parameter` has places for the key, the value, and whether that is a string."""
     texts = {key: value if isinstance(value, str) else _json(value) for key, value in arguments.items()}
     return "".join(parameter.format(key, text, _json(text is arguments[key])) for key, text in texts.items())
 

@@ -5,7 +5,7 @@ from functools import cache
 import pytest
 
 from dspark.sampling.guidance import GrammarCompiler
-from dspark_spark.chat.thinkers import find_thinking
+from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
 from dspark_spark.chat.thinking import Thinking
 from dspark_spark.chat.thought_budget import thought_budget
 from dspark_spark.http import EndpointSettings
@@ -84,7 +84,7 @@ def test_each_api_states_a_budget(endpoint, route, fields, tokens, ignored):
         ("<think>Not counted", "abc..........", "abc\n</think>."),
     ],
 )
-def test_only_the_generated_thought_counts(endpoint, begun, chosen, text):
+def test_only_the_generated_reasoning_counts(endpoint, begun, chosen, text):
     messages = [*USER, {"role": "assistant", "content": begun}] if begun else USER
     endpoint.post("/v1/messages", ASKED["messages"] | {"messages": messages} | enabled(3))
     assert bytes(committed(endpoint.engine.requests[-1].params.dictation, chosen.encode())).decode() == text
@@ -102,7 +102,7 @@ def test_a_model_that_does_not_think_names_the_budget_as_ignored():
         assert endpoint.engine.requests[-1].params.dictation is None
 
 
-def test_a_required_call_follows_the_closed_thought(endpoint):
+def test_a_required_call_follows_the_closed_reasoning(endpoint):
     endpoint.engine.max_context = 2000
     endpoint.chat(tools=TOOLS, tool_choice="required", thinking_token_budget=2)
     params = endpoint.engine.requests[-1].params
@@ -114,8 +114,8 @@ def test_a_required_call_follows_the_closed_thought(endpoint):
 
 def test_gemma_cannot_think_on_within_its_answer():
     tokenizer, opening = family("gemma4"), "<|channel>thought\n"
-    marks = find_thinking(tokenizer, None)
-    state = thought_budget(Thinking(marks, marks.first_place((), None, False)), 2, False)
+    marks = detect_reasoning_parser(tokenizer, None)
+    state = thought_budget(Thinking(marks, marks.initial_state((), None, False)), 2, False)
     chosen = tokenizer.encode(f"{opening}12..4{opening}..6")
     assert spelled(tokenizer, committed(state, chosen)).decode() == f"{opening}12\n<channel|>4{opening}\n<channel|>6"
 
@@ -150,7 +150,7 @@ def test_gpt_oss_chooses_any_next_channel_but_that_of_thoughts(gpt_oss, fields, 
         grammar = grammar and grammar.after(token)
 
 
-def test_gpt_oss_is_told_its_effort_and_may_end_its_own_thought(gpt_oss):
+def test_gpt_oss_is_told_its_effort_and_may_end_its_own_reasoning(gpt_oss):
     gpt_oss.chat(reasoning_effort="low")
     assert gpt_oss.engine.requests[-1].params.dictation is None
     gpt_oss.chat(thinking_token_budget=2)

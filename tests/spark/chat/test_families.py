@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from dspark_spark.chat.tools.dialect import find_dialect
-from tests.spark.chat.families import MUSE_NEXT, NEXT, QUOTE, TEMPLATES, THINKERS, tokenizer_of, written
+from dspark_spark.chat.tools.template_adapter import probe_template
+from tests.spark.chat.families import MUSE_NEXT, NEXT, QUOTE, REASONING_FAMILIES, TEMPLATES, tokenizer_of, written
 from tests.spark.chat.scripted import APIS, SAY, SAY_NO, TOOLS, from_chat
 from tests.spark.http.answers import IGNORED, USER
 
@@ -15,10 +15,10 @@ every_family = pytest.mark.parametrize("family", TEMPLATES)
 
 @every_family
 @pytest.mark.parametrize("api", APIS)
-def test_thought_words_and_calls_come_apart_with_no_option(model_of, family, api):
-    model, thought = model_of(family), THOUGHT if family in THINKERS else ""
-    form = {"qwen3.5": "qwen3_coder"}.get(family, family.removesuffix(" in special tokens"))
-    assert model.endpoint.get("/version").json()["tool_calls"] == {"format": form, "from_template": True}
+def test_reasoning_words_and_calls_come_apart_with_no_option(model_of, family, api):
+    model, thought = model_of(family), THOUGHT if family in REASONING_FAMILIES else ""
+    call_format = {"qwen3.5": "qwen3_coder"}.get(family, family.removesuffix(" in special tokens"))
+    assert model.endpoint.get("/version").json()["tool_calls"] == {"format": call_format, "from_template": True}
     several = [SAY] if family == "harmony" else [SAY_NO, SAY]
     for parts in ((thought, "1 < 2", several), (thought, "Yes, to=functions.say <", []), ("", "", [SAY_NO])):
         for stream, width in ((False, 999), (True, 1 if api is from_chat else 9)):
@@ -29,7 +29,7 @@ def test_thought_words_and_calls_come_apart_with_no_option(model_of, family, api
 
 @every_family
 def test_a_call_that_is_required_or_named(model_of, family):
-    model, thought = model_of(family), "hm" if family in THINKERS else ""
+    model, thought = model_of(family), "hm" if family in REASONING_FAMILIES else ""
     model.says(written(family, thought, calls=[SAY_NO]))
     wrong = [("shout", {}), ("say", {}), ("say", {"text": "", "count": 2}), ("say_no", {"x": 1})]
     texts = [*(written(family, thought, calls=[call]) for call in (SAY_NO, SAY, *wrong)), written(family, thought, "a")]
@@ -41,8 +41,8 @@ def test_a_call_that_is_required_or_named(model_of, family):
 
 @every_family
 @pytest.mark.parametrize("tools", [TOOLS, None], ids=["tools", "no tools"])
-def test_a_response_format_holds_behind_the_thought(model_of, family, tools):
-    model, thought, answer = model_of(family), "hm" if family in THINKERS else "", '{"a": "<tool_call>"}'
+def test_a_response_format_holds_after_the_reasoning(model_of, family, tools):
+    model, thought, answer = model_of(family), "hm" if family in REASONING_FAMILIES else "", '{"a": "<tool_call>"}'
     model.says(written(family, thought, answer))
     assert from_chat(model, True, tools=tools, response_format={"type": "json_object"}) == (thought, answer, [])
     texts = [written(family, thought, *parts) for parts in ((answer,), ("words",), ("", [SAY]))]
@@ -77,7 +77,7 @@ def test_the_history_reaches_the_model_as_text(model_of, family):
         "t2<|call|>",
         f"r1{QUOTE}",
         f"r2{QUOTE}",
-        *["th0ught"] * (family in THINKERS),
+        *(["th0ught"] if family in REASONING_FAMILIES else []),
     ]
     assert [text.count(word) for word in words] == [1] * len(words)
     if family == "gemma4":
@@ -194,7 +194,10 @@ def test_muse_cannot_call_a_function_with_the_name_of_another_recipient(model_of
 
 
 def test_other_tags_around_a_function_are_not_qwens():
-    assert find_dialect(tokenizer_of(TEMPLATES["qwen3_coder"].replace("tool_call>", "own>"))).form.name == "hermes"
+    assert (
+        probe_template(tokenizer_of(TEMPLATES["qwen3_coder"].replace("tool_call>", "own>"))).call_format.name
+        == "hermes"
+    )
 
 
 def test_letters_cannot_end_a_message_of_harmony(model_of):
@@ -210,7 +213,7 @@ def test_letters_cannot_end_a_message_of_harmony(model_of):
 
 
 @pytest.mark.parametrize("family", ["gemma4", "harmony"])
-def test_a_thought_is_counted_and_has_no_logprobs(model_of, family):
+def test_reasoning_is_counted_and_has_no_logprobs(model_of, family):
     model = model_of(family)
     model.says(written(family, "abc", "de"))
     answer, marked = model.ask(logprobs=True), written(family, "abc", "de").partition("abc")[0] + "abc"

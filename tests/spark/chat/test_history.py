@@ -8,8 +8,8 @@ from itertools import groupby, pairwise
 import pytest
 
 from dspark_spark.chat.conversation import chat_conversation
-from dspark_spark.chat.tools.dialect import ToolDialect, find_dialect
 from dspark_spark.chat.tools.formats import FORMATS
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter, probe_template
 from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.requests.schema import ChatRequest
@@ -131,17 +131,19 @@ def test_every_piece_stands_once_in_its_own_field(api):
 @every_api
 def test_a_template_that_wants_roles_to_alternate_gets_every_piece(api):
     tokenizer = StrictTokenizer()
-    dialect = find_dialect(tokenizer)
+    adapter = probe_template(tokenizer)
     for sent, conversation in conversations(api):
-        prompt = tokenizer.decode_bytes(conversation.prompt(tokenizer, dialect, 9999)).decode()
+        prompt = tokenizer.decode_bytes(conversation.prompt(tokenizer, adapter, 9999)).decode()
         assert [sorted(words(kind, prompt)) for kind in ROLES] == [sorted(words(kind, sent)) for kind in ROLES]
 
 
 @every_api
-@pytest.mark.parametrize("form", FORMATS, ids=lambda form: form.name)
-def test_no_format_of_calls_repeats_a_piece_or_the_assistants_turn(api, form):
+@pytest.mark.parametrize("call_format", FORMATS, ids=lambda call_format: call_format.name)
+def test_no_format_of_calls_repeats_a_piece_or_the_assistants_turn(api, call_format):
     for sent, conversation in conversations(api):
-        messages, _ = ToolDialect(form, lists_tools=True, writes_calls=True).for_template(conversation.messages, ())
+        messages, _ = TemplateAdapter(call_format, lists_tools=True, writes_calls=True).for_template(
+            conversation.messages, ()
+        )
         assert ("assistant", "assistant") not in pairwise(message["role"] for message in messages), sent
         text = json.dumps(messages)
         assert [sorted(words(kind, text)) for kind in ROLES] == [sorted(words(kind, sent)) for kind in ROLES]
@@ -152,7 +154,7 @@ def test_results_follow_their_calls_however_anthropics_user_turn_is_cut():
         assert ("user", "tool") not in pairwise(message["role"] for message in conversation.messages), sent
 
 
-def test_a_thought_that_is_sent_under_several_names_counts_once():
+def test_reasoning_that_is_sent_under_several_names_counts_once():
     said = {"role": "assistant", "content": [part("thought", "a")], "reasoning": "a", "reasoning_content": "a"}
     request = ChatRequest.model_validate({"messages": [*USER, said]})
     assert chat_conversation(request, request.messages).messages[1]["reasoning_content"] == "a"

@@ -16,9 +16,9 @@ import pytest
 
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.guidance import GrammarCompiler
-from dspark_spark.chat.manner import find_manner
+from dspark_spark.chat.manner import detect_chat_format
 from dspark_spark.chat.messages import plain_call
-from dspark_spark.chat.tools.dialect import rendered
+from dspark_spark.chat.tools.template_adapter import rendered
 from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.tokenizer import spelled
 from tests.models.conversations import tokenizer_with_control_tokens
@@ -54,30 +54,43 @@ class Judge:
         self.compiler = GrammarCompiler(self.tokenizer(""), inner.get_vocab_size())
 
     def verdict(self, source):
-        """With the format, the warning or the fault."""
+        """Return the verdict on a template, with its format, warning or fault."""
         tokenizer = self.tokenizer(source)
-        manner = find_manner(tokenizer, None, "{}", -1)
-        if manner.warnings:
-            return "warned of", "; ".join(re.split(r" that |\(", one)[0][18:] for one in manner.warnings)
-        form = manner.dialect.form
-        if self.special and not manner.dialect.lists_tools:
+        chat_format = detect_chat_format(tokenizer, None, "{}", -1)
+        if chat_format.warnings:
+            return "warned of", "; ".join(re.split(r" that |\(", one)[0][18:] for one in chat_format.warnings)
+        call_format = chat_format.adapter.call_format
+        if self.special and not chat_format.adapter.lists_tools:
             return "parsed", ""  # the server's own explanation spells the tags, and the other judge has that case
         answers = [("", [CALL], "auto"), ("", [CALL], "required"), (WORDS, [], "auto"), (WORDS, [], "none")]
-        answers += [("", [CALL, ("list_files", {})], "auto")] if form.between and manner.dialect.writes_calls else []
+        answers += (
+            [("", [CALL, ("list_files", {})], "auto")]
+            if call_format.between and chat_format.adapter.writes_calls
+            else []
+        )
         with running_endpoint(EndpointSettings(), None, tokenizer, self.compiler) as endpoint:
             model = Model(endpoint)
             for words, calls, choice in answers:
-                text = own_text(tokenizer, words, calls, form.name)
+                text = own_text(tokenizer, words, calls, call_format.name)
                 model.says(text)
                 thought, *parsed = from_chat(model, True, tools=TOOLS, tool_choice=choice, **ASKED)
-                if (thought.strip(), parsed[0].strip(), parsed[1]) != (THOUGHT * (THOUGHT in text), words, calls):
+                if (thought.strip(), parsed[0].strip(), parsed[1]) != (
+                    THOUGHT if THOUGHT in text else "",
+                    words,
+                    calls,
+                ):
                     return "wrong", f"{text!r} is read as {(thought, *parsed)}"
                 if choice != "none" and not model.allows(text):
                     return "wrong", f"{text!r} is masked under {choice!r}"
-        return "parsed", form.name + " (the template writes no calls)" * (not manner.dialect.writes_calls)
+        return (
+            "parsed",
+            call_format.name
+            if chat_format.adapter.writes_calls
+            else f"{call_format.name} (the template writes no calls)",
+        )
 
 
-def own_text(tokenizer, words, calls, form):
+def own_text(tokenizer, words, calls, call_format):
     """What the template writes for such an answer behind its own prompt, up to the end of the turn."""
 
     def behind_question(*said):
@@ -96,15 +109,17 @@ def own_text(tokenizer, words, calls, form):
         # It leaves calls out, and the model writes them as the prompt explains.
         listed = families.written("granite", calls=calls).removesuffix("</s>")
         hermes = f"<tool_call>\n{listed.partition('[')[2][:-1]}\n</tool_call>"
-        text = own_text(tokenizer, WORDS, [], form)
-        return text.replace(WORDS, listed if form == "granite" else hermes)
+        text = own_text(tokenizer, WORDS, [], call_format)
+        return text.replace(WORDS, listed if call_format == "granite" else hermes)
     before, opens, _ = prompt.partition("<think>")
     assert whole.startswith(before), (prompt, whole)
     text = whole.removeprefix(prompt if whole.startswith(prompt) else before)
     if opens and THOUGHT not in text:
         text = f"{THOUGHT}\n</think>\n\n{text.removeprefix('</think>')}"  # it keeps no thought of an earlier answer
     usual = rendered(tokenizer, *ASKED["messages"], said | {"content": WORDS}, *ASKED["messages"])
-    ends = [*ENDS, *re.findall(r"^\s*(<[^<>]+>)", usual.partition(WORDS)[2]) * (form not in ("harmony", "muse"))]
+    ends = list(ENDS)
+    if call_format not in ("harmony", "muse"):
+        ends += re.findall(r"^\s*(<[^<>]+>)", usual.partition(WORDS)[2])
     return re.split("|".join(map(re.escape, ends)), text)[0] + "</s>"
 
 

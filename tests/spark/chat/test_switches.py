@@ -5,7 +5,7 @@ import json
 import pytest
 
 from dspark.errors import UserError
-from dspark_spark.chat.manner import find_manner
+from dspark_spark.chat.manner import detect_chat_format
 from dspark_spark.chat.thought_budget import EFFORT_TOKENS
 from tests.spark.chat.families import TEMPLATES, tokenizer_of
 from tests.spark.http.answers import IGNORED, USER
@@ -30,7 +30,7 @@ def outcome(model, body, route="chat/completions"):
     answer = model.endpoint.post(f"/v1/{route}", body if route == "responses" else {"messages": USER} | body)
     assert (answer.status_code, answer.headers.get(IGNORED)) == (200, None), answer.text
     budget = model.engine.requests[-1].params.dictation
-    return model.prompt.endswith("<think>"), budget and budget.left
+    return model.prompt.endswith("<think>"), budget and budget.tokens_left
 
 
 @pytest.mark.parametrize("route", EFFORTS)
@@ -97,7 +97,7 @@ def test_a_request_overrides_the_default_budget(model_of, fields, budget):
     assert outcome(model_of("glm", reasoning_budget=7), fields) == (True, budget)
 
 
-def test_a_template_without_a_switch_has_its_thought_closed(model_of):
+def test_a_template_without_a_switch_has_its_reasoning_closed(model_of):
     assert [outcome(model_of(ALWAYS), {"think": thinks}) for thinks in (True, False)] == [(True, None), (True, 0)]
 
 
@@ -117,10 +117,10 @@ def test_a_wrong_wish_is_named(model_of):
 )
 def test_wrong_defaults_end_the_start(typed, words):
     with pytest.raises(UserError, match=f"--default-chat-template-kwargs: .*{words}"):
-        find_manner(tokenizer_of(QWEN), None, typed, -1)
+        detect_chat_format(tokenizer_of(QWEN), None, typed, -1)
 
 
 def test_a_template_that_is_no_jinja_is_named_with_the_remedy():
-    [warning] = find_manner(tokenizer_of("{% for %}"), None, OFF, -1).warnings
+    [warning] = detect_chat_format(tokenizer_of("{% for %}"), None, OFF, -1).warnings
     assert "not valid: line 1" in warning
     assert "--chat-template-file" in warning

@@ -10,9 +10,9 @@ import pytest
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.chat.conversation import chat_conversation
-from dspark_spark.chat.tools.dialect import find_dialect
 from dspark_spark.chat.tools.grammar import call_grammar
-from dspark_spark.chat.tools.parser import CallParser
+from dspark_spark.chat.tools.parser import ToolParser
+from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.engine.api import GrammarError, SamplingParams
 from dspark_spark.engine.text import TextStream
 from dspark_spark.requests.errors import ApiError
@@ -63,7 +63,7 @@ class Model:
         inner.add_special_tokens(["[TOOL_CALLS]", "[CALL_ID]", "[ARGS]", "<|python_tag|>"])
         self.end = inner.token_to_id("</s>")
         self.tokenizer = ChatTokenizer(inner, source, special_tokens={"eos_token": "</s>"}, eos_ids=[self.end])
-        self.dialect = find_dialect(self.tokenizer)
+        self.adapter = probe_template(self.tokenizer)
 
     @cached_property
     def compiler(self):
@@ -71,16 +71,16 @@ class Model:
 
     def prompt(self, **fields):
         request = ChatRequest.model_validate(fields)
-        return chat_conversation(request, request.messages).prompt(self.tokenizer, self.dialect, 4096)
+        return chat_conversation(request, request.messages).prompt(self.tokenizer, self.adapter, 4096)
 
     async def grammar(self, **fields):
         async def compile_grammar(spec):
             return self.compiler.compile(spec)
 
         request = ChatRequest.model_validate({"messages": [USER], "tools": TOOLS} | fields)
-        offer = chat_conversation(request, request.messages).offer
+        selection = chat_conversation(request, request.messages).selection
         engine = SimpleNamespace(compile_grammar=compile_grammar)
-        return (await call_grammar(engine, self.tokenizer, self.dialect, offer, constraint_of(request)))[0]
+        return (await call_grammar(engine, self.tokenizer, self.adapter, selection, constraint_of(request)))[0]
 
     async def allows(self, text, **fields):
         state = await self.grammar(**fields)
@@ -92,8 +92,8 @@ class Model:
         return True
 
     def parsed(self, text, width):
-        ids, parser = self.tokenizer.encode(text + "</s>"), CallParser(self.dialect.form)
-        params = SamplingParams(max_tokens=999, shown_tokens=self.dialect.shown_tokens)
+        ids, parser = self.tokenizer.encode(text + "</s>"), ToolParser(self.adapter.call_format)
+        params = SamplingParams(max_tokens=999, shown_tokens=self.adapter.shown_tokens)
         stream, message, calls = TextStream(self.tokenizer, params, [self.end]), "", []
         for start in range(0, len(ids), width):
             new, pieces = parser.push(stream.push(ids[start : start + width]).text, stream.finished)
@@ -107,7 +107,7 @@ class Model:
 @pytest.mark.parametrize("family", WRITTEN)
 async def test_answers_are_allowed_and_parsed_at_every_width(family):
     model = Model(template(family))
-    assert (model.dialect.form.name, model.dialect.writes_calls) == (family, True)
+    assert (model.adapter.call_format.name, model.adapter.writes_calls) == (family, True)
     answers = {text: (text, []) for text in ("", "a <tool_ca", '{"nam', ' é {"name": "say"} \n')}
     answers[written(family, SAY)] = ("", [SAY])
     if family == "llama3_json":
@@ -175,7 +175,7 @@ async def test_an_untaught_model_makes_several_calls_only_on_request():
 
 def test_a_template_that_only_lists_tools_or_takes_no_system_message():
     lists = Model('{{ tools | tojson }}<tool_call>\n{"name": ...' + TEMPLATES["content as it is"])
-    assert (lists.dialect.lists_tools, lists.dialect.writes_calls) == (True, False)
+    assert (lists.adapter.lists_tools, lists.adapter.writes_calls) == (True, False)
     model = Model("{% for m in messages if m.role != 'system' %}{{ m.content }}{% endfor %}")
     assert "say_no" in model.tokenizer.decode(model.prompt(messages=[USER], tools=TOOLS))
 

@@ -22,7 +22,7 @@ KINDS = ({}, {"temperature": 1.0, "seed": 7, "lane": "match"})
 
 
 class Served:
-    """Also the server's own drafter. The laptop's rounds take `link_ms`, and a pass 10 ms."""
+    """A server that also mocks its local drafter. The laptop's rounds take `link_ms`, and a pass 10 ms."""
 
     endpoints = ("own",)
 
@@ -37,7 +37,7 @@ class Served:
 
     def step(self, events, _real_ns):
         lap, is_far = self.core.stopwatch.lap, self.rows().get("laptop", WorkerStatus("", "away", 0, None)).leases > 0
-        self._now_ns += 10**6 * {"verify": 10, "link": self.link_ms * is_far}.get(lap, 0)
+        self._now_ns += 10**6 * {"verify": 10, "link": self.link_ms if is_far else 0}.get(lap, 0)
         return self._step(events, self._now_ns)
 
     def start(self):
@@ -144,8 +144,8 @@ def test_after_a_farewell_the_own_drafter_starts_at_once_and_each_event_has_one_
         served.rig.finish(*readers)
     assert [line.partition(":")[0] for line in caplog.messages] == [
         "laptop drafts from now on",
-        "the own drafter is ended, which frees 0 MiB",
-        "the own drafter starts again, because laptop is leaving",
+        "stopped the local drafter, which frees 0 MiB",
+        "restarting the local drafter, because laptop is leaving",
         "verifier local joined",  # the worker's line
-        "worker own joined",
+        "the local drafter is ready",
     ]

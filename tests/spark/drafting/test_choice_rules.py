@@ -12,7 +12,7 @@ PASS_S, DRAFT_S, LOADING_S = 0.35, 0.015, 4.0
 
 
 class Server:
-    """links: the round trip of each machine that is there, in ms. slowness: of a machine's passes."""
+    """A simulated server. `links` holds each machine's round trip in ms, and `slowness` scales its passes."""
 
     def __init__(self, seed=0, *, pings=True, has_own=True):
         self.rules, self.rng, self.pings = Rules(has_own=has_own, in_passes=True), Random(seed), pings
@@ -24,7 +24,7 @@ class Server:
         if self.own_from_s is not None and self.now_s >= self.own_from_s:
             up[OWN] = None
         self.changes += self.rules.look(self.now_s, up)
-        if not self.rules.wants_own:
+        if not self.rules.wants_local:
             self.own_from_s = None
         elif self.own_from_s is None:
             self.own_from_s, self.starts = self.now_s + LOADING_S, self.starts + 1
@@ -36,7 +36,7 @@ class Server:
             if used:
                 self.asked.append(name := self.rng.choice(used))
                 wait_s = depth * DRAFT_S * self.slowness.get(name, 1) * self.rng.uniform(0.8, 1.2)
-                wait_s += self.links.get(name, 0) / 1e3 + (self.rng.random() < 0.01) * 0.3
+                wait_s += self.links.get(name, 0) / 1e3 + (0.3 if self.rng.random() < 0.01 else 0.0)
                 self.rules.timed({name}, wait_s, PASS_S * self.rng.uniform(0.85, 1.15), depth, is_lost=False)
             self.now_s += PASS_S + wait_s
         return self
@@ -50,7 +50,7 @@ class Server:
     def kept(self, name="far"):
         self.links[name] = 1
         self.rounds(3 * rules.ROUNDS)
-        assert (name in self.rules.used, self.rules.wants_own) == (True, False)
+        assert (name in self.rules.used, self.rules.wants_local) == (True, False)
         return self
 
 
@@ -68,7 +68,7 @@ def test_a_slower_one_is_tried_rarely_and_explained_once(round_trip_ms, slowness
     with caplog.at_level(logging.INFO):
         server.seconds(3600)
     assert server.asked.count("far") == 3 * rules.ROUNDS  # at once, after ten minutes, and twenty more
-    assert (server.rules.used, server.rules.wants_own, server.starts) == ({OWN}, True, 0)
+    assert (server.rules.used, server.rules.wants_local, server.starts) == ({OWN}, True, 0)
     (line,) = caplog.messages
     assert line.startswith("far is not used, because with it answers were only 0.")
 
@@ -80,8 +80,8 @@ def test_a_long_round_trip_costs_no_round_and_a_short_one_brings_the_machine_in(
     server.links["far"] = 120
     server.rounds(500)
     assert "far" not in server.asked
-    assert "takes 120 ms" in server.rules.standings["far"].why_not
-    assert server.kept().rules.standings["far"].why_not is None
+    assert "takes 120 ms" in server.rules.standings["far"].rejection_reason
+    assert server.kept().rules.standings["far"].rejection_reason is None
 
 
 def test_a_machine_that_was_set_aside_is_tried_soon_once_its_link_is_better():
@@ -126,7 +126,7 @@ def test_also_where_drafting_comes_to_rest_after_three_rounds():
     server.links["far"] = 900
     for _ in range(2):
         server.rounds(3)
-        for _ in range(rules.DRY_TURNS):
+        for _ in range(rules.MAX_DRAFTLESS_STEPS):
             server.rules.went_without()
     assert server.rounds(40).rules.used == {OWN}
 

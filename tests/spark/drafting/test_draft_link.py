@@ -299,7 +299,7 @@ def test_an_invalid_row_quarantines_the_worker_until_another_process_answers(
 
 
 def test_a_slot_failure_between_rounds_does_not_carry_the_old_commit_over(rig: Rig, undisturbed: list[int]) -> None:
-    """After RESET the worker knows no round, so the outcome of the last one must not travel with the next STEP."""
+    """The worker knows no round after RESET, so the next STEP must not carry the last one's outcome."""
     reader = start(rig)
     lease = rig.link._slots.leases[0]
     assert lease.replied
@@ -459,7 +459,7 @@ def test_a_request_that_needs_no_credit_does_not_end_the_wait_of_one_that_does(p
 def test_more_engine_slots_than_the_worker_has(parts: Parts) -> None:
     """Requests that find no slot at the worker wait for one, target-only, and take it as soon as it is free."""
     rig = build_rig(parts, worker=parts.worker(slots=2, max_slots=2, max_in_flight=2))
-    readers = [rig.ask([*PROMPT[:4], i], max_tokens=20 + 60 * (i > 1)) for i in range(4)]
+    readers = [rig.ask([*PROMPT[:4], i], max_tokens=80 if i > 1 else 20) for i in range(4)]
     rig.finish(*readers[:2])
     assert all(r.last.stats.accepted > 0 for r in readers[:2])
     assert not any(d.from_draft[0] for r in readers[2:] for d in r.deltas)

@@ -18,7 +18,7 @@ from dspark.startup.speculative import CopySettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_proto import Lane, MessageType
-from dspark_workers.ahead import Guesses, is_elsewhere
+from dspark_workers.ahead import Guesses, is_remote_host
 from dspark_workers.chain import ChainSampler, Draft
 from tests.drafts import passes, tamper
 from tests.rig import LENGTH, build_pool_rig, build_rig, plain_settings, type_of, with_draft_model
@@ -81,7 +81,7 @@ def test_sampled_rows_pass_the_audit(make, support):
 
 
 def second_rounds(parts, monkeypatch, text, lane, *, guesses=0, even=True):
-    """For twenty seeds, the same round after one that was the same: its drafts, and the segments of its passes."""
+    """Collect the drafts and pass segments of a second round for twenty seeds, after identical first rounds."""
     worker, rounds = parts.worker(), []
     drafter, seen = worker._chains.drafter, passes(worker, monkeypatch)
     drafter.even_passes, sampler = even, ChainSampler(drafter, len(drafter.draft_ids))
@@ -116,7 +116,8 @@ def test_a_sampled_round_has_the_same_passes_for_every_seed(make, monkeypatch, s
         drafts, work = zip(*second_rounds(parts, monkeypatch, text, Lane.RATIO, guesses=guesses), strict=True)
         assert len(set(work)) == 1
         lengths.add(len(drafts[0]))
-        drawn_before_a_pass += len({tokens[:-1] for tokens in drafts}) > 1
+        if len({tokens[:-1] for tokens in drafts}) > 1:
+            drawn_before_a_pass += 1
     assert drawn_before_a_pass > 2
     assert (len(lengths) > 1) == bool(stop_below)  # the text still decides
 
@@ -133,7 +134,7 @@ def test_no_pass_that_would_tell_of_its_token_follows_a_draw(make, monkeypatch, 
     for text in TEXTS[:3]:
         drafts = [tokens for tokens, _ in second_rounds(parts, monkeypatch, text, Lane.RATIO, even=False)]
         assert len({tokens[:-1] for tokens in drafts}) == 1
-        lasts.append(len({tokens[-1] for tokens in drafts}) * (len(drafts[0]) > 1))
+        lasts.append(len({tokens[-1] for tokens in drafts}) if len(drafts[0]) > 1 else 0)
     assert max(lasts) > 1
 
 
@@ -330,7 +331,7 @@ def test_it_works_ahead_for_few_requests_of_another_machine(make, ahead, request
 def test_whose_address_is_another_machines():
     """Nothing is sent: the last is an address that is reserved for documentation, and only bound to."""
     hosts = ("local", "unknown", "127.0.0.1", "127.0.0.2", "203.0.113.7")
-    assert [is_elsewhere(host) for host in hosts] == [False] * 4 + [True]
+    assert [is_remote_host(host) for host in hosts] == [False] * 4 + [True]
 
 
 def test_a_failure_between_steps_costs_no_step(make, monkeypatch):

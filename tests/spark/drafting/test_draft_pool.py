@@ -246,7 +246,7 @@ def test_a_long_context_is_seeded_anew_as_credit_comes(parts: Parts) -> None:
 def test_a_worker_that_takes_no_context_loses_the_lease_in_the_end(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It answers pings and grants no credit: no round is ever late, for none can be asked for."""
+    """The worker answers pings and grants no credit: no round is ever late, for none can be asked for."""
     monkeypatch.setattr("dspark_spark.drafting.draft_pool.SEED_S", 0.2)
     rig = build_pool_rig(parts, context_credit_rows=16)
     rig.wires[0].down = lambda frame: [] if type_of(frame) is MessageType.PONG else [frame]
@@ -286,7 +286,7 @@ def test_groups_that_are_late_together_are_late_once_each(parts: Parts) -> None:
 def test_a_worker_whose_rounds_keep_timing_out_loses_its_leases_and_rests(
     parts: Parts, undisturbed: list[list[int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool_members, "REST_S", 1000.0)
+    monkeypatch.setattr(pool_members, "BACKOFF_S", 1000.0)
     rig = build_pool_rig(parts, deadline_ms=300, heartbeat_ms=60_000)
     readers = start(rig)
     end = silence(rig.wires[0])
@@ -313,19 +313,19 @@ def test_a_resting_worker_is_tried_again_with_growing_pauses(parts: Parts, monke
     for late in (1, 2, 3, 4, 5, 6, 7, 8):
         worker.link.health.late_rounds = late
         worker.judge(1_000)
-        rests.append(max(0, worker.rest_until_ns - 1_000) / 1e9)
+        rests.append(max(0, worker.backoff_until_ns - 1_000) / 1e9)
         worker.judge(5_000)  # looked at again, with nothing new
-        assert worker.rest_until_ns in (0, int(rests[-1] * 1e9) + 1_000)
+        assert worker.backoff_until_ns in (0, int(rests[-1] * 1e9) + 1_000)
     assert rests == [0, 1, 2, 4, 5, 5, 5, 5]
     worker.link.health.late_rounds = 0  # it answered
     worker.judge(6_000)
-    assert worker.rest_until_ns == 0
+    assert worker.backoff_until_ns == 0
 
 
 def test_a_rested_worker_gets_a_request_and_is_healthy_again(
     parts: Parts, monkeypatch: pytest.MonkeyPatch, undisturbed: list[list[int]]
 ) -> None:
-    monkeypatch.setattr(pool_members, "REST_S", 0.6)
+    monkeypatch.setattr(pool_members, "BACKOFF_S", 0.6)
     rig = build_pool_rig(parts, deadline_ms=300, heartbeat_ms=60_000)
     readers = start(rig, 2)
     end = silence(rig.wires[0])
@@ -467,7 +467,7 @@ def test_a_liar_that_is_restarted_again_and_again_is_asked_ever_more_rarely(
 
 
 def test_a_worker_without_free_state_slots_passes_its_requests_on(parts: Parts) -> None:
-    """It accepts leases, and refuses their steps: another one takes them after two losses."""
+    """The worker accepts leases, and refuses their steps: another one takes them after two losses."""
     workers = [parts.worker(slots=1, max_slots=4, step_deadline_ms=600_000), parts.worker(step_deadline_ms=600_000)]
     rig = build_pool_rig(parts, workers)
     readers = start(rig, 4, max_tokens=40, steps=6)

@@ -10,7 +10,7 @@ from tests.scribe import DRAFTS, with_scribe
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 PROMPT = list(range(10, 85))
-"""It takes three chunks."""
+"""A prompt of three prefill chunks."""
 
 
 @pytest.fixture

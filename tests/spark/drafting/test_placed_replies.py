@@ -1,4 +1,4 @@
-"""Those who ask workers for dense rows have them received in place: the engine's link, and the benchmark's verifier."""
+"""The engine's link and the benchmark's verifier receive dense rows in place."""
 
 from __future__ import annotations
 

@@ -230,7 +230,7 @@ def test_a_reply_to_the_last_tenant_of_a_slot_is_not_the_next_ones(parts: Parts,
 def test_a_request_that_is_cancelled_at_any_turn_costs_nobody_else_anything(
     parts: Parts, undisturbed: list[list[int]], turns: int, held: bool
 ) -> None:
-    """Also while its reply is under way: the slot's next tenant gets its own drafts."""
+    """The slot's next request gets its own drafts, even if the previous one's reply is still in flight."""
     rig = build_pool_rig(parts, deadline_ms=40, heartbeat_ms=60_000)
     readers = [rig.ask(prompt, max_tokens=TOKENS) for prompt in prompts(2)]
     rig.ask([9, 8, 7], name="gone", max_tokens=TOKENS)

@@ -30,7 +30,7 @@ def served(parts, reach=REACH, length=None, slots=2, files=None, **hello):
 
 
 def drafts_of(rig, monkeypatch):
-    """By the position of their anchor. Confidences depend on all that the drafter has read."""
+    """Record drafts by their anchor's position. Their confidences depend on all that the drafter has read."""
     seen = {}
 
     def spy(draft):
@@ -76,7 +76,8 @@ def test_a_hit_on_disk_gets_the_drafts_of_a_miss(block, monkeypatch, tmp_path, f
         return cached, drafts
 
     answer(first, "used")
-    assert answer(later, "used") == ((first - (first == later)) // BLOCK * BLOCK, answer(later, "new")[1])
+    reusable = first - 1 if first == later else first
+    assert answer(later, "used") == (reusable // BLOCK * BLOCK, answer(later, "new")[1])
 
 
 def test_a_recurrent_target_goes_on_from_memory_after_a_hit_on_disk_that_brought_only_a_window_of_taps(block, tmp_path):

@@ -45,7 +45,7 @@ def rig_of(parts: Parts, spark: dict[str, Any], worker: dict[str, Any]) -> Rig:
 
 
 def both_ways(rig: Rig) -> tuple[list[bytes], list[bytes]]:
-    """From now on, the frames that the worker gets and sends."""
+    """Record the frames that the worker receives and sends from now on."""
     up: list[bytes] = []
     down: list[bytes] = []
 

@@ -39,7 +39,7 @@ def test_the_worker_knows_the_whole_text(rig: Rig, monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize("pause", [1, 2, 3, 9])
 def test_rounds_without_the_worker_leave_no_gap(rig: Rig, monkeypatch: pytest.MonkeyPatch, pause: int) -> None:
-    """As copies and rests make them. The few rows of such a pause would fit into the next STEP, which has no ids."""
+    """Prompt lookup and backoff cause such rounds. Their few taps would fit into the next STEP, which has no ids."""
     seen, asked = watch(rig, monkeypatch), cycle([True, True, *[False] * pause])
     plan = DraftRounds._plan
     monkeypatch.setattr(DraftRounds, "_plan", lambda *its: plan(*its) if next(asked) else dict.fromkeys(its[2], 0))

@@ -217,7 +217,7 @@ def test_a_budget_of_minus_one_is_the_rest_of_the_context(server, route, field):
 
 @pytest.mark.parametrize(("data", "status"), [("QUJD" * 5000, 200), ("QUJD" * 9000, 413), ("word " * 1000, 413)])
 def test_pictures_have_more_room_than_text(serve_with, data, status):
-    """They add up, and an agent cannot take one back."""
+    """Pictures add up, and an agent cannot take one back."""
     picture = {"type": "image", "source": PICTURE["source"] | {"data": data}}
     shown = {"type": "input_image", "image_url": f"data:image/png;base64,{data}"}
     with serve_with(EndpointSettings(max_body_bytes=4096)) as endpoint:

@@ -40,7 +40,7 @@ def drain(engine: Any, metrics: Metrics) -> list[Delta]:
     return asyncio.run(collect())
 
 
-def test_deltas_behind_the_finish_reason_are_not_read_and_the_engine_is_told() -> None:
+def test_deltas_after_the_finish_reason_are_not_read_and_the_engine_is_told() -> None:
     end = Delta(token_ids=(7,), finish_reason="stop")
     engine, metrics = OneGenerationEngine([end, Delta("late")]), Metrics(0)
     assert drain(engine, metrics) == [end]

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from dspark_spark.requests.half_characters import without_halves
+from dspark_spark.requests.surrogates import replace_lone_surrogates
 from tests.spark.http.answers import IGNORED, QUESTIONS, last_prompt
 
 APIS = ("chat/completions", "responses", "messages")
@@ -22,7 +22,7 @@ def user(content):
 
 
 def post(endpoint, api, body):
-    """body: JSON as bytes, or as a value whose text beyond ASCII is escaped."""
+    """Post `body`, which is JSON as bytes, or a value whose non-ASCII text is escaped."""
     endpoint.engine.max_context = 2000
     content = body if isinstance(body, bytes) else json.dumps(body)
     return endpoint.http.post(f"/v1/{api}", content=content, headers={"content-type": "application/json"})
@@ -89,7 +89,7 @@ def test_only_halves_change():
         expected = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
         for escaped in (True, False):
             body = json.dumps(text, ensure_ascii=escaped).encode("utf-8", "surrogatepass")
-            assert json.loads(without_halves(body).decode()) == expected
+            assert json.loads(replace_lone_surrogates(body).decode()) == expected
 
 
 @pytest.mark.parametrize("api", APIS)

@@ -37,7 +37,7 @@ def shared_endpoint():
 
 @pytest.fixture
 def coder(endpoint):
-    """It goes on behind the gap, as an instruct model does whose EOS is that of a turn."""
+    """Mock a model that continues after the gap, as an instruct model does whose EOS only ends a turn."""
     endpoint.engine.script = [tuple(endpoint.tokenizer.encode(text)) for text in ("12", f"3{PAD}4</s>")]
     return endpoint
 

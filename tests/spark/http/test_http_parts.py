@@ -28,7 +28,7 @@ def spelled(entries):
 def play(endpoint, text, is_cut, width):
     """Scripts the text, and returns a budget that ends with it or leaves room for the end token."""
     endpoint.engine.max_context, endpoint.engine.script = 2000, rounds(text, width)
-    return len(text.encode()) + (not is_cut)
+    return len(text.encode()) + (0 if is_cut else 1)
 
 
 # What was generated, whether the budget ended it, each item's status, and the tokens in the message's logprobs.
@@ -71,14 +71,14 @@ def test_the_items_of_a_response(endpoint, text, is_cut, statuses, scored):
 
 
 @pytest.mark.parametrize(("text", "is_cut"), [answer[:2] for answer in ANSWERS])
-def test_the_logprobs_of_a_chat_begin_behind_the_thought(endpoint, text, is_cut):
+def test_the_logprobs_of_a_chat_begin_after_the_reasoning(endpoint, text, is_cut):
     behind = text.partition("</think>")[2].removeprefix(GAP) if text.startswith("<think>") else text
     for width, with_ids in ((1, False), (3, False), (999, False), (3, True)):
         fields = {"max_tokens": play(endpoint, text, is_cut, width), "return_token_ids": with_ids}
         fields |= {"tools": [{"function": {"name": "f"}}], "logprobs": True, "include_reasoning": False}
         for answers in ([endpoint.chat(**fields).json()], events_of(endpoint.chat(stream=True, **fields))):
             entries = [entry for answer in answers for entry in answer["choices"][0]["logprobs"]["content"]]
-            assert spelled(entries) == (text if with_ids else behind) + "$" * (not is_cut)
+            assert spelled(entries) == (text if with_ids else behind) + ("" if is_cut else "$")
 
 
 @pytest.mark.parametrize(("text", "is_cut", "statuses"), [answer[:3] for answer in ANSWERS if answer[0]])

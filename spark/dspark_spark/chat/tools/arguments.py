@@ -6,19 +6,19 @@ import json
 import re
 from typing import NamedTuple, Protocol
 
-from dspark_spark.chat.marks import until_mark
+from dspark_spark.chat.markers import split_at_marker
 from dspark_spark.engine.api import GEMMA_QUOTE, GEMMA_WORD, pieces, xml_values
 
 
-class Step(NamedTuple):
+class ArgumentDelta(NamedTuple):
     """The result of one read: `size` characters were consumed and converted to `json`.
 
-    `is_frame` says that they were markup and not a value, so that stop strings do not apply to them.
+    `is_markup` says that they were markup and not a value, so that stop strings do not apply to them.
     """
 
     size: int
     json: str
-    is_frame: bool = False
+    is_markup: bool = False
 
 
 class ArgumentReader(Protocol):
@@ -28,7 +28,7 @@ class ArgumentReader(Protocol):
 
     complete: bool
 
-    def read(self, text: str) -> Step | None:
+    def read(self, text: str) -> ArgumentDelta | None:
         """Convert a prefix of the unread `text`, or return None if more text is needed to interpret it."""
         ...
 
@@ -40,7 +40,7 @@ class JsonReader:
         self.complete = self._quoted = self._escaped = False
         self._depth = 0
 
-    def read(self, text: str) -> Step:
+    def read(self, text: str) -> ArgumentDelta:
         for count, char in enumerate(text, 1):
             if self._escaped:
                 self._escaped = False
@@ -52,8 +52,8 @@ class JsonReader:
                 self._depth += 1 if char in "{[" else -1
                 if not self._depth:
                     self.complete = True
-                    return Step(count, text[:count])
-        return Step(len(text), text)
+                    return ArgumentDelta(count, text[:count])
+        return ArgumentDelta(len(text), text)
 
 
 class GemmaReader:
@@ -65,21 +65,21 @@ class GemmaReader:
         self.complete = self._quoted = False
         self._depth = 0
 
-    def read(self, text: str) -> Step | None:
+    def read(self, text: str) -> ArgumentDelta | None:
         if text.startswith(GEMMA_QUOTE):
             self._quoted = not self._quoted
-            return Step(len(GEMMA_QUOTE), '"', is_frame=True)
+            return ArgumentDelta(len(GEMMA_QUOTE), '"', is_markup=True)
         if self._quoted:
-            return _string_step(until_mark(text, (GEMMA_QUOTE,))[0])
+            return _string_step(split_at_marker(text, (GEMMA_QUOTE,))[0])
         if (sign := text[0]) in "{}[],:":
             self._depth += {"{": 1, "}": -1}.get(sign, 0)
             self.complete = not self._depth
-            return Step(1, f"{sign} " if sign in ",:" else sign, is_frame=True)
+            return ArgumentDelta(1, f"{sign} " if sign in ",:" else sign, is_markup=True)
         if (found := self._WORD.match(text)) is None:
             return None
         word = found[1]
         is_key = found[2] == ":"
-        return Step(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
+        return ArgumentDelta(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
 
 
 class XmlReader:
@@ -96,43 +96,43 @@ class XmlReader:
         self._streaming: str | None = None
         self._container: JsonReader | None = None
 
-    def read(self, text: str) -> Step | None:
+    def read(self, text: str) -> ArgumentDelta | None:
         if self._kinds is None:
             return self._tag(text)
         if self._container is not None and not self._container.complete:
             return self._container.read(text)  # its strings may spell the end of the value
-        value, end, _ = until_mark(text, (self._tags.value_end,))
+        value, end, _ = split_at_marker(text, (self._tags.value_end,))
         if end and not value and self._streaming:
             closing = '"' if self._streaming == "string" else ""
             self._kinds = None
             self._streaming = None
-            return Step(len(end), closing, is_frame=True)
+            return ArgumentDelta(len(end), closing, is_markup=True)
         if self._streaming:
             return _string_step(value)
         if value and xml_values.is_string(value[0], self._kinds):
             self._streaming = "string"
-            return Step(0, '"')
+            return ArgumentDelta(0, '"')
         if value[:1] in ("[", "{") and self._kinds != xml_values.ALL_KINDS:
             self._streaming = "json"
             self._container = JsonReader()
             return self._container.read(text)
         if end:
             self._streaming = "json"
-            return Step(len(value), xml_values.as_json(value, self._kinds))
+            return ArgumentDelta(len(value), xml_values.as_json(value, self._kinds))
         return None
 
-    def _tag(self, text: str) -> Step | None:
+    def _tag(self, text: str) -> ArgumentDelta | None:
         tags = self._tags
         opening = self._opening
         if found := re.match(pieces.as_regex((pieces.BREAKS, tags.end)), text):
             self.complete = True
-            return Step(found.end(), "{}" if opening == "{" else "}", is_frame=True)
+            return ArgumentDelta(found.end(), "{}" if opening == "{" else "}", is_markup=True)
         name, end, rest = text.partition(tags.key_start)[2].partition(tags.key_end)
         for start, kinds in tags.starts(self._parameters.of(name)) if end else ():
             if found := re.match(pieces.as_regex(start), rest):
                 self._kinds = kinds
                 self._opening = ", "
-                return Step(len(text) - len(rest) + found.end(), f"{opening}{_string(name)}: ", is_frame=True)
+                return ArgumentDelta(len(text) - len(rest) + found.end(), f"{opening}{_string(name)}: ", is_markup=True)
         return None
 
 
@@ -140,5 +140,5 @@ def _string(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
-def _string_step(part: str) -> Step | None:
-    return Step(len(part), _string(part)[1:-1]) if part else None
+def _string_step(part: str) -> ArgumentDelta | None:
+    return ArgumentDelta(len(part), _string(part)[1:-1]) if part else None

@@ -18,7 +18,7 @@ SAME_NAME = re.compile(NAME)
 
 
 @dataclass(frozen=True)
-class CallFormat:
+class ToolCallFormat:
     """The syntax of one family's tool calls:
 
     `marker opening NAME before_arguments {...} (between NAME before_arguments {...})* closing`
@@ -43,8 +43,8 @@ class CallFormat:
     tokens: tuple[str, ...] = ()
     """The special tokens that a vocabulary must have for this format."""
     in_header: bool = False
-    """Whether the marker counts only in a message header (see `envelopes`)."""
-    thought_key: str | None = None
+    """Whether the marker counts only in a message header (see `channels`)."""
+    reasoning_key: str | None = None
     """The key for earlier reasoning, if the template has no place for content next to calls. Content moves there
     too.
     """
@@ -92,10 +92,12 @@ def _key(name: str) -> Pieces:
     return _GAP, f'"{name}"', pieces.COLON
 
 
-def _deepseek(name: str, block: str) -> CallFormat:
+def _deepseek(name: str, block: str) -> ToolCallFormat:
     invoke = (_BREAKS, f'<{_DSML}invoke name="')
     end = f"</{_DSML}{block}>"
-    return CallFormat(name, (f"<{_DSML}{block}>",), invoke, ('">',), invoke, (_BREAKS, end), notation="dsml", end=end)
+    return ToolCallFormat(
+        name, (f"<{_DSML}{block}>",), invoke, ('">',), invoke, (_BREAKS, end), notation="dsml", end=end
+    )
 
 
 _NAMED = (_GAP, "{", *_key("name"), '"')
@@ -107,7 +109,7 @@ _LIST = ((_GAP, "[", *_NAMED), _ARGUMENTS, (*_ITEM_END, ",", *_NAMED), (*_ITEM_E
 _CLOSED = ("</tool_call>", _BREAKS)
 _MUSE_END = (_BREAKS, "</atem:function_calls>")
 
-HERMES = CallFormat(
+HERMES = ToolCallFormat(
     "hermes",
     markers=("<tool_call>",),
     opening=_NAMED,
@@ -116,9 +118,9 @@ HERMES = CallFormat(
     closing=(_GAP, "}", _GAP, *_CLOSED),
     end="</tool_call>",
 )
-GRANITE = CallFormat("granite", ("<|tool_call|>", "<tool_call>"), *_LIST, tokens=("<|tool_call|>",))
+GRANITE = ToolCallFormat("granite", ("<|tool_call|>", "<tool_call>"), *_LIST, tokens=("<|tool_call|>",))
 """Granite 3's. Its template names the first marker and writes no calls, and the models also spell the second."""
-HARMONY = CallFormat(
+HARMONY = ToolCallFormat(
     "harmony",
     markers=("to=functions.",),
     opening=(),
@@ -126,9 +128,9 @@ HARMONY = CallFormat(
     between=None,
     tokens=("<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>"),
     in_header=True,
-    thought_key="thinking",
+    reasoning_key="thinking",
 )
-MUSE = CallFormat(
+MUSE = ToolCallFormat(
     "muse",
     markers=("to=",),
     opening=(),
@@ -141,7 +143,7 @@ MUSE = CallFormat(
 )
 FORMATS = (
     HERMES,
-    CallFormat(
+    ToolCallFormat(
         "llama3_json",
         markers=('{"name":', '{"type": "function", "name":'),
         opening=(re.compile(' ?"'),),
@@ -151,10 +153,10 @@ FORMATS = (
         first_only=True,
         lead="<|python_tag|>",
     ),
-    CallFormat("mistral", _CALLS, *_LIST, short_ids=True),
-    CallFormat("mistral_v11", _CALLS, (), ("[CALL_ID]", _ID, "[ARGS]"), _CALLS, short_ids=True),
-    CallFormat("mistral_v13", _CALLS, (), ("[ARGS]",), _CALLS, short_ids=True),
-    CallFormat(
+    ToolCallFormat("mistral", _CALLS, *_LIST, short_ids=True),
+    ToolCallFormat("mistral_v11", _CALLS, (), ("[CALL_ID]", _ID, "[ARGS]"), _CALLS, short_ids=True),
+    ToolCallFormat("mistral_v13", _CALLS, (), ("[ARGS]",), _CALLS, short_ids=True),
+    ToolCallFormat(
         "qwen3_coder",
         # The model sometimes leaves out its first `<tool_call>`.
         markers=("<tool_call>", "<function="),
@@ -165,12 +167,12 @@ FORMATS = (
         notation="xml",
         end="</tool_call>",
     ),
-    CallFormat(
+    ToolCallFormat(
         "glm", ("<tool_call>",), (), (), (_BREAKS, "<tool_call>"), (_BREAKS,), notation="glm", end="</tool_call>"
     ),
     _deepseek("deepseek_v4", "tool_calls"),
     _deepseek("deepseek_v32", "function_calls"),
-    CallFormat(
+    ToolCallFormat(
         "gemma4",
         markers=("<|tool_call>",),
         opening=("call:",),
@@ -179,7 +181,7 @@ FORMATS = (
         closing=("<tool_call|>",),
         notation="gemma",
         tokens=(GEMMA_QUOTE,),
-        thought_key="reasoning_content",
+        reasoning_key="reasoning_content",
         end="<tool_call|>",
     ),
     HARMONY,

@@ -10,9 +10,9 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark_spark.chat.tools.dialect import ToolDialect
 from dspark_spark.chat.tools.formats import SAME_NAME
-from dspark_spark.chat.tools.offer import Offered, ToolOffer
+from dspark_spark.chat.tools.selection import ToolDefinition, ToolSelection
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import (
     AsyncEngine,
     Grammar,
@@ -32,42 +32,51 @@ _OPENINGS = (b'{"', b"{", b"[", b'"')
 
 
 async def call_grammar(
-    engine: AsyncEngine, tokenizer: ChatTokenizer, dialect: ToolDialect, offer: ToolOffer, answer: Constraint | None
+    engine: AsyncEngine,
+    tokenizer: ChatTokenizer,
+    adapter: TemplateAdapter,
+    selection: ToolSelection,
+    answer: Constraint | None,
 ) -> tuple[Grammar, tuple[str, ...]]:
     """Compile the grammar of an answer with tools, and return it with the schema keywords that it does not enforce.
 
     `answer` constrains an answer without calls. Raises ApiError 400.
     """
-    form = dialect.form
-    if answer is not None and not offer.required and (answer.schema is None or form.first_only):
+    call_format = adapter.call_format
+    if answer is not None and not selection.required and (answer.schema is None or call_format.first_only):
         message = f'{answer.param}: such an answer cannot be told from a call; remove it, or send tool_choice "none"'
         raise bad_request(message, answer.param)
-    schemas = await argument_schemas(dialect, offer)
+    schemas = await argument_schemas(adapter, selection)
     answer_rule = None
-    if answer is not None and not offer.required:
+    if answer is not None and not selection.required:
         answer_rule = f"schema_{len(schemas)}"
         schemas = schemas + answer.spec.schemas
-    rules = [*_start_rules(dialect, offer.required, answer_rule, answer is not None), *call_rules(dialect, offer)]
+    rules = [
+        *_start_rules(adapter, selection.required, answer_rule, answer is not None),
+        *call_rules(adapter, selection),
+    ]
     grammar = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
-    if answer is not None and not offer.required:
+    if answer is not None and not selection.required:
         opening = _opening(tokenizer, await answer.compile(engine), grammar)
         return grammar if opening is None else CallOrAnswer(grammar, opening), grammar.unenforced
-    if offer.required or form.first_only:
+    if selection.required or call_format.first_only:
         return grammar, grammar.unenforced
-    return FreeText(tokenizer, tuple(marker.encode() for marker in form.markers), grammar, grammar), grammar.unenforced
+    return FreeText(
+        tokenizer, tuple(marker.encode() for marker in call_format.markers), grammar, grammar
+    ), grammar.unenforced
 
 
-async def argument_schemas(dialect: ToolDialect, offer: ToolOffer) -> tuple[Schema, ...]:
+async def argument_schemas(adapter: TemplateAdapter, selection: ToolSelection) -> tuple[Schema, ...]:
     """Return the argument schemas of the functions that may be called. Raises ApiError 400."""
-    return await asyncio.to_thread(lambda: tuple(_arguments(dialect, tool) for tool in offer.allowed))
+    return await asyncio.to_thread(lambda: tuple(_arguments(adapter, tool) for tool in selection.allowed))
 
 
-async def parameter_kinds(dialect: ToolDialect, offer: ToolOffer) -> dict[str, xml_values.ParameterKinds]:
+async def parameter_kinds(adapter: TemplateAdapter, selection: ToolSelection) -> dict[str, xml_values.ParameterKinds]:
     """Return the JSON types of each function's parameters for the parser. Call this after compiling the grammar."""
-    if dialect.form.tags is None:
+    if adapter.call_format.tags is None:
         return {}
     return await asyncio.to_thread(
-        lambda: {tool.name: xml_values.parameter_kinds(_arguments(dialect, tool)) for tool in offer.allowed}
+        lambda: {tool.name: xml_values.parameter_kinds(_arguments(adapter, tool)) for tool in selection.allowed}
     )
 
 
@@ -78,7 +87,7 @@ def _opening(tokenizer: ChatTokenizer, answer: Grammar, either: Grammar) -> int 
     return next(iter([by_text[text] for text in _OPENINGS if text in by_text] + only), None)
 
 
-def _arguments(dialect: ToolDialect, tool: Offered) -> Schema:
+def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
     """Return the schema of a tool's arguments. An empty list of parameters means that it takes none."""
     path = f"{tool.path}.{tool.schema_field}"
     schema = ANY_OBJECT | (tool.parameters or {"properties": {}}) | {"nullable": False}
@@ -86,26 +95,28 @@ def _arguments(dialect: ToolDialect, tool: Offered) -> Schema:
         raise bad_request(f'{path}: give a schema of the type "object"', path)
     if schema.get("properties") == {} and not _PROPERTY_KEYWORDS & schema.keys():
         schema.setdefault("additionalProperties", False)
-    special = tuple(dialect.special.items())
+    special = tuple(adapter.special.items())
     return Schema(
-        path, schema_text(schema), tool.strict, arguments=True, notation=dialect.form.notation, special=special
+        path, schema_text(schema), tool.strict, arguments=True, notation=adapter.call_format.notation, special=special
     )
 
 
-def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None, only_at_start: bool) -> list[str]:
+def _start_rules(adapter: TemplateAdapter, required: bool, answer_rule: str | None, only_at_start: bool) -> list[str]:
     """Return the Lark rules up to the marker. With `only_at_start`, the parser accepts no text before it."""
-    form = dialect.form
-    special = dialect.special
-    lead = f"<[{special[form.lead]}]>? " if form.lead and form.lead in special else ""
-    calls = f"{lead}({' | '.join(pieces.as_lark((marker,), special) for marker in form.markers)}) calls"
+    call_format = adapter.call_format
+    special = adapter.special
+    lead = f"<[{special[call_format.lead]}]>? " if call_format.lead and call_format.lead in special else ""
+    calls = f"{lead}({' | '.join(pieces.as_lark((marker,), special) for marker in call_format.markers)}) calls"
     if required:
-        return [f"start: {'' if only_at_start or form.first_only else pieces.as_lark((pieces.BREAKS,), {})} {calls}"]
+        return [
+            f"start: {'' if only_at_start or call_format.first_only else pieces.as_lark((pieces.BREAKS,), {})} {calls}"
+        ]
     if answer_rule is not None:
         return [f"start: {calls} | {answer_rule}"]
-    terminals = ["ANY: /(?s:.*)/", f"MARKER: {' | '.join(map(json.dumps, form.markers))}"]
-    if form.first_only:
+    terminals = ["ANY: /(?s:.*)/", f"MARKER: {' | '.join(map(json.dumps, call_format.markers))}"]
+    if call_format.first_only:
         return [f"start: {calls} | TEXT", "TEXT: ANY & ~(MARKER ANY)", *terminals]
-    parts = {marker: pieces.until_token(marker, special) for marker in form.markers}
+    parts = {marker: pieces.until_token(marker, special) for marker in call_format.markers}
     tokens = [marker for marker, (_, rest) in parts.items() if rest]
     if not tokens:
         return ["start: ANY | to_marker calls", "to_marker[lazy]: ANY MARKER", *terminals]
@@ -115,28 +126,28 @@ def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None, 
     for number, (letters, rest) in enumerate(parts[marker] for marker in tokens):
         terminals += [f"BEFORE_{number}: TEXT? {json.dumps(letters)}"] if letters else []
         alternatives.append(f"{f'BEFORE_{number}' if letters else 'TEXT?'} {pieces.as_lark((rest,), special)} calls")
-    if spelled := " | ".join(json.dumps(marker) for marker in form.markers if marker not in tokens):
+    if spelled := " | ".join(json.dumps(marker) for marker in call_format.markers if marker not in tokens):
         alternatives.append("to_marker calls")
         terminals.append(f"to_marker[lazy]: TEXT? ({spelled})")
     return [f"start: {' | '.join(alternatives)}", *terminals]
 
 
-def call_rules(dialect: ToolDialect, offer: ToolOffer) -> list[str]:
+def call_rules(adapter: TemplateAdapter, selection: ToolSelection) -> list[str]:
     """Return the Lark rules of `calls`, which is all that follows the marker."""
-    form = dialect.form
-    lark = partial(pieces.as_lark, special=dialect.special)
+    call_format = adapter.call_format
+    lark = partial(pieces.as_lark, special=adapter.special)
     # A model that never learned calls does not know when to stop making them.
-    parallel = dialect.lists_tools if offer.parallel is None else offer.parallel
-    more = f"({lark(form.between)} call)*" if parallel and form.between else ""
-    after_name = form.before_arguments
+    parallel = adapter.lists_tools if selection.parallel is None else selection.parallel
+    more = f"({lark(call_format.between)} call)*" if parallel and call_format.between else ""
+    after_name = call_format.before_arguments
     heads = (
         lark((tool.name, *(tool.name if piece is SAME_NAME else piece for piece in after_name)))
         if SAME_NAME in after_name
         else f"{json.dumps(tool.name)} behind_name"
-        for tool in offer.allowed
+        for tool in selection.allowed
     )
     return [
-        f"calls: {lark(form.opening)} call {more} {lark(form.closing)}",
+        f"calls: {lark(call_format.opening)} call {more} {lark(call_format.closing)}",
         "call: " + " | ".join(f"{head} schema_{index}" for index, head in enumerate(heads)),
         *([] if SAME_NAME in after_name else [f"behind_name: {lark(after_name)}"]),
     ]

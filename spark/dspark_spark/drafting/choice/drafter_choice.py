@@ -70,14 +70,14 @@ class DrafterChoice:
             is_used = OWN in rules.used
             note = status.note or (None if is_used else "It is not used, because another machine drafts.")
             return replace(status, is_used=is_used, note=note)
-        standing = rules.standings.get(status.address)
+        record = rules.standings.get(status.address)
         is_used = status.address in rules.used
         note = status.note
         if note is None and not is_used and status.state in ("up", "late"):
-            why = standing and standing.why_not
+            why = record and record.rejection_reason
             note = f"It is not used, because {why or 'another drafter is being measured'}."
-        is_kept = is_used and standing is not None and standing.verdict == "kept"
-        gain = standing.gain if standing else None
+        is_kept = is_used and record is not None and record.verdict == "kept"
+        gain = record.gain if record else None
         freed = self.freed_bytes if is_kept else None
         return replace(status, is_used=is_used, note=note, gain=gain, freed_bytes=freed)
 

@@ -112,7 +112,7 @@ class Machines:
         pool.
         """
         local = self._local
-        is_wanted = self._choice.rules.wants_own
+        is_wanted = self._choice.rules.wants_local
         if local is None:
             return []
         if is_wanted:
@@ -124,7 +124,7 @@ class Machines:
             self._is_local_stopped = True
             self._choice.freed_bytes = freed
             frees = f", which frees {freed / 2**20:.0f} MiB" if freed else ""
-            logger.info("the own drafter is ended%s", frees, extra=logs.event("own_ended"))
+            logger.info("stopped the local drafter%s", frees, extra=logs.event("own_ended"))
         note = "It is starting." if is_wanted else "It is ended, since another machine drafts."
         row = WorkerStatus("", "connecting" if is_wanted else "ended", 0, None, place="own", note=note)
         return [

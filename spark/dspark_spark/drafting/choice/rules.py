@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from dspark.process import logs
-from dspark_spark.drafting.choice.waits import Wait, Waits, gain_over, mean_share
+from dspark_spark.drafting.choice.waits import Wait, Waits, estimate_gain, mean_share
 
 logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # the simulator sets up no log
@@ -37,13 +37,13 @@ KEPT_BELOW = 0.90
 """The speedup below which a kept machine gets a new trial."""
 ROUNDS = 12
 """The number of rounds in a measurement, and between two reviews of a kept machine."""
-DRY_TURNS = 16
+MAX_DRAFTLESS_STEPS = 16
 """The number of steps without drafts that end a measurement early. Over a very bad link, speculation soon pauses."""
 LAST_ROUNDS = 3
 """The number of recent rounds by which a kept machine is reviewed in that case."""
 FRESH_ROUNDS = 64
 """The number of remote rounds for which a measurement of the local drafter is fresh enough to reject a machine."""
-LOST_ROUND = 0.5
+LOST_ROUND_PENALTY = 0.5
 """The cost of an unanswered round beyond its wait, in target passes: the drafts that would have been accepted."""
 FAR_MS = 20.0
 """The round-trip time above which the local drafter is measured first, since that may make the trial unnecessary."""
@@ -55,23 +55,23 @@ LONGEST_STAY_S = 3600.0
 RETRY_S = 600.0
 """The time until a rejected machine gets a new trial. It doubles up to `LONGEST_RETRY_S`."""
 LONGEST_RETRY_S = 4 * 3600.0
-SOONER = 20
+EARLY_RETRY_FACTOR = 20
 """The factor by which that time shrinks once the machine's round-trip time has halved, or it has been away."""
 
 
 @dataclass(slots=True)
-class Standing:
+class MachineRecord:
     """The measurements of one remote machine, and the verdict on it.
 
-    `gain` is its speedup over the local drafter. `aside_s` is when it was last set aside, `pause_s` for how long, and
-    `round_trip_ms` what its link took then.
+    `gain` is its speedup over the local drafter. `set_aside_at_s` is when it was last set aside, `pause_s` for how
+    long, and `round_trip_ms` what its link took then.
     """
 
     verdict: Literal["untried", "kept", "aside"] = "untried"
     waits: Waits = field(default_factory=Waits)
     gain: float | None = None
-    why_not: str | None = None
-    aside_s: float = 0.0
+    rejection_reason: str | None = None
+    set_aside_at_s: float = 0.0
     pause_s: float = 0.0
     round_trip_ms: float | None = None
     was_away: bool = False
@@ -80,16 +80,16 @@ class Standing:
 class Rules:
     """The state of the choice between drafters.
 
-    `used` holds the drafters that should get requests, and `trial` the machine on trial. `wants_own` says whether the
+    `used` holds the drafters that should get requests, and `trial` the machine on trial. `wants_local` says whether the
     local drafter should run. `in_passes` says that the drafter needs one forward pass per draft token. `on_change` is
     called when earlier measurements of the draft latency no longer apply.
     """
 
     def __init__(self, *, has_own: bool, in_passes: bool) -> None:
-        self.wants_own = self._has_local = has_own
+        self.wants_local = self._has_local = has_own
         self.used: frozenset[str] = frozenset([OWN])
         self.trial: str | None = None
-        self.standings: dict[str, Standing] = {}
+        self.standings: dict[str, MachineRecord] = {}
         self.on_change: Callable[[], None] = lambda: None
         self._in_passes = in_passes
         self._local_waits = Waits()
@@ -108,7 +108,7 @@ class Rules:
         """
         if target_s <= 0 or not (depth or is_lost) or (OWN in drafters and len(drafters) > 1):
             return
-        penalty = LOST_ROUND if is_lost else 0.0
+        penalty = LOST_ROUND_PENALTY if is_lost else 0.0
         passes = max(1, depth) if self._in_passes else 1
         wait = Wait(wait_s / target_s + penalty, passes)
         self._draftless_steps = 0
@@ -127,7 +127,7 @@ class Rules:
     def went_without(self) -> None:
         """Record a step that asked for no drafts, because speculation is paused or the worker is not ready."""
         self._draftless_steps += 1
-        if self._draftless_steps != DRY_TURNS or self._rounds <= 1:
+        if self._draftless_steps != MAX_DRAFTLESS_STEPS or self._rounds <= 1:
             return
         for name in self.used:
             waits = self._waits(name)
@@ -142,24 +142,24 @@ class Rules:
         machines that have announced that they are shutting down.
         """
         before = self.used, self.trial
-        remotes = {name: self.standings.setdefault(name, Standing()) for name in up if name != OWN}
-        for name, standing in self.standings.items():
+        remotes = {name: self.standings.setdefault(name, MachineRecord()) for name in up if name != OWN}
+        for name, record in self.standings.items():
             if name not in up:
-                standing.was_away = True
+                record.was_away = True
             elif not self._has_local:
-                standing.verdict = "kept"
-            elif standing.verdict == "aside" and _is_retry_due(standing, now_s, up[name]):
-                standing.verdict = "untried"
+                record.verdict = "kept"
+            elif record.verdict == "aside" and _is_retry_due(record, now_s, up[name]):
+                record.verdict = "untried"
         if self.trial not in remotes or not remotes[self.trial].waits.seen:
             self.trial = next((name for name, one in remotes.items() if self._try_begin_trial(name, one, up)), None)
         needs_local = self.trial is not None and self._try_finish_trial(self.trial, now_s, up)
-        kept = frozenset(name for name, standing in remotes.items() if standing.verdict == "kept")
+        kept = frozenset(name for name, record in remotes.items() if record.verdict == "kept")
         self._update_local_drafter(
             now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_spare=bool(kept)
         )
         if self.trial is not None:
             self.used = frozenset([OWN if needs_local and OWN in up else self.trial])
-        elif kept or self.wants_own:  # otherwise the machines that were just lost stay chosen, and count as missing
+        elif kept or self.wants_local:  # otherwise the machines that were just lost stay chosen, and count as missing
             self.used = kept or frozenset([OWN] if OWN in up or not remotes else remotes)
         if before != (self.used, self.trial):
             self._draftless_steps = self._rounds = 0
@@ -167,15 +167,15 @@ class Rules:
         return before[0] != self.used
 
     def _waits(self, name: str) -> Waits:
-        return self._local_waits if name == OWN else self.standings.setdefault(name, Standing()).waits
+        return self._local_waits if name == OWN else self.standings.setdefault(name, MachineRecord()).waits
 
     @property
     def _is_local_fresh(self) -> bool:
         return self._local_waits.is_measured and self._local_age_rounds <= FRESH_ROUNDS
 
-    def _try_begin_trial(self, name: str, standing: Standing, up: Mapping[str, float | None]) -> bool:
+    def _try_begin_trial(self, name: str, record: MachineRecord, up: Mapping[str, float | None]) -> bool:
         """Return whether the machine's trial begins. It does not if its round trip alone makes it clearly slower."""
-        if standing.verdict != "untried":
+        if record.verdict != "untried":
             return False
         if ((round_trip_ms := up[name]) or 0) > FAR_MS and OWN in up and not self._local_waits.is_measured:
             return False
@@ -184,44 +184,44 @@ class Rules:
             target_ms = 1e3 * self._target_s
             if (target_ms + wait_ms) / (target_ms + round_trip_ms) < TRIED_BELOW:
                 why = f"a round trip to it takes {round_trip_ms:.3g} ms, and drafting here only {wait_ms:.3g} ms"
-                _record_rejection(name, standing, why)
+                _record_rejection(name, record, why)
                 return False
-        standing.waits.clear()
+        record.waits.clear()
         return True
 
     def _try_finish_trial(self, name: str, now_s: float, up: Mapping[str, float | None]) -> bool:
         """End the trial if possible. Return True if it still needs a measurement of the local drafter."""
-        standing = self.standings[name]
-        if not (standing.waits.is_measured and self._local_waits.is_measured):
-            return standing.waits.is_measured
-        gain = gain_over(self._local_waits.seen, standing.waits.seen)
-        if gain.at_best >= TRIED_BELOW:
-            standing.verdict = "kept"
-            standing.why_not = None
-            text = "%s drafts from now on: answers are %.2f times as fast as with the own drafter"
+        record = self.standings[name]
+        if not (record.waits.is_measured and self._local_waits.is_measured):
+            return record.waits.is_measured
+        gain = estimate_gain(self._local_waits.seen, record.waits.seen)
+        if gain.upper_bound >= TRIED_BELOW:
+            record.verdict = "kept"
+            record.rejection_reason = None
+            text = "%s drafts from now on: answers are %.2f times as fast as with the local drafter"
             logger.info(text, name, gain.measured, extra=logs.event("chosen", worker=name))
         elif self._is_local_fresh or any(self.standings[one].verdict == "kept" for one in up if one != OWN):
-            standing.verdict = "aside"
-            standing.aside_s = now_s
-            standing.round_trip_ms = up[name]
-            standing.pause_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * standing.pause_s))
-            standing.was_away = False
+            record.verdict = "aside"
+            record.set_aside_at_s = now_s
+            record.round_trip_ms = up[name]
+            record.pause_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * record.pause_s))
+            record.was_away = False
             link = "" if up[name] is None else f" (a round trip takes {up[name]:.3g} ms)"
-            _record_rejection(name, standing, f"with it answers were only {gain.measured:.2f} times as fast{link}")
+            _record_rejection(name, record, f"with it answers were only {gain.measured:.2f} times as fast{link}")
         else:
             return True
-        standing.gain = round(gain.measured, 3)
+        record.gain = round(gain.measured, 3)
         self.trial = None
         return False
 
-    def _review_kept(self, standing: Standing, first: int) -> None:
+    def _review_kept(self, record: MachineRecord, first: int) -> None:
         """Schedule a new trial for a kept machine if its waits from index `first` on are too long."""
-        if standing.verdict == "kept" and self._local_waits.is_measured and len(standing.waits.seen) > 1:
-            gain = gain_over(self._local_waits.seen, list(standing.waits.seen)[first:])
-            if gain.at_best < KEPT_BELOW:
-                standing.verdict = "untried"
+        if record.verdict == "kept" and self._local_waits.is_measured and len(record.waits.seen) > 1:
+            gain = estimate_gain(self._local_waits.seen, list(record.waits.seen)[first:])
+            if gain.upper_bound < KEPT_BELOW:
+                record.verdict = "untried"
             elif not first:
-                standing.gain = round(gain.measured, 3)
+                record.gain = round(gain.measured, 3)
 
     def _update_local_drafter(
         self, now_s: float, leaving: Sequence[str], *, is_needed: bool, has_remotes: bool, is_spare: bool
@@ -230,27 +230,29 @@ class Rules:
         if has_remotes:
             self._remote_seen_s = now_s
         last_leaving = None if has_remotes else next((name for name in leaving if name in self.used), None)
-        if self.wants_own:
+        if self.wants_local:
             if is_spare and self.trial is None and now_s - self._local_changed_s >= self._min_uptime_s:
-                self.wants_own = False
+                self.wants_local = False
                 self._local_changed_s = now_s
         elif self._has_local and (is_needed or last_leaving or now_s - self._remote_seen_s > AWAY_S):
             was_calm = now_s - self._local_changed_s >= LONGEST_STAY_S
             self._min_uptime_s = STAY_S if was_calm else min(LONGEST_STAY_S, max(STAY_S, 2 * self._min_uptime_s))
-            self.wants_own = True
+            self.wants_local = True
             self._local_changed_s = now_s
             why = f"{self.trial} may be slower" if is_needed else f"no other machine has been of use for {AWAY_S:g} s"
             why = f"{last_leaving} is leaving" if last_leaving else why
-            logger.info("the own drafter starts again, because %s", why, extra=logs.event("own_started"))
+            logger.info("restarting the local drafter, because %s", why, extra=logs.event("own_started"))
 
 
-def _is_retry_due(standing: Standing, now_s: float, round_trip_ms: float | None) -> bool:
-    has_halved = round_trip_ms is not None and 2 * round_trip_ms < (standing.round_trip_ms or 0)
-    return now_s - standing.aside_s >= standing.pause_s / (SOONER if has_halved or standing.was_away else 1)
+def _is_retry_due(record: MachineRecord, now_s: float, round_trip_ms: float | None) -> bool:
+    has_halved = round_trip_ms is not None and 2 * round_trip_ms < (record.round_trip_ms or 0)
+    return now_s - record.set_aside_at_s >= record.pause_s / (
+        EARLY_RETRY_FACTOR if has_halved or record.was_away else 1
+    )
 
 
-def _record_rejection(name: str, standing: Standing, why: str) -> None:
+def _record_rejection(name: str, record: MachineRecord, why: str) -> None:
     """Record why a machine is not used. It is logged only once, until the machine has been kept again."""
-    if standing.why_not is None:
+    if record.rejection_reason is None:
         logger.warning("%s is not used, because %s", name, why, extra=logs.event("set_aside", worker=name))
-    standing.why_not = why
+    record.rejection_reason = why

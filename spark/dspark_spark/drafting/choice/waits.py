@@ -28,7 +28,7 @@ class Gain(NamedTuple):
     """A speedup over the local drafter: the measured value, and the upper end of its confidence interval."""
 
     measured: float
-    at_best: float
+    upper_bound: float
 
 
 class Waits:
@@ -49,7 +49,7 @@ def mean_share(waits: Sequence[Wait]) -> float:
     return fsum(wait.share for wait in waits) / len(waits)
 
 
-def gain_over(local: Sequence[Wait], remote: Sequence[Wait]) -> Gain:
+def estimate_gain(local: Sequence[Wait], remote: Sequence[Wait]) -> Gain:
     """Estimate the speedup of `remote` over `local` at the remote's chain length. Each needs at least two waits."""
     local_passes = sum(wait.passes for wait in local) / len(local)
     remote_passes = sum(wait.passes for wait in remote) / len(remote)

@@ -41,11 +41,16 @@ class Journal:
         self._down_ns = self._logged_ns = now_ns()
         self._obstacle = ""
         self.is_attended = False
+        self.is_local = False
 
     def joined(self, terms: Negotiated) -> None:
         """The worker has accepted."""
         offer = f"wire {terms.version.text}, {terms.max_slots} slots, depth {terms.max_depth}"
-        if self._epoch is None:
+        if self._epoch is None and self.is_local:
+            # Every `dspark serve` prints this line, and its user never chose the address or the wire version.
+            fields = logs.event("joined", worker=self._address, cause="accepted")
+            logger.info("the local drafter is ready: up to %d draft tokens per step", terms.max_depth, extra=fields)
+        elif self._epoch is None:
             self._log(logging.INFO, "joined", "accepted", f"joined: {offer}")
         else:
             cause = "reconnected" if terms.peer_epoch == self._epoch else "restarted"

@@ -22,7 +22,7 @@ KEPT = 3
 """The number of samples whose minimum is reported. The others may have waited for a busy worker or for a core."""
 
 
-class Sounding:
+class RoundTripProbe:
     """The round-trip probe of one link. `receive` polls it with a timeout in milliseconds, and `fail` restarts it."""
 
     def __init__(self, channel: Channel, receive: Callable[[int], object], fail: Callable[[Exception], None]) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import UNSET, Struct, UnsetType, field
 
 from dspark_spark.chat.messages import arguments_of
-from dspark_spark.chat.reading import AnswerParser, Reading
+from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.engine.api import Delta
 from dspark_spark.http.chunks import RequestMetrics, Speculation
 from dspark_spark.http.generation import ChoiceState
@@ -73,10 +73,10 @@ class TokenCount(Struct):
 class MessageReply:
     """Implements `stream.Reply`."""
 
-    def __init__(self, head: ReplyHead, streams: bool, reading: Reading) -> None:
+    def __init__(self, head: ReplyHead, streams: bool, output_spec: OutputSpec) -> None:
         self._head = head
         self._streams = streams
-        self._parser = AnswerParser(reading)
+        self._parser = OutputParser(output_spec)
         self._message = MessageObject(id=head.id, model=head.model)
         self._begun = False
 
@@ -90,8 +90,8 @@ class MessageReply:
             self._begun = True
             self._message.usage = _usage([state])
             events = self._event("message_start", message=self._message)
-        thought, text, pieces = self._parser.read(delta)
-        for kind, name, new in ((ThinkingBlock, "thinking", thought), (TextBlock, "text", text)):
+        reasoning, text, pieces = self._parser.read(delta)
+        for kind, name, new in ((ThinkingBlock, "thinking", reasoning), (TextBlock, "text", text)):
             if new:
                 content = self._message.content
                 events += b"" if content and isinstance(content[-1], kind) else self._begin(kind())

@@ -10,18 +10,18 @@ from pydantic import BeforeValidator, Field
 
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.messages import (
-    THOUGHT,
+    REASONING_KEY,
     PlainMessage,
     arguments_of,
-    instead_of,
-    joined,
-    newest,
+    merge_adjacent,
+    newest_index,
+    placeholder_for,
     plain_call,
     plain_result,
-    present,
     refused_part,
+    require_field,
 )
-from dspark_spark.chat.tools.offer import Offered, Toolbox
+from dspark_spark.chat.tools.selection import Toolbox, ToolDefinition
 from dspark_spark.requests import schema
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.schema import StrictModel, optional
@@ -98,7 +98,7 @@ class ThinkingSwitch(StrictModel):
         Literal["enabled", "adaptive", "between_tools", "disabled"],
         Field(description='"enabled", "adaptive", "between_tools" or "disabled"'),
     ]
-    budget_tokens: schema.ThoughtTokens = None
+    budget_tokens: schema.ReasoningTokens = None
 
 
 class OutputFormat(StrictModel):
@@ -144,29 +144,31 @@ class CountRequest(StrictModel):
         # Clients of this API join a message that was refused with the next, so that no picture in it ever gets old.
         roles = [turn.role for turn in self.messages]
         is_new = "assistant" not in roles
-        last = newest(roles)
+        last = newest_index(roles)
         # Messages of one role that follow each other are one turn in this API.
         for _, run in groupby(enumerate(self.messages), lambda numbered: numbered[1].role):
             parts = (part for at, turn in run for part in _normalize_turn(turn, at, later, is_new and at == last))
             messages += sorted(parts, key=lambda part: part["role"] != "tool")
-        messages = joined(present(messages or None, "messages", "a message with text"), ("system", "user", "assistant"))
+        messages = merge_adjacent(
+            require_field(messages or None, "messages", "a message with text"), ("system", "user", "assistant")
+        )
         toolbox.update(later)
         choice = self.tool_choice or MessageToolChoice(type="auto")
         parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
-        thinks = None if self.thinking is None else self.thinking.type != "disabled"
+        enable_reasoning = None if self.thinking is None else self.thinking.type != "disabled"
         continues = messages[-1]["role"] == "assistant" and "tool_calls" not in messages[-1]
         answer = self.requested_format()[1]
         effort = self.output_config.effort if self.output_config else None
-        requested = {"thinking": thinks and not parses_reasoning, "output_config.effort": effort}
+        requested = {"thinking": enable_reasoning and not parses_reasoning, "output_config.effort": effort}
         return Conversation(
             messages,
-            toolbox.offer(_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
+            toolbox.select(_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
             self.chat_template_kwargs or {},
             add_generation_prompt=not continues,
             continues=continues,
-            thinks=thinks,
+            enable_reasoning=enable_reasoning,
             answer_schema=answer.json_schema if answer else None,
-            passed_over=[*toolbox.passed_over, *(path for path, value in requested.items() if value)],
+            ignored_fields=[*toolbox.ignored_fields, *(path for path, value in requested.items() if value)],
             effort=("output_config.effort", effort),
         )
 
@@ -180,8 +182,8 @@ class MessageRequest(CountRequest, schema.GenerationFields):
     def stops(self) -> Sequence[str]:
         return self.stop_sequences or super().stops()
 
-    def thought_tokens(self) -> int | None:
-        given = super().thought_tokens()
+    def reasoning_token_limit(self) -> int | None:
+        given = super().reasoning_token_limit()
         return self.thinking.budget_tokens if given is None and self.thinking else given
 
     def answer_format(self) -> schema.AnswerFormat:
@@ -191,17 +193,17 @@ class MessageRequest(CountRequest, schema.GenerationFields):
 
 def _add_tool(toolbox: Toolbox, tool: MessageTool, path: str) -> None:
     if tool.type in (None, "custom"):
-        name = present(tool.name, f"{path}.name")
+        name = require_field(tool.name, f"{path}.name")
         text = tool.description or ""
-        toolbox.tools.append(Offered(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
+        toolbox.tools.append(ToolDefinition(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
     else:
-        toolbox.passed_over.append(path)
+        toolbox.ignored_fields.append(path)
 
 
 def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, is_new: bool) -> list[PlainMessage]:
     path = f"messages[{index}].content"
     if turn.role != "system":
-        return _normalize_blocks(turn.role, present(turn.content, path, _BLOCKS), path, toolbox, is_new)
+        return _normalize_blocks(turn.role, require_field(turn.content, path, _BLOCKS), path, toolbox, is_new)
     return [
         message
         for message in _normalize_blocks(turn.role, turn.content or (), path, toolbox, is_new)
@@ -230,13 +232,13 @@ def _normalize_blocks(
         elif block.type not in _BLOCK_TYPES:
             if refuses_media:
                 raise refused_part(block.type, at)
-            texts.append(instead_of(dict(block), block.type, at, toolbox.passed_over))
+            texts.append(placeholder_for(dict(block), block.type, at, toolbox.ignored_fields))
         elif block.type == "text":
-            texts.append(present(block.text, f"{at}.text"))
+            texts.append(require_field(block.text, f"{at}.text"))
         elif role != ("user" if block.type == "tool_result" else "assistant"):
             raise bad_request(f"{at}.type: a {block.type} block does not belong to the role {role}", f"{at}.type")
         elif block.type == "tool_result":
-            result = plain_result(block.tool_use_id, block.content, f"{at}.content", toolbox.passed_over)
+            result = plain_result(block.tool_use_id, block.content, f"{at}.content", toolbox.ignored_fields)
             result["content"] = f"Error: {result['content']}" if block.is_error else result["content"]
             results.append(result)
         elif block.type == "tool_use":
@@ -245,7 +247,7 @@ def _normalize_blocks(
             reasoning_parts.append(block.thinking)
     message: PlainMessage = {"role": role, "content": "\n".join(texts)}
     message |= {"tool_calls": calls} if calls else {}
-    message |= {THOUGHT: "\n".join(reasoning_parts)} if reasoning_parts else {}
+    message |= {REASONING_KEY: "\n".join(reasoning_parts)} if reasoning_parts else {}
     return results if results and not texts else [*results, message]
 
 
@@ -253,4 +255,4 @@ def _add_tool_or_ignore(toolbox: Toolbox, block: Block, path: str) -> None:
     if block.type == "tool_addition" and block.tool and block.tool.definition:
         _add_tool(toolbox, block.tool.definition, f"{path}.tool.definition")
     else:
-        toolbox.passed_over.append(path)
+        toolbox.ignored_fields.append(path)

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.requests.prompts import Ids
-from dspark_spark.requests.sampling_parameters import prompt_room
+from dspark_spark.requests.sampling_parameters import max_prompt_tokens
 from dspark_spark.requests.schema import GenerationFields
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
-NO_MARKS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
+NO_FIM_TOKENS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
 
 
 class _Form(NamedTuple):
@@ -39,7 +39,7 @@ Files = Sequence[tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
-class GapMarks:
+class FimTokens:
     """The FIM tokens of one model.
 
     `file` is the token before a file's name, or empty. `ends` are the stop tokens, the first of which is the prefix
@@ -112,20 +112,20 @@ class GapMarks:
         return self.tokenizer.encode_behind(self.form.prefix, f"{text}\n")[1:]
 
 
-def gap_room(fields: GenerationFields, params: SamplingParams, max_context: int) -> int:
+def fim_prompt_budget(fields: GenerationFields, params: SamplingParams, max_context: int) -> int:
     """How long a prompt that is cut to fit may be."""
     asked = fields.truncate_prompt_tokens or -1
-    return prompt_room(params, max_context) if asked == -1 else min(asked, max_context)
+    return max_prompt_tokens(params, max_context) if asked == -1 else min(asked, max_context)
 
 
-def find_gap_marks(tokenizer: ChatTokenizer) -> GapMarks | None:
+def find_gap_marks(tokenizer: ChatTokenizer) -> FimTokens | None:
     """Return the vocabulary's FIM tokens, or None if it has none."""
     for form in _FORMS:
         marks = list(filter(None, form))
         if len(found := _tokens(tokenizer, marks)) == len(marks):
             files = _tokens(tokenizer, _FILES)
             ends = found | files | _tokens(tokenizer, _ENDS)
-            return GapMarks(tokenizer, form, next(iter(files), ""), tuple(ends.values()))
+            return FimTokens(tokenizer, form, next(iter(files), ""), tuple(ends.values()))
     return None
 
 

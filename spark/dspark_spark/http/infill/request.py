@@ -9,7 +9,7 @@ from typing import Annotated, Self
 from pydantic import Field
 
 from dspark_spark.engine.api import Dictation
-from dspark_spark.http.infill.marks import GapMarks
+from dspark_spark.http.infill.marks import FimTokens
 from dspark_spark.requests import schema
 from dspark_spark.requests.prompts import Ids
 from dspark_spark.requests.schema import StrictModel, optional
@@ -47,24 +47,24 @@ class InfillRequest(schema.GenerationFields):
     def asked_tokens(self) -> int | None:
         return super().asked_tokens() if self.n_predict in (None, -1) else self.n_predict
 
-    def in_common_words(self) -> Self:
+    def normalized(self) -> Self:
         """Return a copy in which llama.cpp's seed and penalty are converted to the fields that all routes share."""
         seed = None if self.seed == _RANDOM_SEED else self.seed
         penalty = self.repeat_penalty or self.repetition_penalty
         return self.model_copy(update={"seed": seed, "repetition_penalty": penalty})
 
-    def fitted_prompt(self, marks: GapMarks, budget: int) -> tuple[Ids, bool]:
+    def fitted_prompt(self, fim_tokens: FimTokens, budget: int) -> tuple[Ids, bool]:
         """The ids, and whether text was left out. Editors do not know the context, and count on being cut to it."""
         files = [(file.filename or "", file.text) for file in self.input_extra or ()]
         prefix = self.input_prefix + (self.prompt or "")
         in_steps = self.truncate_prompt_tokens in (None, -1)
-        return next(marks.prompts([prefix], self.input_suffix, budget, files, in_steps=in_steps))
+        return next(fim_tokens.prompts([prefix], self.input_suffix, budget, files, in_steps=in_steps))
 
-    def within_block(self, marks: GapMarks) -> Dictation | None:
+    def within_block(self, fim_tokens: FimTokens) -> Dictation | None:
         """Ends the text where a line has less indentation than `n_indent`."""
         if not self.n_indent or self.ignore_eos:
             return None
-        return _Indented(marks, re.compile(rb"\n[ \t]{0,%d}\S" % (self.n_indent - 1)), self.n_indent)
+        return _Indented(fim_tokens, re.compile(rb"\n[ \t]{0,%d}\S" % (self.n_indent - 1)), self.n_indent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class _Indented:
     `outside` matches the start of such a line. `line` is the current line, as long as it is or may become one.
     """
 
-    marks: GapMarks
+    fim_tokens: FimTokens
     outside: re.Pattern[bytes]
     min_indent: int
     line: bytes = b""
@@ -83,7 +83,7 @@ class _Indented:
         text = self._with(token)
         found = self.outside.search(text)
         # A token that also ends the line before is kept, and the next one ends the text.
-        return self.marks.ends[0] if found and not text[: found.start()].strip() else token
+        return self.fim_tokens.ends[0] if found and not text[: found.start()].strip() else token
 
     def after(self, token: int) -> Dictation:
         text = self._with(token)
@@ -93,4 +93,4 @@ class _Indented:
         return replace(self, line=newline + line if newline and len(line) < self.min_indent else b"")
 
     def _with(self, token: int) -> bytes:
-        return self.line + self.marks.tokenizer.decode_bytes((token,))
+        return self.line + self.fim_tokens.tokenizer.decode_bytes((token,))

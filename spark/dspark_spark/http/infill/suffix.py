@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dspark_spark.engine.api import SamplingParams
-from dspark_spark.http.infill.marks import GapMarks, gap_room
+from dspark_spark.http.infill.marks import FimTokens, fim_prompt_budget
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
 from dspark_spark.requests.prompts import Ids, check_size
 from dspark_spark.requests.schema import MAX_CHOICES, CompletionRequest
 
 
-def gap_prompts(
-    marks: GapMarks, fields: CompletionRequest, params: SamplingParams, max_prompts: int, max_context: int
+def fim_prompts(
+    fim_tokens: FimTokens, fields: CompletionRequest, params: SamplingParams, max_prompts: int, max_context: int
 ) -> list[Ids]:
     """Each text of `prompt` is the prefix of a gap. Raises ApiError 400."""
     if fields.echo:
@@ -22,12 +22,14 @@ def gap_prompts(
     budget = None
     suffix = fields.suffix or ""
     if fields.truncate_prompt_tokens is None:
-        check_size(marks.tokenizer, (max(given, key=len), suffix), max_context, "prompt")
+        check_size(fim_tokens.tokenizer, (max(given, key=len), suffix), max_context, "prompt")
     else:
-        budget = gap_room(fields, params, max_context)
+        budget = fim_prompt_budget(fields, params, max_context)
     prompts = []
     add_special = fields.add_special_tokens is not False
-    for ids, _ in marks.prompts(given, suffix, budget, (), add_special, in_steps=fields.truncate_prompt_tokens == -1):
+    for ids, _ in fim_tokens.prompts(
+        given, suffix, budget, (), add_special, in_steps=fields.truncate_prompt_tokens == -1
+    ):
         if len(ids) >= max_context:
             raise ContextOverflowError(len(ids), max_context)
         prompts.append(ids)

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from msgspec import UNSET
 
 from dspark_spark.chat.messages import custom_input
-from dspark_spark.chat.reading import AnswerParser, Reading
+from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.thinking import Phase
-from dspark_spark.chat.tools.parser import CallPiece
+from dspark_spark.chat.tools.parser import ToolCallDelta
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.logprobs import PlacedLogprobs
@@ -38,14 +38,16 @@ from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowErro
 class ResponseReply:
     """Implements `stream.Reply`. The output is reasoning, a message and calls, or some of them."""
 
-    def __init__(self, head: ReplyHead, fields: ResponseRequest, params: SamplingParams, reading: Reading) -> None:
+    def __init__(
+        self, head: ReplyHead, fields: ResponseRequest, params: SamplingParams, output_spec: OutputSpec
+    ) -> None:
         self._head = head
         self._streams = bool(fields.stream)
-        self._reading = reading
-        self._parser = AnswerParser(reading)
+        self._output_spec = output_spec
+        self._parser = OutputParser(output_spec)
         self._numbers = itertools.count()
         self._text = OutputText()
-        self._thought = ReasoningText()
+        self._reasoning = ReasoningText()
         self._arguments = ""  # of the latest call
         self._logprobs = PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
         given = fields.model_dump(include={"text", "tools", "tool_choice"}, by_alias=True, exclude_none=True)
@@ -71,16 +73,16 @@ class ResponseReply:
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
         is_last = delta.finish_reason is not None
-        thought, text, pieces = self._parser.read(delta)
+        reasoning, text, pieces = self._parser.read(delta)
         self._logprobs.add(delta.logprobs)
-        events = self._add_thought(thought) if thought else b""
+        events = self._add_reasoning(reasoning) if reasoning else b""
         if text or (is_last and self._text.text):
             logprobs = self._take_logprobs(len(text), is_last)
             events += self._add_text(text, logprobs) if text or logprobs else b""
         events += b"".join(map(self._add_call, pieces))
         if is_last and not self._response.output:
-            has_thought = self._parser.answer_start or self._parser.phase is Phase.THOUGHT
-            events += self._add_thought("") if has_thought else self._add_text("", self._take_logprobs(0, is_last))
+            has_reasoning = self._parser.answer_start or self._parser.phase is Phase.THOUGHT
+            events += self._add_reasoning("") if has_reasoning else self._add_text("", self._take_logprobs(0, is_last))
         return events
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
@@ -134,15 +136,15 @@ class ResponseReply:
         is_all = is_last and not self._parser.calls.in_calls
         return self._logprobs.take(start, math.inf if is_all else start + len(self._text.text) + count)
 
-    def _add_thought(self, text: str) -> bytes:
+    def _add_reasoning(self, text: str) -> bytes:
         events = b""
         if not self._response.output:
             item = OutputReasoning(f"rs_{uuid.uuid4().hex}")
             events = self._begin_item(item) + self._item_event(
-                "content_part.added", content_index=0, part=self._thought
+                "content_part.added", content_index=0, part=self._reasoning
             )
-            item.content.append(self._thought)
-        self._thought.text += text
+            item.content.append(self._reasoning)
+        self._reasoning.text += text
         return events + self._item_event("reasoning_text.delta", content_index=0, delta=text)
 
     def _add_text(self, text: str, entries: Sequence[TokenLogprob]) -> bytes:
@@ -159,12 +161,14 @@ class ResponseReply:
         self._text.logprobs += logprobs
         return events + self._item_event("output_text.delta", content_index=0, delta=text, logprobs=logprobs)
 
-    def _add_call(self, piece: CallPiece) -> bytes:
+    def _add_call(self, piece: ToolCallDelta) -> bytes:
         events = b""
         if piece.is_first:
-            tool = self._reading.tool(piece.call.name)
+            tool = self._output_spec.tool(piece.call.name)
             kind, prefix = (OutputCustomCall, "ctc") if tool.custom else (OutputCall, "fc")
-            call = kind(f"{prefix}_{uuid.uuid4().hex}", piece.call.id, tool.own_name, namespace=tool.namespace or UNSET)
+            call = kind(
+                f"{prefix}_{uuid.uuid4().hex}", piece.call.id, tool.client_name, namespace=tool.namespace or UNSET
+            )
             events = self._begin_item(call)
         item = self._response.output[-1]
         self._arguments = piece.call.arguments
@@ -193,8 +197,8 @@ class ResponseReply:
             events = self._item_event("custom_tool_call_input.delta", delta=item.input)
             events += self._item_event("custom_tool_call_input.done", input=item.input)
         elif isinstance(item, OutputReasoning):
-            events = self._item_event("reasoning_text.done", content_index=0, text=self._thought.text)
-            events += self._item_event("content_part.done", content_index=0, part=self._thought)
+            events = self._item_event("reasoning_text.done", content_index=0, text=self._reasoning.text)
+            events += self._item_event("content_part.done", content_index=0, part=self._reasoning)
         else:
             events = self._item_event("output_text.done", content_index=0, text=part.text, logprobs=part.logprobs)
             events += self._item_event("content_part.done", content_index=0, part=part)

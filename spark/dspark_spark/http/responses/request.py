@@ -6,20 +6,20 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from dspark_spark.chat.conversation import Conversation, unheard
+from dspark_spark.chat.conversation import Conversation, non_default_fields
 from dspark_spark.chat.messages import (
-    THOUGHT,
+    REASONING_KEY,
     PlainMessage,
     arguments_of,
-    joined,
     lines,
-    newest,
+    merge_adjacent,
+    newest_index,
     plain_call,
     plain_message,
     plain_result,
-    present,
+    require_field,
 )
-from dspark_spark.chat.tools.offer import CUSTOM_INPUT, Toolbox, full_name
+from dspark_spark.chat.tools.selection import CUSTOM_INPUT, Toolbox, full_name
 from dspark_spark.requests import schema
 from dspark_spark.requests.errors import unsupported_parameter
 from dspark_spark.requests.schema import StrictModel, optional
@@ -96,9 +96,9 @@ class ResponseToolChoice(schema.ToolMode):
     tools: Annotated[list[NamedTool], schema.FEW_ENOUGH] | None = optional(schema.TOOLS)
 
     def chosen(self) -> tuple[str, list[str | None] | None]:
-        """The mode and the names, for `Toolbox.offer`."""
+        """The mode and the names, for `Toolbox.select`."""
         if self.type == "allowed_tools":
-            tools = present(self.tools, "tool_choice.tools", schema.TOOLS)
+            tools = require_field(self.tools, "tool_choice.tools", schema.TOOLS)
             supported = [tool for tool in tools if tool.type in ("function", "custom", "namespace")]
             return self.mode or "auto", [tool.name and full_name(tool.namespace, tool.name) for tool in supported]
         is_one = self.type in ("function", "custom")
@@ -173,29 +173,30 @@ class ResponseRequest(schema.GenerationFields):
         later = Toolbox()
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
-        new = newest([item.role for item in self.input])
+        new = newest_index([item.role for item in self.input])
         for index, item in enumerate(self.input):
             path = f"input[{index}]"
             if item.type in _HOSTED:
-                toolbox.passed_over.append(path)
+                toolbox.ignored_fields.append(path)
             elif item.type in _WITH_TOOLS:
-                for number, tool in enumerate(present(item.tools, f"{path}.tools", schema.TOOLS)):
+                for number, tool in enumerate(require_field(item.tools, f"{path}.tools", schema.TOOLS)):
                     _add_tool(later, tool, f"{path}.tools[{number}]")
-            elif message := _normalize_item(item, path, toolbox.passed_over, index >= new):
+            elif message := _normalize_item(item, path, toolbox.ignored_fields, index >= new):
                 messages.append(message)
         toolbox.update(later)
-        present(messages or None, "input", "at least one message")
+        require_field(messages or None, "input", "at least one message")
         effort = self.reasoning.effort if self.reasoning else None
         verbosity = self.text.verbosity if self.text else None
         return Conversation(
             # Reasoning and calls are items of their own here; for a template they belong to the assistant's message.
-            joined(messages, ("assistant",)),
-            toolbox.offer(*(self.tool_choice or ResponseToolChoice(type="auto")).chosen(), self.parallel_tool_calls),
+            merge_adjacent(messages, ("assistant",)),
+            toolbox.select(*(self.tool_choice or ResponseToolChoice(type="auto")).chosen(), self.parallel_tool_calls),
             self.chat_template_kwargs or {},
             "input",
-            thinks=None if effort is None else effort != "none",
+            enable_reasoning=None if effort is None else effort != "none",
             drops_oldest=self.truncation == "auto",
-            passed_over=toolbox.passed_over + unheard(("reasoning.effort", effort), ("text.verbosity", verbosity)),
+            ignored_fields=toolbox.ignored_fields
+            + non_default_fields(("reasoning.effort", effort), ("text.verbosity", verbosity)),
             effort=("reasoning.effort", effort),
         )
 
@@ -203,13 +204,13 @@ class ResponseRequest(schema.GenerationFields):
 def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = None) -> None:
     is_group = tool.type == "namespace" and group is None
     if not is_group and tool.type not in ("function", "custom"):
-        toolbox.passed_over.append(path)
+        toolbox.ignored_fields.append(path)
         return
-    name = present(tool.name, f"{path}.name", schema.NAMING)
+    name = require_field(tool.name, f"{path}.name", schema.NAMING)
     namespace = group.name if group else None
     text = lines([group.description if group else None, tool.description])
     if is_group and isinstance(tool, ResponseTool):
-        for index, inner in enumerate(present(tool.tools, f"{path}.tools", schema.TOOLS)):
+        for index, inner in enumerate(require_field(tool.tools, f"{path}.tools", schema.TOOLS)):
             _add_tool(toolbox, inner, f"{path}.tools[{index}]", tool)
     elif tool.type == "custom":
         toolbox.add_custom(path, schema.CustomTool(name=name, description=text, format=tool.format), namespace)
@@ -218,25 +219,25 @@ def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | N
         toolbox.add_function(path, function, namespace)
 
 
-def _normalize_item(item: InputItem, path: str, passed_over: list[str], is_new: bool) -> PlainMessage | None:
+def _normalize_item(item: InputItem, path: str, ignored_fields: list[str], is_new: bool) -> PlainMessage | None:
     """Convert an item to a message, or return None if it has nothing to show, such as encrypted reasoning."""
     if item.type in (None, "message"):
-        role = present(item.role, f"{path}.role")
-        return plain_message(role, item.content, f"{path}.content", None if is_new else passed_over)
+        role = require_field(item.role, f"{path}.role")
+        return plain_message(role, item.content, f"{path}.content", None if is_new else ignored_fields)
     if item.type in ("reasoning", "thinking"):
-        parts = plain_message("assistant", item.content, f"{path}.content", passed_over)
-        thought = lines([parts.get(THOUGHT), parts["content"]])
-        return {"role": "assistant", "content": "", THOUGHT: thought} if thought else None
+        parts = plain_message("assistant", item.content, f"{path}.content", ignored_fields)
+        reasoning = lines([parts.get(REASONING_KEY), parts["content"]])
+        return {"role": "assistant", "content": "", REASONING_KEY: reasoning} if reasoning else None
     if item.type in _RESULTS:
         # A result may come unasked, as the news of a task that ran in the background.
-        return plain_result(item.call_id, item.output, f"{path}.output", passed_over)
+        return plain_result(item.call_id, item.output, f"{path}.output", ignored_fields)
     if item.type in _CALLS:
         name = item.name and full_name(item.namespace, item.name)
         values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
         call = plain_call(item.call_id, name, values)
         return {"role": "assistant", "content": "", "tool_calls": [call]}
     if not is_new and str(item.type).endswith(("_call", "_call_output")):  # of a tool that only another server offers
-        passed_over.append(path)
+        ignored_fields.append(path)
         return None
     remedy = "send messages, reasoning, calls and their outputs, each whole: nothing is stored"
     raise unsupported_parameter(f"{path}.type", remedy=remedy)

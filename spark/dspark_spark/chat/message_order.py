@@ -13,7 +13,7 @@ from itertools import groupby, pairwise, takewhile
 from dspark_spark.chat.messages import PlainMessage, plain_call
 
 Messages = list[PlainMessage]
-Mend = Callable[[Messages], Messages]
+OrderFix = Callable[[Messages], Messages]
 
 SAMPLE_FUNCTION = "sample_function"
 RETURNED = "The function returned: "
@@ -23,7 +23,7 @@ _WITH_CALL = "You said with this call: "
 _ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool"}
 
 
-def results_behind_calls(messages: Messages) -> Messages:
+def move_results_after_calls(messages: Messages) -> Messages:
     """Move tool results right after their calls. A result that follows no call becomes a user message."""
     fixed: Messages = []
     for _, run in groupby(messages, lambda message: message["role"] == "assistant"):
@@ -34,13 +34,13 @@ def results_behind_calls(messages: Messages) -> Messages:
     return fixed
 
 
-def one_opening(messages: Messages) -> Messages:
+def merge_system_prompts(messages: Messages) -> Messages:
     """Merge the leading system messages into one."""
     opening, rest = _split_system_prompt(messages)
     return [{"role": "system", "content": _paragraphs(opening)}, *rest] if opening else rest
 
 
-def later_system_in_place(messages: Messages) -> Messages:
+def inline_later_system(messages: Messages) -> Messages:
     """Append a later system message to the preceding user message or tool result, or else make it a user message.
 
     After a result, a separate turn would end the round of calls, and templates then rewrite the earlier turns.
@@ -57,20 +57,20 @@ def later_system_in_place(messages: Messages) -> Messages:
     return opening + [turn[0] | {"content": _paragraphs(turn)} for turn in turns]
 
 
-def opening_in_question(messages: Messages) -> Messages:
+def move_system_into_user(messages: Messages) -> Messages:
     """Move the system prompt to the start of the first user message."""
     opening, rest = _split_system_prompt(messages)
     count = 1 if rest and rest[0]["role"] == "user" else 0
     return [_user(_paragraphs(opening + rest[:count])), *rest[count:]] if opening else rest
 
 
-def question_first(messages: Messages) -> Messages:
+def start_with_user(messages: Messages) -> Messages:
     """Insert an empty user message if the conversation does not begin with one."""
     opening, rest = _split_system_prompt(messages)
     return messages if rest and rest[0]["role"] == "user" else [*opening, _user(""), *rest]
 
 
-def words_behind_calls(messages: Messages) -> Messages:
+def move_content_after_calls(messages: Messages) -> Messages:
     """Move the content that accompanies tool calls into their first result, or else into a user message."""
     fixed = messages[:1]
     for before, message in pairwise(messages):
@@ -84,14 +84,14 @@ def words_behind_calls(messages: Messages) -> Messages:
     return fixed
 
 
-def past_words_behind_calls(messages: Messages) -> Messages:
+def move_past_content_after_calls(messages: Messages) -> Messages:
     """Move such content only in finished rounds of calls, where templates drop it along with the reasoning."""
     ends = [i for i, one in enumerate(messages) if one["role"] in ("user", "assistant") and "tool_calls" not in one]
     past = ends[-1] + 1 if ends else 0
-    return words_behind_calls(messages[:past]) + messages[past:]
+    return move_content_after_calls(messages[:past]) + messages[past:]
 
 
-def answer_before_question(messages: Messages) -> Messages:
+def insert_missing_answer(messages: Messages) -> Messages:
     """Insert an answer where the user interrupts a round of calls. Mistral's newer templates refuse an empty one."""
     fixed = messages[:1]
     for before, message in pairwise(messages):
@@ -101,15 +101,15 @@ def answer_before_question(messages: Messages) -> Messages:
     return fixed
 
 
-_SAMPLES: dict[Mend, tuple[str, ...]] = {
-    results_behind_calls: ("ucur", "ucsr", "uar"),
-    one_opening: ("ssu",),
-    later_system_in_place: ("usaus", "susaus", "suasu", "sucrscrs"),
-    opening_in_question: ("su", "suau", "sucr"),
-    question_first: ("s", "au", "sau"),
-    words_behind_calls: ("uwr",),
-    past_words_behind_calls: ("uwrau",),
-    answer_before_question: ("ucru", "ucu"),
+_SAMPLES: dict[OrderFix, tuple[str, ...]] = {
+    move_results_after_calls: ("ucur", "ucsr", "uar"),
+    merge_system_prompts: ("ssu",),
+    inline_later_system: ("usaus", "susaus", "suasu", "sucrscrs"),
+    move_system_into_user: ("su", "suau", "sucr"),
+    start_with_user: ("s", "au", "sau"),
+    move_content_after_calls: ("uwr",),
+    move_past_content_after_calls: ("uwrau",),
+    insert_missing_answer: ("ucru", "ucu"),
 }
 """The fixes in the order in which they apply, each with sample conversations that reveal the need for it.
 
@@ -117,26 +117,26 @@ Each letter is a message: (s)ystem, (u)ser, (a)ssistant, tool (c)all, call (w)it
 """
 
 
-def needed_mends(prompt_of: Callable[[Messages, tuple[Mend, ...]], str]) -> tuple[Mend, ...]:
+def find_order_fixes(prompt_of: Callable[[Messages, tuple[OrderFix, ...]], str]) -> tuple[OrderFix, ...]:
     """Return the fixes that a template needs.
 
     `prompt_of` renders a conversation after the given fixes, and returns an empty string if the template refuses it.
     """
 
-    def is_kept(letters: str, mends: tuple[Mend, ...]) -> bool:
+    def is_kept(letters: str, order_fixes: tuple[OrderFix, ...]) -> bool:
         messages = _sample(letters)
-        prompt = prompt_of(messages, mends)
+        prompt = prompt_of(messages, order_fixes)
         offsets = [prompt.find(message["content"]) for message in messages if message["content"]]
         return -1 not in offsets and offsets == sorted(offsets)
 
     # A template that refuses even this may need variables from the request, and then no sample tells anything.
-    if not is_kept("uau", (opening_in_question,)):
+    if not is_kept("uau", (move_system_into_user,)):
         return ()
-    mends: tuple[Mend, ...] = ()
-    for mend, samples in _SAMPLES.items():
-        if not all(is_kept(letters, mends) for letters in samples):
-            mends += (mend,)
-    return mends
+    order_fixes: tuple[OrderFix, ...] = ()
+    for fix, samples in _SAMPLES.items():
+        if not all(is_kept(letters, order_fixes) for letters in samples):
+            order_fixes += (fix,)
+    return order_fixes
 
 
 def _sample(letters: str) -> Messages:

@@ -9,67 +9,68 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from dspark_spark.chat.envelopes import MessageTokens
-from dspark_spark.chat.harmony import HarmonyTokens
-from dspark_spark.chat.messages import THOUGHT, plain_call
-from dspark_spark.chat.muse import MuseTokens
-from dspark_spark.chat.thinking import GEMMA, MISTRAL, THINK, Marks, MarkTokens, ThinkingTokens
-from dspark_spark.chat.tools.dialect import rendered
+from dspark_spark.chat.channels import ChannelReasoningParser
+from dspark_spark.chat.harmony import HarmonyReasoningParser
+from dspark_spark.chat.messages import REASONING_KEY, plain_call
+from dspark_spark.chat.muse import MuseReasoningParser
+from dspark_spark.chat.thinking import GEMMA, MISTRAL, THINK, ReasoningMarkers, ReasoningParser, ThinkingTokens
 from dspark_spark.chat.tools.formats import HARMONY, MUSE
+from dspark_spark.chat.tools.template_adapter import rendered
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 _QUESTION = {"role": "user", "content": "hello"}
 
 
-def find_thinking(
-    tokenizer: ChatTokenizer, parser: str | None, of_calls: Mapping[int, bytes] | None = None
-) -> MarkTokens | None:
+def detect_reasoning_parser(
+    tokenizer: ChatTokenizer, parser_name: str | None, call_tokens: Mapping[int, bytes] | None = None
+) -> ReasoningParser | None:
     """Return the model's reasoning parser, or None if reasoning is not parsed.
 
-    `parser` is the value of `--reasoning-parser`. `of_calls` maps the special tokens of tool calls to their texts.
+    `parser_name` is the value of `--reasoning-parser`. `call_tokens` maps the special tokens of tool calls to their
+    texts.
     """
     template = tokenizer.template_source
     special = set(tokenizer.special_texts.values())
     in_template = {text for text in special if text in template}
     # No option turns these two off: their calls could not be read without their headers.
     if "<|channel|>" in in_template and special.issuperset(HARMONY.tokens):
-        return HarmonyTokens(tokenizer)
+        return HarmonyReasoningParser(tokenizer)
     if in_template.issuperset(MUSE.tokens):
-        return MuseTokens(tokenizer)
-    if parser == "none":
+        return MuseReasoningParser(tokenizer)
+    if parser_name == "none":
         return None
-    tag_parser = partial(ThinkingTokens, tokenizer, of_calls=of_calls)
+    tag_parser = partial(ThinkingTokens, tokenizer, call_tokens=call_tokens)
     if in_template >= {GEMMA.opening, GEMMA.close}:
         return tag_parser(GEMMA)
-    if parser is not None:
-        return tag_parser(MISTRAL if parser == "mistral" else THINK)
+    if parser_name is not None:
+        return tag_parser(MISTRAL if parser_name == "mistral" else THINK)
     if in_template >= {MISTRAL.opening, MISTRAL.close}:
-        return tag_parser(MISTRAL, _prompts_a_thought(tokenizer, MISTRAL))
+        return tag_parser(MISTRAL, _prompts_reasoning(tokenizer, MISTRAL))
     if THINK.opening in template or THINK.close in template:
-        return tag_parser(THINK, _prompts_a_thought(tokenizer, THINK))
+        return tag_parser(THINK, _prompts_reasoning(tokenizer, THINK))
     return None
 
 
-def _prompts_a_thought(tokenizer: ChatTokenizer, marks: Marks) -> bool:
+def _prompts_reasoning(tokenizer: ChatTokenizer, markers: ReasoningMarkers) -> bool:
     """Return whether a first prompt can open reasoning, close empty reasoning, or explain the markers.
 
     A template that only strips reasoning from the history may have been inherited by a model that does not reason.
     """
     switches: tuple[dict[str, bool], ...] = ({}, {"enable_thinking": True}, {"enable_thinking": False})
     prompts = (rendered(tokenizer, _QUESTION, **switch) for switch in switches)
-    return any(marks.opening in prompt or marks.close in prompt for prompt in prompts)
+    return any(markers.opening in prompt or markers.close in prompt for prompt in prompts)
 
 
-def has_unknown_thoughts(tokenizer: ChatTokenizer, thinking: MarkTokens | None) -> bool:
-    """Return whether the template renders earlier reasoning in a format that `thinking` does not parse."""
-    if isinstance(thinking, MessageTokens):
+def has_unknown_reasoning_format(tokenizer: ChatTokenizer, reasoning_parser: ReasoningParser | None) -> bool:
+    """Return whether the template renders earlier reasoning in a format that `reasoning_parser` does not parse."""
+    if isinstance(reasoning_parser, ChannelReasoningParser):
         return False
     word = "sample_thought"
     call = plain_call("a" * 9, "f", {})
-    answer = {"role": "assistant", "content": "", THOUGHT: word, "thinking": word}
+    answer = {"role": "assistant", "content": "", REASONING_KEY: word, "thinking": word}
     # Some templates keep reasoning only next to a tool call, and some refuse calls.
     for message in (answer | {"tool_calls": [call]}, answer):
         _, found, after = rendered(tokenizer, _QUESTION, message, enable_thinking=True).partition(word)
         if found:
-            return thinking is None or not after.lstrip().startswith(thinking.strays)
+            return reasoning_parser is None or not after.lstrip().startswith(reasoning_parser.stray_markers)
     return False

@@ -14,12 +14,12 @@ from functools import partial
 from itertools import zip_longest
 from typing import Any
 
-from dspark_spark.chat.messages import THOUGHT, PlainMessage, joined, lines
-from dspark_spark.chat.switches import Switches, find_switches
-from dspark_spark.chat.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, CallFormat
-from dspark_spark.chat.tools.offer import Offered
-from dspark_spark.chat.tools.shown import as_shown, find_hidden
-from dspark_spark.chat.turn_order import RETURNED, SAMPLE_FUNCTION, Mend, needed_mends, opening_in_question
+from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
+from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches
+from dspark_spark.chat.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, ToolCallFormat
+from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewrite_schema
+from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer, spelled
 
 _INSTRUCTIONS = """You can call these functions:
@@ -40,94 +40,104 @@ _AFTER_RESULTS = "Explain the result, unless you need more."
 
 
 @dataclass(frozen=True, slots=True)
-class ToolDialect:
+class TemplateAdapter:
     """What a chat template supports, and how conversations are rewritten for it."""
 
-    form: CallFormat = HERMES
+    call_format: ToolCallFormat = HERMES
     lists_tools: bool = False
     """Whether the template renders the tool definitions."""
     writes_calls: bool = False
     """Whether the template renders earlier tool calls."""
     alternates: bool = False
     """Whether the template refuses two user messages in a row."""
-    switches: Switches = field(default_factory=Switches)
+    switches: ReasoningSwitches = field(default_factory=ReasoningSwitches)
     hidden: frozenset[str] = frozenset()
     """The JSON Schema features that the template leaves out."""
-    is_foreign: bool = False
+    has_unknown_format: bool = False
     """Whether the template has a tool call format that dspark does not know."""
     nests_results: bool = False
     """Whether results belong inside the message of their calls. Gemma 4's first template has no role `tool`."""
     special: Mapping[str, int] = field(default_factory=dict)
     """The ids of the format's special tokens, by their text."""
-    mends: tuple[Mend, ...] = ()
+    order_fixes: tuple[OrderFix, ...] = ()
     """The rewrites that the template needs in order to render every message in its place."""
-    mends_with_tools: tuple[Mend, ...] = ()
+    order_fixes_with_tools: tuple[OrderFix, ...] = ()
     """The rewrites for a request with tools, for which many templates take another path."""
 
     @property
     def shown_tokens(self) -> dict[int, bytes]:
         """The special tokens that the parser must see."""
-        return {token: text.encode() for text, token in self.special.items() if text != self.form.lead}
+        return {token: text.encode() for text, token in self.special.items() if text != self.call_format.lead}
 
     def for_template(
-        self, messages: list[PlainMessage], functions: Sequence[Offered], answer: Mapping[str, Any] | None = None
+        self, messages: list[PlainMessage], functions: Sequence[ToolDefinition], answer: Mapping[str, Any] | None = None
     ) -> tuple[list[PlainMessage], dict[str, Any]]:
         """Return the messages and variables for the template. `answer` is the schema of an answer without calls."""
-        form = self.form
-        mends = self.mends_with_tools if functions else self.mends
-        for mend in mends:
-            messages = mend(messages)
+        call_format = self.call_format
+        order_fixes = self.order_fixes_with_tools if functions else self.order_fixes
+        for fix in order_fixes:
+            messages = fix(messages)
         messages = self._rewrite_earlier_calls(messages)
         if self.alternates:
-            messages = joined(messages, ("user",))
+            messages = merge_adjacent(messages, ("user",))
         if not functions:
             return messages, {}
         text = "" if answer is None else _IN_JSON.format(schema=_json(answer))
         variables = {}
         if self.lists_tools:
-            tools = [{"type": "function", "function": _function_spec(as_shown(one, self.hidden))} for one in functions]
-            variables["tools"] = _defaults_as_text(tools) if form is HARMONY else tools
+            tools = [
+                {"type": "function", "function": _function_spec(rewrite_schema(one, self.hidden))} for one in functions
+            ]
+            variables["tools"] = _defaults_as_text(tools) if call_format is HARMONY else tools
         else:
             listing = "\n".join(_json(_function_spec(one)) for one in functions)
             text = _INSTRUCTIONS.format(tools=listing) + (text or _IN_WORDS)
-        if text and (messages[0]["role"] == "system" or opening_in_question in mends):
+        if text and (messages[0]["role"] == "system" or move_system_into_user in order_fixes):
             messages = [{**messages[0], "content": f"{messages[0]['content']}\n\n{text}"}, *messages[1:]]
         elif text:
             messages = [{"role": "system", "content": text}, *messages]
-        if form is GRANITE and messages[0]["role"] == "system":
-            words = (f"\n\n{_GRANITE_INSTRUCTIONS}", self.special[form.markers[0]], " and a JSON list of your calls.")
+        if call_format is GRANITE and messages[0]["role"] == "system":
+            words = (
+                f"\n\n{_GRANITE_INSTRUCTIONS}",
+                self.special[call_format.markers[0]],
+                " and a JSON list of your calls.",
+            )
             messages = [{**messages[0], APPENDED: words}, *messages[1:]]
         return messages, variables
 
     def _rewrite_earlier_calls(self, messages: list[PlainMessage]) -> list[PlainMessage]:
         """Convert the history's tool calls and results to a shape that the template renders."""
-        form = self.form
-        if form.thought_key is not None:
-            messages = [_move_content_to_reasoning(message, form.thought_key) for message in messages]
-        if form is GRANITE:
-            return [_with_call_list(message, self.special[form.markers[0]]) for message in messages]
+        call_format = self.call_format
+        if call_format.reasoning_key is not None:
+            messages = [_move_content_to_reasoning(message, call_format.reasoning_key) for message in messages]
+        if call_format is GRANITE:
+            return [_with_call_list(message, self.special[call_format.markers[0]]) for message in messages]
         if not self.writes_calls:
             return _calls_as_text(messages, "" if self.lists_tools else _AFTER_RESULTS)
         if self.nests_results:
             return _nested_results(messages)
-        if form.short_ids:
+        if call_format.short_ids:
             return [_with_short_ids(message) for message in messages]
-        if form.between is None:
+        if call_format.between is None:
             return _single_calls(messages)
         return messages
 
 
-def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
+def probe_template(tokenizer: ChatTokenizer) -> TemplateAdapter:
     """Detect the template's tool call format, and then the message orders that it accepts."""
-    dialect = _detect_tool_format(tokenizer)
+    adapter = _detect_tool_format(tokenizer)
 
-    def prompt_of(functions: Sequence[Offered], sample: list[PlainMessage], mends: tuple[Mend, ...]) -> str:
-        messages, variables = replace(dialect, mends=mends, mends_with_tools=mends).for_template(sample, functions)
+    def prompt_of(
+        functions: Sequence[ToolDefinition], sample: list[PlainMessage], order_fixes: tuple[OrderFix, ...]
+    ) -> str:
+        messages, variables = replace(
+            adapter, order_fixes=order_fixes, order_fixes_with_tools=order_fixes
+        ).for_template(sample, functions)
         return rendered(tokenizer, *messages, **variables)
 
-    plain = needed_mends(partial(prompt_of, ()))
-    with_tools = needed_mends(partial(prompt_of, (Offered(SAMPLE_FUNCTION),)))
-    return replace(dialect, mends=plain, mends_with_tools=with_tools)
+    plain = find_order_fixes(partial(prompt_of, ()))
+    with_tools = find_order_fixes(partial(prompt_of, (ToolDefinition(SAMPLE_FUNCTION),)))
+    return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools)
 
 
 def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any) -> str:
@@ -139,32 +149,32 @@ def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any
     return spelled(tokenizer, ids).decode("utf-8", "replace")
 
 
-def _detect_tool_format(tokenizer: ChatTokenizer) -> ToolDialect:
+def _detect_tool_format(tokenizer: ChatTokenizer) -> TemplateAdapter:
     """Detect the template's format. If it is unknown, fall back to Hermes's, explained in the system message."""
     prompt = partial(rendered, tokenizer)
     name = SAMPLE_FUNCTION
     user = {"role": "user", "content": "hello"}
-    tools = [{"type": "function", "function": _function_spec(Offered(name))}]
+    tools = [{"type": "function", "function": _function_spec(ToolDefinition(name))}]
     call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1}}}
     call_message = {"role": "assistant", "content": "", "tool_calls": [call]}
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     listing = prompt(user, tools=tools)
     history = prompt(user, call_message, result, tools=tools)
-    plain = ToolDialect(alternates=not prompt(user, user), switches=find_switches(partial(prompt, user)))
+    plain = TemplateAdapter(alternates=not prompt(user, user), switches=probe_switches(partial(prompt, user)))
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
-    for form in (*FORMATS, GRANITE):
-        writes_calls = form.markers[0] in history and form.is_in(history, name)
-        is_known = writes_calls or (form is GRANITE and form.markers[0] in listing)
-        if name in listing and is_known and ids.keys() >= set(form.tokens):
-            texts = "\0".join(form.literals)
+    for call_format in (*FORMATS, GRANITE):
+        writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
+        is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in listing)
+        if name in listing and is_known and ids.keys() >= set(call_format.tokens):
+            texts = "\0".join(call_format.literals)
             return replace(
                 plain,
-                form=form,
+                call_format=call_format,
                 lists_tools=True,
                 writes_calls=writes_calls,
-                nests_results=form.notation == "gemma" and f"response:{name}" not in history,
+                nests_results=call_format.notation == "gemma" and f"response:{name}" not in history,
                 special={text: token for text, token in ids.items() if text in texts},
-                hidden=find_hidden(
+                hidden=probe_hidden_features(
                     lambda one: prompt(user, tools=[{"type": "function", "function": _function_spec(one)}])
                 ),
             )
@@ -173,10 +183,10 @@ def _detect_tool_format(tokenizer: ChatTokenizer) -> ToolDialect:
         return replace(plain, lists_tools=True)
     # DeepSeek-R1's lists no tools, and writes only calls of a shape that the sample does not have.
     has_own_calls = "tool_calls" in tokenizer.template_source and not HERMES.is_in(history, name)
-    return replace(plain, is_foreign=name in listing or has_own_calls)
+    return replace(plain, has_unknown_format=name in listing or has_own_calls)
 
 
-def _function_spec(function: Offered) -> dict[str, Any]:
+def _function_spec(function: ToolDefinition) -> dict[str, Any]:
     parameters = function.parameters or {"type": "object", "properties": {}}
     return {"name": function.name, "description": function.description, "parameters": parameters}
 
@@ -200,8 +210,8 @@ def _calls_as_text(messages: list[PlainMessage], after_results: str) -> list[Pla
         calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         before = written.pop()["content"] if previous == "tool" and role == "user" else ""
         written.append({"role": role, "content": lines([before, text, *calls])})
-        if THOUGHT in message:
-            written[-1][THOUGHT] = message[THOUGHT]
+        if REASONING_KEY in message:
+            written[-1][REASONING_KEY] = message[REASONING_KEY]
         previous = message["role"]
     return written
 
@@ -220,9 +230,9 @@ def _move_content_to_reasoning(message: PlainMessage, key: str) -> PlainMessage:
     """
     if "tool_calls" not in message:
         return message
-    thought = lines([message.get(THOUGHT), message["content"]])
+    reasoning = lines([message.get(REASONING_KEY), message["content"]])
     return {"role": "assistant", "content": "", "tool_calls": message["tool_calls"]} | (
-        {key: thought} if thought else {}
+        {key: reasoning} if reasoning else {}
     )
 
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 from urllib.parse import unquote
 
-from dspark_spark.chat.tools.offer import Offered
+from dspark_spark.chat.tools.selection import ToolDefinition
 
 _PROBE_WORD = "sought_word_" * 5
 """The word to look for in a rendered sample. It is long, because gpt-oss's template omits only long array items."""
@@ -41,17 +41,19 @@ _MAX_REFERENCE_DEPTH = 16
 _DETAILS = "The parameters in detail, as JSON Schema: "
 
 
-def find_hidden(listing: Callable[[Offered], str]) -> frozenset[str]:
+def probe_hidden_features(listing: Callable[[ToolDefinition], str]) -> frozenset[str]:
     """Return the schema features that a template omits. `listing` renders a prompt that offers the given tool."""
 
     def hides(kind: str) -> bool:
         more = {"$defs": {"y": _FIELD}} if kind == "reference" else {}
-        return _PROBE_WORD not in listing(Offered("f", "", {"type": "object", "properties": _SAMPLES[kind], **more}))
+        return _PROBE_WORD not in listing(
+            ToolDefinition("f", "", {"type": "object", "properties": _SAMPLES[kind], **more})
+        )
 
     return frozenset(filter(hides, _SAMPLES))
 
 
-def as_shown(tool: Offered, hidden: frozenset[str]) -> Offered:
+def rewrite_schema(tool: ToolDefinition, hidden: frozenset[str]) -> ToolDefinition:
     """Rewrite `tool` so that the model sees its whole schema, although the template omits the `hidden` features."""
     if not hidden or not tool.parameters:
         return tool

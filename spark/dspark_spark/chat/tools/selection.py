@@ -15,7 +15,7 @@ CUSTOM_INPUT = "input"
 
 
 @dataclass(frozen=True, slots=True)
-class Offered:
+class ToolDefinition:
     """A tool as the model sees it.
 
     `name` includes the namespace. For error messages, `path` locates the tool in the request, and `schema_field` names
@@ -32,17 +32,17 @@ class Offered:
     custom: bool = False
 
     @property
-    def own_name(self) -> str:
+    def client_name(self) -> str:
         """The name without the namespace, as the client knows it."""
         return self.name if self.namespace is None else self.name[len(self.namespace) + 1 :]
 
 
 @dataclass(frozen=True, slots=True)
-class ToolOffer:
-    """A request's tools after applying `tool_choice`. The prompt lists `shown`, and the model may call `allowed`."""
+class ToolSelection:
+    """A request's tools after applying `tool_choice`. The prompt lists `listed`, and the model may call `allowed`."""
 
-    shown: Sequence[Offered]
-    allowed: Sequence[Offered]
+    listed: Sequence[ToolDefinition]
+    allowed: Sequence[ToolDefinition]
     required: bool
     parallel: bool | None
 
@@ -53,15 +53,17 @@ def full_name(namespace: str | None, name: str) -> str:
 
 @dataclass(slots=True)
 class Toolbox:
-    """Collects a request's tools. `passed_over` lists the tools that are omitted and the formats that are
+    """Collects a request's tools. `ignored_fields` lists the tools that are omitted and the formats that are
     unenforced.
     """
 
-    tools: list[Offered] = field(default_factory=list)
-    passed_over: list[str] = field(default_factory=list)
+    tools: list[ToolDefinition] = field(default_factory=list)
+    ignored_fields: list[str] = field(default_factory=list)
 
     def add_function(self, path: str, function: Function, namespace: str | None = None) -> None:
-        tool = Offered(function.name, function.description or "", function.parameters, bool(function.strict), path)
+        tool = ToolDefinition(
+            function.name, function.description or "", function.parameters, bool(function.strict), path
+        )
         self._add(tool, namespace)
 
     def add_custom(self, path: str, custom: CustomTool, namespace: str | None = None) -> None:
@@ -74,11 +76,13 @@ class Toolbox:
                 text["pattern"] = f"^(?:{definition})$"
             else:
                 text["description"] = f"A text of this grammar:\n{definition}"
-                self.passed_over.append(f"{path}.format")
+                self.ignored_fields.append(f"{path}.format")
         schema = {"type": "object", "properties": {CUSTOM_INPUT: text}, "required": [CUSTOM_INPUT]}
-        self._add(Offered(custom.name, custom.description or "", schema, False, path, "format", custom=True), namespace)
+        self._add(
+            ToolDefinition(custom.name, custom.description or "", schema, False, path, "format", custom=True), namespace
+        )
 
-    def _add(self, tool: Offered, namespace: str | None) -> None:
+    def _add(self, tool: ToolDefinition, namespace: str | None) -> None:
         name = full_name(namespace, tool.name)
         if not re.fullmatch(NAME, name):
             raise bad_request(f"{tool.path}.name: with its namespace it is too long; shorten one", f"{tool.path}.name")
@@ -88,9 +92,9 @@ class Toolbox:
         """Add tools that were defined later in the conversation. Of several with the same name, the last one wins."""
         new = {tool.name: tool for tool in later.tools}
         self.tools = [new.pop(tool.name, tool) for tool in self.tools] + list(new.values())
-        self.passed_over += later.passed_over
+        self.ignored_fields += later.ignored_fields
 
-    def offer(self, mode: str, names: Sequence[str | None] | None, parallel: bool | None) -> ToolOffer | None:
+    def select(self, mode: str, names: Sequence[str | None] | None, parallel: bool | None) -> ToolSelection | None:
         """Apply `tool_choice`, and return None if nothing may be called. Raises ApiError 400.
 
         `mode` is "auto", "none" or "required", or else "function" or "custom" for exactly one call. `names` restricts
@@ -109,8 +113,8 @@ class Toolbox:
         chosen = set(names or ())
         allowed = [tool for tool in self.tools if names is None or chosen & {tool.name, tool.namespace}]
         if mode in ("function", "custom"):
-            return ToolOffer(self.tools, allowed, required=True, parallel=False)
+            return ToolSelection(self.tools, allowed, required=True, parallel=False)
         if mode == "required" and not allowed:
             message = 'tool_choice: a required call needs functions; give some in tools, or send "none" or "auto"'
             raise bad_request(message, "tool_choice")
-        return ToolOffer(self.tools, allowed, mode == "required", parallel) if allowed and mode != "none" else None
+        return ToolSelection(self.tools, allowed, mode == "required", parallel) if allowed and mode != "none" else None

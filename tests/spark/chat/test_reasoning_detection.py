@@ -5,9 +5,9 @@ import pytest
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
-from dspark_spark.chat.harmony import HarmonyTokens
-from dspark_spark.chat.reading import AnswerParser, Reading
-from dspark_spark.chat.thinkers import find_thinking
+from dspark_spark.chat.harmony import HarmonyReasoningParser
+from dspark_spark.chat.output_parser import OutputParser, OutputSpec
+from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
 from dspark_spark.chat.thinking import Thinking
 from dspark_spark.http import EndpointSettings
 from tests.models.conversations import tokenizer_with_control_tokens
@@ -47,13 +47,13 @@ def model(template):
         (SWITCH, "mistral", {}, "[THINK]a[/THINK]b", "a"),
     ],
 )
-def test_which_text_has_a_thought(template, parser, variables, text, thought):
+def test_which_text_has_reasoning(template, parser, variables, text, thought):
     tokenizer = model(template)
-    tokens = find_thinking(tokenizer, parser)
-    thinking = tokens and Thinking(tokens, tokens.first_place(tokenizer.encode_chat(USER, **variables), None, False))
-    reader = AnswerParser(Reading(thinking=thinking))
+    tokens = detect_reasoning_parser(tokenizer, parser)
+    thinking = tokens and Thinking(tokens, tokens.initial_state(tokenizer.encode_chat(USER, **variables), None, False))
+    reader = OutputParser(OutputSpec(reasoning=thinking))
     parts = [*(reader.push(letter, False) for letter in text), reader.push("", True)]
-    read = "".join(part.thought for part in parts), "".join(part.message for part in parts)
+    read = "".join(part.reasoning for part in parts), "".join(part.content for part in parts)
     assert read == ((thought, "b") if thought else ("", text))
 
 
@@ -68,19 +68,19 @@ def test_which_text_has_a_thought(template, parser, variables, text, thought):
 )
 def test_a_model_that_may_not_think_gets_no_way_around_a_grammar(template, parser, regex, may_think):
     tokenizer = model(template)
-    tokens = find_thinking(tokenizer, parser)
+    tokens = detect_reasoning_parser(tokenizer, parser)
     answer = GrammarCompiler(tokenizer, tokenizer.vocab_size).compile(GrammarSpec("regex", regex))
-    state = tokens.before(tokens.first_place(tokenizer.encode_chat(USER), None), answer)
+    state = tokens.before(tokens.initial_state(tokenizer.encode_chat(USER), None), answer)
     assert (state is not answer, state.allowed()[tokenizer.encode("<think>")[0]]) == (may_think, may_think)
 
 
 def test_none_leaves_the_channels_of_calls():
     gemma, harmony = (families.tokenizer_of(families.TEMPLATES[name]) for name in ("gemma4", "harmony"))
-    assert find_thinking(gemma, "none") is None
-    assert isinstance(find_thinking(harmony, "none"), HarmonyTokens)
+    assert detect_reasoning_parser(gemma, "none") is None
+    assert isinstance(detect_reasoning_parser(harmony, "none"), HarmonyReasoningParser)
 
 
-def test_a_call_within_a_thought_reaches_no_client():
+def test_a_call_within_reasoning_reaches_no_client():
     tokenizer, thought = model(SWITCH), f"I could write {call('weather')}"
     compiler = GrammarCompiler(tokenizer, tokenizer.vocab_size)
     with running_endpoint(EndpointSettings(), tokenizer=tokenizer, compiler=compiler) as endpoint:

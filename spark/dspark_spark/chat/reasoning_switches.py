@@ -15,7 +15,7 @@ _TAIL_CHARS = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Switches:
+class ReasoningSwitches:
     """The reasoning variables of one chat template.
 
     `names` are the variables that turn reasoning on and off. `efforts` maps the APIs' effort levels to values of the
@@ -28,7 +28,7 @@ class Switches:
     defaults: Mapping[str, Any] = field(default_factory=dict)
     budget: int = -1
 
-    def thinks(self, requested: bool | None, request_variables: Mapping[str, Any]) -> bool | None:
+    def is_enabled(self, requested: bool | None, request_variables: Mapping[str, Any]) -> bool | None:
         """Return whether reasoning is enabled, or None to leave that to the template.
 
         The request's template variables take precedence, then its API fields (`requested`), then the server's defaults.
@@ -45,15 +45,15 @@ class Switches:
         self, requested: bool | None, effort: str | None, request_variables: Mapping[str, Any]
     ) -> dict[str, Any]:
         chosen = dict(self.defaults)
-        thinks = self.thinks(requested, request_variables)
-        if thinks is not None:
-            chosen |= {name: thinks for name in SWITCHES if name in self.names or name in chosen}
-        if template_effort := self.efforts.get("none" if thinks is False else effort or ""):
+        enable_reasoning = self.is_enabled(requested, request_variables)
+        if enable_reasoning is not None:
+            chosen |= {name: enable_reasoning for name in SWITCHES if name in self.names or name in chosen}
+        if template_effort := self.efforts.get("none" if enable_reasoning is False else effort or ""):
             chosen[self.effort_name] = template_effort
         return chosen | dict(request_variables)
 
 
-def find_switches(prompt: Callable[..., str]) -> Switches:
+def probe_switches(prompt: Callable[..., str]) -> ReasoningSwitches:
     """Probe a template for its reasoning variables.
 
     `prompt` renders a first question with the given variables, and returns an empty string if the template refuses
@@ -67,8 +67,8 @@ def find_switches(prompt: Callable[..., str]) -> Switches:
         if efforts := _map_efforts(
             {level: prompt(**on, **{name: level}) for level in (*_EFFORT_LEVELS, _UNKNOWN_LEVEL)}
         ):
-            return Switches(names, name, efforts)
-    return Switches(names)
+            return ReasoningSwitches(names, name, efforts)
+    return ReasoningSwitches(names)
 
 
 def _map_efforts(prompts: Mapping[str, str]) -> dict[str, str]:

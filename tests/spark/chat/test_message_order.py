@@ -8,7 +8,7 @@ import pytest
 
 from dspark.targets.source import open_target
 from dspark_spark.chat.conversation import chat_conversation
-from dspark_spark.chat.tools.dialect import find_dialect
+from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.requests.schema import ChatRequest
@@ -61,7 +61,7 @@ MANNERS = families.TEMPLATES | {
 
 PUBLISHED = ("ibm-granite/granite-4.0-350m", "ibm-granite/granite-3.1-1b-a400m-instruct", "HuggingFaceTB/SmolLM3-3B")
 AGENTS = ["ssuucrcraus", "suscrscrsausau", "sucruasu"]
-"""As Codex begins, as Claude Code reminds, and as a user breaks into a round of calls."""
+"""The message orders of Codex's opening, Claude Code's reminders, and a user who interrupts a round of calls."""
 
 
 def pieces(letters):
@@ -90,7 +90,8 @@ def as_response(letters, tools):
             items.append({"type": "function_call_output", "call_id": call_id, "output": text})
         elif text:
             items.append({"role": "developer" if letter == "s" else ROLES[letter], "content": text})
-        items += [{"type": "function_call", "call_id": call_id, "name": "f"}] * (letter in "cw")
+        if letter in "cw":
+            items.append({"type": "function_call", "call_id": call_id, "name": "f"})
     body = {"input": items, "tools": [{"type": "function", "name": "f"}] * tools}
     return ResponseRequest.model_validate(body).as_conversation()
 
@@ -100,7 +101,8 @@ def as_message(letters, tools):
     for letter, text, call_id in pieces(letters):
         result = {"type": "tool_result", "tool_use_id": call_id, "content": text}
         blocks = [result if letter == "r" else {"type": "text", "text": text}]
-        blocks += [{"type": "tool_use", "id": call_id, "name": "f"}] * (letter in "cw")
+        if letter in "cw":
+            blocks.append({"type": "tool_use", "id": call_id, "name": "f"})
         messages.append({"role": "user" if letter == "r" else ROLES[letter], "content": blocks})
     return CountRequest.model_validate({"messages": messages, "tools": [{"name": "f"}] * tools}).as_conversation(True)
 
@@ -108,12 +110,12 @@ def as_message(letters, tools):
 @cache
 def served(manner):
     tokenizer = families.tokenizer_of(MANNERS[manner])
-    return tokenizer, find_dialect(tokenizer)
+    return tokenizer, probe_template(tokenizer)
 
 
 def prompt(model, letters, api=as_chat, tools=True):
-    tokenizer, dialect = model
-    return spelled(tokenizer, api(letters, tools).prompt(tokenizer, dialect, 10**5)).decode()
+    tokenizer, adapter = model
+    return spelled(tokenizer, api(letters, tools).prompt(tokenizer, adapter, 10**5)).decode()
 
 
 def texts(text):
@@ -158,8 +160,8 @@ def test_a_template_gets_only_the_mends_that_it_needs():
 
 
 def test_a_template_that_refuses_every_sample_gets_no_mends():
-    dialect = find_dialect(families.tokenizer_of("{{ greeting + '!' }}" + MANNERS["qwen3"]))
-    assert dialect.mends == dialect.mends_with_tools == ()
+    adapter = probe_template(families.tokenizer_of("{{ greeting + '!' }}" + MANNERS["qwen3"]))
+    assert adapter.order_fixes == adapter.order_fixes_with_tools == ()
 
 
 def test_a_folded_message_says_whose_it_is():
@@ -175,7 +177,7 @@ def test_an_answer_that_the_server_adds_is_not_empty():
     assert prompt(served("mistral_nemo"), "ucru").endswith("(r2)<assistant>...<user>(u3)")
 
 
-def test_words_stay_a_thought_until_their_round_of_calls_is_over():
+def test_words_stay_reasoning_until_their_round_of_calls_is_over():
     assert prompt(served("gpt_oss"), "uwrauwr").count("You said") == 1
 
 
@@ -183,6 +185,6 @@ def test_words_stay_a_thought_until_their_round_of_calls_is_over():
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_published_templates(name):
     tokenizer = open_target(name).tokenizer()
-    model = tokenizer, find_dialect(tokenizer)
+    model = tokenizer, probe_template(tokenizer)
     check_any_order(model)
     check_agents(model, as_message)

@@ -5,8 +5,8 @@ from contextlib import suppress
 
 import pytest
 
-from dspark_spark.chat.reading import AnswerParser, Reading
-from dspark_spark.chat.thinkers import find_thinking
+from dspark_spark.chat.output_parser import OutputParser, OutputSpec
+from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
 from dspark_spark.chat.thinking import Thinking
 from dspark_spark.chat.tools.formats import HERMES
 from dspark_spark.engine.api import GrammarError
@@ -18,13 +18,13 @@ MENTIONS = "é <tool_call> is a tag. "
 
 
 def calls_of(family, *calls):
-    """Without the end of the turn."""
+    """Return the text of the calls, without the end of the turn."""
     text = written(family, calls=calls).removeprefix("</think>").lstrip()
     return text.removesuffix("</s>").removesuffix("<|tool_response>")
 
 
 def opened(family):
-    return "<|channel>thought\n" * (family == "gemma4")
+    return "<|channel>thought\n" if family == "gemma4" else ""
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -64,7 +64,7 @@ def test_rejected_drafts_leave_no_trace_in_the_masks(model_of):
         assert (plain.allowed() == drafted.allowed()).all()
 
 
-def test_a_call_is_thought_if_the_model_has_not_ended_its_turn(model_of):
+def test_a_call_is_reasoning_if_the_model_has_not_ended_its_turn(model_of):
     model, call = model_of("glm"), calls_of("glm", ("shout", {}))
     model.says(f"a{call}</think>No.</s>")
     assert from_chat(model, True) == (f"a{call}", "No.", [])
@@ -73,30 +73,30 @@ def test_a_call_is_thought_if_the_model_has_not_ended_its_turn(model_of):
         assert from_chat(model, True, **cut)[1:] == ("", [])
 
 
-def test_such_a_call_is_not_counted_as_thought(model_of):
+def test_such_a_call_is_not_counted_as_reasoning(model_of):
     model = model_of("glm")
     model.says(f"{MENTIONS}{calls_of('glm', SAY)}</s>")
     usage = model.ask(tools=TOOLS)["usage"]["completion_tokens_details"]
     assert usage["reasoning_tokens"] == len(model.tokenizer.encode(MENTIONS))
 
 
-def test_a_thought_streams_on_behind_a_mention_and_is_read_alike_however_it_is_cut():
+def test_reasoning_streams_on_after_a_mention_and_is_read_alike_however_it_is_cut():
     tokenizer, draw = tokenizer_of(TEMPLATES["qwen3.5"]), random.Random(0)
-    tokens = find_thinking(tokenizer, None)
-    reading = Reading(
-        HERMES, None, Thinking(tokens, tokens.first_place(tokenizer.encode("<think>"), None, False, HERMES))
+    tokens = detect_reasoning_parser(tokenizer, None)
+    reading = OutputSpec(
+        HERMES, None, Thinking(tokens, tokens.initial_state(tokenizer.encode("<think>"), None, False, HERMES))
     )
     head = '<tool_call>{"name": "f", "arguments": {}}'
     for text in (f"<tool_call>{'.' * 200}", f"{head}</tool_call>\nBut"):
-        assert AnswerParser(reading).push(text, False).thought == text
+        assert OutputParser(reading).push(text, False).reasoning == text
     words = ["<tool_call>", head, f"{head}</tool_call>", "</tool_call>", "<", "\n", "é" * 70, "</think>"]
     for _ in range(200):
         text, results = "".join(draw.choices(words, [3, 3, 5, 3, 2, 3, 2, 1], k=6)), set()
         for width in (1, 13, 9999):
-            parser = AnswerParser(reading)
+            parser = OutputParser(reading)
             parts = [parser.push(text[start : start + width], False) for start in range(0, len(text), width)]
             parts.append(parser.push("", True, True))
-            results.add(("".join(one.thought for one in parts), len(parser.calls.calls)))
+            results.add(("".join(one.reasoning for one in parts), len(parser.calls.calls)))
         [(thought, calls)] = results
         assert text.startswith(thought)
         assert bool(calls) == (thought != text) or "</think>" in text
@@ -104,7 +104,7 @@ def test_a_thought_streams_on_behind_a_mention_and_is_read_alike_however_it_is_c
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("stream", [False, True])
-def test_marks_are_dropped_only_behind_a_thought_that_was_cut(model_of, api, stream):
+def test_marks_are_dropped_only_after_reasoning_that_was_cut(model_of, api, stream):
     model, words, call = model_of("qwen3.5"), "So.</think> <think>Four.</", ("say", {"text": "</think>"})
     model.says(written("qwen3.5", "ab\n", words, [call]), 1)
     assert api(model, stream, thinking_token_budget=2) == ("ab\n", "So. Four.</", [call])

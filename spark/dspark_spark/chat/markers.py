@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-def until_mark(text: str, marks: Sequence[str], is_last: bool = False) -> tuple[str, str, str]:
-    """Split `text` at the first of `marks`, as `str.partition` does.
+def split_at_marker(text: str, markers: Sequence[str], is_last: bool = False) -> tuple[str, str, str]:
+    """Split `text` at the first of `markers`, as `str.partition` does.
 
     If there is none, the third part is the suffix that may still grow into a marker. With `is_last` it is empty.
     """
-    found = [(index, mark) for mark in marks if (index := text.find(mark)) >= 0]
+    found = [(index, marker) for marker in markers if (index := text.find(marker)) >= 0]
     if found:
         return text.partition(min(found)[1])
     if is_last:
         return text, "", ""
-    partial_length = max(size for mark in marks for size in range(len(mark)) if text.endswith(mark[:size]))
+    partial_length = max(size for marker in markers for size in range(len(marker)) if text.endswith(marker[:size]))
     split = len(text) - partial_length
     return text[:split], "", text[split:]
 

@@ -10,8 +10,8 @@ import re
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from dspark_spark.chat.marks import as_bytes, until_mark
-from dspark_spark.chat.tools.formats import CallFormat
+from dspark_spark.chat.markers import as_bytes, split_at_marker
+from dspark_spark.chat.tools.formats import ToolCallFormat
 
 _MAX_HEAD_BYTES = 200
 """The longest distance from a call's marker to its arguments. A marker in prose delays streaming by this much."""
@@ -26,20 +26,20 @@ class _Stage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CallWatch:
-    """The state of the search for tool calls in reasoning. `held` is text that cannot be classified yet."""
+    """The state of the search for tool calls in reasoning. `pending` is text that cannot be classified yet."""
 
     marker: str
     head: re.Pattern[str]
     end: str
     stage: _Stage = _Stage.OUTSIDE
-    held: str = ""
+    pending: str = ""
 
     @property
     def in_call(self) -> bool:
         return self.stage is not _Stage.OUTSIDE
 
     @property
-    def may_be_whole(self) -> bool:
+    def may_be_complete(self) -> bool:
         return self.stage is (_Stage.AFTER_CALL if self.end else _Stage.ARGUMENTS)
 
     def after(self, text: str) -> tuple[CallWatch, list[tuple[bool, str]]]:
@@ -48,13 +48,13 @@ class CallWatch:
         A span that is not, even an empty one, shows that the spans before it were reasoning too.
         """
         stage = self.stage
-        rest = self.held + text
+        rest = self.pending + text
         marker = self.marker
-        stretches: list[tuple[bool, str]] = []
+        spans: list[tuple[bool, str]] = []
         while True:
             if stage is _Stage.OUTSIDE:
-                prose, found, rest = until_mark(rest, (marker,))
-                stretches.append((False, prose))
+                prose, found, rest = split_at_marker(rest, (marker,))
+                spans.append((False, prose))
                 if not found:
                     break
                 stage = _Stage.HEAD
@@ -65,27 +65,31 @@ class CallWatch:
                 elif len(rest) < _MAX_HEAD_BYTES and marker not in rest[1:]:
                     break
                 else:
-                    stretches.append((False, marker))
+                    spans.append((False, marker))
                     stage = _Stage.OUTSIDE
                     rest = rest[len(marker) :]
             elif stage is _Stage.ARGUMENTS:
-                inner, found, rest = until_mark(rest, (self.end,)) if self.end else (rest, "", "")
-                stretches.append((True, inner + found))
+                inner, found, rest = split_at_marker(rest, (self.end,)) if self.end else (rest, "", "")
+                spans.append((True, inner + found))
                 if not found:
                     break
                 stage = _Stage.AFTER_CALL
             else:
                 count = len(rest) - len(rest.lstrip("\n"))
-                stretches.append((True, rest[:count]))
+                spans.append((True, rest[:count]))
                 rest = rest[count:]
                 if len(rest) < len(marker) and marker.startswith(rest):
                     break
                 stage = _Stage.HEAD if rest.startswith(marker) else _Stage.OUTSIDE
-        return replace(self, stage=stage, held=rest), stretches
+        return replace(self, stage=stage, pending=rest), spans
 
 
-def call_watch(form: CallFormat | None) -> CallWatch | None:
+def call_watch(call_format: ToolCallFormat | None) -> CallWatch | None:
     """Return the initial state for a tool call format, or None if its marker cannot identify a call in reasoning."""
-    if form is None or form.first_only or form.in_header:
+    if call_format is None or call_format.first_only or call_format.in_header:
         return None
-    return CallWatch(as_bytes(form.markers[0]), re.compile(as_bytes(form.first_head.pattern)), as_bytes(form.end))
+    return CallWatch(
+        as_bytes(call_format.markers[0]),
+        re.compile(as_bytes(call_format.first_head.pattern)),
+        as_bytes(call_format.end),
+    )

@@ -7,9 +7,9 @@ from enum import Enum
 import pydantic
 import pytest
 
-from dspark_spark.chat.tools.dialect import find_dialect
-from dspark_spark.chat.tools.offer import Offered
-from dspark_spark.chat.tools.shown import as_shown
+from dspark_spark.chat.tools.schema_rendering import rewrite_schema
+from dspark_spark.chat.tools.selection import ToolDefinition
+from dspark_spark.chat.tools.template_adapter import probe_template
 from tests.spark.chat.families import TEMPLATES, tokenizer_of
 from tests.spark.http.answers import USER
 
@@ -81,13 +81,13 @@ def test_a_template_that_prints_json_gets_the_schema_as_it_is(model_of):
 
 @pytest.fixture(scope="module")
 def hidden():
-    return find_dialect(tokenizer_of(HIDES)).hidden
+    return probe_template(tokenizer_of(HIDES)).hidden
 
 
 def test_references_that_double_at_each_level_stay_bounded(hidden):
     levels = {f"l{n}": {"properties": {key: {"$ref": f"#/$defs/l{n + 1}"} for key in "abc"}} for n in range(40)}
     schema = {"$ref": "#/$defs/l0", "$defs": levels}
-    shown = as_shown(Offered("f", "", schema), hidden)
+    shown = rewrite_schema(ToolDefinition("f", "", schema), hidden)
     assert len(json.dumps(shown.parameters) + shown.description) < 30 * len(json.dumps(schema))
     assert "l39" in shown.description
 
@@ -97,5 +97,5 @@ def test_a_malformed_schema_is_passed_on_and_left_unchanged(hidden, value):
     for key in ("$ref", "anyOf", "oneOf", "allOf", "type", "enum", "const", "items", "properties", "required"):
         schema = {"properties": {"x": {key: value}, "y": value}, key: value, "title": "t"}
         before = copy.deepcopy(schema)
-        assert as_shown(Offered("f", "", schema), hidden).parameters["title"] == "t"
+        assert rewrite_schema(ToolDefinition("f", "", schema), hidden).parameters["title"] == "t"
         assert schema == before

@@ -1,4 +1,4 @@
-"""With a reasoning parser a thought has its own field in each API, and grammars and stop strings begin behind it."""
+"""Parsed reasoning has its own field in each API, and grammars and stop strings apply only after it."""
 
 import anthropic
 import openai
@@ -8,9 +8,9 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.chat.conversation import chat_conversation
-from dspark_spark.chat.reading import AnswerParser, Reading
+from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.thinking import Phase, Thinking, ThinkingTokens
-from dspark_spark.chat.tools.dialect import find_dialect
+from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.http.responses.request import ResponseRequest
@@ -66,7 +66,7 @@ def test_chat(endpoint, client, width):
         ("<think>b</think>abc", {"stop": "b"}, "b", "a", 16),
     ],
 )
-def test_what_is_a_thought(endpoint, text, fields, thought, content, count):
+def test_what_is_reasoning(endpoint, text, fields, thought, content, count):
     endpoint.engine.script = rounds(text, 2)
     answer = endpoint.chat(**fields).json()
     message = answer["choices"][0]["message"]
@@ -102,7 +102,7 @@ def test_messages(endpoint, client):
         ({"guided_regex": "<t[a-z]"}, "<th"),
     ],
 )
-def test_a_grammar_begins_behind_the_thought(endpoint, client, fields, answer):
+def test_a_grammar_begins_after_the_reasoning(endpoint, client, fields, answer):
     endpoint.chat(**fields)
     assert all(allows(endpoint, before + answer) for before in (BLOCK, f"{BLOCK}\n", f"{BLOCK}\n\n"))
     assert not any(allows(endpoint, text) for text in ("<think>a", BLOCK, f"{BLOCK}words", BLOCK + "\n" * 5 + answer))
@@ -121,7 +121,7 @@ def test_marks_that_are_tokens_and_tokens_that_cross_a_mark(add):
     tokenizer = model(add)
     tokens, ids = ThinkingTokens(tokenizer), tokenizer.encode
     answer = GrammarCompiler(tokenizer, tokenizer.vocab_size + 3).compile(GrammarSpec("regex", "[ab]"))
-    state = tokens.before(tokens.first_place(ids("hello"), None), answer)
+    state = tokens.before(tokens.initial_state(ids("hello"), None), answer)
     assert set(state.allowed().nonzero()[0]) == {*ids("a"), *ids("b"), *ids("<think>")}
     for token in ids("<think>x</think"):
         state = state.after(token)
@@ -131,7 +131,7 @@ def test_marks_that_are_tokens_and_tokens_that_cross_a_mark(add):
 
 def test_the_template_gets_switch_and_earlier_thoughts_and_decides_where_the_text_begins():
     tokenizer = model("add_tokens")
-    tokens, dialect = ThinkingTokens(tokenizer), find_dialect(tokenizer)
+    tokens, adapter = ThinkingTokens(tokenizer), probe_template(tokenizer)
     said = {"role": "assistant", "content": "b"}
     chat = ChatRequest.model_validate(
         {"messages": [*USER, said | {"reasoning": "a"}, *USER], "reasoning_effort": "low"}
@@ -143,9 +143,12 @@ def test_the_template_gets_switch_and_earlier_thoughts_and_decides_where_the_tex
     conversations = (chat_conversation(chat, chat.messages), response.as_conversation(), count.as_conversation(True))
     as_parts = ChatRequest.model_validate({"messages": [*USER, blocks, *USER]})
     assert chat_conversation(as_parts, as_parts.messages).messages == conversations[0].messages
-    prompts = [one.prompt(tokenizer, dialect, 999) for one in conversations]
+    prompts = [one.prompt(tokenizer, adapter, 999) for one in conversations]
     assert all("[|hi][a|b][|hi]" in tokenizer.decode(ids) for ids in prompts)
-    places = [tokens.first_place(ids, None) for ids in prompts]
+    places = [tokens.initial_state(ids, None) for ids in prompts]
     assert [place.phase for place in places] == [Phase.THOUGHT, Phase.ANSWER, Phase.START]
-    assert AnswerParser(Reading(thinking=Thinking(tokens, places[0]))).push("a</think>b", True) == ("a", "b", [])
-    assert [tokens.first_place(prompts[2], begun).phase for begun in ("<think>a", "a")] == [Phase.THOUGHT, Phase.ANSWER]
+    assert OutputParser(OutputSpec(reasoning=Thinking(tokens, places[0]))).push("a</think>b", True) == ("a", "b", [])
+    assert [tokens.initial_state(prompts[2], begun).phase for begun in ("<think>a", "a")] == [
+        Phase.THOUGHT,
+        Phase.ANSWER,
+    ]

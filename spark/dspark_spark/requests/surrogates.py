@@ -14,7 +14,7 @@ _ESCAPES = re.compile(rb"\\\\|%b|(%b)" % (_WHOLE, _HALF))
 _ENCODED = re.compile(rb"\xed[\xa0-\xbf][\x80-\xbf]")
 
 
-def without_halves(text: bytes) -> bytes:
+def replace_lone_surrogates(text: bytes) -> bytes:
     """Replace the lone surrogates in JSON `text`, whether they are escaped or encoded like characters."""
     escaped = _ENCODED.sub(lambda half: b"\\u%x" % ord(half[0].decode("utf-8", "surrogatepass")), text)
     return _ESCAPES.sub(lambda found: rb"\ufffd" if found[1] else found[0], escaped)

@@ -1,0 +1,261 @@
+"""Parser and grammar for models whose output is a series of messages, such as gpt-oss.
+
+Each message has a header that says whether it is reasoning, content for the user or a tool call:
+
+    HEADER<|message|>text END<|start|>assistant HEADER<|message|>text
+
+`harmony` and `muse` say what the headers of their models mean.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark_spark.chat.markers import split_at_marker
+from dspark_spark.chat.thinking import ANSWER, ParserState, Phase, ReasoningParser, Spans
+from dspark_spark.chat.tools.formats import ToolCallFormat
+from dspark_spark.chat.tools.grammar import argument_schemas
+from dspark_spark.chat.tools.selection import ToolSelection
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter
+from dspark_spark.engine.api import AsyncEngine, Grammar, GrammarError, GrammarSpec
+from dspark_spark.requests.structured import Constraint
+from dspark_spark.requests.tokenizer import ChatTokenizer
+
+START = "<|start|>"
+MESSAGE = "<|message|>"
+
+
+class _InCall:
+    """The final parser state, in which all further text belongs to a tool call."""
+
+    phase = Phase.ANSWER
+
+    def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
+        return self, [(Phase.CALL, text)]
+
+
+@dataclass(frozen=True, slots=True)
+class ChannelState:
+    """The parser state within one message.
+
+    `body` is the kind of the message's text, or None within its header. `pending` is text that cannot be classified
+    yet. `answered` says that content for the user has begun, and `has_answer` that this content has its own grammar.
+
+    `constrained` says that a grammar constrains the output. Only then are tool calls recognized, and only then can a
+    message be final whatever its text spells. Without a grammar, messages may come in any order, and whatever is not
+    addressed to the user counts as reasoning.
+    """
+
+    parser: ChannelReasoningParser
+    constrained: bool
+    has_answer: bool
+    body: Phase | None = None
+    pending: str = ""
+    answered: bool = False
+
+    @property
+    def phase(self) -> Phase:
+        return Phase.ANSWER if self.answered else self.body or Phase.START
+
+    def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
+        state: ParserState = self
+        spans: Spans = []
+        rest = self.pending + text
+        parser = self.parser
+        end = self.parser.end
+        while isinstance(state, ChannelState):
+            sought = end + START if state.body else MESSAGE
+            before, marker, rest = split_at_marker(rest, (sought,), is_last and not state.body)
+            if state.body is not None:
+                spans += [(state.body, before), (Phase.GAP, marker)]
+                if not marker and is_last:
+                    return state, [*spans, (Phase.GAP if rest == end else state.body, rest)]
+                if not marker:
+                    return replace(state, pending=rest), spans
+                # `<|start|>` stays at the head of the header, and shows that it is one.
+                spans[-1] = (Phase.GAP, end)
+                rest = START + rest
+                state = replace(state, body=None, pending="")
+            elif not any(word.startswith((before + marker + rest)[: len(word)]) for word in parser.first_words):
+                state = replace(state, body=Phase.ANSWER, answered=True)
+                rest = before + marker + rest
+            elif not marker:
+                return replace(state, pending=before + rest), [*spans, (Phase.GAP, before if is_last else "")]
+            elif self.constrained and (found := parser.call_start(before)) >= 0:
+                spans.append((Phase.GAP, before[:found]))
+                state = _InCall()
+                rest = before[found:] + marker + rest
+            else:
+                spans.append((Phase.GAP, before + marker))
+                state = state.after_header(before)
+        state, last = state.after(rest, is_last)
+        return state, spans + last
+
+    def after_header(self, header: str) -> ParserState:
+        if not self.parser.is_for_user(header):
+            # The APIs cannot represent reasoning after the answer, so it is dropped.
+            return replace(self, body=Phase.GAP if self.answered else Phase.THOUGHT)
+        return ANSWER if self.parser.is_last(header, self) else replace(self, body=Phase.ANSWER, answered=True)
+
+
+class ChannelReasoningParser(ReasoningParser):
+    """The reasoning parser for a format of messages with headers.
+
+    `end` is the special token that ends a message when another follows. `choice` is the part of a header that precedes
+    the model's choice of the message's kind.
+    """
+
+    first_words: tuple[str, ...]
+    """What a header can begin with."""
+
+    def __init__(self, tokenizer: ChatTokenizer, call_format: ToolCallFormat, end: str, choice: str = "") -> None:
+        super().__init__(tokenizer, call_format.tokens)
+        self.end = end
+        self.ids = {text.decode(): token for token, text in self.special_markers.items()}
+        self._masks: dict[tuple[str | None, bool], NDArray[np.bool_]] = {}
+        self._close = self._ids(f"{end}{START}assistant{choice}")
+
+    @abstractmethod
+    def call_start(self, header: str) -> int:
+        """Return the index of the tool call marker in `header`, or -1."""
+
+    @abstractmethod
+    def is_for_user(self, header: str) -> bool: ...
+
+    @abstractmethod
+    def is_last(self, header: str, state: ChannelState) -> bool:
+        """Return whether the message for the user that has this header is the last of the output."""
+
+    @abstractmethod
+    def header_rules(self, adapter: TemplateAdapter, selection: ToolSelection | None, has_answer: bool) -> list[str]:
+        """Return Lark rules for one header, and for all that follows a tool call's header. Raises ApiError 400."""
+
+    def initial_state(
+        self, prompt: Sequence[int], continued_text: str | None, constrained: bool, calls: ToolCallFormat | None = None
+    ) -> ParserState:
+        """Return the initial state. Templates render a continued message as one for the user."""
+        state = ChannelState(
+            self, constrained or calls is not None, constrained or (calls is not None and not calls.in_header)
+        )
+        return state if continued_text is None else replace(state, body=Phase.ANSWER, answered=True)
+
+    def is_reasoning(self, state: ParserState) -> bool:
+        return (
+            isinstance(state, ChannelState) and state.body in (Phase.THOUGHT, Phase.GAP) and state.pending != self.end
+        )
+
+    def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
+        """Return the tokens that end the reasoning, up to where the model chooses between a tool call and the
+        answer.
+        """
+        return self._close
+
+    def message_mask(self, pending: str | None, may_end: bool, size: int) -> NDArray[np.bool_]:
+        """Return the token mask for free text in a message's body.
+
+        `pending` is the beginning of a message separator, which ordinary tokens must not complete. It is None if no
+        further message can follow.
+        """
+        if (pending, may_end) not in self._masks:
+            mask = self.text_mask(size)
+            mask[list(self._tokenizer.eos_ids)] = may_end
+            if pending is not None:
+                mask[[token for token, piece in self.closing.items() if self.end + START in pending + piece]] = False
+                mask[self.ids[self.end]] = True
+            self._masks[pending, may_end] = mask
+        return self._masks[pending, may_end]
+
+
+@dataclass(frozen=True, eq=False)
+class ChannelGrammar:
+    """A grammar state for a series of messages. llguidance constrains headers and calls; free text has cached masks.
+
+    `headers` is the grammar of one header, including a tool call's arguments. `header_state` is its current state, or
+    None outside a header. `answer` is the grammar of the content for the user, if any. With `must_call`, the output
+    cannot end without a tool call.
+    """
+
+    parser: ChannelReasoningParser
+    state: ParserState
+    headers: Grammar
+    header_state: Grammar | None
+    answer: Grammar | None
+    must_call: bool
+
+    @property
+    def costly(self) -> bool:
+        return self.header_state is not None and self.header_state.costly
+
+    def prepare(self) -> bool:
+        return self.header_state is None or self.header_state.prepare()
+
+    def allowed(self) -> NDArray[np.bool_]:
+        if self.header_state is not None:
+            return self.header_state.allowed()
+        pending = self.state.pending if isinstance(self.state, ChannelState) else None
+        may_end = self.state.phase is Phase.ANSWER and not self.must_call
+        return self.parser.message_mask(pending, may_end, self.headers.allowed().size)
+
+    def after(self, token: int) -> Grammar:
+        if not self.allowed()[token]:
+            raise GrammarError(f"token {token} is not allowed in this message")
+        ids = self.parser.ids
+        state = self.state.after(self.parser.piece(token))[0]
+        if self.header_state is None:
+            is_end = token == ids[self.parser.end]
+            return replace(self, state=state, header_state=_SingleToken(ids[START], self.headers) if is_end else None)
+        header_state = self.header_state.after(token)
+        if token != ids[MESSAGE]:
+            return replace(self, state=state, header_state=header_state)
+        if isinstance(state, _InCall):
+            return header_state
+        if state is ANSWER and self.answer is not None:
+            return self.answer
+        return replace(self, state=state, header_state=None)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _SingleToken:
+    """A grammar's first state, restricted to a single token."""
+
+    token: int
+    first: Grammar
+    costly: bool = False
+
+    def prepare(self) -> bool:
+        return True
+
+    def allowed(self) -> NDArray[np.bool_]:
+        mask = np.zeros_like(self.first.allowed())
+        mask[self.token] = True
+        return mask
+
+    def after(self, token: int) -> Grammar:
+        return self.first.after(token)
+
+
+async def message_grammar(
+    engine: AsyncEngine,
+    parser: ChannelReasoningParser,
+    start: ParserState,
+    adapter: TemplateAdapter,
+    selection: ToolSelection | None,
+    answer: Grammar | None,
+) -> tuple[Grammar, tuple[str, ...]]:
+    """Compile the grammar of reasoning followed by a tool call or the answer. Raises ApiError 400.
+
+    Also return the JSON Schema keywords that the grammar does not enforce.
+    """
+    must_call = selection is not None and selection.required
+    rules = parser.header_rules(adapter, selection, answer is not None)
+    schemas = () if selection is None else await argument_schemas(adapter, selection)
+    first = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
+    is_continued = start.phase is Phase.ANSWER
+    if is_continued and answer is not None and not must_call:
+        return answer, ()
+    return ChannelGrammar(parser, start, first, None if is_continued else first, answer, must_call), first.unenforced
