@@ -1,4 +1,8 @@
-"""What a target is to those who serve it, whatever its architecture and whichever engine computes it."""
+"""A model's sizes, memory needs and capabilities, independent of its architecture and its engine.
+
+The scheduler, the prefix cache and the memory planner know a model through this description. An engine provides it
+before any weights are loaded.
+"""
 
 from __future__ import annotations
 
@@ -9,83 +13,102 @@ from dataclasses import dataclass
 from dspark.models.config import REPLAYED_ROWS, RING_ROWS, DecoderConfig, TargetSizes, kept_bytes
 
 FINAL_NORM = 0xFFFF
-"""In place of a layer's number: the tap behind the last norm, which is what the head reads."""
+"""The layer number that stands for the tap after the final norm, which is the input of the LM head."""
 PANEL = 32
-"""The most positions that an engine saves together."""
+"""The maximum number of positions that an engine saves as one unit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Description(TargetSizes):
-    """Where a field has a default, that promises the least."""
+    """What a model needs and what it can do. Each default is the value that promises the least."""
 
     max_context: int
     even_passes: bool
-    """A pass takes the same time for any tokens: not so with experts, nor where nobody knows."""
+    """Whether a pass takes the same time whichever tokens it gets. This is false for MoE models, and if unknown."""
     position_bytes: int
-    """Of the cache, for each position of each slot."""
+    """The bytes of KV cache for each position of each slot."""
     slot_bytes: int = 0
-    """Of the cache, for each slot however long its text is: a recurrent state, or the rings of windows."""
+    """The bytes that each slot takes at any length: a recurrent state, or the ring buffers of sliding windows."""
     saved_state_bytes: int = 0
-    """Of the host's memory, for each copy that `save_state` gives."""
+    """The bytes of host memory for each result of `save_state`."""
     spare_bytes: int = 0
-    """Of the cache, however many slots it has: states and rows that belong to no request."""
+    """The bytes that a KV cache takes with any number of slots, for states and entries that belong to no request."""
     cache_grows: bool = False
-    """The cache takes its memory as texts grow, and not all of it at the start."""
+    """Whether the KV cache takes its memory as sequences grow, rather than all at the start."""
     pools: bool = False
-    """`position_bytes` count for the `pool` of `new_cache`, and not for every slot at full length."""
+    """Whether the slots share a KV pool, so that `position_bytes` counts for the `pool` of `new_cache`.
+
+    Otherwise it counts for every slot at full length.
+    """
     eos_ids: tuple[int, ...] = ()
-    """They end an answer, as the tokenizer's own do."""
+    """The tokens that end an answer, in addition to the tokenizer's."""
     suppressed_ids: tuple[int, ...] = ()
-    """Their logits are always minus infinity. `ModelEngine.load` sees to that, for every engine."""
+    """The tokens whose logits are always minus infinity. `ModelEngine.load` enforces that for every engine."""
     tap_layers: Collection[int] = ()
     """The layers whose outputs a pass can give."""
     head_width: int = 0
-    """Of the tap `FINAL_NORM`, where it may differ from `hidden_size`."""
+    """The width of the tap `FINAL_NORM`, for models in which it may differ from `hidden_size`."""
     rollback: int | None = 0
-    """How many of a slot's last positions a segment may replace, if they are not `Segment.firm`; None for any number,
-    firm or not. It may always start at 0."""
+    """The number of a slot's last positions that a segment may replace, but never below `Segment.firm`.
+
+    None means any number, regardless of that floor. A segment may always start at 0.
+    """
     replays: bool = False
-    """Taking drafts back costs a further pass, over the tokens of the round that stay."""
+    """Whether a rollback costs a further pass, over the accepted tokens of the round."""
     copies_prefixes: bool = False
-    """A new text can start from any prefix of what a slot holds, in that slot or after `copy_rows` in another."""
+    """Whether a new sequence can reuse any prefix of a slot, either in place or in another slot after `copy_rows`."""
     saves_prefixes: bool = False
-    """With `copies_prefixes`: it is a `SavingTarget`, so that a prefix can outlast its slot."""
+    """Whether the model is a `SavingTarget`, so that a prefix can outlast its slot. It needs `copies_prefixes`."""
     saves_states: bool = False
-    """It is a `RecurrentTarget`: what the two fields above say holds only for prefixes whose state was saved."""
+    """Whether the model is a `RecurrentTarget`. A prefix can then be reused only if its state was saved."""
     window: int = 0
-    """With `saves_states`: the state is no more than the rows of so many last positions, in the layers with a window.
-    While a text is no longer than the `ring`, a segment may start anywhere. A state that is saved within the first
-    window serves every earlier position too. Nothing is `Segment.firm`."""
+    """The length of the sliding window, if the state of `saves_states` is just the KV entries in that window.
+
+    While a sequence is no longer than `ring`, a segment may start anywhere. A state that is saved within the first
+    window also serves every earlier position. `Segment.firm` is ignored.
+    """
     layout: str = ""
-    """Of a loaded target whose copies can go into a file: all that their bits depend on, beside the weights."""
+    """Everything except the weights that the bytes of saved KV entries depend on.
+
+    It is set only for a loaded target whose saved entries can be written to a file.
+    """
     cuts_anywhere: bool = False
-    """Chunks and cached prefixes may end anywhere: no cut changes a row's bits, or fixed cuts would not keep them."""
+    """Whether prefill chunks and cached prefixes may end at any position.
+
+    That holds if the boundaries never change the bits of a result, or if fixed boundaries would not preserve them
+    either.
+    """
     cold_sizes: bool = False
-    """The first pass over each number of rows is slower than later ones, as behind a link."""
+    """Whether the first pass of each batch size is slower than later ones, as it is with RPC servers."""
 
     @property
     def ring(self) -> int:
-        """The positions that a slot keeps in the layers with a `window`; 0 without one."""
-        return self.window and self.window + (self.rollback or 0)
+        """The number of positions that a slot keeps in its sliding-window layers, or 0 without a `window`."""
+        return self.window + (self.rollback or 0) if self.window else 0
 
     def state_bytes(self, position: int) -> int:
-        """`saved_state_bytes` behind so many tokens, which may not fill a window yet."""
-        filled = min((position + PANEL) / self.window, 1) if self.window else 1
-        return math.ceil(self.saved_state_bytes * filled)
+        """Return the size of a state that is saved after `position` tokens, which may not fill a window yet."""
+        filled_fraction = min((position + PANEL) / self.window, 1) if self.window else 1
+        return math.ceil(self.saved_state_bytes * filled_fraction)
 
     @classmethod
     def of_decoder(
         cls, config: DecoderConfig, number_bytes: int, *, compiled: bool, positions: int | None = None
     ) -> Description:
-        """Of a decoder in the compiled pass or on torch. number_bytes: of a number in its cache.
+        """Describe a decoder on one of dspark's engines: the packed one if `compiled`, otherwise torch.
 
-        positions: the most that a slot will have.
+        `number_bytes` is the size of one element of the KV cache. `positions` is the maximum length of a slot.
         """
         recurrent = config.delta_net
         state_bytes = 4 * recurrent.slot_numbers if recurrent else 0
         window = config.ring_window(positions or config.max_context) if compiled else 0
-        row_bytes = kept_bytes(config.keepers(window > 0, in_rings=True), number_bytes)
-        whole_panels = window + -window % PANEL
+        ring_position_bytes = kept_bytes(config.keepers(window > 0, in_rings=True), number_bytes)
+        padded_window = window + -window % PANEL
+        rollback = None
+        if recurrent:
+            rollback = REPLAYED_ROWS
+        elif window:
+            rollback = RING_ROWS
         return cls(
             config.hidden_size,
             config.vocab_size,
@@ -94,13 +117,13 @@ class Description(TargetSizes):
             max_context=config.max_context,
             even_passes=config.experts is None,
             position_bytes=kept_bytes(config.keepers(window > 0), number_bytes),
-            slot_bytes=state_bytes + (whole_panels + RING_ROWS) * row_bytes,
-            saved_state_bytes=state_bytes + (whole_panels + PANEL) * row_bytes,
+            slot_bytes=state_bytes + (padded_window + RING_ROWS) * ring_position_bytes,
+            saved_state_bytes=state_bytes + (padded_window + PANEL) * ring_position_bytes,
             cache_grows=compiled,
             pools=compiled,
             eos_ids=config.eos_ids,
             tap_layers=(*range(config.layers), FINAL_NORM),
-            rollback=REPLAYED_ROWS if recurrent else RING_ROWS if window else None,
+            rollback=rollback,
             copies_prefixes=True,
             saves_prefixes=True,
             saves_states=bool(recurrent or window),

@@ -1,4 +1,7 @@
-"""The form in which every engine hands out copies of its cache, and takes them back from any process."""
+"""The format in which every engine offloads KV entries and states to host memory.
+
+The bytes may be written to disk and restored by another process, so each function that reads them checks their sizes.
+"""
 
 from __future__ import annotations
 
@@ -14,65 +17,70 @@ from dspark.system import anonymous_memory
 
 Bytes: TypeAlias = NDArray[np.uint8]
 Saved: TypeAlias = list[Bytes]
-"""Flat arrays of bytes. The first is a head of a few numbers, and what the others hold is the engine's own affair."""
+"""Flat arrays of bytes. The first is a header of a few int64 values, and the engine defines the others."""
 PIECE = 256
-"""A piece of a text's rows starts at a multiple of this."""
+"""The block size of KV transfers, in tokens. A transferred range starts at a multiple of it."""
 
 
 def pool_slack(slots: int, drafts: int, piece: int = PIECE) -> int:
-    """The positions that a cache needs beyond `--kv-cache-tokens`, for rounds of at most so many drafts.
+    """Return how many positions a KV pool needs beyond `--kv-cache-tokens`, for rounds of up to `drafts` drafts.
 
-    Prompts need none, since they count in full from their admission. Each slot may hold a round's drafts, and running
-    requests may grow by a piece while the text that makes room for them is still being saved.
+    Prompts need none, because they count in full from their admission. Each slot may hold one round's drafts. Running
+    requests may also grow by one block while the sequence that is evicted for them is still being offloaded.
     """
     return slots * drafts + piece
 
 
 def head(*numbers: int) -> Bytes:
+    """Encode the header of a `Saved`."""
     return np.array(numbers, "<i8").view(np.uint8)
 
 
 def read_head(saved: Saved, count: int, arrays: int | None = 2) -> list[int]:
-    """Its `count` numbers. Raises ValueError unless there are so many, and so many arrays with the head."""
+    """Decode a header of `count` numbers.
+
+    Raises ValueError if it has another size, or unless `saved` has `arrays` arrays including the header. None allows
+    any number of arrays.
+    """
     if not saved or saved[0].nbytes != 8 * count or arrays not in (None, len(saved)):
         raise ValueError("these bytes were not saved from the cache of this model")
     return list(np.frombuffer(saved[0], "<i8").tolist())
 
 
 def check_piece(start: int, count: int, length: int) -> None:
-    """Raises ValueError unless a slot of that length has the piece [start, count)."""
+    """Raise ValueError unless [start, count) begins at a block boundary and fits a slot of `length` positions."""
     if start % PIECE or not 0 <= start <= count <= length:
         raise ValueError(f"a slot of {length} positions has no piece from {start} to {count}")
 
 
 def check_saved_piece(first: int, end: int, start: int, count: int) -> None:
-    """Raises ValueError unless what was saved, [first, end), begins with [start, count)."""
+    """Raise ValueError unless the saved range [first, end) begins with the requested range [start, count)."""
     if first != start or end < count:
         raise ValueError(f"positions {first} to {end} were saved, not {start} to {count}")
 
 
 def fresh(size: int) -> Bytes:
-    """For a copy that is about to fill it. Raises MemoryError."""
+    """Allocate and commit `size` bytes, for a caller that is about to fill them. Raises MemoryError."""
     return np.frombuffer(anonymous_memory(size, huge=True, at_once=True), np.uint8) if size else np.empty(0, np.uint8)
 
 
 def split(data: Bytes, sizes: Sequence[int]) -> list[Bytes]:
-    """Views of so many bytes each. Raises ValueError unless that is all of it."""
+    """Split `data` into views of these sizes in bytes. Raises ValueError unless they cover it exactly."""
     if data.nbytes != sum(sizes):
         raise ValueError(f"{data.nbytes} bytes were saved, where this model's cache has {sum(sizes)}")
     flat = np.frombuffer(data, np.uint8)
     return [flat[begin:end] for begin, end in pairwise(accumulate(sizes, initial=0))]
 
 
-def shaped(data: Bytes, forms: Sequence[tuple[tuple[int, ...], np.dtype[Any]]]) -> list[np.ndarray]:
-    """`split` into arrays of these shapes and types."""
-    parts = split(data, [math.prod(shape) * dtype.itemsize for shape, dtype in forms])
-    return [part.view(dtype).reshape(shape) for part, (shape, dtype) in zip(parts, forms, strict=True)]
+def shaped(data: Bytes, layouts: Sequence[tuple[tuple[int, ...], np.dtype[Any]]]) -> list[np.ndarray]:
+    """Split `data` into views with these shapes and dtypes. Raises ValueError unless they cover it exactly."""
+    parts = split(data, [math.prod(shape) * dtype.itemsize for shape, dtype in layouts])
+    return [part.view(dtype).reshape(shape) for part, (shape, dtype) in zip(parts, layouts, strict=True)]
 
 
 def gathered(parts: Sequence[np.ndarray]) -> Bytes:
-    """A copy of them, one behind the other. Raises MemoryError."""
+    """Copy the bytes of the arrays into one new buffer, in order. Raises MemoryError."""
     data = fresh(sum(part.nbytes for part in parts))
-    for copy, part in zip(shaped(data, [(part.shape, part.dtype) for part in parts]), parts, strict=True):
-        copy[...] = part
+    for destination, part in zip(shaped(data, [(part.shape, part.dtype) for part in parts]), parts, strict=True):
+        destination[...] = part
     return data

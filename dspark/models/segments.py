@@ -1,4 +1,10 @@
-"""What goes into a pass of a target and what comes out, whoever computes it."""
+"""The interface of a loaded model, whichever engine computes it: a forward pass and the operations on its KV cache.
+
+A KV cache has a slot for each request. A forward pass takes a segment of new tokens for each of several slots. There is
+no call for a rollback: a segment that starts before the end of its slot replaces the later positions.
+
+Every model is a `Target`. Its `Description` says which of the further protocols it implements.
+"""
 
 from __future__ import annotations
 
@@ -20,83 +26,100 @@ Taps: TypeAlias = NDArray[np.uint16]
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """New tokens of one request: they get KV rows [start, start + len(tokens)) of `slot`.
-
-    firm: a promise that no later segment of this text starts before that position. By default the first row stays, as
-    an anchor's does. A target with a recurrent state keeps what it needs to take back the positions from there on, but
-    at most its `rollback`.
-    """
+    """The new tokens of one request. They take the positions [start, start + len(tokens)) of `slot`."""
 
     slot: int
     start: int
     tokens: Sequence[int]
     firm: int | None = None
+    """The rollback floor: a promise that no later segment of this sequence starts before this position.
+
+    The default is `start + 1`, since the first token is usually an anchor, which is never rejected. A target with a
+    recurrent state keeps what it needs to roll back to the floor, but for at most `Description.rollback` positions.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ForwardResult:
-    """logits [rows asked for, vocab], taps [all rows, tap layers * hidden]. Valid until the next pass.
-
-    best: where the pass has found it on its way, each row's argmax, lowest id on ties; -1 without a finite maximum.
-    """
+    """The outputs of a forward pass. They are valid until the next pass."""
 
     logits: Logits
+    """An array of shape [tokens whose logits were requested, vocab]."""
     taps: Taps
+    """An array of shape [all tokens, tap layers * hidden]."""
     best: list[int] | None = field(default=None, kw_only=True)
+    """The argmax of each row of `logits`, if the pass has computed it anyway.
+
+    Ties go to the lowest id, and a row without a finite maximum gives -1.
+    """
 
 
 class Head(NamedTuple):
-    """The largest logits of a row, largest first and equals in any order. mass: the row's sum of exp(logit - peak)."""
+    """The top-k logits of one position, in descending order. Equal logits may come in any order."""
 
     ids: NDArray[np.int64]
     values: Logits
     mass: float
+    """The sum of exp(logit - largest logit) over the whole vocabulary."""
 
 
 class DeviceLogits(ABC):
-    """Stands in for the array of a `ForwardResult` where a target was asked to keep its logits on its GPU.
+    """A matrix of logits that stays on the GPU. It replaces `ForwardResult.logits` if the target was asked for that.
 
-    best, peaks: the argmax of each row, lowest id on ties, and its value; a NaN counts as the maximum. They come with
-    the pass. Each call of a method waits for the device once at most.
+    The attributes arrive with the pass. Each call of a method waits for the device at most once.
     """
 
     vocab: int
     best: list[int]
+    """The argmax of each row. Ties go to the lowest id, and a NaN counts as the maximum."""
     peaks: Logits
+    """The logit at each row's argmax."""
 
     @abstractmethod
     def ban(self, ids: NDArray[np.int64], *, has_best: bool) -> None:
-        """Before any row is read, set these logits of all to minus infinity. has_best: one of them is in `best`."""
+        """Set the logits of `ids` to minus infinity in all rows. Call this before any row is read.
+
+        `has_best` says whether one of the ids is the argmax of a row.
+        """
 
     @abstractmethod
     def whole(self, rows: Sequence[int]) -> Logits:
-        """These rows, valid until the next pass. None is fetched twice."""
+        """Return these rows in host memory, valid until the next pass. No row is transferred twice."""
 
     @abstractmethod
     def heads(self, rows: Sequence[int], count: int) -> list[Head]:
-        """The `count` largest logits of each of these rows."""
+        """Return the `count` largest logits of each of these rows."""
 
     @abstractmethod
     def standings(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
-        """For each row, the logit of its token and how many are larger."""
+        """Return, for each of these rows, the logit of its token and the number of larger logits."""
 
 
 class Target(Protocol):
-    """A loaded target or draft model. A cache belongs to the model that made it."""
+    """A loaded target or draft model. A KV cache works only with the model that created it."""
 
     description: Description
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Any:
-        """pool: the most positions that all slots hold together, by default all that they have. Where the description
-        says `pools`, it takes no more memory than that, and a call that would exceed it may raise MemoryError."""
+        """Create a KV cache with `slots` slots of up to `length` positions each.
+
+        `pool` is the maximum number of positions in all slots together, by default `slots * length`. With
+        `Description.pools`, the cache takes no more memory than that, and a call that would exceed it may raise
+        MemoryError.
+        """
 
     def copy_rows(self, cache: Any, source: int, slot: int, count: int, start: int = 0) -> None:
-        """Copy the positions [start, count) of slot `source` to `slot`, which keeps those before, and whose later ones
-        become garbage. start: a multiple of `saved.PIECE`. Other slots may have passes between two pieces."""
+        """Copy the KV entries of the positions [start, count) from the slot `source` to `slot`.
+
+        `slot` keeps its earlier positions, and its later ones become invalid. `start` is a multiple of `saved.PIECE`. A
+        long prefix can be copied in several calls, and other slots may run passes between them.
+        """
 
     def free_slot(self, cache: Any, slot: int, keep: int = 0) -> None:
-        """Give back the memory behind the slot's first `keep` positions, to the pool or to the system. Those become
-        garbage. A recurrent state stays if the slot can go on from `keep`, or from an earlier position."""
+        """Invalidate the slot's positions from `keep` on, and return their memory to the KV pool or the system.
+
+        A recurrent state is kept if the slot can continue from `keep` or from an earlier position.
+        """
 
     def forward(
         self,
@@ -106,42 +129,54 @@ class Target(Protocol):
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
     ) -> ForwardResult:
-        """Run all segments in one pass. logit_rows: the rows, counted over all segments, to give logits of; or all."""
+        """Run all segments in one forward pass.
+
+        `logit_rows` are the indices of the tokens whose logits are wanted, counted over all segments. None means all.
+        """
 
 
 class SavingTarget(Target, Protocol):
-    """A target whose description says `saves_prefixes`."""
+    """A target that can offload KV entries to host memory. Its description has `saves_prefixes`."""
 
     def saved_bytes(self, cache: Any, count: int) -> int:
-        """The memory that `save_rows` takes for so many positions."""
+        """Return the bytes of host memory that `save_rows` takes for `count` positions."""
 
     def save_rows(self, cache: Any, slot: int, count: int, start: int = 0) -> Any:
-        """A copy in the host's memory of the positions [start, count), as in `copy_rows`. The memory is given back with
-        the last reference to it. May raise MemoryError.
+        """Copy the KV entries of the positions [start, count) to host memory. May raise MemoryError.
 
-        Where the description has a `layout`, this and a saved state are `saved.Saved`. They then fit any cache of the
-        same weights and layout, in any process, and restoring other bytes raises ValueError.
+        The rules of `copy_rows` apply to the range. The memory is freed with the last reference to the result.
+
+        If the description has a `layout`, this result and a saved state are `saved.Saved`. They then fit any KV cache
+        with the same weights and layout, in any process, and restoring other bytes raises ValueError.
         """
 
     def restore_rows(self, cache: Any, saved: Any, slot: int, count: int, start: int = 0) -> None:
-        """`copy_rows` from what `save_rows` gave for the same `start`, which stays as it is. Pieces come in ascending
-        order. count: no more than was saved. May raise MemoryError."""
+        """Load the positions [start, count) from what `save_rows` returned for the same `start`.
+
+        The slot changes as in `copy_rows`, and `saved` is not modified. Ranges must be restored in ascending order, and
+        `count` must not exceed what was saved. May raise MemoryError.
+        """
 
 
 class RecurrentTarget(Target, Protocol):
-    """A target whose description says `saves_states`. `copy_rows`, `save_rows` and `restore_rows` move only what it
-    keeps for every position, and a slot can go on behind those rows only after `restore_state`."""
+    """A target with a state in each slot. Its description has `saves_states`.
+
+    `copy_rows`, `save_rows` and `restore_rows` transfer only the KV entries that it keeps for every position. A slot
+    can continue after those entries only once `restore_state` has been called.
+    """
 
     def save_state(self, cache: Any, slot: int, position: int) -> Any:
-        """A copy in the host's memory, of at most `saved_state_bytes`, of the slot's state behind its first `position`
-        tokens. A segment must be allowed to start there. May raise MemoryError."""
+        """Copy the slot's state after its first `position` tokens to host memory. May raise MemoryError.
+
+        A segment must be allowed to start at `position`. The copy takes at most `saved_state_bytes`.
+        """
 
     def restore_state(self, cache: Any, state: Any, slot: int) -> None:
-        """The slot's next segment may start where the state was saved, which stays as it is."""
+        """Load a state, so that the slot's next segment may start where it was saved. `state` is not modified."""
 
 
 class WindowTarget(RecurrentTarget, Protocol):
-    """A target whose description has a `window`."""
+    """A target whose state is a sliding window. Its description has a `window`."""
 
     def starts(self, cache: Any, slot: int) -> range:
-        """The positions whose windows the slot still has: a segment may start there, and a state be saved."""
+        """Return the positions whose windows the slot still holds. A segment may start or a state be saved there."""

@@ -1,9 +1,17 @@
-"""Which positions each slot with a recurrent state can go on from, on every engine: `settled`, and those behind it.
+"""Tracks how far each slot with a recurrent state or a sliding window can be rolled back, for every engine.
 
-On dspark's own engines the state has taken in its text up to `settled`. Of the rows behind that it keeps only the
-inputs. The next pass replays those that its segment leaves standing, so a rejected draft never reaches the state.
+A recurrent state cannot forget a token. On dspark's engines it therefore lags behind the sequence: it has absorbed only
+the tokens before its position, and the engine keeps the inputs of the later ones. The next pass replays those inputs
+that its segment does not replace, so a rejected draft never reaches the state.
 
-Where the state is a window, a ring has its rows, and each new one takes the place of the oldest.
+A sliding window is treated as a state too. Its KV entries are in a ring buffer, where each new entry overwrites the
+oldest one.
+
+Invariants:
+
+- Each slot has a range from its state's position to the end of its sequence. A segment may start anywhere in that
+  range, including both ends, or at 0.
+- A pass never moves a state backwards, unless its segment starts at 0.
 """
 
 from __future__ import annotations
@@ -16,74 +24,90 @@ from dspark.models.segments import Segment
 
 
 class Advance(NamedTuple):
-    """The positions that a state stands at before and after a pass. At 0 it is all zeros, whatever its memory holds."""
+    """The positions of a state before and after a pass. At position 0 it counts as zeros, whatever its memory holds."""
 
     settled: int
     firm: int
 
 
 class Settling:
-    """The book-keeping alone: the numbers lie with the engine. rollback, window: see `Description`."""
+    """The range of each slot. This is only bookkeeping, and the engine holds the states themselves.
+
+    `rollback` and `window` mean the same as in `Description`.
+    """
 
     def __init__(self, slots: int, rollback: int = REPLAYED_ROWS, window: int = 0) -> None:
-        self._spans = [(0, 0)] * slots
+        self._ranges = [(0, 0)] * slots
         self._rollback = rollback
         self._window = window
 
     def allows(self, slot: int, start: int) -> bool:
-        """Whether a segment may start there."""
-        settled, end = self._spans[slot]
-        return not start or settled <= start <= end
+        """Return whether a segment may start at `start`."""
+        state_position, end = self._ranges[slot]
+        return not start or state_position <= start <= end
 
     def starts(self, slot: int) -> range:
-        """Where a segment may start, beside 0."""
-        settled, end = self._spans[slot]
-        return range(settled, end + 1)
+        """Return the positions at which a segment may start. It may always start at 0 too."""
+        state_position, end = self._ranges[slot]
+        return range(state_position, end + 1)
 
     def settled(self, slot: int, start: int) -> int:
-        """Where the state stands for a segment that starts there. Raises ValueError if none may."""
-        settled, end = self._spans[slot]
+        """Return the position of the state that a segment at `start` continues from.
+
+        Raises ValueError if no segment may start there.
+        """
+        state_position, end = self._ranges[slot]
         if not self.allows(slot, start):
-            raise ValueError(f"slot {slot} has a recurrent state for positions {settled} to {end}, not for {start}")
-        return settled if start else 0
+            raise ValueError(
+                f"slot {slot} has a recurrent state for positions {state_position} to {end}, not for {start}"
+            )
+        return state_position if start else 0
 
     def plan(self, segments: Sequence[Segment]) -> list[Advance]:
-        """It changes nothing. Raises ValueError."""
+        """Return how a pass over these segments would move each state, without recording it.
+
+        Raises ValueError if a segment starts outside its slot's range, or if two segments share a slot.
+        """
         if len({segment.slot for segment in segments}) < len(segments):
             raise ValueError("a slot with a recurrent state takes one segment a pass")
         advances = []
         for segment in segments:
-            settled = self.settled(segment.slot, segment.start)
+            state_position = self.settled(segment.slot, segment.start)
             end = segment.start + len(segment.tokens)
-            promised = min(segment.start + 1 if segment.firm is None else segment.firm, end)
-            firm = self.reach(end) if self._window else max(promised, end - self._rollback)
-            advances.append(Advance(settled, max(settled, firm)))
+            promised_floor = min(segment.start + 1 if segment.firm is None else segment.firm, end)
+            rollback_floor = self.reach(end) if self._window else max(promised_floor, end - self._rollback)
+            advances.append(Advance(state_position, max(state_position, rollback_floor)))
         return advances
 
     def reach(self, end: int) -> int:
-        """The first position whose window a ring still has, once it has been written up to `end`."""
+        """Return the first position whose window a ring buffer still holds after it has been written up to `end`."""
         return end - self._rollback if end > self._window + self._rollback else 0
 
     def passed(self, segments: Sequence[Segment], advances: Sequence[Advance]) -> None:
+        """Record that the pass for which `plan` returned `advances` has succeeded."""
         for segment, advance in zip(segments, advances, strict=True):
             self.place(segment.slot, advance.firm, segment.start + len(segment.tokens))
 
     def restored(self, slot: int, position: int) -> None:
-        """The slot has got a state that was saved there, and that has taken in all tokens before."""
+        """Record that the slot has loaded a saved state, which has absorbed all tokens before `position`."""
         self.place(slot, position if position > self._window else 0, position)
 
     def cut(self, slot: int, keep: int) -> bool:
-        """The text ends after so many positions at most. False, and the slot has nothing, unless its state stays."""
-        settled, end = self._spans[slot]
-        stays = 0 < min(end, keep) >= settled
-        self._spans[slot] = (settled, min(end, keep)) if stays else (0, 0)
-        return stays
+        """Shorten the slot to at most `keep` positions, and return whether its state is still valid.
 
-    def check_saved(self, settled: int, position: int) -> None:
-        """Raises ValueError unless a saved state may stand so far before its position."""
-        if not 0 <= settled <= position <= settled + self._rollback:
-            raise ValueError(f"no state that was saved for position {position} stands at {settled}")
+        If it is not, the slot counts as empty.
+        """
+        state_position, end = self._ranges[slot]
+        new_end = min(end, keep)
+        keeps_state = new_end > 0 and new_end >= state_position
+        self._ranges[slot] = (state_position, new_end) if keeps_state else (0, 0)
+        return keeps_state
 
-    def place(self, slot: int, settled: int = 0, end: int = 0) -> None:
-        """The slot has a state at `settled`, and inputs up to `end`. By default it has nothing."""
-        self._spans[slot] = (settled, end)
+    def check_saved(self, state_position: int, position: int) -> None:
+        """Raise ValueError unless a state that was saved for `position` may lag at `state_position`."""
+        if not 0 <= state_position <= position <= state_position + self._rollback:
+            raise ValueError(f"no state that was saved for position {position} stands at {state_position}")
+
+    def place(self, slot: int, state_position: int = 0, end: int = 0) -> None:
+        """Record that the slot has a state at `state_position`, and inputs up to `end`. The defaults mark it empty."""
+        self._ranges[slot] = (state_position, end)

@@ -1,4 +1,10 @@
-"""What an engine is asked, and what it answers. Every refusal is a ModelConfigError that says why."""
+"""The interface of a model engine, which is a way to compute a model: packed, torch or llama.cpp.
+
+An engine is used in three stages. Its static checks refuse a machine or options without opening any file. Its
+constructor accepts or refuses a model's files, and describes the model. Only `load` loads the weights.
+
+Every refusal is a ModelConfigError that says why. `register` then asks the next engine.
+"""
 
 from __future__ import annotations
 
@@ -24,23 +30,22 @@ logger = logging.getLogger(__name__)
 
 AUTO = "auto"
 LLAMA = "llama.cpp"
-AUTO_LAYERS, ALL_LAYERS = -1, -2
-"""llama.cpp's numbers for `--n-gpu-layers auto` and `all`."""
+# llama.cpp's values for `--n-gpu-layers auto` and `--n-gpu-layers all`.
+AUTO_LAYERS = -1
+ALL_LAYERS = -2
 PACKED = "packed"
 PACKED16 = "packed16"
 
 
 class OutOfScopeError(ModelConfigError):
-    """A refusal that says nothing of the files or options at hand. It is shown only where no engine has another."""
+    """A refusal that is not specific to the given files or options. It is shown only if no engine has a better one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """The options of these names, with `--dtype auto` decided. ranks: how many share the model.
+    """The command-line options that concern engines, with `--dtype auto` already resolved.
 
-    role: a verifier can judge `DeviceLogits`, and a draft model may be less exact, since it changes no text.
-    The fields behind it are llama.cpp's. n_gpu_layers: all of them if it is None or negative, unless the plan of memory
-    finds too little room; with AUTO_LAYERS, a GPU that only llama.cpp can use is also a reason to choose it.
+    The fields from `n_gpu_layers` on apply only to llama.cpp.
     """
 
     engine: str = AUTO
@@ -50,8 +55,17 @@ class Options:
     kv_cache_dtype: str = "auto"
     threads: int | None = None
     ranks: int = 1
+    """The number of tensor-parallel ranks that share the model."""
     role: Literal["verifier", "draft model"] | None = None
+    """What the model is loaded for.
+
+    A verifier can work with `DeviceLogits`. A draft model may be less exact, because it cannot change the output.
+    """
     n_gpu_layers: int | None = None
+    """The number of layers to offload. None or a negative number means all, unless the planner finds too little VRAM.
+
+    With `AUTO_LAYERS`, a GPU that only llama.cpp can use is also a reason to choose that engine.
+    """
     tensor_split: str = ""
     n_cpu_moe: int = 0
     cache_type_k: str = "f16"
@@ -59,55 +73,65 @@ class Options:
     flash_attn: str = "auto"
     rpc: str = ""
     with_head: bool = False
-    """The MTP head in the target's file drafts in the same process, so it is loaded too."""
+    """Whether to load the MTP head in the target's file too, because it drafts in the same process."""
     gpus: tuple[Device, ...] | None = None
-    """In place of this machine's, to plan for another."""
+    """The GPUs to assume instead of this machine's, when planning for another machine."""
 
     @property
     def packed(self) -> bool:
-        """Whether the weights are to stay as their file has them."""
+        """Whether the weights stay in the number format of their file."""
         return self.dtype in (PACKED, PACKED16)
 
     @property
     def cache_bits(self) -> str:
-        """`kv_cache_dtype` as a fact. `f16` only forbids the plan to narrow the cache: the bits are those of `auto`."""
+        """The value of `kv_cache_dtype` that identifies the KV cache's contents.
+
+        `f16` only forbids the planner to quantise the KV cache, and gives the same bits as `auto`.
+        """
         return AUTO if self.kv_cache_dtype == "f16" else self.kv_cache_dtype
 
     @property
     def needs_packed(self) -> str | None:
-        """The option that cannot be had with other weights, if any."""
+        """The given option that works only with packed weights, if any."""
         if self.quantization != "none":
             return f"--quantization {self.quantization}"
         return "--kv-cache-dtype int8" if self.kv_cache_dtype == "int8" else None
 
     @property
     def needs_llama(self) -> str | None:
-        """The option that no other engine could honour, if any. A draft model gets its target's split unasked."""
-        usual = Options()
+        """The given option that only llama.cpp supports, if any."""
+        defaults = Options()
         layers = self.n_gpu_layers
         if layers not in (None, 0, AUTO_LAYERS) and not self.rpc:
             return f"--n-gpu-layers {'all' if layers == ALL_LAYERS else layers}"
-        names = ["rpc", "n_cpu_moe", "cache_type_k", "cache_type_v", *["tensor_split"] * (self.role != "draft model")]
-        given = [name for name in names if getattr(self, name) != getattr(usual, name)]
+        names = ["rpc", "n_cpu_moe", "cache_type_k", "cache_type_v"]
+        if self.role != "draft model":  # a draft model inherits its target's split without asking for it
+            names.append("tensor_split")
+        given = [name for name in names if getattr(self, name) != getattr(defaults, name)]
         return f"--{given[0].replace('_', '-')} {getattr(self, given[0])}" if given else None
 
 
 class ModelEngine(ABC):
-    """An engine that has agreed to serve these files with these options. Its constructor refuses, and loads nothing."""
+    """An engine that has accepted a model's files and options. Its constructor may refuse them, and loads nothing."""
 
     shares = False
-    """Whether it can load one rank's `Share`."""
+    """Whether the engine supports tensor parallelism, by loading one rank's `Share`."""
     description: Description
     dtype: str
-    """What it will compute in."""
+    """The dtype that the engine will compute in."""
     kernels: str
-    """All else that decides the last bits of its logits, such as the instructions or a library's version."""
+    """Everything else that decides the last bits of the logits, such as CPU features or a library's version."""
     layout = ""
-    """If it saves its cache as `saved.Saved`: what those bytes depend on, beside `dtype`, `kernels` and options."""
+    """What the bytes of saved KV entries depend on, besides `dtype`, `kernels` and the options.
+
+    It is empty unless the engine saves them as `saved.Saved`.
+    """
     gpus: Sequence[Device] = ()
-    """Those of llama.cpp that may take layers."""
-    name = passed_over = ""
-    """The register fills these in: its name there, and why the engines before it refused the files."""
+    """The llama.cpp devices that may take layers."""
+    name = ""
+    """The engine's name, which `register` fills in."""
+    passed_over = ""
+    """The reason why the engines before this one were not chosen, which `register` fills in."""
 
     def __init__(self, source: TargetSource, options: Options) -> None:
         self.source = source
@@ -115,57 +139,63 @@ class ModelEngine(ABC):
 
     @staticmethod  # noqa: B027
     def check_machine() -> None:
-        """Refuses where something is not installed."""
+        """Refuse if something that the engine needs is not installed."""
 
     @staticmethod
     @abstractmethod
     def check_options(options: Options) -> None:
-        """Refuses what no files would make possible. A launcher asks this for other machines."""
+        """Refuse options that cannot work with any model. The launcher also calls this for other machines."""
 
     @staticmethod
     def check_config(raw: Mapping[str, Any]) -> None:
-        """Refuses a directory by its config.json, before the weights are downloaded."""
+        """Refuse a model directory by its config.json, before the weights are downloaded."""
         raise OutOfScopeError("it reads only GGUF files")
 
     @staticmethod
     def tokenizer(source: TargetSource) -> ChatTokenizer:
-        """That of the first engine which has one is taken, whichever computes, so that all peers have the same."""
+        """Load the model's tokenizer.
+
+        The first engine that can load one provides it, whichever engine computes, so that all peers use the same.
+        """
         return source.tokenizer()
 
     @abstractmethod
     def weight_bytes(self) -> float:
-        """What the weights will take of the device's memory, on all ranks together."""
+        """Return the bytes of device memory that the weights will take, on all ranks together."""
 
     def footprint(self) -> Footprint:
-        """From its description. An engine that can divide a model between host and GPUs says more."""
-        own = self.description
+        """Return the memory needs that follow from the description. An engine with layer offload adds to them."""
+        description = self.description
         return Footprint(
-            max_context=own.max_context,
+            max_context=description.max_context,
             weight_bytes=self.weight_bytes(),
-            position_bytes=own.position_bytes,
-            slot_bytes=own.slot_bytes,
-            spare_bytes=own.spare_bytes,
-            saved_state_bytes=own.saved_state_bytes if own.saves_states else 0,
-            cache_grows=own.cache_grows,
-            pools=own.pools,
-            ring=own.ring,
+            position_bytes=description.position_bytes,
+            slot_bytes=description.slot_bytes,
+            spare_bytes=description.spare_bytes,
+            saved_state_bytes=description.saved_state_bytes if description.saves_states else 0,
+            cache_grows=description.cache_grows,
+            pools=description.pools,
+            ring=description.ring,
             on_gpu=self.options.device != "cpu",
         )
 
     def load(self, positions: int | None = None, share: Share | None = None) -> Target:
-        """The model, or this rank's part of it. positions: the most that a slot will have; None for the context."""
+        """Load the model, or this rank's `share` of it.
+
+        `positions` is the maximum length of a slot, by default the model's context length.
+        """
         if self.passed_over:
             logger.info("%s runs on the engine %s, because %s", self.source.name, self.name, self.passed_over)
-        from dspark.models.engines.suppressing import suppressing  # `--help` does without numpy
+        from dspark.models.engines.suppressing import suppressing  # `--help` must not import numpy
 
         suppressed = self.source.suppressed_ids() if self.options.role == "verifier" else ()
         model = self._load(positions, share)
         self.source.close()
         if self.layout:
             options = self.options
-            facts = [self.layout, self.kernels, self.dtype, options.quantization, options.cache_bits]
-            facts.append(f"window {model.description.window}")
-            model.description = replace(model.description, layout="; ".join((f"dspark {__version__}", *facts)))
+            layout_parts = [self.layout, self.kernels, self.dtype, options.quantization, options.cache_bits]
+            layout_parts.append(f"window {model.description.window}")
+            model.description = replace(model.description, layout="; ".join((f"dspark {__version__}", *layout_parts)))
         return suppressing(model, suppressed, self.description.vocab_size, share.predicted if share else None)
 
     @abstractmethod

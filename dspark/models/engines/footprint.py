@@ -1,4 +1,4 @@
-"""What a model takes of a machine's memory. Every engine and every drafter states one, and start-up plans from them."""
+"""The memory that a model needs. Every engine and drafter states a footprint, which is the memory planner's input."""
 
 from __future__ import annotations
 
@@ -10,40 +10,41 @@ from dspark.models.engines.device import RPC, Device
 
 
 class Part(NamedTuple):
-    """What GPUs hold of a model. cache: their share of it."""
+    """The part of a model that the GPUs hold, for one number of offloaded layers."""
 
     weight_bytes: float = 0
     cache: float = 0
+    """The fraction of the KV cache that is on the GPUs, from 0 to 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class Offload:
-    """Of a model whose layers can be divided between the host and some GPUs.
-
-    parts: for each number of layers, from none to all. layers: None leaves it to the plan. split: each GPU's share.
-    """
+    """The ways in which a model's layers can be divided between the host and some GPUs."""
 
     gpus: Sequence[Device]
     parts: Sequence[Part]
+    """What the GPUs hold for each number of offloaded layers, from none to all."""
     layers: int | None = None
+    """The number of layers to offload, or None to let the planner choose."""
     split: tuple[float, ...] = ()
+    """Each GPU's share, as in `--tensor-split`. If it is empty, the shares follow the free memory."""
 
     @property
     def apart(self) -> float:
-        """The share of what the GPUs hold that takes none of the host's memory."""
+        """The fraction of the offloaded bytes that takes no host RAM, because its device has dedicated memory."""
         shares = self.split[: len(self.gpus)] or [max(gpu.free, 1) for gpu in self.gpus]
-        shared = sum(share for gpu, share in zip(self.gpus, shares, strict=False) if gpu.shares_memory)
-        return 1 - shared / (sum(shares) or 1)
+        unified_share = sum(share for gpu, share in zip(self.gpus, shares, strict=False) if gpu.shares_memory)
+        return 1 - unified_share / (sum(shares) or 1)
 
     @property
     def place(self) -> str:
-        """The GPUs, for a sentence."""
+        """A phrase that names the GPUs in a message."""
         return " and ".join(dict.fromkeys(gpu.description if gpu.backend == RPC else "the GPU" for gpu in self.gpus))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Footprint:
-    """In bytes, on all ranks together. The fields that `Description` has too mean the same."""
+    """A model's memory needs in bytes, on all ranks together. Fields that `Description` has too mean the same."""
 
     max_context: int
     weight_bytes: float = 0
@@ -52,19 +53,25 @@ class Footprint:
     spare_bytes: int = 0
     saved_state_bytes: int = 0
     ring: int = 0
-    """Where `slot_bytes` are those of so many positions in the layers with a window. A shorter slot takes less."""
+    """The number of sliding-window positions that `slot_bytes` pays for, or 0. A shorter slot takes less."""
     cache_grows: bool = False
     pools: bool = False
     cache_is_cleared: bool = False
-    """The system grants a cache that is too large, and then kills the process that clears it."""
+    """Whether the engine zeroes the whole KV cache at the start.
+
+    The operating system grants an allocation that is too large, and then kills the process that writes to it.
+    """
     score_bytes: int = 0
-    """For each position of each slot, on every device that has layers: the scores of attention in a pass."""
+    """The bytes of a pass's attention scores, for each position of each slot, on every device that has layers."""
     table_bytes: int = 0
-    """For each position, however many slots there are, where the cache itself keeps only a window."""
+    """The bytes for each position of the context, with any number of slots, if the KV cache keeps only a window."""
     states_per_slot: int = 0
-    """How many saved states it keeps on the host by itself. A verifier's count as saved prefixes instead."""
+    """The number of saved states that the model keeps in host memory for each slot.
+
+    The states that a verifier saves count towards the prefix cache instead.
+    """
     on_gpu: bool = False
-    """All of it lies on the GPU that `--device` names."""
+    """Whether the whole model is on the GPU that `--device` names."""
     margins: float = 1
-    """Its share of what a process takes of each GPU beside weights and cache."""
+    """The model's share of a process's VRAM overhead on each GPU, which is all but weights and KV cache."""
     offload: Offload | None = None
