@@ -11,8 +11,9 @@ from dspark.models.engines.llama_cpp.rpc.lender import Lender, Lending
 
 
 class BarePort:
-    def __init__(self, folder, most_bytes=1 << 30):
-        self.lender, self.is_there = Lender(Lending(1, folder, most_bytes, "cpu")), True
+    def __init__(self, folder, max_cache_bytes=1 << 30):
+        self.lender = Lender(Lending(1, folder, max_cache_bytes, "cpu"))
+        self.is_there = True
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
         self.address = f"127.0.0.1:{self.port}"
@@ -21,7 +22,7 @@ class BarePort:
     def _accept(self):
         with suppress(OSError):
             while connected := self._listener.accept()[0]:
-                self.lender.take(connected) if self.is_there else connected.close()
+                self.lender.accept(connected) if self.is_there else connected.close()
 
     def close(self):
         with suppress(OSError):
@@ -34,5 +35,6 @@ def rpc_children(parent=None):
     found = []
     for process in psutil.Process(parent).children(recursive=True):
         with suppress(psutil.NoSuchProcess):
-            found += [process] * (child.__name__ in process.cmdline())
+            if child.__name__ in process.cmdline():
+                found.append(process)
     return found

@@ -1,4 +1,8 @@
-"""DSpark and DFlash as a `HostDrafter`: taps become keys and values, and one pass gives the logits of a whole block."""
+"""DSpark and DFlash on llama.cpp, as a `HostDrafter`.
+
+The target's taps become the drafter's keys and values. One pass over the anchor and some mask tokens then gives the
+logits of a whole block of drafts.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +15,23 @@ import numpy as np
 from dspark.drafters.kind import Chain, Outlook
 from dspark.drafters.mtp.network import Hidden, widened
 from dspark.drafters.on_llama_cpp.graph import Form, Graph
-from dspark.models.engines.llama_cpp.library import DraftContext, Rows
+from dspark.models.engines.llama_cpp.library import NO_TOKEN, DraftContext, TokenSpan
 from dspark.models.segments import Logits, Taps
 
-_LEAST_DOUBT = 1e-6
+_MIN_PROBABILITY = 1e-6
 
 
-def block_rows(graph: Graph) -> int:
-    return cast(int, graph.stated("block_size", 16))
+def block_size(graph: Graph) -> int:
+    return cast(int, graph.metadata("block_size", 16))
 
 
 class BlockDrafter:
-    """A slot is a sequence of the context. A block has its trained size at any depth, since its rows see each other.
+    """A drafter that computes a block of drafts in one pass. Each slot is a sequence of the context.
 
-    DSpark's graph conditions each position on the likeliest token of the one before. So it claims no `even_passes`,
-    which makes a sampled chain take just those tokens, and draw only its last.
+    A block has its trained size at any draft depth, because its positions attend to each other.
+
+    llama.cpp's graph for DSpark conditions each position on the most likely token of the previous one. So DSpark does
+    not claim `even_passes`, which makes a sampled chain take exactly those tokens and sample only its last one.
     """
 
     stop_below = 0.0
@@ -34,17 +40,18 @@ class BlockDrafter:
     def __init__(self, context: DraftContext, graph: Graph) -> None:
         tensors = graph.file.container.tensors
         self._context = context
-        self._size = block_rows(graph)
+        self._block_size = block_size(graph)
         self.draft_ids = np.arange(graph.vocab_size, dtype=np.int32)
         self.even_passes = graph.form is not Form.DSPARK
-        self._masks = [graph.file.container.required("tokenizer.ggml.mask_token_id")] * (self._size - 1)
-        self._first = self._size - graph.depth
-        self._has_beliefs = "conf_proj.weight" in tensors
+        self._masks = [graph.file.container.required("tokenizer.ggml.mask_token_id")] * (self._block_size - 1)
+        self._first_draft_index = self._block_size - graph.depth
+        self._has_confidence_head = "conf_proj.weight" in tensors
         is_lattice = graph.form is Form.DFLASH and "selector_hidden.weight" in tensors
-        self._candidates = cast(int, graph.stated("selector_top_k", 0)) if is_lattice else 0
+        self._candidate_count = cast(int, graph.metadata("selector_top_k", 0)) if is_lattice else 0
         self._starts: dict[int, int] = {}
         self._ends: dict[int, int] = {}
-        self._waiting: list[tuple[Rows, Hidden]] = []  # so that one pass takes in the rows of all requests
+        self._pending: list[tuple[TokenSpan, Hidden]] = []
+        """The taps that are not in the KV cache yet. They are collected so that one pass serves all requests."""
         self._blocks: dict[int, tuple[Logits, Hidden]] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
@@ -55,67 +62,72 @@ class BlockDrafter:
 
     def move(self, slot: int, start: int) -> None:
         self._starts[slot] = self._ends[slot] = start
-        self._waiting = [one for one in self._waiting if one[0].sequence != slot]
-        self._context.cut(slot)
+        self._pending = [(span, states) for span, states in self._pending if span.sequence != slot]
+        self._context.truncate(slot)
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
-        """It reads none."""
+        """Ignore the tokens, because this drafter's context consists of taps."""
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
-        self._waiting.append((Rows(slot, first - self._starts[slot], [-1] * len(taps)), widened(taps)))
+        self._pending.append((TokenSpan(slot, first - self._starts[slot], [NO_TOKEN] * len(taps)), widened(taps)))
         self._ends[slot] = first + len(taps)
-        if sum(len(rows) for _, rows in self._waiting) >= self._context.rows:
+        if sum(len(states) for _, states in self._pending) >= self._context.max_tokens:
             self.catch_up()
 
     def catch_up(self) -> bool:
-        waiting = self._waiting
-        self._waiting = []
-        if waiting:
-            self._context.take_in([part for part, _ in waiting], np.concatenate([rows for _, rows in waiting]))
+        pending = self._pending
+        self._pending = []
+        if pending:
+            self._context.prefill([span for span, _ in pending], np.concatenate([states for _, states in pending]))
         return False
 
     def begin(self, chains: Sequence[Chain]) -> None:
+        """Compute the block of each chain, and remove its KV entries again."""
         self.catch_up()
         context = self._context
-        size = self._size
+        size = self._block_size
         self._blocks = {}
-        parts = [
-            Rows(one.slot, self._ends[one.slot] - self._starts[one.slot], [one.tokens[0], *self._masks], range(size))
-            for one in chains
-        ]
-        for at in range(0, len(parts), step := context.rows // size):
-            some = parts[at : at + step]
+        spans = []
+        for chain in chains:
+            anchor_position = self._ends[chain.slot] - self._starts[chain.slot]
+            spans.append(TokenSpan(chain.slot, anchor_position, [chain.tokens[0], *self._masks], range(size)))
+        blocks_per_pass = context.max_tokens // size
+        for first in range(0, len(spans), blocks_per_pass):
+            batch = spans[first : first + blocks_per_pass]
             try:
-                context.run(some)
+                context.run(batch)
             finally:
-                for part in some:
-                    context.cut(part.sequence, part.start)
-            logits = context.logits(size * len(some))
-            states = context.states(size * len(some))
-            if at + step < len(parts):  # the next pass writes over them
+                for span in batch:
+                    context.truncate(span.sequence, span.start)
+            logits = context.logits(size * len(batch))
+            states = context.states(size * len(batch))
+            if first + blocks_per_pass < len(spans):  # the next pass writes over them
                 logits = logits.copy()
                 states = states.copy()
-            for place, part in enumerate(some):
-                rows = slice(place * size + self._first, (place + 1) * size)
-                self._blocks[part.sequence] = logits[rows], states[rows]
+            for index, span in enumerate(batch):
+                rows = slice(index * size + self._first_draft_index, (index + 1) * size)
+                self._blocks[span.sequence] = logits[rows], states[rows]
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook]:
         for chain in chains:
             logits, states = self._blocks[chain.slot]
             row = len(chain.tokens) - 1
-            if self._candidates:
-                yield self._of_lattice(states, row, chain.tokens[-1])
+            if self._candidate_count:
+                yield self._read_lattice(states, row, chain.tokens[-1])
             else:
-                yield Outlook(logits[row], _logit(states.item(row, 0)) if self._has_beliefs else None)
+                yield Outlook(logits[row], _logit(states.item(row, 0)) if self._has_confidence_head else None)
 
-    def _of_lattice(self, states: Hidden, row: int, previous: int) -> Outlook:
-        """DFlash 2: a row has its candidates, and then their scores after each candidate of the row before."""
-        count = self._candidates
-        before = int((states[row - 1, :count] == previous).argmax()) if row else 0
+    def _read_lattice(self, states: Hidden, row: int, previous: int) -> Outlook:
+        """Return DFlash 2's candidates for one position, with their scores after the token `previous`.
+
+        A row of `states` holds the candidates' ids, and then their scores after each candidate of the previous row.
+        """
+        count = self._candidate_count
+        previous_rank = int((states[row - 1, :count] == previous).argmax()) if row else 0
         ids = states[row, :count].astype(np.int32)
         order = ids.argsort()
-        return Outlook(states[row, count * (1 + before) :][order], None, ids=ids[order])
+        return Outlook(states[row, count * (1 + previous_rank) :][order], None, ids=ids[order])
 
 
-def _logit(chance: float) -> float:
-    return log(max(chance, _LEAST_DOUBT) / max(1 - chance, _LEAST_DOUBT))
+def _logit(probability: float) -> float:
+    return log(max(probability, _MIN_PROBABILITY) / max(1 - probability, _MIN_PROBABILITY))

@@ -1,6 +1,6 @@
-"""The drafters that take a pass for each draft and keep rows of their own: MTP heads and EAGLE-3.
+"""MTP heads and EAGLE-3 on llama.cpp: the drafters that have a KV cache and take one pass for each draft.
 
-Both pair the target's taps at p with the token at p + 1, so both are an `MtpNetwork` under an `MtpDrafter`.
+Both pair the target's taps at position p with the token at p + 1, so both are an `MtpNetwork` under an `MtpDrafter`.
 """
 
 from __future__ import annotations
@@ -13,158 +13,189 @@ import numpy as np
 from dspark.drafters.kind import Chain
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.network import HeadRows, Hidden
-from dspark.models.engines.llama_cpp.library import DraftContext, Rows
+from dspark.models.engines.llama_cpp.library import NO_TOKEN, DraftContext, TokenSpan
 from dspark.models.segments import Logits, Taps
 
 _NO_STATES = np.empty((0, 0), np.float32)
 
 
 class _Network:
-    """A line of the cache is a sequence of the context. shares: a prefix of another's rows needs no copy."""
+    """The KV cache and the passes that both networks have in common. Each slot is a sequence of the context.
 
-    _shift = 0
-    """The rows before a line's first."""
+    Without `can_share_prefixes`, a prefix of another slot is copied by saving and restoring it.
+    """
 
-    def __init__(self, context: DraftContext, *, shares: bool = True) -> None:
+    _position_offset = 0
+    """The number of KV entries that a sequence has before its slot's position 0."""
+
+    def __init__(self, context: DraftContext, *, can_share_prefixes: bool = True) -> None:
         self._context = context
-        self._shares = shares
-        self._wanted = 0
+        self._can_share_prefixes = can_share_prefixes
+        self._output_count = 0
 
     def new_cache(self, slots: int, length: int) -> None:
-        """It is the context's."""
+        """Do nothing, because the context already has its KV cache."""
 
     def free_slot(self, cache: None, slot: int, keep: int = 0) -> None:
-        self._context.cut(slot, keep and keep + self._shift)
+        self._context.truncate(slot, keep + self._position_offset if keep else 0)
 
     def copy_rows(self, cache: None, source: int, slot: int, count: int) -> None:
-        self._context.cut(slot)
-        if self._shares:
-            self._context.share(source, slot, 0, count + self._shift)
+        self._context.truncate(slot)
+        if self._can_share_prefixes:
+            self._context.share(source, slot, 0, count + self._position_offset)
         else:
             self._context.restore(self._context.save(source), slot)
-            self._context.cut(slot, count + self._shift)
+            self._context.truncate(slot, count + self._position_offset)
 
     def logits(self, ids: Sequence[range]) -> Logits:
-        """Its drafter has no shortlist."""
-        return self._context.logits(self._wanted)
+        """Return the last pass's logits for the whole vocabulary. These drafters have no shortlist of `ids`."""
+        return self._context.logits(self._output_count)
 
-    def _run(self, parts: Sequence[Rows], states: Hidden, *, wanted: bool, is_silent: bool = False) -> Hidden:
-        """In place of what the lines have from there on. is_silent: as if the last rows were wanted, without outputs.
+    def _run(
+        self, spans: Sequence[TokenSpan], states: Hidden, *, split_last: bool, skip_outputs: bool = False
+    ) -> Hidden:
+        """Run the spans, which replace what their sequences hold from their start on.
 
-        Those get a pass of their own, since most graphs give the states of a pass's first rows, whichever are wanted.
+        With `split_last`, the last token of each span runs in a separate pass, and its hidden state is returned. The
+        separate pass is needed because most graphs give the states of a batch's first tokens, whichever were requested.
+        `skip_outputs` keeps that split, but computes no outputs.
         """
         context = self._context
-        self._wanted = len(parts) * (wanted and not is_silent)
-        for part in parts:
-            context.cut(part.sequence, part.start)
-        if not wanted:
-            context.take_in(parts, states)
+        self._output_count = len(spans) if split_last and not skip_outputs else 0
+        for span in spans:
+            context.truncate(span.sequence, span.start)
+        if not split_last:
+            context.prefill(spans, states)
             return _NO_STATES
-        if len(states) > len(parts):
-            lasts = np.cumsum([len(part.tokens) for part in parts]) - 1
-            context.take_in([part._replace(tokens=part.tokens[:-1]) for part in parts], np.delete(states, lasts, 0))
-            states = states[lasts]
-        outputs = () if is_silent else (0,)
-        context.run_with(
-            [Rows(one[0], one.start + len(one.tokens) - 1, one.tokens[-1:], outputs) for one in parts], states
-        )
-        return _NO_STATES if is_silent else context.states(len(parts))
+        if len(states) > len(spans):
+            last_indices = np.cumsum([len(span.tokens) for span in spans]) - 1
+            without_last = [span._replace(tokens=span.tokens[:-1]) for span in spans]
+            context.prefill(without_last, np.delete(states, last_indices, 0))
+            states = states[last_indices]
+        outputs = () if skip_outputs else (0,)
+        last_tokens = [
+            TokenSpan(span.sequence, span.start + len(span.tokens) - 1, span.tokens[-1:], outputs) for span in spans
+        ]
+        context.run_with_states(last_tokens, states)
+        return _NO_STATES if skip_outputs else context.states(len(spans))
 
 
 class HeadNetwork(_Network):
-    """As in llama.cpp's own server, a line begins with a row of the text's first token and a state of zeros.
+    """The MTP heads of a model.
 
-    heads: where there are several, each gives one draft, and needs its own keys and values of all rows before that.
+    As in llama-server, a sequence begins with an extra entry for the first token and a hidden state of zeros. If there
+    are several `heads`, each gives one draft, and needs its own keys and values for all earlier positions.
     """
 
-    _shift = 1
+    _position_offset = 1
 
-    def __init__(self, context: DraftContext, heads: int, *, shares: bool) -> None:
-        super().__init__(context, shares=shares)
+    def __init__(self, context: DraftContext, heads: int, *, can_share_prefixes: bool) -> None:
+        super().__init__(context, can_share_prefixes=can_share_prefixes)
         self._heads = heads
-        self._drafts: dict[int, list[tuple[int, Hidden]]] = {}  # by line, the rows behind its anchor
+        self._drafts: dict[int, list[tuple[int, Hidden]]] = {}
+        """The token and the input state of each position after the anchor, by slot."""
 
     def forward(self, cache: None, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
-        parts = [Rows(one.slot, one.start + 1, one.tokens) for one in segments]
+        spans = [TokenSpan(segment.slot, segment.start + 1, segment.tokens) for segment in segments]
         if draft := segments[0].draft:
-            return self._run(*self._with_drafts(parts, before, draft), wanted=True)
-        if opened := [at for at, one in enumerate(segments) if not one.start]:
-            firsts = np.cumsum([0, *(len(one.tokens) for one in segments)])
-            before = np.insert(before, firsts[opened], 0, axis=0)
-            for at in opened:
-                parts[at] = Rows(segments[at].slot, 0, [segments[at].opening, *segments[at].tokens])
-        for head in reversed(range(self._heads)):  # all in the same passes, so that a row has one cell for all of them
+            return self._run(*self._prepare_draft_pass(spans, before, draft), split_last=True)
+        if starting := [index for index, segment in enumerate(segments) if not segment.start]:
+            first_indices = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
+            before = np.insert(before, first_indices[starting], 0, axis=0)
+            for index in starting:
+                spans[index] = TokenSpan(segments[index].slot, 0, [segments[index].opening, *segments[index].tokens])
+        # All heads get the same batches, so that a position has the same cell in all of them.
+        for head in reversed(range(self._heads)):
             self._context.use_head(head)
-            hidden = self._run(parts, before, wanted=bool(wanted), is_silent=head > 0)
+            hidden = self._run(spans, before, split_last=bool(wanted), skip_outputs=head > 0)
         return hidden
 
-    def _with_drafts(self, parts: list[Rows], before: Hidden, draft: int) -> tuple[list[Rows], Hidden]:
+    def _prepare_draft_pass(self, spans: list[TokenSpan], before: Hidden, draft: int) -> tuple[list[TokenSpan], Hidden]:
+        """Select the head for this draft, and return its inputs, including the earlier drafts that it has not seen."""
         if self._heads == 1:
-            return parts, before
+            return spans, before
         self._context.use_head(draft)
-        for part, state in zip(parts, before, strict=True):
-            self._drafts.setdefault(part.sequence, [])[draft - 1 :] = [(part.tokens[0], state)]
-        rows = [self._drafts[part.sequence] for part in parts]
-        parts = [
-            Rows(one[0], one.start + 1 - draft, [row[0] for row in own]) for one, own in zip(parts, rows, strict=True)
+        for span, state in zip(spans, before, strict=True):
+            self._drafts.setdefault(span.sequence, [])[draft - 1 :] = [(span.tokens[0], state)]
+        chains = [self._drafts[span.sequence] for span in spans]
+        spans = [
+            TokenSpan(span.sequence, span.start + 1 - draft, [token for token, _ in chain])
+            for span, chain in zip(spans, chains, strict=True)
         ]
-        return parts, np.stack([state for own in rows for _, state in own])
+        return spans, np.stack([state for chain in chains for _, state in chain])
 
 
 class EagleNetwork(_Network):
-    """An encoder makes one state of a position's three taps. spare: a sequence without rows, for its passes."""
+    """EAGLE-3, whose encoder fuses the three taps of a position into one hidden state.
 
-    def __init__(self, context: DraftContext, spare: int) -> None:
+    `scratch` is an empty sequence for the encoder's passes.
+    """
+
+    def __init__(self, context: DraftContext, scratch: int) -> None:
         super().__init__(context)
-        self._spare = spare
+        self._scratch = scratch
 
     def forward(self, cache: None, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
-        step = self._context.rows
+        step = self._context.max_tokens
         if not segments[0].draft:
-            before = np.concatenate([self._encoded(before[at : at + step]) for at in range(0, len(before), step)])
-        return self._run([Rows(one.slot, one.start, one.tokens) for one in segments], before, wanted=bool(wanted))
+            encoded = [self._encode(before[first : first + step]) for first in range(0, len(before), step)]
+            before = np.concatenate(encoded)
+        spans = [TokenSpan(segment.slot, segment.start, segment.tokens) for segment in segments]
+        return self._run(spans, before, split_last=bool(wanted))
 
-    def _encoded(self, taps: Hidden) -> Hidden:
-        self._context.run_with([Rows(self._spare, 0, [-1] * len(taps), range(len(taps)))], taps, encodes=True)
+    def _encode(self, taps: Hidden) -> Hidden:
+        span = TokenSpan(self._scratch, 0, [NO_TOKEN] * len(taps), range(len(taps)))
+        self._context.run_with_states([span], taps, encode=True)
         return self._context.states(len(taps)).copy()
 
 
 class EagleDrafter(MtpDrafter):
-    """Its taps lack the final norm's, so a STEP does not repeat the tokens that a worker knows: such as the anchors."""
+    """An `MtpDrafter` that fills in the tokens which the wire leaves out for EAGLE-3.
+
+    EAGLE-3 does not tap the final norm. Without that tap, a STEP does not repeat tokens that the worker already knows,
+    such as the anchors.
+    """
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._ends: dict[int, int] = {}  # of each slot's taps
-        self._anchors: dict[int, dict[int, int]] = {}  # by slot, the last one by its position
+        self._tap_ends: dict[int, int] = {}  # the position after each slot's last tap
+        self._anchors: dict[int, dict[int, int]] = {}  # each slot's last anchor, as {position: token}
 
     def open(self, slot: int, scope: Hashable) -> None:
-        super().open(slot, object())  # without that tap the wire names no scope either, so no rows may be shared
-        self._ends[slot] = 0
+        # Without the final norm's tap the wire names no scope either, so no KV entries may be shared.
+        super().open(slot, object())
+        self._tap_ends[slot] = 0
         self._anchors[slot] = {}
 
     def move(self, slot: int, start: int) -> None:
-        self._fill(slot, start)
+        self._fill_missing_tokens(slot, start)
         anchors = self._anchors[slot]
         super().move(slot, start)
-        self._ends[slot] = start
+        self._tap_ends[slot] = start
         self._anchors[slot] = anchors
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         super().add_taps(slot, first, taps)
-        self._ends[slot] = first + len(taps)
+        self._tap_ends[slot] = first + len(taps)
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
-        self._fill(slot, first)
+        self._fill_missing_tokens(slot, first)
         super().add_tokens(slot, first, tokens)
 
     def begin(self, chains: Sequence[Chain]) -> None:
         for chain in chains:
-            self._fill(chain.slot, end := self._ends[chain.slot])
+            end = self._tap_ends[chain.slot]
+            self._fill_missing_tokens(chain.slot, end)
             self._anchors[chain.slot] = {end: chain.tokens[0]}
         super().begin(chains)
 
-    def _fill(self, slot: int, end: int) -> None:
-        """A token that it has missed, as it may without credit, only makes the drafts worse."""
+    def _fill_missing_tokens(self, slot: int, end: int) -> None:
+        """Add the tokens before `end` that have not arrived: the last anchor, and 0 for any other.
+
+        A worker without credit may miss tokens. A wrong token only makes the drafts worse.
+        """
         request = self._requests[slot]
-        if (known := request.start + request.told) < end:
-            super().add_tokens(slot, known, [self._anchors[slot].get(at, 0) for at in range(known, end)])
+        known_end = request.start + request.told
+        if known_end < end:
+            tokens = [self._anchors[slot].get(position, 0) for position in range(known_end, end)]
+            super().add_tokens(slot, known_end, tokens)

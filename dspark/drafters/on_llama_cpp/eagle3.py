@@ -1,4 +1,8 @@
-"""The method `eagle3`. Only llama.cpp computes such a drafter, so this kind is left with saying that of any other."""
+"""The drafter kind for the method `eagle3`.
+
+Only llama.cpp computes EAGLE-3, and `kind` already claims its GGUFs. So this kind claims nothing. It is reached for a
+drafter in another format, and reports that a GGUF is needed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Which GGUF a drafter's name stands for: its own, or `METHOD:MODEL` for the drafter that a model brings."""
+"""Resolves a drafter's name to a GGUF.
+
+The name is either that of a standalone GGUF, or `METHOD:MODEL` for a drafter that is bundled with a model. A bundled
+drafter is in the model's GGUF, or in a companion file next to it.
+"""
 
 from __future__ import annotations
 
@@ -16,69 +20,85 @@ from dspark.hub import hub
 from dspark.hub.hub import Located
 from dspark.models import families
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.llama_cpp.engine import WITH_HEADS
+from dspark.models.engines.llama_cpp.engine import MTP_ARCHITECTURES
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.weight_files import is_gguf
 from dspark.targets.outline import SourceOutline, TargetOutline, open_outline
 
 MTP = "mtp"
 METHODS = (MTP, "dspark", "dflash", "eagle3")
-"""In the order in which a model's own drafter is looked for. A companion file begins with its method and a hyphen."""
+"""The methods in the order in which a bundled drafter is looked for. A companion file is named `METHOD-*.gguf`."""
 
 
-class Found(NamedTuple):
-    """place: where in its model it lies, in words. model: whose file it is, which may lack tensors until `fetch`.
-
-    located: where the file has only its header so far.
-    """
+class DrafterFile(NamedTuple):
+    """The GGUF that holds a drafter."""
 
     file: GgufFile
     place: str = ""
+    """A phrase for messages that says where a bundled drafter is."""
     model: SourceOutline | None = None
+    """The model, if the drafter is in the model's GGUF. That file may lack tensors until `fetch` is called."""
     located: Located | None = None
+    """The source to download from, if `file` has only its header so far."""
 
 
 def may_bring(method: str, model: TargetOutline, *, apart: bool = False) -> bool:
-    """Whether the model may have a drafter that only llama.cpp runs. apart: in another process than the model's."""
+    """Return whether the model may bundle a drafter that only llama.cpp can run.
+
+    `apart` says that the drafter would run in another process than the model.
+    """
     if not isinstance(model, SourceOutline) or model.gguf is None:
         return False
-    own = graph.architecture_of(model.gguf)
-    return method != MTP or (own in WITH_HEADS and not families.has_mtp(own)) or (own == "gemma4" and not apart)
+    architecture = graph.architecture_of(model.gguf)
+    if method != MTP:
+        return True
+    if architecture == "gemma4":  # its assistant reads the target's KV cache
+        return not apart
+    return architecture in MTP_ARCHITECTURES and not families.has_mtp(architecture)
 
 
-def of_model(method: str, model: TargetOutline) -> Found:
-    """May download a companion file. Raises NoHeadError, and ModelConfigError."""
-    what = "MTP head" if method == MTP else f"{method} drafter"
+def find_bundled(method: str, model: TargetOutline) -> DrafterFile:
+    """Find the drafter that is bundled with a model, which may download a companion file.
+
+    Raises NoHeadError if there is none, and ModelConfigError for other failures.
+    """
+    drafter_name = "MTP head" if method == MTP else f"{method} drafter"
     if not isinstance(model, SourceOutline) or model.gguf is None:
-        raise NoHeadError(f"{model.name} is no GGUF, so it has no {what} for llama.cpp: name the drafter itself")
+        raise NoHeadError(
+            f"{model.name} is no GGUF, so it has no {drafter_name} for llama.cpp: name the drafter itself"
+        )
     if method == MTP and graph.form_of(model.gguf) is Form.HEAD:
-        return Found(model.gguf, "GGUF", model)
-    file = companion.of(model, method, _belongs(method, model))
+        return DrafterFile(model.gguf, "GGUF", model)
+    file = companion.of(model, method, _companion_filter(method, model))
     if file is None or graph.form_of(file) is None:
         raise NoHeadError(
-            f"{model.name} has no {what}, neither in its GGUF nor in a file {method}-*.gguf beside it: fetch that "
-            "file, or name another drafter"
+            f"{model.name} has no {drafter_name}, neither in its GGUF nor in a file {method}-*.gguf beside it: "
+            "fetch that file, or name another drafter"
         )
-    return Found(file, f"companion file {file.path.name}")
+    return DrafterFile(file, f"companion file {file.path.name}")
 
 
-def _belongs(method: str, model: SourceOutline) -> Callable[[GgufFile], bool]:
-    """A folder on disk holds many models. An assistant's size tells its model, and the others' names have to."""
+def _companion_filter(method: str, model: SourceOutline) -> Callable[[GgufFile], bool]:
+    """Return a test of whether a companion file belongs to this model, since a folder may hold many models.
+
+    An assistant is recognised by its hidden size. The other drafters have to be recognised by their names.
+    """
     if method != MTP:
         return lambda file: companion.stem(file.path.name) == f"{method}-{companion.stem(model.path.name)}"
-    if model.gguf is not None and graph.architecture_of(model.gguf) in WITH_HEADS:
+    if model.gguf is not None and graph.architecture_of(model.gguf) in MTP_ARCHITECTURES:
         return partial(companion.is_head_of, model)
     return lambda file: (
         graph.form_of(file) is Form.ASSISTANT and (graph.read(file).target_size == model.config.hidden_size)
     )
 
 
-def is_of_model(where: str) -> bool:
+def names_bundled(where: str) -> bool:
+    """Return whether a drafter's name has the form `METHOD:MODEL`."""
     return where.startswith(tuple(f"{method}:" for method in METHODS))
 
 
-def model_in(where: str, *, in_parts: bool = True) -> tuple[str, TargetOutline]:
-    """Method and model of a name that `is_of_model`. Raises ModelConfigError."""
+def open_bundling_model(where: str, *, in_parts: bool = True) -> tuple[str, TargetOutline]:
+    """Return the method and the opened model of a name `METHOD:MODEL`. Raises ModelConfigError."""
     method, _, name = where.partition(":")
     model, _, revision = (name, "", "") if hub.on_disk(name) else name.partition("@")
     try:
@@ -87,23 +107,23 @@ def model_in(where: str, *, in_parts: bool = True) -> tuple[str, TargetOutline]:
         raise ModelConfigError(f"the drafter's model {str(error).removeprefix('--target ')}") from None
 
 
-def named(where: str, *, in_parts: bool = True) -> Found:
-    """Raises ModelConfigError."""
-    if is_of_model(where):
-        return of_model(*model_in(where, in_parts=in_parts))
-    if (own := own_file(where)) is None:
+def find(where: str, *, in_parts: bool = True) -> DrafterFile:
+    """Find the GGUF for either form of a drafter's name. Raises ModelConfigError."""
+    if names_bundled(where):
+        return find_bundled(*open_bundling_model(where, in_parts=in_parts))
+    if (standalone := find_standalone(where)) is None:
         raise ModelConfigError(f"the drafter {where} is no GGUF: convert it with llama.cpp's convert_hf_to_gguf.py")
-    return own
+    return standalone
 
 
-def own_file(where: str) -> Found | None:
-    """None for a name that stands for no GGUF. Raises ModelConfigError."""
+def find_standalone(where: str) -> DrafterFile | None:
+    """Find a standalone drafter, or return None if the name is not that of a GGUF. Raises ModelConfigError."""
     if not draft_model.names_gguf(where):
         return None
     located = hub.locate(where)
     if located.is_whole:
-        return Found(GgufFile(located.path)) if is_gguf(located.path) else None
+        return DrafterFile(GgufFile(located.path)) if is_gguf(located.path) else None
     with suppress(ModelConfigError), located.named():  # the whole file then says what is wrong
         if header := located.headers():
-            return Found(GgufFile(header), located=located)
-    return Found(GgufFile(located.download()))
+            return DrafterFile(GgufFile(header), located=located)
+    return DrafterFile(GgufFile(located.download()))

@@ -1,6 +1,7 @@
-"""The kind of the drafters that llama.cpp computes. It goes with any method, since a GGUF says what it holds.
+"""The drafter kind for everything that llama.cpp computes. It accepts any method, since a GGUF says what it holds.
 
-Qwen3.5's head is the kind `mtp` too, and has one identity in both: each side may compute it as it likes.
+Qwen3.5's MTP head also belongs to the kind `mtp`. It has the same identity in both kinds, so a verifier and its worker
+need not use the same one.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ import numpy as np
 from dspark.drafters.kind import Drafter, Loading, Needs
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
-from dspark.drafters.on_llama_cpp import finding, graph, loading, own_file
-from dspark.drafters.on_llama_cpp.finding import Found
+from dspark.drafters.on_llama_cpp import finding, graph, loading, standalone
+from dspark.drafters.on_llama_cpp.finding import DrafterFile
 from dspark.drafters.on_llama_cpp.graph import Form, Graph
 from dspark.drafters.reach import LEAST_REACH, within_reach
 from dspark.models import families
@@ -33,19 +34,21 @@ from dspark.targets.outline import TargetOutline, is_among
 from dspark_proto import Compatibility, Dtype
 
 METHOD = None
-USUAL_PASSES = 3
+DEFAULT_PASSES = 3
 
 
 @dataclass(frozen=True, slots=True)
 class GraphSpec:
-    """A `DrafterSpec`. ends_bytes: of a target's embedding, at most. beside: the target, if they share a process."""
+    """The `DrafterSpec` of a drafter that llama.cpp computes."""
 
     location: Path
-    found: Found
+    found: DrafterFile
     graph: Graph
-    ends_bytes: int
+    embedding_bytes: int
+    """An upper bound on the size of the target's embedding or LM head."""
     reach: int | None
     beside: ModelEngine | None = None
+    """The target's engine, if the drafter runs in the target's process."""
     usual_support: None = None
     tail: None = None
 
@@ -67,7 +70,7 @@ class GraphSpec:
 
     @property
     def usual_depth(self) -> int:
-        return min(USUAL_PASSES, self.graph.depth) if self.in_passes else self.graph.depth
+        return min(DEFAULT_PASSES, self.graph.depth) if self.in_passes else self.graph.depth
 
     @property
     def max_context(self) -> int:
@@ -79,16 +82,16 @@ class GraphSpec:
 
     @property
     def words(self) -> str:
-        """For one that the target brings."""
+        """A phrase for messages that describes a drafter which is bundled with the target."""
         return f"{self.graph.form.value} in the target's {self.found.place}"
 
     @property
     def is_inside(self) -> bool:
-        """Whether the target loads its weights."""
+        """Whether the drafter's weights are loaded as part of the target."""
         return self.beside is not None and loading.is_inside(self.graph, self.beside)
 
     def check_apart(self) -> None:
-        """Raises ModelConfigError unless it can run in another process than its target."""
+        """Raise ModelConfigError unless the drafter can run in another process than its target."""
         if self.graph.form is Form.ASSISTANT:
             raise ModelConfigError(
                 f"{self.location} is Gemma 4's assistant, which reads the target's cache, so no worker can run it: use "
@@ -96,19 +99,22 @@ class GraphSpec:
             )
 
     def put_beside(self, target: ModelEngine) -> GraphSpec:
-        """For the process of a target on llama.cpp. Raises ModelConfigError unless the library can run the two."""
+        """Return the spec for running in the process of a target on llama.cpp.
+
+        Raises ModelConfigError unless llama.cpp can run the two together.
+        """
         spec = replace(self, beside=target)
-        own = self.graph
-        if missing := [layer for layer in own.taps if layer not in target.description.tap_layers]:
+        drafter = self.graph
+        if missing := [layer for layer in drafter.taps if layer not in target.description.tap_layers]:
             raise ModelConfigError(f"it reads layers {missing}, of which the engine {LLAMA} gives no taps")
-        paths = target.source.path, own.file.path
+        paths = target.source.path, drafter.file.path
         identity = "".join(file_digest(gguf_paths(path)) for path in paths)
-        probe.check_drafter(*paths, identity, is_head=own.is_head)
+        probe.check_drafter(*paths, identity, is_head=drafter.is_head)
         return spec
 
     def footprint(self, options: Options) -> Footprint:
-        _need_library(self)
-        return within_reach(self, loading.footprint(self.graph, options, self.beside, self.ends_bytes))
+        _require_library(self)
+        return within_reach(self, loading.footprint(self.graph, options, self.beside, self.embedding_bytes))
 
     def download(self) -> None:
         if self.found.located is not None:
@@ -117,19 +123,23 @@ class GraphSpec:
     def needs(self, target: TargetOutline) -> Needs:
         self.check_apart()
         self.download()
-        own = self.graph
+        drafter = self.graph
         located = self.found.located
         # A machine without llama.cpp computes Qwen's head itself, with the target's matrices.
-        lent = (graph.EMBEDDING, graph.LAST_MATRIX) if families.has_mtp(own.architecture) else own.lacks
-        of_target = is_among(target, [OUTSIDE_LAYERS[own_file.source_of(name, target)] for name in lent])
-        return Needs(located.path if located else own.file.path, own.owns, of_target, own.form is Form.HEAD)
+        borrowed = (
+            (graph.EMBEDDING, graph.LM_HEAD) if families.has_mtp(drafter.architecture) else drafter.borrowed_tensors
+        )
+        of_target = is_among(target, [OUTSIDE_LAYERS[standalone.source_of(name, target)] for name in borrowed])
+        return Needs(
+            located.path if located else drafter.file.path, drafter.reads, of_target, drafter.form is Form.HEAD
+        )
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self.download()
         whole = target.digest_whole_files
         located = self.found.located
         is_partial = whole and self.found.model is not None
-        file = finding.named(str(self.location), in_parts=False).file if is_partial else self.graph.file
+        file = finding.find(str(self.location), in_parts=False).file if is_partial else self.graph.file
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
@@ -143,37 +153,44 @@ class GraphSpec:
 
 
 def claims(where: str) -> bool:
+    """Return whether the name stands for a drafter that only llama.cpp can run."""
     with suppress(ModelConfigError):  # another kind says what is wrong
         if where.startswith(mtp.PREFIX):
-            return finding.may_bring(*finding.model_in(where))
-        if finding.is_of_model(where):
+            return finding.may_bring(*finding.open_bundling_model(where))
+        if finding.names_bundled(where):
             return True
-        if (own := finding.own_file(where)) and (form := graph.form_of(own.file)):
-            is_ours = families.has_mtp(graph.architecture_of(own.file))
-            return form is not Form.HEAD or (companion.is_one(own.file) and not is_ours)
+        if (drafter := finding.find_standalone(where)) and (form := graph.form_of(drafter.file)):
+            has_native_mtp = families.has_mtp(graph.architecture_of(drafter.file))
+            return form is not Form.HEAD or (companion.is_one(drafter.file) and not has_native_mtp)
     return False
 
 
 def takes_over(where: str, options: Options) -> bool:
-    """Whether a worker with these options gives llama.cpp a drafter of the kind `mtp`: as it would the whole model."""
+    """Return whether a worker with these options runs a drafter of the kind `mtp` on llama.cpp.
+
+    It does so whenever it would run the whole model there.
+    """
     if llama_install.obstacle():
         return False
     with suppress(ModelConfigError):  # it is no GGUF
-        is_asked = options.engine == LLAMA or replace(options, role="draft model").needs_llama
-        if is_asked or llama_install.built_for_gpus():
-            source = GgufSource(where, finding.named(where).file.path)
-            return bool(is_asked or offload.gpu_reason(source, options))
+        is_requested = options.engine == LLAMA or replace(options, role="draft model").needs_llama
+        if is_requested or llama_install.built_for_gpus():
+            source = GgufSource(where, finding.find(where).file.path)
+            return bool(is_requested or offload.gpu_reason(source, options))
     return False
 
 
 def inside(method: str, target_name: str, target: TargetOutline, revision: str | None = None) -> GraphSpec:
-    """The drafter that a target brings. Raises NoHeadError, and ModelConfigError for one that cannot be used."""
+    """Return the spec of the drafter that is bundled with a target.
+
+    Raises NoHeadError if there is none, and ModelConfigError if it cannot be used.
+    """
     where = method + mtp.name_of(target_name, revision).removeprefix(mtp.METHOD)
-    return _spec(where, finding.of_model(method, target), target.config)
+    return _build_spec(where, finding.find_bundled(method, target), target.config)
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> GraphSpec:
-    return _spec(where, finding.named(where), target)
+    return _build_spec(where, finding.find(where), target)
 
 
 def load(location: Path, target: TargetOutline, wanted: Loading) -> Drafter:
@@ -182,7 +199,7 @@ def load(location: Path, target: TargetOutline, wanted: Loading) -> Drafter:
     spec = read(str(location), target.config)
     if wanted.beside is None:
         spec.check_apart()
-    _need_library(spec)
+    _require_library(spec)
     if spec.found.located is not None:
         spec.download()
         spec = read(str(location), target.config)
@@ -192,6 +209,7 @@ def load(location: Path, target: TargetOutline, wanted: Loading) -> Drafter:
 
 
 def sizes(location: Path) -> NoReturn:
+    """Refuse tensor parallelism, which is what a drafter's sizes are asked for."""
     raise ModelConfigError(f"{LLAMA} computes {location}, on one rank: give its worker --tensor-parallel-size 1")
 
 
@@ -199,13 +217,13 @@ def follow(location: Path, target: TargetOutline, wanted: Loading) -> None:
     sizes(location)
 
 
-def _need_library(spec: GraphSpec) -> None:
+def _require_library(spec: GraphSpec) -> None:
     if reason := llama_install.obstacle():
         raise ModelConfigError(f"the {spec.graph.form.value} {spec.location} needs the engine {LLAMA}, but {reason}")
 
 
-def _spec(where: str, found: Found, target: DecoderConfig | TargetSizes) -> GraphSpec:
-    own = graph.read(found.file)
-    own.check_target(target)
-    reach = LEAST_REACH if own.form is Form.ASSISTANT else None  # it reads one tap
-    return GraphSpec(Path(where), found, own, 2 * target.vocab_size * target.hidden_size, reach)
+def _build_spec(where: str, found: DrafterFile, target: DecoderConfig | TargetSizes) -> GraphSpec:
+    drafter = graph.read(found.file)
+    drafter.check_target(target)
+    draft_window = LEAST_REACH if drafter.form is Form.ASSISTANT else None  # it reads one tap
+    return GraphSpec(Path(where), found, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)

@@ -35,8 +35,8 @@ def qwen(tmp_path_factory):
 @pytest.mark.parametrize(("name", "loads"), [("glm", 1), ("gemma", 2), ("dspark", 2)])
 @pytest.mark.usefixtures("unprobed")
 def test_no_file_is_loaded_twice_and_none_is_written(name, loads, files, monkeypatch):
-    loaded, load = [], library._load
-    monkeypatch.setattr(library, "_load", lambda path, **how: loaded.append(path) or load(path, **how))
+    loaded, load = [], library.model.load_model_file
+    monkeypatch.setattr(library.model, "load_model_file", lambda path, **how: loaded.append(path) or load(path, **how))
     with served(files(name)[0]):
         assert loaded == list(files(name))[:loads]
 

@@ -74,12 +74,12 @@ def test_caches_that_cannot_share_rows_are_never_asked_to(files, monkeypatch):
             return own.answers(letters(1, 60) + letters(2, 9), letters(1, 60) + letters(3, 9))
 
     shared, restored, restore = drafts(), [], library.DraftContext.restore
-    monkeypatch.setattr(loading, "WITH_INDEXERS", {"glm4moe"})
+    monkeypatch.setattr(loading, "INDEXER_ARCHITECTURES", {"glm4moe"})
     monkeypatch.setattr(library.DraftContext, "share", None)  # it would abort
     monkeypatch.setattr(library.DraftContext, "restore", lambda *words: restored.append(restore(*words)))
     assert_alike(shared, drafts())
     assert restored
-    monkeypatch.setattr(engine, "WITH_INDEXERS", {"glm4moe"})
+    monkeypatch.setattr(engine, "INDEXER_ARCHITECTURES", {"glm4moe"})
     monkeypatch.setattr(library.Context, "share", None)
     assert_alike(shared, drafts())
 
@@ -87,7 +87,7 @@ def test_caches_that_cannot_share_rows_are_never_asked_to(files, monkeypatch):
 @pytest.mark.parametrize("name", ["glm", "step", "gemma", "eagle3", "dspark", "dflash2"])
 def test_nothing_drawn_decides_a_rounds_work(name, files, monkeypatch):
     """With experts, tokens decide the time of a pass too: only the last draft may be drawn."""
-    passes, run, run_with = [], library.DraftContext.run, library.DraftContext.run_with
+    passes, run, run_with_states = [], library.DraftContext.run, library.DraftContext.run_with_states
 
     def note(call):
         def noted(context, parts, *others, **how):
@@ -97,7 +97,7 @@ def test_nothing_drawn_decides_a_rounds_work(name, files, monkeypatch):
         return noted
 
     monkeypatch.setattr(library.DraftContext, "run", note(run))
-    monkeypatch.setattr(library.DraftContext, "run_with", note(run_with))
+    monkeypatch.setattr(library.DraftContext, "run_with_states", note(run_with_states))
     monkeypatch.setattr(Worker, "_reply", lambda *words, reply=Worker._reply: passes.append("end") or reply(*words))
     work, drafts = [], set()
     with served(files(name)[0], {"draft_temperature": 4.0}, stop_below=0.01) as own:

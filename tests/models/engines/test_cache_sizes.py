@@ -29,7 +29,7 @@ def cache_bytes(footprint, slots, length):
 
 
 def allocated(context):
-    found = (re.match(r"llama_kv_cache: size = +([\d.]+) MiB", line) for _, line in context.heard)
+    found = (re.match(r"llama_kv_cache: size = +([\d.]+) MiB", line) for _, line in context.init_log)
     return MIB * sum(float(one[1]) for one in found if one)
 
 
@@ -37,8 +37,10 @@ def allocated(context):
 def test_one_request_of_32k_takes_no_more_than_in_llama_cpp(tmp_path, name):
     file, length = tmp_path / "model.gguf", 1 << 15
     random_gguf.write(file, random_gguf.named(name, None), "Q4_K_M", print, hollow=True)
-    hollow = library.Model(file, Setup(), hollow=True)
-    theirs = allocated(library.Context(hollow, 1, length, rows=2048, outputs=1, rings=True))  # llama-server -np 1
+    hollow = library.Model(file, Setup(), headers_only=True)
+    theirs = allocated(
+        library.Context(hollow, 1, length, max_tokens=2048, max_outputs=1, window_only=True)
+    )  # llama-server -np 1
     for engine in (register.choose(open_target(str(file)), Options(one, n_gpu_layers=0)) for one in ENGINES):
         stated = cache_bytes(engine.footprint(), 1, length)
         print(f"\n{name} on {engine.name}: {stated / MIB:.0f} MiB, {stated / theirs:.3f} of llama.cpp's own")

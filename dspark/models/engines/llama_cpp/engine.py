@@ -1,4 +1,8 @@
-"""The engine `llama.cpp`: any GGUF that it knows, on CPUs and on every GPU that it has a back end for."""
+"""The engine `llama.cpp`, which serves any GGUF that llama.cpp knows, on CPUs and on all GPUs that it supports.
+
+The constructor reads only the GGUF's header and the answers of `probe`, so memory can be planned before the weights are
+downloaded or loaded.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import logging
 from dataclasses import replace
 from pathlib import Path
 
-from dspark.models.config import REPLAYED_ROWS, RING_ROWS, ModelConfigError
+from dspark.models.config import REPLAYED_ROWS, RING_ROWS, ModelConfigError, TargetSizes
 from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.device import RPC, Device
@@ -30,21 +34,25 @@ from dspark.process import host_memory, huge_pages
 
 logger = logging.getLogger(__name__)
 
-WITH_HEADS = frozenset(
+MTP_ARCHITECTURES = frozenset(
     {"bailingmoe3", "cohere2moe", "deepseek2", "deepseek32", "deepseek4", "glm-dsa", "glm4moe", "glm5-next", "hy_v3"}
     | {"mellum", "mimo2", "nemotron_h_moe", "qwen35", "qwen35moe", "qwen3next", "qwen4exp", "step35", "xing4_0"}
 )
-"""The architectures that have a graph for their MTP head."""
-_WITH_STATE = WITH_HEADS | {"gemma4", "nemotron_h"}
-"""Their tap `FINAL_NORM` is the state that such a head reads, which in a few of them lies before that norm."""
-_WITH_LAST_TAP = frozenset({"deepseek4", "mimo2", "minimax-m3", "mistral-large4", "nemotron_h", "nemotron_h_moe"})
-"""They give the output of their last layer too, which their DSpark and DFlash drafters read."""
-WITH_INDEXERS = frozenset({"glm5-next", "qwen4exp"})
-"""Their caches, and their heads', abort the library if a sequence is to share only some rows of another."""
-FEWEST_SNAPSHOTS, MOST_SNAPSHOTS, SNAPSHOT_BYTES = 3, 16, 256 << 20
-"""Each draft of a round takes a further recurrent state in every slot. Beyond the fewest they get so much memory."""
+"""The architectures for whose MTP head llama.cpp has a graph."""
+_FINAL_NORM_TAP_ARCHITECTURES = MTP_ARCHITECTURES | {"gemma4", "nemotron_h"}
+"""The architectures that give the tap `FINAL_NORM`, an MTP head's input. A few of them take it before that norm."""
+_LAST_LAYER_TAP_ARCHITECTURES = frozenset(
+    {"deepseek4", "mimo2", "minimax-m3", "mistral-large4", "nemotron_h", "nemotron_h_moe"}
+)
+"""The architectures that also give their last layer's output, which their DSpark and DFlash drafters read."""
+INDEXER_ARCHITECTURES = frozenset({"glm5-next", "qwen4exp"})
+"""The architectures that abort if a sequence shares only a part of another's KV entries. So do their MTP heads."""
+MIN_SNAPSHOTS = 3
+MAX_SNAPSHOTS = 16
+SNAPSHOT_BUDGET_BYTES = 256 << 20
+"""The memory for each slot's snapshots, unless `MIN_SNAPSHOTS` need more. Each draft of a round needs a snapshot."""
 WINDOW_ROLLBACK = 32
-"""The drafts of the deepest round. A draft model that works ahead takes back two rounds."""
+"""The rollback of a sliding window, which is the maximum draft depth. A draft model that works ahead needs twice it."""
 NEAR_TIES = (
     "llama.cpp's logits depend on the batch, so drafts and other requests can change greedy text where two tokens "
     "nearly tie; sampling stays exact for the logits that it computes"
@@ -52,55 +60,28 @@ NEAR_TIES = (
 
 
 class LlamaCppEngine(ModelEngine):
+    """The engine that loads a GGUF as a `LlamaCppTarget`."""
+
     dtype = PACKED
 
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
-        gguf, self._parts = _gguf(source)
+        gguf, self._paths = _require_gguf(source)
         file = gguf.file.container
         sizes = gguf.file.sizes()
-        facts = probe.facts_of(self._parts[0], file_digest(self._parts), Setup.of(options))
+        facts = probe.probe_model(self._paths[0], file_digest(self._paths), Setup.of(options))
         architecture = file.required("general.architecture")
-        template = file.optional("tokenizer.chat_template", "")
-        facts = replace(facts, moves_rows=facts.moves_rows and architecture not in WITH_INDEXERS)
-        self.gpus = [*_remote(options), *gpus_of(options)]
-        self._snapshots = _snapshots(facts, options)
-        self.kernels = "; ".join([library.version(), library.instructions(), *(gpu.description for gpu in self.gpus)])
+        if architecture in INDEXER_ARCHITECTURES:
+            facts = replace(facts, moves_rows=False)
+        self._facts = facts
+        self.gpus = [*_remote_devices(options), *select_gpus(options)]
+        self._snapshots = _count_snapshots(facts, options)
+        self.kernels = "; ".join([library.version(), library.cpu_features(), *(gpu.description for gpu in self.gpus)])
         self.layout = f"keys {options.cache_type_k}, values {options.cache_type_v}, flash {options.flash_attn}"
-        trained = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
-        self._short_context = trained if "rope_factors_long.weight" in file.tensors else 0
-        state_bytes = facts.state_bytes + facts.window * facts.position_bytes
-        # A cache has a sequence for moving rows, and a verifier's planner times passes in one of a single short slot.
-        spares = 2 if options.role == "verifier" else 1
-        tapped = facts.tapped + (facts.tapped > 0 and architecture in _WITH_LAST_TAP)
-        self._facts, self._with_all_rows = (
-            facts,
-            Description(
-                sizes.hidden_size,
-                sizes.vocab_size,
-                sizes.layers,
-                sizes.tied_embeddings,
-                sizes.gemma,
-                max_context=facts.max_context,
-                even_passes=not file.optional(f"{architecture}.expert_count", 0),
-                cold_sizes=bool(options.rpc),  # llama.cpp asks its servers about each new shape of a tensor
-                position_bytes=facts.position_bytes,
-                slot_bytes=(1 + self._snapshots) * facts.state_bytes,
-                saved_state_bytes=state_bytes + HEADER_BYTES * (facts.window + sizes.layers) if facts.recurrent else 0,
-                spare_bytes=spares * (1 + self._snapshots) * facts.state_bytes,
-                pools=True,
-                eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
-                tap_layers=(*range(tapped), *[FINAL_NORM] * (architecture in _WITH_STATE)),
-                head_width=gguf.file.head_width(),
-                rollback=self._snapshots or REPLAYED_ROWS if facts.recurrent else None,
-                replays=facts.recurrent and not self._snapshots,
-                copies_prefixes=facts.moves_rows,
-                saves_prefixes=facts.moves_rows,
-                saves_states=facts.recurrent and facts.moves_rows,
-                cuts_anywhere=True,  # see NEAR_TIES
-            ),
-        )
-        self.description = self._described(facts.max_context)
+        original_context = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
+        self._short_context = original_context if "rope_factors_long.weight" in file.tensors else 0
+        self._full_cache_description = self._describe_full_cache(gguf, sizes, architecture)
+        self.description = self._describe_for_length(facts.max_context)
 
     @staticmethod
     def check_machine() -> None:
@@ -109,7 +90,7 @@ class LlamaCppEngine(ModelEngine):
 
     @staticmethod
     def check_options(options: Options) -> None:
-        if options.engine == AUTO:  # its cache has 8 bits on any device
+        if options.engine == AUTO:  # unlike dspark's engines, llama.cpp has an 8-bit KV cache on any device
             DecoderEngine.check_options(replace(options, kv_cache_dtype="auto"))
         if options.quantization != "none":
             raise OutOfScopeError(
@@ -121,94 +102,149 @@ class LlamaCppEngine(ModelEngine):
     @staticmethod
     def tokenizer(source: TargetSource) -> ChatTokenizer:
         LlamaCppEngine.check_machine()
-        gguf, parts = _gguf(source)
+        gguf, paths = _require_gguf(source)
         gguf.file.container.required("tokenizer.ggml.model")
-        probe.check_vocabulary(parts[0], file_digest(parts))
-        return LlamaCppTokenizer(library.Vocabulary(parts[0]))
+        probe.check_vocabulary(paths[0], file_digest(paths))
+        return LlamaCppTokenizer(library.Vocabulary(paths[0]))
 
     def weight_bytes(self) -> float:
-        return sum(part.stat().st_size for part in self._parts)
+        return sum(path.stat().st_size for path in self._paths)
 
     def footprint(self) -> Footprint:
-        scores = offload.score_bytes(self)
-        layers = offload.of(self)
-        copies = int(self._facts.recurrent)  # see `RecurrentSlots`
         return replace(
             super().footprint(),
-            states_per_slot=copies,
+            states_per_slot=1 if self._facts.recurrent else 0,  # the checkpoint of `RecurrentSlots`
             cache_is_cleared=True,
-            score_bytes=scores,
+            score_bytes=offload.score_bytes(self),
             on_gpu=False,
-            offload=layers,
+            offload=offload.describe(self),
         )
 
     def _load(self, positions: int | None, share: Share | None) -> LlamaCppTarget:
         setup = replace(Setup.of(self.options, step_library.threads()), short_context=self._short_context)
-        on = self.gpus if setup.gpu_layers else ()
-        # A pass on the CPU is quicker without page walks. But only a mapped file can give way when memory is short.
-        own = self.weight_bytes()
-        layers = offload.of(self)
-        if layers and on:
-            own -= layers.parts[-1 if layers.layers is None else layers.layers].weight_bytes
-        is_read = (
-            all(gpu.backend == RPC for gpu in on) and huge_pages.are_offered() and own <= host_memory.free_bytes() / 2
+        gpus = self.gpus if setup.gpu_layers else ()
+        host_weight_bytes = self.weight_bytes()
+        placement = offload.describe(self)
+        if placement and gpus:
+            offloaded = placement.parts[-1 if placement.layers is None else placement.layers]
+            host_weight_bytes -= offloaded.weight_bytes
+        # Huge pages speed up a pass on the CPU. But only a mapped file can be paged out when memory runs short.
+        in_huge_pages = (
+            all(gpu.backend == RPC for gpu in gpus)
+            and huge_pages.are_offered()
+            and host_weight_bytes <= host_memory.free_bytes() / 2
         )
-        model = library.Model(self._parts[0], setup, on, in_huge_pages=is_read)
+        model = library.Model(self._paths[0], setup, gpus, in_huge_pages=in_huge_pages)
         if self.options.role == "verifier":
             logger.info(NEAR_TIES)
-        return LlamaCppTarget(model, self._described(positions or self._facts.max_context), self._snapshots)
+        return LlamaCppTarget(model, self._describe_for_length(positions or self._facts.max_context), self._snapshots)
 
-    def _described(self, positions: int) -> Description:
-        """For slots of that length. Layers with a window keep only that, if it is less."""
-        own = self._with_all_rows
+    def _describe_full_cache(self, gguf: GgufSource, sizes: TargetSizes, architecture: str) -> Description:
+        """Describe the model with a KV cache that keeps every position, even in sliding-window layers."""
+        facts = self._facts
+        file = gguf.file.container
+        template = file.optional("tokenizer.chat_template", "")
+        slot_bytes = (1 + self._snapshots) * facts.state_bytes
+        # Every KV cache has a scratch sequence. A verifier also times passes in a second cache of one short slot.
+        spare_sequences = 2 if self.options.role == "verifier" else 1
+        saved_state_bytes = 0
+        rollback = None
+        if facts.recurrent:
+            header_bytes = HEADER_BYTES * (facts.window + sizes.layers)
+            saved_state_bytes = facts.state_bytes + facts.window * facts.position_bytes + header_bytes
+            rollback = self._snapshots or REPLAYED_ROWS
+        return Description(
+            sizes.hidden_size,
+            sizes.vocab_size,
+            sizes.layers,
+            sizes.tied_embeddings,
+            sizes.gemma,
+            max_context=facts.max_context,
+            even_passes=not file.optional(f"{architecture}.expert_count", 0),
+            cold_sizes=bool(self.options.rpc),  # llama.cpp asks its servers about each new shape of a tensor
+            position_bytes=facts.position_bytes,
+            slot_bytes=slot_bytes,
+            saved_state_bytes=saved_state_bytes,
+            spare_bytes=spare_sequences * slot_bytes,
+            pools=True,
+            eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
+            tap_layers=_list_tap_layers(facts, architecture),
+            head_width=gguf.file.head_width(),
+            rollback=rollback,
+            replays=facts.recurrent and not self._snapshots,
+            copies_prefixes=facts.moves_rows,
+            saves_prefixes=facts.moves_rows,
+            saves_states=facts.recurrent and facts.moves_rows,
+            cuts_anywhere=True,  # see NEAR_TIES
+        )
+
+    def _describe_for_length(self, positions: int) -> Description:
+        """Describe the model for slots of this length. Sliding-window layers keep only a window if that is smaller."""
+        full = self._full_cache_description
         window = self._facts.window
-        row_bytes = self._facts.window_bytes
+        window_bytes = self._facts.window_bytes
         rollback = WINDOW_ROLLBACK * (2 if self.options.role == "draft model" else 1)
-        if not row_bytes or positions <= window + rollback:
-            return own
-        # Cells come in multiples of PIECE, also those of the cache in which a verifier's planner times passes.
-        spare_cells = RING_ROWS - rollback + -window % PIECE + PIECE * (self.options.role == "verifier")
+        if not window_bytes or positions <= window + rollback:
+            return full
+        padding_cells = -window % PIECE  # llama.cpp allocates cells in multiples of PIECE
+        timing_cells = PIECE if self.options.role == "verifier" else 0  # the cache in which a verifier times passes
+        spare_cells = RING_ROWS - rollback + padding_cells + timing_cells
         return replace(
-            own,
-            position_bytes=own.position_bytes - row_bytes,
-            slot_bytes=(window + rollback) * row_bytes,
-            spare_bytes=spare_cells * row_bytes,
-            saved_state_bytes=window * (row_bytes + HEADER_BYTES) + HEADER_BYTES * own.layers,
+            full,
+            position_bytes=full.position_bytes - window_bytes,
+            slot_bytes=(window + rollback) * window_bytes,
+            spare_bytes=spare_cells * window_bytes,
+            saved_state_bytes=window * (window_bytes + HEADER_BYTES) + HEADER_BYTES * full.layers,
             rollback=rollback,
             saves_states=True,
             window=window,
         )
 
 
-def _gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
+def _require_gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
+    """Return the source as a GGUF, with the paths of its parts. Raises OutOfScopeError for another format."""
     if not isinstance(source, GgufSource):
         raise OutOfScopeError("it reads only GGUF files")
     return source, gguf_paths(source.path)
 
 
-def _remote(options: Options) -> list[Device]:
+def _list_tap_layers(facts: probe.Facts, architecture: str) -> tuple[int, ...]:
+    layers = list(range(facts.tapped))
+    if layers and architecture in _LAST_LAYER_TAP_ARCHITECTURES:
+        layers.append(facts.tapped)
+    if architecture in _FINAL_NORM_TAP_ARCHITECTURES:
+        layers.append(FINAL_NORM)
+    return tuple(layers)
+
+
+def _remote_devices(options: Options) -> list[Device]:
+    """Connect to the servers of `--rpc`, and return their devices."""
     if options.rpc and (reason := llama_install.rpc_obstacle()):
         raise ModelConfigError(f"--rpc {options.rpc}: {reason}")
     return [device for name in servers.names(options.rpc) for device in servers.conduit(name).devices]
 
 
-def gpus_of(options: Options) -> list[Device]:
-    """`--device cuda:N` names one; ROCm's build has the same numbers."""
+def select_gpus(options: Options) -> list[Device]:
+    """Return the local GPUs that may take layers. `--device cuda:N` selects one, in a ROCm build too."""
     if options.gpus is not None:
         return list(options.gpus)
-    found = library.gpus() if options.n_gpu_layers != 0 else []
+    gpus = library.gpus() if options.n_gpu_layers != 0 else []
     kind, _, number = options.device.partition(":")
     if number:
-        found = [gpu for gpu in found if gpu.name in (f"CUDA{number}", f"ROCm{number}")]
-    if kind != "cpu" and options.n_gpu_layers != 0 and not found:
+        gpus = [gpu for gpu in gpus if gpu.name in (f"CUDA{number}", f"ROCm{number}")]
+    if kind != "cpu" and options.n_gpu_layers != 0 and not gpus:
         raise ModelConfigError(
             f"--device {options.device}: this build of llama.cpp finds no such GPU: use --device cpu"
         )
-    return found
+    return gpus
 
 
-def _snapshots(facts: probe.Facts, options: Options) -> int:
-    """They reach back only within one pass, while a draft model takes back several. Nor do they hold a window."""
+def _count_snapshots(facts: probe.Facts, options: Options) -> int:
+    """Return how many snapshots of its recurrent state each slot keeps.
+
+    Snapshots cover only the last pass, so they are useless to a draft model, which rolls back several. They do not
+    include a sliding window either.
+    """
     if not facts.has_snapshots or facts.window or options.role == "draft model":
         return 0
-    return max(FEWEST_SNAPSHOTS, min(SNAPSHOT_BYTES // facts.state_bytes, MOST_SNAPSHOTS))
+    return max(MIN_SNAPSHOTS, min(SNAPSHOT_BUDGET_BYTES // facts.state_bytes, MAX_SNAPSHOTS))

@@ -1,4 +1,4 @@
-"""What llama.cpp has to say, as lines of dspark's log."""
+"""Routes llama.cpp's log into dspark's, and handles aborts and Ctrl-C during calls into the library."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ from dspark.process import logs
 logger = logging.getLogger(__name__)
 
 _LEVELS = {3: logging.WARNING, 4: logging.ERROR}
-"""By ggml's numbers. What it calls information is hundreds of lines for each model, which is debugging output here."""
-_CONTINUED = 5
+"""Python's level for each `ggml_log_level`. INFO is hundreds of lines for each model, so it counts as DEBUG."""
+_GGML_LOG_LEVEL_CONT = 5
 _HARMLESS = (
-    "possible training context overflow",  # it takes the cache of all slots for one text
+    "possible training context overflow",  # it mistakes the KV cache of all slots for one sequence's
     "using full-size SWA cache",  # windows are kept whole on purpose
     "model has unused tensor",  # an MTP head that does not draft here
-    "to match the shared source cache",  # an assistant's cache is its target's
+    "to match the shared source cache",  # an assistant's KV cache is its target's
     ": sharing with layer",
     "dummy tokens",  # a worker's copy of a drafter has no tokenizer
 )
+"""Phrases of expected warnings, which are logged as DEBUG."""
 
 
-class Heard(list[tuple[int, str]]):
-    """Lines with their levels."""
+class CapturedLog(list[tuple[int, str]]):
+    """The lines that llama.cpp has logged during a call, as pairs of level and text."""
 
     def reason(self) -> str:
-        """Why a call has failed. The first error is the cause, and those behind it only pass it on."""
+        """Return why the call failed. The first error is the cause, and later ones only pass it on."""
         for wanted in (logging.ERROR, logging.WARNING):
             for level, line in self:
                 if level == wanted:
@@ -39,50 +40,56 @@ class Heard(list[tuple[int, str]]):
         return "it gives no reason"
 
 
-class _Pending(threading.local):
+class _ThreadState(threading.local):
     def __init__(self) -> None:
         self.level = logging.DEBUG
-        self.text = b""
-        self.heard: Heard | None = None
+        self.partial_line = b""
+        self.captured: CapturedLog | None = None
 
 
-_pending = _Pending()
+_state = _ThreadState()
 watchers: list[Callable[[str], None]] = []
-"""Each gets every line at once, in the middle of the call that writes it."""
+"""Callbacks that get each line immediately, in the middle of the call that logs it."""
 
 
-def relay(level: int, text: bytes | None, _: object = None) -> None:
-    """ggml's callback, which gets a line in any number of parts."""
-    if level != _CONTINUED:
-        _pending.level = _LEVELS.get(level, logging.DEBUG)
-    *lines, _pending.text = (_pending.text + (text or b"")).split(b"\n")
+def on_log(level: int, text: bytes | None, _: object = None) -> None:
+    """Handle a call of ggml's log callback. A line may arrive in any number of parts."""
+    if level != _GGML_LOG_LEVEL_CONT:
+        _state.level = _LEVELS.get(level, logging.DEBUG)
+    *lines, _state.partial_line = (_state.partial_line + (text or b"")).split(b"\n")
     for line in filter(None, (part.decode(errors="replace").strip() for part in lines)):
         for watcher in watchers:
             watcher(line)
-        own = logging.DEBUG if any(words in line for words in _HARMLESS) else _pending.level
-        if _pending.heard is None:
-            logger.log(own, "llama.cpp: %s", line)
+        line_level = logging.DEBUG if any(phrase in line for phrase in _HARMLESS) else _state.level
+        if _state.captured is None:
+            logger.log(line_level, "llama.cpp: %s", line)
         else:
-            _pending.heard.append((own, line))
+            _state.captured.append((line_level, line))
 
 
 @contextmanager
-def listening() -> Iterator[Heard]:
-    """Holds this thread's lines back. If the block raises, its error says what matters of them."""
-    heard = _pending.heard = Heard()
-    ceiling = logging.DEBUG
+def capture_log() -> Iterator[CapturedLog]:
+    """Collect this thread's lines, and log them when the block ends.
+
+    If the block raises, they are logged as DEBUG, because the exception already says what matters.
+    """
+    captured = _state.captured = CapturedLog()
+    max_level = logging.DEBUG
     try:
-        yield heard
-        ceiling = logging.ERROR
+        yield captured
+        max_level = logging.ERROR
     finally:
-        _pending.heard = None
-        for level, line in heard:
-            logger.log(min(level, ceiling), "llama.cpp: %s", line)
+        _state.captured = None
+        for level, line in captured:
+            logger.log(min(level, max_level), "llama.cpp: %s", line)
 
 
 @contextmanager
-def deferred_interrupt() -> Iterator[threading.Event]:
-    """Ctrl-C sets the event, and takes effect behind the block: ctypes would drop it if it struck in a callback."""
+def defer_interrupt() -> Iterator[threading.Event]:
+    """Delay Ctrl-C until the block ends, and yield an event that is set once it has been pressed.
+
+    ctypes would drop a KeyboardInterrupt that is raised inside a callback.
+    """
     pressed = threading.Event()
     handler = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
@@ -97,8 +104,10 @@ def deferred_interrupt() -> Iterator[threading.Event]:
             handler(signal.SIGINT, None)
 
 
-def aborted(message: bytes) -> NoReturn:
-    """ggml's callback for a failed assertion, after which it would end the process with a signal."""
-    before = [line for level, line in _pending.heard or () if level >= logging.ERROR]
-    said = " ".join("; ".join([*before, message.decode(errors="replace").rpartition("/src/")[2]]).split())
-    logs.exit_at_once(f"llama.cpp has aborted ({said})", DeviceFailedError.EXIT_STATUS)
+def on_abort(message: bytes) -> NoReturn:
+    """Exit with a one-line error after a failed assertion in ggml, which would otherwise raise a signal."""
+    errors = [line for level, line in _state.captured or () if level >= logging.ERROR]
+    assertion = message.decode(errors="replace").rpartition("/src/")[2]
+    reason = "; ".join([*errors, assertion])
+    one_line = " ".join(reason.split())
+    logs.exit_at_once(f"llama.cpp has aborted ({one_line})", DeviceFailedError.EXIT_STATUS)

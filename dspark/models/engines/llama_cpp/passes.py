@@ -1,4 +1,8 @@
-"""Rows of any number through a context, which takes only so many at once, and what comes out of them."""
+"""Splits one `Target.forward` into as many llama.cpp passes as the context's limits require, and joins the results.
+
+An index counts the caller's tokens over all segments. Logits and taps are returned by those indices, in whatever order
+the passes have run. Replayed tokens, which only rebuild a recurrent state, have no index and give no results.
+"""
 
 from __future__ import annotations
 
@@ -9,113 +13,125 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.engines.llama_cpp.library import Context, Rows
+from dspark.models.engines.llama_cpp.library import Context, TokenSpan
 from dspark.models.segments import FINAL_NORM, ForwardResult, Logits, Taps
 
 
-class Stretch(NamedTuple):
-    """Tokens of a slot. row: which of the caller's rows the first is. replayed: so many stand before that one."""
+class Chunk(NamedTuple):
+    """Consecutive tokens of one slot, from position `start` on."""
 
     slot: int
     start: int
     tokens: Sequence[int]
-    row: int = 0
+    first_index: int = 0
+    """The index of the first token that is not replayed."""
     replayed: int = 0
+    """The number of leading tokens that are replayed."""
 
-    def part(self, begin: int, end: int) -> Stretch:
-        """By index into `tokens`."""
-        row = self.row + max(0, begin - self.replayed)
+    def part(self, begin: int, end: int) -> Chunk:
+        """Return the chunk that holds `tokens[begin:end]`."""
+        first_index = self.first_index + max(0, begin - self.replayed)
         replayed = max(0, min(end, self.replayed) - begin)
-        return Stretch(self.slot, self.start + begin, self.tokens[begin:end], row, replayed)
+        return Chunk(self.slot, self.start + begin, self.tokens[begin:end], first_index, replayed)
 
 
 class Passes:
-    """The passes of one `forward` over so many rows. Where it is only one, its logits are not copied."""
+    """The passes of one `forward` over `token_count` tokens. If one pass is enough, its logits are not copied."""
 
-    def __init__(self, context: Context, rows: int = 0, wanted: Sequence[int] = (), taps: Sequence[int] = ()) -> None:
+    def __init__(
+        self, context: Context, token_count: int = 0, logit_indices: Sequence[int] = (), tap_layers: Sequence[int] = ()
+    ) -> None:
         self._context = context
-        self._wanted = list(wanted)
-        self._tap_layers = taps
-        self._ascending = sorted(set(wanted))
-        self._taps: Taps = np.empty((rows, sum(map(context.tap_width, taps))), np.uint16)
+        self._logit_indices = list(logit_indices)
+        self._tap_layers = tap_layers
+        self._sorted_logit_indices = sorted(set(logit_indices))
+        self._taps: Taps = np.empty((token_count, sum(map(context.tap_width, tap_layers))), np.uint16)
         self._logits: list[Logits] = []
-        self._given: list[int] = []  # the rows that those are of
+        self._computed_indices: list[int] = []  # the token that each row of `_logits` belongs to
 
-    def run(self, stretches: Sequence[Stretch]) -> None:
-        """Raises what `Context.run` does."""
-        batch = list[Stretch]()
-        rows = 0
+    def run(self, chunks: Sequence[Chunk]) -> None:
+        """Run the chunks in order, with as many in each pass as fit. Raises the errors of `Context.run`."""
+        batch = list[Chunk]()
+        token_count = 0
         outputs = 0
-        for stretch in (part for whole in stretches for part in self._parts(whole)):
-            more = len(self._outputs(stretch))
-            if rows + len(stretch.tokens) > self._context.rows or outputs + more > self._context.outputs:
-                self._pass(batch)
+        for chunk in (part for whole in chunks for part in self._split(whole)):
+            chunk_outputs = len(self._logit_indices_in(chunk))
+            if (
+                token_count + len(chunk.tokens) > self._context.max_tokens
+                or outputs + chunk_outputs > self._context.max_outputs
+            ):
+                self._run_batch(batch)
                 batch = []
-                rows = 0
+                token_count = 0
                 outputs = 0
-            batch.append(stretch)
-            rows = rows + len(stretch.tokens)
-            outputs = outputs + more
+            batch.append(chunk)
+            token_count += len(chunk.tokens)
+            outputs += chunk_outputs
         if batch:
-            self._pass(batch)
+            self._run_batch(batch)
 
     def result(self) -> ForwardResult:
+        """Return the logits in the order in which they were requested, and the taps of all tokens."""
         parts = self._logits or [self._context.logits(0)]
         logits = parts[0] if len(parts) == 1 else np.concatenate(parts)
-        if self._given != self._wanted:
-            places = {row: place for place, row in enumerate(self._given)}
-            logits = logits[[places[row] for row in self._wanted]]
+        if self._computed_indices != self._logit_indices:
+            row_of = {index: row for row, index in enumerate(self._computed_indices)}
+            logits = logits[[row_of[index] for index in self._logit_indices]]
         return ForwardResult(logits, self._taps)
 
-    def _parts(self, stretch: Stretch) -> Iterator[Stretch]:
-        """It stays whole if it can: snapshots of a recurrent state reach back only within one pass."""
+    def _split(self, chunk: Chunk) -> Iterator[Chunk]:
+        """Yield parts of a chunk that each fit one pass.
+
+        The chunk stays whole if it can, because the snapshots of a recurrent state cover only the last pass.
+        """
         context = self._context
-        count = len(stretch.tokens)
-        step = context.rows if len(self._outputs(stretch)) <= context.outputs else context.outputs
+        count = len(chunk.tokens)
+        step = context.max_tokens if len(self._logit_indices_in(chunk)) <= context.max_outputs else context.max_outputs
         for begin in range(0, count, step):
-            yield stretch if count <= step else stretch.part(begin, begin + step)
+            yield chunk if count <= step else chunk.part(begin, begin + step)
 
-    def _outputs(self, stretch: Stretch) -> list[int]:
-        rows = self._ascending
-        end = stretch.row + len(stretch.tokens) - stretch.replayed
-        return rows[bisect_left(rows, stretch.row) : bisect_left(rows, end)]
+    def _logit_indices_in(self, chunk: Chunk) -> list[int]:
+        indices = self._sorted_logit_indices
+        end = chunk.first_index + len(chunk.tokens) - chunk.replayed
+        return indices[bisect_left(indices, chunk.first_index) : bisect_left(indices, end)]
 
-    def _pass(self, batch: list[Stretch]) -> None:
+    def _run_batch(self, batch: list[Chunk]) -> None:
         if self._logits:
             self._logits[-1] = self._logits[-1].copy()  # this pass may write over them
-        parts = []
-        before = len(self._given)
-        for stretch in batch:
-            outputs = self._outputs(stretch)
-            shift = stretch.replayed - stretch.row
-            parts.append(Rows(stretch.slot, stretch.start, stretch.tokens, [row + shift for row in outputs]))
-            self._given += outputs
-        self._context.run(parts)
-        if len(self._given) > before:
-            self._logits.append(self._context.logits(len(self._given) - before))
+        spans = []
+        computed_before = len(self._computed_indices)
+        for chunk in batch:
+            outputs = self._logit_indices_in(chunk)
+            shift = chunk.replayed - chunk.first_index
+            spans.append(TokenSpan(chunk.slot, chunk.start, chunk.tokens, [index + shift for index in outputs]))
+            self._computed_indices += outputs
+        self._context.run(spans)
+        if len(self._computed_indices) > computed_before:
+            self._logits.append(self._context.logits(len(self._computed_indices) - computed_before))
         if self._tap_layers and self._context.taps_only_outputs:
-            self._keep_output_taps(batch, self._given[before:])
+            self._store_output_taps(batch, self._computed_indices[computed_before:])
         elif self._tap_layers:
-            self._keep_taps(batch)
+            self._store_taps(batch)
 
-    def _keep_output_taps(self, batch: list[Stretch], outputs: list[int]) -> None:
-        for stretch in batch:
-            self._taps[stretch.row : stretch.row + len(stretch.tokens) - stretch.replayed] = 0
+    def _store_output_taps(self, batch: list[Chunk], outputs: list[int]) -> None:
+        """Store the taps of the tokens with logits, and zeros for the other tokens."""
+        for chunk in batch:
+            self._taps[chunk.first_index : chunk.first_index + len(chunk.tokens) - chunk.replayed] = 0
         if outputs:
-            self._taps[outputs] = _bf16_bits(self._context.tapped(FINAL_NORM, len(outputs)))
+            self._taps[outputs] = _bf16_bits(self._context.read_tap(FINAL_NORM, len(outputs)))
 
-    def _keep_taps(self, batch: list[Stretch]) -> None:
-        rows = sum(len(stretch.tokens) for stretch in batch)
+    def _store_taps(self, batch: list[Chunk]) -> None:
+        token_count = sum(len(chunk.tokens) for chunk in batch)
         first = 0
-        bits = _bf16_bits(np.hstack([self._context.tapped(layer, rows) for layer in self._tap_layers]))
-        for stretch in batch:
-            own = bits[first + stretch.replayed : first + len(stretch.tokens)]
-            self._taps[stretch.row : stretch.row + len(own)] = own
-            first += len(stretch.tokens)
+        bits = _bf16_bits(np.hstack([self._context.read_tap(layer, token_count) for layer in self._tap_layers]))
+        for chunk in batch:
+            new_taps = bits[first + chunk.replayed : first + len(chunk.tokens)]
+            self._taps[chunk.first_index : chunk.first_index + len(new_taps)] = new_taps
+            first += len(chunk.tokens)
 
 
 def _bf16_bits(values: NDArray[np.float32]) -> NDArray[np.uint32]:
-    """Rounded to the nearest, and to even on ties. It writes over `values`."""
+    """Round to bf16, to nearest with ties to even, and return the bits. This overwrites `values`."""
     bits = values.view(np.uint32)
     bits += 0x7FFF + (bits >> 16 & 1)
     bits >>= 16

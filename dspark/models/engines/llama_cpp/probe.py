@@ -1,7 +1,10 @@
-"""What llama.cpp makes of a file, found out in a child process and remembered on disk.
+"""Asks llama.cpp about a GGUF in a child process, and caches the answers on disk.
 
-The library has no call that says whether an architecture gives taps, and it aborts where one does not, as it does on
-many a damaged file. The child reads no weights, so it also judges a model of the hub by its headers.
+The library has no call that says whether an architecture gives taps. It aborts if one does not, as it does on many
+damaged files, so the server's process cannot try. The child reads no weights, so it can also check a model of the hub
+when only the headers have been downloaded.
+
+The child prints its answers as lines of JSON. The last line counts, even if the child aborts afterwards.
 """
 
 from __future__ import annotations
@@ -21,77 +24,88 @@ from typing import Any
 from dspark import system
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import library, messages
+from dspark.models.engines.llama_cpp.library.vocabulary import read_end_tokens
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.process.shared_files import put_bytes
 
-PATIENCE_S = 300
-_RELEASE = 2
-"""Of the questions: what was remembered of others is not used."""
-_CELLS, _SEQUENCES = 1 << 16, 32
-"""The library says only in its log how large a cache is, to a hundredth of a MiB."""
+TIMEOUT_S = 300
+_PROBE_VERSION = 2
+"""The version of the questions. It is part of the cache key, so answers to other versions are not used."""
+# llama.cpp reports the size of a KV cache only in its log, to a hundredth of a MiB. A large cache makes that precise.
+_CELLS = 1 << 16
+_SEQUENCES = 32
 _EVERY_BYTE = "".join(map(chr, [*range(0x800), *range(0x800, 0xD800, 0x400), *range(0xE000, 0x110000, 0x1000)]))
+"""A text that contains every byte which valid UTF-8 can contain."""
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """window: of sliding attention, or 0. position_bytes: of the cache. state_bytes: of one recurrent state.
-
-    has_snapshots: the state can go back within the last pass. moves_rows: a sequence can take part of another's rows.
-    ends: the tokens that llama.cpp ends an answer at, by their spellings. tapped: the first layers that give taps.
-    window_bytes: the part of `position_bytes` that a `RingContext` need keep only for a window; 0 where none can.
-    """
+    """What llama.cpp reports about a model. The field names are the keys of the cached JSON."""
 
     max_context: int
     window: int
+    """The length of the sliding window, or 0."""
     position_bytes: int
+    """The bytes of KV cache for each position."""
     state_bytes: int
+    """The bytes of one recurrent state."""
     recurrent: bool
     has_snapshots: bool
+    """Whether the recurrent state can be rolled back within the last pass."""
     moves_rows: bool
+    """Whether a sequence can share a part of another sequence's KV entries."""
     ends: dict[str, int]
+    """The ids of llama.cpp's end-of-generation tokens, by their spellings."""
     window_bytes: int
+    """The part of `position_bytes` that a `RingContext` keeps only for a window, or 0 if none can be used."""
     tapped: int = 0
+    """The number of leading layers that give taps."""
 
 
-def facts_of(path: Path, identity: str, setup: Setup) -> Facts:
-    """identity: a digest of the file and its further parts. Raises ModelConfigError."""
+def probe_model(path: Path, identity: str, setup: Setup) -> Facts:
+    """Return the facts about a model. `identity` is a digest of all parts of its GGUF. Raises ModelConfigError."""
     question = ["model", setup.key_type, setup.value_type, setup.flash_attention]
-    return Facts(**_answer(path, identity, question, set(Facts.__slots__)))
+    return Facts(**_ask_cached(path, identity, question, set(Facts.__slots__)))
 
 
 def check_vocabulary(path: Path, identity: str) -> None:
-    """Raises ModelConfigError unless its tokenizer loads, and takes every byte that a text can have."""
-    _answer(path, identity, ["vocabulary"], {"tokens"})
+    """Raise ModelConfigError unless the GGUF's tokenizer loads and accepts every byte that a text can contain."""
+    _ask_cached(path, identity, ["vocabulary"], {"tokens"})
 
 
 def check_drafter(target: Path, drafter: Path, identity: str, *, is_head: bool) -> None:
-    """Raises ModelConfigError unless the drafter loads beside the target, and has a graph. identity: of both."""
+    """Raise ModelConfigError unless llama.cpp can load the drafter with this target and build its graph.
+
+    `identity` is a digest of both files.
+    """
     try:
-        _answer(drafter, identity, ["head" if is_head else "drafter", str(target)], {"cells"})
+        _ask_cached(drafter, identity, ["head" if is_head else "drafter", str(target)], {"cells"})
     except ModelConfigError as error:
         raise ModelConfigError(str(error).replace("cannot be served", "cannot draft")) from None
 
 
-def _answer(path: Path, identity: str, question: list[str], fields: set[str]) -> dict[str, Any]:
+def _ask_cached(path: Path, identity: str, question: list[str], fields: set[str]) -> dict[str, Any]:
+    """Return the cached answer if it has exactly these `fields`, and otherwise ask a child process."""
     with path.open("rb") as file:  # the identity covers less than a header with a large vocabulary
         header = hashlib.sha256(file.read(1 << 24)).hexdigest()
-    key = hashlib.sha256(json.dumps([_RELEASE, library.PINNED, identity, header, question]).encode()).hexdigest()
-    note = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "llama.cpp", key)
+    key = hashlib.sha256(json.dumps([_PROBE_VERSION, library.PINNED, identity, header, question]).encode()).hexdigest()
+    cache_file = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "llama.cpp", key)
     with suppress(OSError, ValueError):
-        if isinstance(answer := json.loads(note.read_bytes()), dict) and answer.keys() == fields:
+        answer = json.loads(cache_file.read_bytes())
+        if isinstance(answer, dict) and answer.keys() == fields:
             return answer
-    answer, is_final = _ask(path, question)
-    if is_final:
+    answer, is_repeatable = _ask_child(path, question)
+    if is_repeatable:
         with suppress(OSError):  # a full or read-only cache costs only the time to ask again
-            put_bytes(note, json.dumps(answer).encode())
+            put_bytes(cache_file, json.dumps(answer).encode())
     return answer
 
 
-def _ask(path: Path, question: list[str]) -> tuple[dict[str, Any], bool]:
-    """The last thing that the child has said, and whether it would say the same again."""
+def _ask_child(path: Path, question: list[str]) -> tuple[dict[str, Any], bool]:
+    """Run the child. Return its last answer, and whether another run would give the same."""
     command = [sys.executable, "-P", "-m", __name__, str(path), *question]
     try:
-        child = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PATIENCE_S, check=False)
+        child = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ModelConfigError(f"llama.cpp could not be asked about {path}: {error}") from None
     crash = system.describe_crash(child.returncode)
@@ -101,77 +115,88 @@ def _ask(path: Path, question: list[str]) -> tuple[dict[str, Any], bool]:
     if answers:
         return answers[-1], crash is None
     lines = child.stderr.decode(errors="replace").splitlines()
-    said = lines[-1].removeprefix("dspark: ") if lines else f"status {child.returncode}"
+    reason = lines[-1].removeprefix("dspark: ") if lines else f"status {child.returncode}"
     if crash:
-        thrown = [line.partition(":")[2].strip() for line in lines if line.strip().startswith("what()")]
-        said = f"llama.cpp has crashed ({'; '.join([crash, *thrown])})"
-    raise ModelConfigError(f"{path} cannot be served, {said}: fetch or convert the file again")
+        exceptions = [line.partition(":")[2].strip() for line in lines if line.strip().startswith("what()")]
+        reason = f"llama.cpp has crashed ({'; '.join([crash, *exceptions])})"
+    raise ModelConfigError(f"{path} cannot be served, {reason}: fetch or convert the file again")
 
 
-def _say(answer: dict[str, Any]) -> None:
+def _print_answer(answer: dict[str, Any]) -> None:
     print(json.dumps(answer), flush=True)
 
 
 def _examine_model(path: Path, setup: Setup) -> None:
-    model = library.Model(path, setup, hollow=True)
+    """Print the model's facts without taps. Then try the taps, and print the facts again if that does not abort."""
+    model = library.Model(path, setup, headers_only=True)
 
-    def end_once_planned(line: str) -> None:
-        """The graph then has all taps, and there are no weights to compute it with."""
+    def exit_once_planned(line: str) -> None:
+        """Report the taps once their graph is built, and exit, since there are no weights to compute it with."""
         if line.startswith("sched_reserve: reserve took"):
-            _say(asdict(replace(facts, tapped=model.layers - 1)))
+            _print_answer(asdict(replace(facts, tapped=model.layers - 1)))
             os._exit(0)
 
     try:
-        context = library.Context(model, _SEQUENCES, _CELLS, rows=32, outputs=32, snapshots=1)
+        context = library.Context(model, _SEQUENCES, _CELLS, max_tokens=32, max_outputs=32, snapshots=1)
     except ModelConfigError as error:
         raise ModelConfigError(f"llama.cpp cannot run {path} ({error})") from None
     if not (model.continues_text and context.is_causal):
         raise ModelConfigError(f"{path} does not continue a text token by token: use a model that generates text")
-    sizes = [(line, re.search(r"\bsize = +([\d.]+) MiB", line)) for _, line in context.heard if "buffer" not in line]
-    caches = [float(found[1]) for line, found in sizes if found and line.startswith("llama_kv_cache")]
-    rows, moves_rows = sum(caches), not any("DSV4" in line for _, line in context.heard)  # that compresses positions
-    has_rings = len(caches) == 2 and any(line.startswith("llama_kv_cache_iswa") for _, line in context.heard)
-    has_rings &= moves_rows and model.has_plain_cells and not model.recurrent
-    states = sum(float(found[1]) for line, found in sizes if found and " rs_seq" in line)
-    facts = Facts(
-        model.max_context,
-        model.window,
-        math.ceil(rows * 2**20 / _CELLS),
-        math.ceil((states + 0.005) * 2**20 / _SEQUENCES / (1 + context.snapshots)) if model.recurrent else 0,
-        model.recurrent,
-        context.snapshots > 0,
-        moves_rows,
-        {spelling: token for token, spelling in model.ends()},
-        math.ceil(caches[1] * 2**20 / _CELLS) if has_rings else 0,
+    facts = _read_facts(model, context)
+    _print_answer(asdict(facts))
+    messages.watchers.append(exit_once_planned)
+    context.set_taps(range(model.layers - 1))
+    context.run([library.TokenSpan(0, 0, [0], [0])])
+
+
+def _read_facts(model: library.Model, context: library.Context) -> Facts:
+    """Collect the facts from the model, and from what llama.cpp logged while it created the context."""
+    lines = [line for _, line in context.init_log]
+    sizes = [(line, re.search(r"\bsize = +([\d.]+) MiB", line)) for line in lines if "buffer" not in line]
+    kv_caches_mib = [float(match[1]) for line, match in sizes if match and line.startswith("llama_kv_cache")]
+    states_mib = sum(float(match[1]) for line, match in sizes if match and " rs_seq" in line)
+    states_mib += 0.005  # the log may have rounded down
+    shares_entries = not any("DSV4" in line for line in lines)  # DeepSeek-V4's KV cache compresses positions
+    has_window_cache = len(kv_caches_mib) == 2 and any(line.startswith("llama_kv_cache_iswa") for line in lines)
+    has_rings = has_window_cache and shares_entries and model.has_plain_cells and not model.recurrent
+    return Facts(
+        max_context=model.max_context,
+        window=model.window,
+        position_bytes=math.ceil(sum(kv_caches_mib) * 2**20 / _CELLS),
+        state_bytes=math.ceil(states_mib * 2**20 / _SEQUENCES / (1 + context.snapshots)) if model.recurrent else 0,
+        recurrent=model.recurrent,
+        has_snapshots=context.snapshots > 0,
+        moves_rows=shares_entries,
+        ends={spelling: token for token, spelling in read_end_tokens(model)},
+        window_bytes=math.ceil(kv_caches_mib[1] * 2**20 / _CELLS) if has_rings else 0,
     )
-    _say(asdict(facts))
-    messages.watchers.append(end_once_planned)
-    context.tap(range(model.layers - 1))
-    context.run([library.Rows(0, 0, [0], [0])])
 
 
 def _examine_drafter(path: Path, target: Path, *, is_head: bool) -> None:
-    model = library.Model(path, Setup(with_head=True), hollow=True)
-    own = model if path == target else library.Model(target, Setup(), hollow=True)
+    model = library.Model(path, Setup(with_head=True), headers_only=True)
+    target_model = model if path == target else library.Model(target, Setup(), headers_only=True)
     try:
-        lent = library.Context(own, 1, 256, rows=32, outputs=32)
-        _say({"cells": library.DraftContext(model, 1, 256, rows=32, is_head=is_head, target=lent).cells})
+        target_context = library.Context(target_model, 1, 256, max_tokens=32, max_outputs=32)
+        draft_context = library.DraftContext(model, 1, 256, max_tokens=32, is_head=is_head, target=target_context)
+        _print_answer({"cells": draft_context.cells})
     except ModelConfigError as error:
         raise ModelConfigError(f"llama.cpp cannot run the drafter in {path} ({error})") from None
 
 
-def _main(path: str, question: str, *cache: str) -> None:
+def _main(path: str, question: str, *arguments: str) -> None:
     try:
         if question in ("head", "drafter"):
-            _examine_drafter(Path(path), Path(cache[0]), is_head=question == "head")
+            _examine_drafter(Path(path), Path(arguments[0]), is_head=question == "head")
         elif question == "vocabulary":
             vocabulary = library.Vocabulary(Path(path))
-            vocabulary.cut(_EVERY_BYTE)
-            _say({"tokens": len(vocabulary.pieces())})
+            vocabulary.tokenize(_EVERY_BYTE)
+            _print_answer({"tokens": len(vocabulary.pieces())})
         else:
-            _examine_model(Path(path), Setup(key_type=cache[0], value_type=cache[1], flash_attention=cache[2]))
+            _examine_model(
+                Path(path), Setup(key_type=arguments[0], value_type=arguments[1], flash_attention=arguments[2])
+            )
     except ModelConfigError as error:
-        _say({"refusal": str(error)})
+        _print_answer({"refusal": str(error)})
 
 
 if __name__ == "__main__":

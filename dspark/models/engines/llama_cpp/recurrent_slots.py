@@ -1,12 +1,18 @@
-"""The slots of a model with a recurrent state, which llama.cpp can take back little or not at all.
+"""The KV cache slots of a model with a recurrent state, which llama.cpp can roll back only a little or not at all.
 
-Where the architecture has snapshots, the state goes back within the last pass for nothing. Otherwise it is copied
-before the rows that may be taken back, and the tokens that stay are replayed from there. `Settling` says which
-positions must stay within such reach. Any other is refused, since it would take a replay of the whole text.
+There are two ways to roll back:
 
-A pass of several sequences moves states between llama.cpp's cells, also those of sequences that sit out, and leaves the
-snapshots where they are: going back would then load another text's state. A pass of one sequence moves nothing. So a
-slot that needs snapshots runs alone, and gives them up for a copy before any pass of several.
+- Snapshots are llama.cpp's. If the architecture has them, the state returns to a position of the last pass for free.
+- Otherwise dspark copies the state to host memory as a checkpoint, before the tokens that may be rejected. A rollback
+  loads the checkpoint, and replays the tokens that were accepted.
+
+`Settling` says which positions must stay reachable in one of these ways. Any other position is refused, because it
+would take a replay of the whole sequence.
+
+A pass over several sequences moves states between llama.cpp's cells, even those of sequences that are not in the batch,
+but leaves the snapshots where they are. A rollback would then load another sequence's state. A pass over one sequence
+moves nothing. So a slot that needs snapshots runs alone, and replaces them with a checkpoint before any pass over
+several sequences.
 """
 
 from __future__ import annotations
@@ -19,198 +25,218 @@ import numpy as np
 
 from dspark.models import saved
 from dspark.models.engines.llama_cpp.library import Context
-from dspark.models.engines.llama_cpp.passes import Passes, Stretch
+from dspark.models.engines.llama_cpp.passes import Chunk, Passes
 from dspark.models.engines.llama_cpp.slots import Slots
 from dspark.models.saved import Bytes, Saved
 from dspark.models.segments import Segment
 from dspark.models.settling import Settling
 
 
-class State(NamedTuple):
-    """A copy of the state behind so many tokens. Nobody changes it."""
+class Checkpoint(NamedTuple):
+    """A copy of the recurrent state after `position` tokens. It is never modified."""
 
     position: int
     data: Bytes
 
 
 @dataclass(slots=True)
-class _Text:
-    """has_state: it stands behind the slot's rows, which may be fewer than its tokens. copy: an earlier state.
-
-    floor: the lowest position that it may go back to by snapshots; None unless they are known to be its own.
-    """
+class _Sequence:
+    """What is known about the contents of one slot."""
 
     tokens: list[int] = field(default_factory=list)
     has_state: bool = True
-    copy: State | None = None
-    floor: int | None = None
+    """Whether llama.cpp holds the state after the slot's KV entries, which may be fewer than its tokens."""
+    checkpoint: Checkpoint | None = None
+    snapshot_floor: int | None = None
+    """The lowest position that snapshots can roll back to. It is None unless they are known to be this slot's."""
 
 
 class RecurrentSlots(Slots):
-    """rollback: of the `Description`."""
+    """Slots with a recurrent state each, which can be rolled back by up to `rollback` positions."""
 
     def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
         super().__init__(context, slots, length)
         self._settling = Settling(slots, rollback)
-        self._texts = [_Text() for _ in range(slots)]
-        self._no_state = context.save(0, state_only=True)
+        self._sequences = [_Sequence() for _ in range(slots)]
+        self._empty_state = context.save(0, state_only=True)
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
-        """Rows that stay in any case get a pass before the others only where the state is kept between the two."""
-        early = []
-        late = []
-        alone = []
-        copies = []
-        row = 0
+        """Run the segments so that each can later be rolled back to its rollback floor.
+
+        The tokens before that floor get a pass of their own only if a checkpoint has to be taken after them.
+        """
+        before_checkpoints = []
+        slots_to_checkpoint = []
+        after_checkpoints = []
+        with_snapshots = []
+        first_index = 0
         advances = self._settling.plan(segments)
-        for segment, (_, firm) in zip(segments, advances, strict=True):
+        for segment, (_, rollback_floor) in zip(segments, advances, strict=True):
             slot = segment.slot
             start = segment.start
-            text = self._texts[segment.slot]
-            self._settling.place(slot)  # so it stays if the pass fails
-            held = self._go_back(slot, start if text.floor is None else min(start, firm))  # snapshots end here
-            text.tokens[start:] = segment.tokens
-            text.floor = None
-            if text.copy and text.copy.position > start:
-                text.copy = None
-            whole = Stretch(slot, held, text.tokens[held:], row, start - held)
-            end = len(text.tokens)
-            split = self._split(held, start, firm, end)
-            early += [whole.part(0, split - held)] if split > held else []
-            last = whole.part(split - held, end - held)
-            if self.context.snapshots and split < firm < end:
-                alone.append((last, firm))
+            sequence = self._sequences[slot]
+            self._settling.place(slot)  # a failed pass must leave the slot without a state
+            # This pass overwrites the snapshots, so it is the last opportunity to reach the floor with them.
+            wanted_position = start if sequence.snapshot_floor is None else min(start, rollback_floor)
+            state_position = self._roll_back(slot, wanted_position)
+            sequence.tokens[start:] = segment.tokens
+            sequence.snapshot_floor = None
+            if sequence.checkpoint and sequence.checkpoint.position > start:
+                sequence.checkpoint = None
+
+            whole = Chunk(slot, state_position, sequence.tokens[state_position:], first_index, start - state_position)
+            end = len(sequence.tokens)
+            split = self._last_pass_start(state_position, start, rollback_floor, end)
+            if split > state_position:
+                before_checkpoints.append(whole.part(0, split - state_position))
+            last = whole.part(split - state_position, end - state_position)
+            if self.context.snapshots and split < rollback_floor < end:
+                with_snapshots.append((last, rollback_floor))
             else:
-                late.append(last)
-                copies += [slot] * (split <= firm < end and not (text.copy and text.copy.position == split))
-            row += len(segment.tokens)
-        self._run(passes, early)
-        for slot in copies:
-            self._texts[slot].copy = self._state(slot)
-        self._run(passes, late)
-        for stretch, floor in alone:
-            self._run(passes, [stretch])
-            self._texts[stretch.slot].floor = floor
+                after_checkpoints.append(last)
+                has_checkpoint = sequence.checkpoint is not None and sequence.checkpoint.position == split
+                if split <= rollback_floor < end and not has_checkpoint:
+                    slots_to_checkpoint.append(slot)
+            first_index += len(segment.tokens)
+
+        self._run(passes, before_checkpoints)
+        for slot in slots_to_checkpoint:
+            self._sequences[slot].checkpoint = self._take_checkpoint(slot)
+        self._run(passes, after_checkpoints)
+        for chunk, rollback_floor in with_snapshots:
+            self._run(passes, [chunk])
+            self._sequences[chunk.slot].snapshot_floor = rollback_floor
         self._settling.passed(segments, advances)
 
     def clear(self, slot: int, keep: int = 0) -> None:
-        """A state that stays keeps the few rows that it has yet to take back."""
+        """Free the positions from `keep` on. If the state stays valid, those few wait for the next rollback."""
         if not self._settling.cut(slot, keep):
-            self._make_way(slot, min(keep, self._rows[slot]))
+            self._prepare_overwrite(slot, min(keep, self._lengths[slot]))
 
-    def copy(self, source: int, slot: int, count: int, start: int = 0) -> None:
-        self._fill(source, count)
-        super().copy(source, slot, count, start)
+    def copy(self, source: int, slot: int, end: int, start: int = 0) -> None:
+        self._ensure_length(source, end)
+        super().copy(source, slot, end, start)
         if slot != source:
-            self._texts[slot].tokens += self._texts[source].tokens[start:count]
+            self._sequences[slot].tokens += self._sequences[source].tokens[start:end]
 
-    def save(self, slot: int, count: int, start: int = 0) -> Saved:
-        """With their tokens, for a replay."""
-        saved.check_piece(start, count, self.length)
-        self._fill(slot, count)
-        tokens = np.array(self._texts[slot].tokens[start:count], "<i4").view(np.uint8)
-        return self._seals.rows(start, count, [*self._saved_parts(slot, start, count), tokens])
+    def save(self, slot: int, end: int, start: int = 0) -> Saved:
+        """Copy the KV entries [start, end) to host memory, together with their tokens, which a replay needs."""
+        saved.check_piece(start, end, self.length)
+        self._ensure_length(slot, end)
+        tokens = np.array(self._sequences[slot].tokens[start:end], "<i4").view(np.uint8)
+        return self._checksums.wrap_entries(start, end, [*self._save_parts(slot, start, end), tokens])
 
-    def restore(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
-        self._fill(slot, start)
-        super().restore(copy, slot, count, start)
-        self._texts[slot].tokens += np.frombuffer(copy[-1], "<i4", count - start).tolist()
+    def restore(self, arrays: Saved, slot: int, end: int, start: int = 0) -> None:
+        self._ensure_length(slot, start)
+        super().restore(arrays, slot, end, start)
+        self._sequences[slot].tokens += np.frombuffer(arrays[-1], "<i4", end - start).tolist()
 
     def save_state(self, slot: int, position: int) -> Saved:
+        """Copy the state after `position` tokens to host memory."""
         self._settling.settled(slot, position)
-        if position < self._rows[slot]:
-            self._give_up_snapshots(slot)  # they work once, and the positions before this one must stay within reach
-        if not (state := self._texts[slot].copy) or state.position != position:
-            self._reach(slot, position)
-            state = self._state(slot)
-        return self._seals.state(position, state.data)
+        if position < self._lengths[slot]:
+            self._replace_snapshots(slot)  # they work only once, and earlier positions must stay reachable
+        checkpoint = self._sequences[slot].checkpoint
+        if checkpoint is None or checkpoint.position != position:
+            self._seek(slot, position)
+            checkpoint = self._take_checkpoint(slot)
+        return self._checksums.wrap_state(position, checkpoint.data)
 
-    def restore_state(self, copy: Saved, slot: int) -> None:
-        state = State(self._seals.position(copy), copy[1])
+    def restore_state(self, arrays: Saved, slot: int) -> None:
+        """Load what `save_state` returned, and drop the slot's later positions."""
+        checkpoint = Checkpoint(self._checksums.verify_state(arrays), arrays[1])
         self._settling.place(slot)
-        self._fill(slot, state.position)
-        self._put(state, slot)
-        del self._texts[slot].tokens[state.position :]
-        self._texts[slot].copy = state
-        self._settling.restored(slot, state.position)
+        self._ensure_length(slot, checkpoint.position)
+        self._load_checkpoint(checkpoint, slot)
+        del self._sequences[slot].tokens[checkpoint.position :]
+        self._sequences[slot].checkpoint = checkpoint
+        self._settling.restored(slot, checkpoint.position)
 
-    def _make_way(self, slot: int, start: int) -> None:
-        self._check(slot, start, self._rows[slot])
+    def _prepare_overwrite(self, slot: int, start: int) -> None:
+        self._check_position(slot, start, self._lengths[slot])
         self._settling.place(slot)
-        if start:  # or llama.cpp would refuse the cut
-            self.context.restore(self._no_state, slot, state_only=True)
-        self._cut(slot, start)
-        self._texts[slot] = _Text(self._texts[slot].tokens[:start], has_state=False)
+        if start:  # llama.cpp refuses to truncate a sequence that has a state
+            self.context.restore(self._empty_state, slot, state_only=True)
+        self._truncate(slot, start)
+        self._sequences[slot] = _Sequence(self._sequences[slot].tokens[:start], has_state=False)
 
-    def _split(self, held: int, start: int, firm: int, end: int) -> int:
-        """Where a segment's last pass begins. held: where the state stands now."""
-        if not held <= firm < end:  # nothing is taken back, or an earlier pass has made the copy
-            return held
-        if held < firm and end - held <= self.context.snapshots + 1:  # snapshots never undo a pass's first row
-            return held
-        return start if firm == start + 1 else firm  # an anchor shares the pass of its drafts
+    def _last_pass_start(self, state_position: int, start: int, rollback_floor: int, end: int) -> int:
+        """Return the position at which the last pass of the segment [start, end) begins."""
+        if not state_position <= rollback_floor < end:
+            return state_position  # nothing will be rolled back, or an earlier pass has taken the checkpoint
+        # Snapshots can undo all tokens of a pass except the first.
+        if state_position < rollback_floor and end - state_position <= self.context.snapshots + 1:
+            return state_position
+        return start if rollback_floor == start + 1 else rollback_floor  # an anchor shares the pass of its drafts
 
-    def _go_back(self, slot: int, position: int) -> int:
-        """Put the state at the position, or as near before it as can be done without a pass. Returns where."""
-        text = self._texts[slot]
-        rows = self._rows[slot]
-        if text.has_state and position and (rows <= position or self._use_snapshot(slot, position)):
-            self._rows[slot] = min(rows, position)
-        elif text.copy and 0 < text.copy.position <= min(position, rows):
-            self._put(text.copy, slot)
+    def _roll_back(self, slot: int, position: int) -> int:
+        """Move the state to `position`, or as close before it as is possible without a pass. Return where it is."""
+        sequence = self._sequences[slot]
+        length = self._lengths[slot]
+        if sequence.has_state and position and (length <= position or self._use_snapshot(slot, position)):
+            self._lengths[slot] = min(length, position)
+        elif sequence.checkpoint and 0 < sequence.checkpoint.position <= min(position, length):
+            self._load_checkpoint(sequence.checkpoint, slot)
         else:
-            self._cut(slot, 0)
-            text.has_state = True
-            text.floor = None
-        return self._rows[slot]
+            self._truncate(slot, 0)
+            sequence.has_state = True
+            sequence.snapshot_floor = None
+        return self._lengths[slot]
 
     def _use_snapshot(self, slot: int, position: int) -> bool:
-        """It works once for a pass. llama.cpp is not asked unless the snapshots are the slot's: it does not know."""
-        floor = self._texts[slot].floor
-        self._texts[slot].floor = None
-        return floor is not None and self.context.cut(slot, position)
+        """Try to roll back with a snapshot, which works once after each pass. Return whether it has worked.
 
-    def _give_up_snapshots(self, slot: int) -> None:
-        """If it has some, it goes back as far as it may have to, and keeps a copy of that state."""
-        if (floor := self._texts[slot].floor) is not None and self._use_snapshot(slot, floor):
-            self._rows[slot] = floor
-            self._texts[slot].copy = self._state(slot)
+        llama.cpp does not know whose snapshots it holds, so it is asked only if they are this slot's.
+        """
+        floor = self._sequences[slot].snapshot_floor
+        self._sequences[slot].snapshot_floor = None
+        return floor is not None and self.context.truncate(slot, position)
 
-    def _put(self, state: State, slot: int) -> None:
-        self._texts[slot].has_state = False
-        self._texts[slot].floor = None
-        self.context.restore(state.data, slot, state_only=True)
-        self.context.cut(slot, state.position)
-        self._rows[slot] = state.position
-        self._texts[slot].has_state = True
+    def _replace_snapshots(self, slot: int) -> None:
+        """Roll a slot that has snapshots back to their floor, and take a checkpoint there."""
+        floor = self._sequences[slot].snapshot_floor
+        if floor is not None and self._use_snapshot(slot, floor):
+            self._lengths[slot] = floor
+            self._sequences[slot].checkpoint = self._take_checkpoint(slot)
 
-    def _state(self, slot: int) -> State:
-        return State(self._rows[slot], self.context.save(slot, state_only=True))
+    def _load_checkpoint(self, checkpoint: Checkpoint, slot: int) -> None:
+        self._sequences[slot].has_state = False
+        self._sequences[slot].snapshot_floor = None
+        self.context.restore(checkpoint.data, slot, state_only=True)
+        self.context.truncate(slot, checkpoint.position)
+        self._lengths[slot] = checkpoint.position
+        self._sequences[slot].has_state = True
 
-    def _fill(self, slot: int, count: int) -> None:
-        """Going back may have cost rows that the caller still counts on."""
-        if self._rows[slot] < count:
-            self._reach(slot, count)
+    def _take_checkpoint(self, slot: int) -> Checkpoint:
+        return Checkpoint(self._lengths[slot], self.context.save(slot, state_only=True))
 
-    def _reach(self, slot: int, position: int) -> None:
-        tokens = self._texts[slot].tokens
-        self._check(slot, position, len(tokens))
-        held = self._go_back(slot, position)
-        self._run(Passes(self.context), [Stretch(slot, held, tokens[held:position], 0, position - held)])
+    def _ensure_length(self, slot: int, end: int) -> None:
+        """Recompute the KV entries before `end` that a rollback has dropped, since the caller still counts on them."""
+        if self._lengths[slot] < end:
+            self._seek(slot, end)
 
-    def _run(self, passes: Passes, stretches: Sequence[Stretch]) -> None:
-        stretches = [stretch for stretch in stretches if len(stretch.tokens)]
-        for slot in range(self.slots) if len(stretches) > 1 else ():
-            self._give_up_snapshots(slot)
-        for stretch in stretches:  # so it stays if the pass fails
-            self._texts[stretch.slot].has_state = False
-            self._texts[stretch.slot].floor = None
-        passes.run(stretches)
-        for stretch in stretches:
-            self._rows[stretch.slot] += len(stretch.tokens)
-            self._texts[stretch.slot].has_state = True
+    def _seek(self, slot: int, position: int) -> None:
+        """Move the state to exactly `position`, by rolling back and replaying."""
+        tokens = self._sequences[slot].tokens
+        self._check_position(slot, position, len(tokens))
+        state_position = self._roll_back(slot, position)
+        replay = Chunk(slot, state_position, tokens[state_position:position], replayed=position - state_position)
+        self._run(Passes(self.context), [replay])
+
+    def _run(self, passes: Passes, chunks: Sequence[Chunk]) -> None:
+        chunks = [chunk for chunk in chunks if len(chunk.tokens)]
+        if len(chunks) > 1:
+            for slot in range(self.slots):
+                self._replace_snapshots(slot)
+        for chunk in chunks:  # a failed pass must leave these slots without a state
+            self._sequences[chunk.slot].has_state = False
+            self._sequences[chunk.slot].snapshot_floor = None
+        passes.run(chunks)
+        for chunk in chunks:
+            self._lengths[chunk.slot] += len(chunk.tokens)
+            self._sequences[chunk.slot].has_state = True
 
     def _share(self, source: int, sequence: int, start: int, end: int) -> None:
-        """The state comes with the rows, and while two sequences have it, neither can go back."""
+        """Share KV entries without the state. llama.cpp shares both, and a shared state cannot be rolled back."""
         super()._share(source, sequence, start, end)
-        self.context.restore(self._no_state, sequence, state_only=True)
+        self.context.restore(self._empty_state, sequence, state_only=True)

@@ -1,4 +1,4 @@
-"""The options that llama.cpp gets, in its own terms."""
+"""Validates the options for llama.cpp, and translates them into its terms."""
 
 from __future__ import annotations
 
@@ -21,52 +21,64 @@ CACHE_TYPES = {
     "q5_0": 6,
     "q5_1": 7,
 }
-"""ggml's numbers."""
+"""The `ggml_type` of each value of `--cache-type-k` and `--cache-type-v`."""
 FLASH_ATTENTION = {"auto": -1, "off": 0, "on": 1}
-MOST_DEVICES = 16
+MAX_DEVICES = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """gpu_layers: negative for all. cpu_experts: so many of the first layers keep their experts on the CPU."""
+    """The settings with which llama.cpp loads a model and creates its contexts."""
 
     gpu_layers: int = 0
+    """The number of layers to offload. A negative number means all."""
     tensor_split: tuple[float, ...] = ()
     cpu_experts: int = 0
+    """The number of leading layers whose MoE experts stay on the CPU."""
     key_type: str = "f16"
     value_type: str = "f16"
     flash_attention: str = "auto"
     threads: int = 1
     short_context: int = 0
-    """Where set, a cache of more cells has other rotary frequencies, and so other keys."""
+    """The original context length of a LongRoPE model, or 0.
+
+    A KV cache with more cells uses other rotary frequencies, and therefore holds other keys.
+    """
     with_head: bool = False
-    """The blocks of an MTP head are loaded too."""
+    """Whether the blocks of an MTP head are loaded too."""
 
     @classmethod
     def of(cls, options: Options, threads: int = 1) -> Setup:
-        """threads: unless the options say. Raises ModelConfigError."""
+        """Build the setup for `options`. `threads` applies unless they give a number. Raises ModelConfigError."""
         types = {"--cache-type-k": options.cache_type_k, "--cache-type-v": options.cache_type_v}
         for option, name in types.items():
             if name not in CACHE_TYPES:
                 raise ModelConfigError(f"{option} {name}: give one of {', '.join(CACHE_TYPES)}")
         if options.flash_attn not in FLASH_ATTENTION:
             raise ModelConfigError(f"--flash-attn {options.flash_attn}: give one of {', '.join(FLASH_ATTENTION)}")
-        usual = "q8_0" if options.kv_cache_dtype == "int8" else "f16"
-        keys, values = (usual if name == "f16" else name for name in types.values())
-        if options.flash_attn == "off" and "q" in values:
-            raise ModelConfigError(f"--flash-attn off does not go with a cache of values in {values}: leave one out")
-        layers = -1 if options.n_gpu_layers is None else max(options.n_gpu_layers, -1)
-        split = _shares(options.tensor_split)
-        threads = options.threads or threads
-        head = options.with_head
-        return cls(layers, split, options.n_cpu_moe, keys, values, options.flash_attn, threads, with_head=head)
+        default_type = "q8_0" if options.kv_cache_dtype == "int8" else "f16"
+        key_type, value_type = (default_type if name == "f16" else name for name in types.values())
+        if options.flash_attn == "off" and "q" in value_type:
+            raise ModelConfigError(
+                f"--flash-attn off does not go with a cache of values in {value_type}: leave one out"
+            )
+        return cls(
+            gpu_layers=-1 if options.n_gpu_layers is None else max(options.n_gpu_layers, -1),
+            tensor_split=_parse_tensor_split(options.tensor_split),
+            cpu_experts=options.n_cpu_moe,
+            key_type=key_type,
+            value_type=value_type,
+            flash_attention=options.flash_attn,
+            threads=options.threads or threads,
+            with_head=options.with_head,
+        )
 
 
-def _shares(text: str) -> tuple[float, ...]:
+def _parse_tensor_split(text: str) -> tuple[float, ...]:
     try:
         shares = tuple(map(float, re.split("[,/]+", text))) if text else ()
     except ValueError:
         shares = (math.nan,)
-    if shares and not (len(shares) <= MOST_DEVICES and min(shares) >= 0 and 0 < sum(shares) < math.inf):
+    if shares and not (len(shares) <= MAX_DEVICES and min(shares) >= 0 and 0 < sum(shares) < math.inf):
         raise ModelConfigError(f"--tensor-split {text}: give a share for each GPU, such as 3,1")
     return shares

@@ -1,120 +1,137 @@
-"""The slots of a model without a recurrent state. They share one cache, so a copied prefix takes no memory."""
+"""The KV cache slots of a model without a recurrent state.
+
+Each slot is a sequence of one llama.cpp context. All slots draw on the same cells, so a prefix that is copied to
+another slot takes no memory. llama.cpp saves and restores only whole sequences. A range of positions therefore goes
+through a scratch sequence, which is empty between calls.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from dspark.models import saved
+from dspark.models.engines.llama_cpp.checksums import Checksums
 from dspark.models.engines.llama_cpp.library import Context
-from dspark.models.engines.llama_cpp.passes import Passes, Stretch
-from dspark.models.engines.llama_cpp.seals import Seals
+from dspark.models.engines.llama_cpp.passes import Chunk, Passes
 from dspark.models.saved import PIECE, Bytes, Saved
 from dspark.models.segments import Segment
 
-SHORT = 16
-"""A slot of this length, as for timing passes, has no prefix to save. The further sequence would cost its states."""
+MAX_TIMING_LENGTH = 16
+"""The slot length up to which a KV cache gets no scratch sequence.
+
+Such short slots serve for timing passes, and have no prefix to save. The sequence would cost further recurrent states.
+"""
 
 
 class Slots:
-    """A slot is a sequence of the context, and one further sequence is for moving rows. length: of a slot.
+    """A KV cache with `slots` slots of up to `length` positions each.
 
-    window: llama.cpp saves only what the last position sees, so a text is saved in parts of at most this length.
+    `window` is the model's sliding window, or 0. llama.cpp saves only what the last position attends to, so a range is
+    saved in parts that are no longer than the window.
     """
 
     def __init__(self, context: Context, slots: int, length: int, window: int = 0) -> None:
         self.context = context
         self.slots = slots
         self.length = length
-        self._spare = slots
-        self.part = min(window or PIECE, PIECE)
-        self._seals = Seals(context.rotates_slowly)
-        self._rows = [0] * slots  # so many positions are good
+        self._scratch = slots
+        self.part_length = min(window or PIECE, PIECE)
+        self._checksums = Checksums(context.uses_long_rope)
+        self._lengths = [0] * slots  # the number of valid positions in each slot
 
-    def check_room(self, segments: Sequence[Segment]) -> None:
-        """Raises MemoryError if the slots would then hold more than the pool. What they share counts for each."""
-        wanted = sum(self._rows) + sum(one.start + len(one.tokens) - self._rows[one.slot] for one in segments)
-        if wanted > self.context.cells:
-            raise MemoryError(f"llama.cpp's cache is full: it holds {self.context.cells} positions, not {wanted}")
+    def check_capacity(self, segments: Sequence[Segment]) -> None:
+        """Raise MemoryError if the segments would overfill the KV pool. A shared cell counts once for each slot."""
+        growth = sum(segment.start + len(segment.tokens) - self._lengths[segment.slot] for segment in segments)
+        needed_cells = sum(self._lengths) + growth
+        if needed_cells > self.context.cells:
+            raise MemoryError(
+                f"llama.cpp's KV cache is full: it holds {self.context.cells} positions, not {needed_cells}"
+            )
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
-        stretches = []
-        row = 0
+        """Roll each slot back to its segment's start, and run the segments. A failure leaves the slots rolled back."""
+        chunks = []
+        first_index = 0
         for segment in segments:
-            self._check(segment.slot, segment.start, self._rows[segment.slot])
-            self._cut(segment.slot, segment.start)
-            stretches.append(Stretch(segment.slot, segment.start, segment.tokens, row))
-            row += len(segment.tokens)
+            self._check_position(segment.slot, segment.start, self._lengths[segment.slot])
+            self._truncate(segment.slot, segment.start)
+            chunks.append(Chunk(segment.slot, segment.start, segment.tokens, first_index))
+            first_index += len(segment.tokens)
         try:
-            passes.run(stretches)
+            passes.run(chunks)
         except BaseException:
             for segment in segments:
-                self.context.cut(segment.slot, segment.start)
+                self.context.truncate(segment.slot, segment.start)
             raise
         for segment in segments:
-            self._rows[segment.slot] += len(segment.tokens)
+            self._lengths[segment.slot] += len(segment.tokens)
 
     def clear(self, slot: int, keep: int = 0) -> None:
-        self._cut(slot, min(keep, self._rows[slot]))
+        """Free all but the first `keep` positions of a slot."""
+        self._truncate(slot, min(keep, self._lengths[slot]))
 
-    def copy(self, source: int, slot: int, count: int, start: int = 0) -> None:
-        saved.check_piece(start, count, self.length)
-        self._check(source, count, self._rows[source])
+    def copy(self, source: int, slot: int, end: int, start: int = 0) -> None:
+        """Make `slot` share the positions [start, end) of `source`, and drop its later positions."""
+        saved.check_piece(start, end, self.length)
+        self._check_position(source, end, self._lengths[source])
         if slot != source:
-            self._make_way(slot, start)
-            self._share(source, slot, start, count)
-            self._rows[slot] = count
+            self._prepare_overwrite(slot, start)
+            self._share(source, slot, start, end)
+            self._lengths[slot] = end
 
-    def save(self, slot: int, count: int, start: int = 0) -> Saved:
-        saved.check_piece(start, count, self.length)
-        self._check(slot, count, self._rows[slot])
-        return self._seals.rows(start, count, self._saved_parts(slot, start, count))
+    def save(self, slot: int, end: int, start: int = 0) -> Saved:
+        """Copy the KV entries of the positions [start, end) to host memory."""
+        saved.check_piece(start, end, self.length)
+        self._check_position(slot, end, self._lengths[slot])
+        return self._checksums.wrap_entries(start, end, self._save_parts(slot, start, end))
 
-    def restore(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
-        saved.check_piece(start, count, self.length)
-        saved.check_saved_piece(*self._seals.span(copy), start, count)
-        self._make_way(slot, start)
-        self._restore_parts(copy[1:], slot, start, count)
+    def restore(self, arrays: Saved, slot: int, end: int, start: int = 0) -> None:
+        """Load the positions [start, end) from what `save` returned, and drop the slot's later positions."""
+        saved.check_piece(start, end, self.length)
+        saved.check_saved_piece(*self._checksums.verify_entries(arrays), start, end)
+        self._prepare_overwrite(slot, start)
+        self._restore_parts(arrays[1:], slot, start, end)
 
-    def _saved_parts(self, slot: int, start: int, count: int) -> list[Bytes]:
-        if self.length <= SHORT:
-            raise MemoryError("so short a cache has no sequence for moving rows")
+    def _save_parts(self, slot: int, start: int, end: int) -> list[Bytes]:
+        if self.length <= MAX_TIMING_LENGTH:
+            raise MemoryError("so short a KV cache has no scratch sequence for saving entries")
         parts = []
-        for begin in range(start, count, self.part):
+        for begin in range(start, end, self.part_length):
             try:
-                self._share(slot, self._spare, begin, min(begin + self.part, count))
-                parts.append(self._saved_spare())
+                self._share(slot, self._scratch, begin, min(begin + self.part_length, end))
+                parts.append(self._save_scratch())
             finally:
-                self.context.cut(self._spare)
+                self.context.truncate(self._scratch)
         return parts
 
-    def _saved_spare(self) -> Bytes:
-        return self.context.save(self._spare)
+    def _save_scratch(self) -> Bytes:
+        return self.context.save(self._scratch)
 
-    def _restore_parts(self, parts: Sequence[Bytes], slot: int, start: int, count: int) -> None:
-        begins = range(start, count, self.part)
+    def _restore_parts(self, parts: Sequence[Bytes], slot: int, start: int, end: int) -> None:
+        begins = range(start, end, self.part_length)
         for begin, part in zip(begins, parts[: len(begins)], strict=True):
-            end = min(begin + self.part, count)
+            part_end = min(begin + self.part_length, end)
             try:
-                self.context.restore(part, self._spare)
-                self._share(self._spare, slot, begin, end)
+                self.context.restore(part, self._scratch)
+                self._share(self._scratch, slot, begin, part_end)
             finally:
-                self.context.cut(self._spare)
-            self._rows[slot] = end
+                self.context.truncate(self._scratch)
+            self._lengths[slot] = part_end
 
-    def _make_way(self, slot: int, start: int) -> None:
-        """For the rows of another text, from this position on."""
-        self._check(slot, start, self._rows[slot])
-        self._cut(slot, start)
+    def _prepare_overwrite(self, slot: int, start: int) -> None:
+        """Prepare a slot to receive another sequence's KV entries from position `start` on."""
+        self._check_position(slot, start, self._lengths[slot])
+        self._truncate(slot, start)
 
     def _share(self, source: int, sequence: int, start: int, end: int) -> None:
         self.context.share(source, sequence, start, end)
 
-    def _cut(self, slot: int, length: int) -> None:
-        if length < self._rows[slot] or not length:
-            self.context.cut(slot, length)
-        self._rows[slot] = length
+    def _truncate(self, slot: int, length: int) -> None:
+        if length < self._lengths[slot] or not length:
+            self.context.truncate(slot, length)
+        self._lengths[slot] = length
 
     @staticmethod
-    def _check(slot: int, position: int, held: int) -> None:
-        if not 0 <= position <= held:
-            raise ValueError(f"slot {slot} holds {held} positions, not {position}")
+    def _check_position(slot: int, position: int, length: int) -> None:
+        if not 0 <= position <= length:
+            raise ValueError(f"slot {slot} holds {length} positions, not {position}")

@@ -9,22 +9,28 @@ from dspark.models.description import Description
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.passes import Passes
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
-from dspark.models.engines.llama_cpp.slots import SHORT, Slots
+from dspark.models.engines.llama_cpp.slots import MAX_TIMING_LENGTH, Slots
 from dspark.models.engines.llama_cpp.window_slots import RingContext, WindowSlots
 from dspark.models.saved import PIECE, Saved
 from dspark.models.segments import ForwardResult, Segment
 
-FEWEST_ROWS, MOST_ROWS = 32, 2048
-"""Of one pass. More become several passes."""
-MOST_OUTPUTS = 256
-"""Rows of logits in one pass: a GPU sets memory aside for them."""
-MOST_CELLS = 1 << 30
-HEADER_BYTES, _PIECE_HEADER = 64, 1 << 14
-"""More than llama.cpp writes beside the numbers that it saves: for a position or a layer, and for a piece."""
+MIN_BATCH_TOKENS = 32
+MAX_BATCH_TOKENS = 2048
+"""The maximum number of tokens in one llama.cpp pass. A longer input is split into several passes."""
+MAX_BATCH_OUTPUTS = 256
+"""The maximum number of tokens with logits in one pass. A GPU reserves memory for that many."""
+MAX_CELLS = 1 << 30
+HEADER_BYTES = 64
+"""An upper bound on the metadata that llama.cpp saves for one position or one layer."""
+_PART_HEADER_BYTES = 1 << 14
+"""An upper bound on the metadata that llama.cpp saves once for each part of a range."""
 
 
 class LlamaCppTarget:
-    """Not thread-safe. Results are valid until the next pass. snapshots: see `library.Context`."""
+    """A target that llama.cpp computes. The protocols in `dspark.models.segments` describe its methods.
+
+    It is not thread-safe, and its results are valid until the next pass. `snapshots` goes to `library.Context`.
+    """
 
     def __init__(self, model: library.Model, description: Description, snapshots: int = 0) -> None:
         self.description = description
@@ -32,38 +38,42 @@ class LlamaCppTarget:
         self._snapshots = snapshots
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Slots:
-        """It takes all its memory at once. Raises ModelConfigError."""
+        """Create a KV cache, which allocates all its memory at once. Raises ModelConfigError."""
         model = self.model
-        own = self.description
-        window = 0 if model.recurrent else model.window  # the copy of a state has its window in it
-        if slots > (most := library.MOST_SEQUENCES // (2 if window else 1) - 1):
-            raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {most} for this model")
-        # A part that is restored takes all its cells for a moment, also if few of them are wanted.
+        description = self.description
+        window = 0 if model.recurrent else model.window  # a recurrent model's saved state includes its window
+        sequences_per_slot = 2 if window else 1
+        max_slots = library.MAX_SEQUENCES // sequences_per_slot - 1
+        if slots > max_slots:
+            raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {max_slots} for this model")
+        # A part that is being restored briefly takes all its cells, even if only a few of them are wanted.
         cells = slots * length if pool is None else min(slots * length, pool + PIECE - 1)
-        rows = max(FEWEST_ROWS, min(cells, MOST_ROWS))
+        max_tokens = max(MIN_BATCH_TOKENS, min(cells, MAX_BATCH_TOKENS))
         try:
-            if cells > MOST_CELLS:
+            if cells > MAX_CELLS:
                 raise ModelConfigError("it has too many positions")
-            if own.window:
-                rings = RingContext(model, own, slots, cells, rows=rows, outputs=MOST_OUTPUTS)
-                return WindowSlots(rings, slots, length, window)
+            if description.window:
+                ring_context = RingContext(
+                    model, description, slots, cells, max_tokens=max_tokens, max_outputs=MAX_BATCH_OUTPUTS
+                )
+                return WindowSlots(ring_context, slots, length, window)
             context = library.Context(
                 model,
-                slots + (length > SHORT),
+                slots + 1 if length > MAX_TIMING_LENGTH else slots,  # one more is the scratch sequence
                 cells,
-                rows=rows,
-                outputs=MOST_OUTPUTS,
+                max_tokens=max_tokens,
+                max_outputs=MAX_BATCH_OUTPUTS,
                 snapshots=self._snapshots,
-                pinned=bool(window),
+                pin_windows=bool(window),
             )
         except ModelConfigError as error:
             raise ModelConfigError(
-                f"llama.cpp cannot make a cache for {slots} requests of {length:,} tokens ({error}): "
+                f"llama.cpp cannot make a KV cache for {slots} requests of {length:,} tokens ({error}): "
                 "give fewer --slots, or a smaller --max-context"
             ) from None
-        if own.rollback is None:
+        if description.rollback is None:
             return Slots(context, slots, length, window)
-        return RecurrentSlots(context, slots, length, own.rollback)
+        return RecurrentSlots(context, slots, length, description.rollback)
 
     def copy_rows(self, cache: Slots, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy(source, slot, count, start)
@@ -72,8 +82,8 @@ class LlamaCppTarget:
         cache.clear(slot, keep)
 
     def saved_bytes(self, cache: Slots, count: int) -> int:
-        parts = 1 + count // cache.part
-        return count * (self.description.position_bytes + HEADER_BYTES) + parts * _PIECE_HEADER
+        parts = 1 + count // cache.part_length
+        return count * (self.description.position_bytes + HEADER_BYTES) + parts * _PART_HEADER_BYTES
 
     def save_rows(self, cache: Slots, slot: int, count: int, start: int = 0) -> Saved:
         return cache.save(slot, count, start)
@@ -98,14 +108,14 @@ class LlamaCppTarget:
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
     ) -> ForwardResult:
-        """See `segments.Target.forward`. What would abort the library raises ValueError, and changes nothing."""
-        own = self.description
-        rows = sum(len(segment.tokens) for segment in segments)
-        wanted = range(rows) if logit_rows is None else logit_rows
-        if missing := [layer for layer in tap_layers if layer not in own.tap_layers]:
+        """Run all segments. Input that would abort the library raises ValueError, and changes nothing."""
+        description = self.description
+        token_count = sum(len(segment.tokens) for segment in segments)
+        logit_indices = range(token_count) if logit_rows is None else logit_rows
+        if missing := [layer for layer in tap_layers if layer not in description.tap_layers]:
             raise ValueError(f"llama.cpp gives no taps of layers {missing} of this architecture")
-        if wanted and not 0 <= min(wanted) <= max(wanted) < rows:
-            raise ValueError(f"logits are asked for of rows up to {max(wanted)}, and there are {rows}")
+        if logit_indices and not 0 <= min(logit_indices) <= max(logit_indices) < token_count:
+            raise ValueError(f"logits are asked for up to token {max(logit_indices)}, and there are {token_count}")
         if len({segment.slot for segment in segments}) < len(segments):
             raise ValueError("a slot takes one segment a pass")
         for segment in segments:
@@ -114,10 +124,10 @@ class LlamaCppTarget:
             end = segment.start + len(segment.tokens)
             if not 0 <= slot < cache.slots or end > cache.length:
                 raise ValueError(f"{cache.slots} slots of {cache.length} positions have no {end} in slot {slot}")
-            if len(tokens) and not 0 <= min(tokens) <= max(tokens) < own.vocab_size:
-                raise ValueError(f"a token of slot {slot} is none of the model's {own.vocab_size}")
-        cache.check_room(segments)
-        cache.context.tap(tap_layers)
-        passes = Passes(cache.context, rows, wanted, tap_layers)
+            if len(tokens) and not 0 <= min(tokens) <= max(tokens) < description.vocab_size:
+                raise ValueError(f"a token of slot {slot} is none of the model's {description.vocab_size}")
+        cache.check_capacity(segments)
+        cache.context.set_taps(tap_layers)
+        passes = Passes(cache.context, token_count, logit_indices, tap_layers)
         cache.forward(segments, passes)
         return passes.result()

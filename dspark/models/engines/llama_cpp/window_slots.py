@@ -1,8 +1,12 @@
-"""The slots of a model whose layers with a window keep only that, as the state of a slot.
+"""The KV cache slots of a model whose sliding-window layers keep only their window.
 
-In those layers llama.cpp gives away every cell that has left the window of its only sequence. A rollback needs some of
-them, so a second sequence, the slot's twin, holds on to those. Nothing else may share a cell there, or it would never
-be given away: a slot that gets another's rows lets go of that window, and restores a copy of it.
+The window is treated like a recurrent state: it is saved and restored apart from the entries of the other layers.
+
+In sliding-window layers, llama.cpp reuses every cell that has left the window of its only sequence. A rollback needs
+some of those cells, so a second sequence, the slot's twin, pins them by sharing them.
+
+Invariant: nothing but its twin shares a slot's cells in those layers, or they would never be reused. A slot that gets
+another slot's KV entries therefore drops the window that comes with them, and restores a copy of it.
 """
 
 from __future__ import annotations
@@ -12,120 +16,145 @@ from collections.abc import Sequence
 
 from dspark.models.config import RING_ROWS
 from dspark.models.description import Description
-from dspark.models.engines.llama_cpp.library import Context, Model, Rows
+from dspark.models.engines.llama_cpp.library import Context, Model, TokenSpan
 from dspark.models.engines.llama_cpp.passes import Passes
 from dspark.models.engines.llama_cpp.slots import Slots
 from dspark.models.saved import PIECE, Bytes, Saved
 from dspark.models.segments import Segment
 from dspark.models.settling import Settling
 
-_FEWEST_ROWS = 256
-"""Of a pass, when all other slots are full. What they may take back has its cells beside those of the pass."""
+_MIN_BATCH_TOKENS = 256
+"""The number of tokens that must fit one pass when all other slots are full, including their cells for rollback."""
 
 
 class RingContext(Context):
-    """Sequences are the slots, then their twins, then one for moving rows."""
+    """A context that pins the cells which a rollback needs.
 
-    def __init__(self, model: Model, own: Description, slots: int, cells: int, *, rows: int, outputs: int) -> None:
+    Its sequences are the slots, then their twins, and then the scratch sequence.
+    """
+
+    def __init__(
+        self, model: Model, description: Description, slots: int, cells: int, *, max_tokens: int, max_outputs: int
+    ) -> None:
         self._slots = slots
-        self._own = own
-        self._rollback = own.rollback or 0
-        lacking = max((slots - 1) * self._rollback + _FEWEST_ROWS - RING_ROWS, 0)
-        windows = slots + math.ceil(lacking / own.window)
-        super().__init__(model, windows, cells, rows=min(rows, RING_ROWS), outputs=outputs, rings=True)
-        self.settling = Settling(slots, self._rollback, own.window)
-        self._ring_cells, self._most_rows = windows * own.window + RING_ROWS, self.rows
-        self._held = [0] * slots  # by the twin: it has what the slot needs of the positions before
+        self._description = description
+        self._rollback = description.rollback or 0
+        missing_cells = max((slots - 1) * self._rollback + _MIN_BATCH_TOKENS - RING_ROWS, 0)
+        # llama.cpp allocates one window for each declared sequence, so declaring more of them adds cells.
+        windows = slots + math.ceil(missing_cells / description.window)
+        super().__init__(
+            model, windows, cells, max_tokens=min(max_tokens, RING_ROWS), max_outputs=max_outputs, window_only=True
+        )
+        self.settling = Settling(slots, self._rollback, description.window)
+        self._ring_cells = windows * description.window + RING_ROWS
+        self._max_batch_tokens = self.max_tokens
+        self._pinned_end = [0] * slots
+        """The position before which each slot's twin holds all cells that the slot still needs."""
 
-    def limit_rows(self, lengths: Sequence[int]) -> None:
-        """To the cells that texts of these lengths leave. The rows of a long stretch include those it may take back."""
-        taken = sum(min(length, self._own.ring) for length in lengths)
-        self.rows = min(self._most_rows, self._ring_cells - taken + self._rollback)
+    def limit_batch(self, lengths: Sequence[int]) -> None:
+        """Limit a pass to the cells that slots of these lengths leave free.
 
-    def run(self, parts: Sequence[Rows]) -> None:
-        """llama.cpp finds cells for all rows at once, so only those of earlier passes are at risk."""
-        for slot, start, tokens, _ in parts:
-            self._hold_from(slot, min(start, self.settling.reach(start + len(tokens))))
-        super().run(parts)
-        for slot, start, tokens, _ in parts:
-            self.hold(slot, start + len(tokens))
+        The tokens of a long chunk include those that it may roll back, so their cells are not counted twice.
+        """
+        used_cells = sum(min(length, self._description.ring) for length in lengths)
+        self.max_tokens = min(self._max_batch_tokens, self._ring_cells - used_cells + self._rollback)
 
-    def hold(self, slot: int, end: int) -> None:
-        """Sharing looks at every cell of the cache. Once in a window is enough, be it one that slides or a chunk."""
-        first = self._hold_from(slot, self.settling.reach(end))
-        window = self._own.window
-        held = self._held[slot]
-        if end // window > held // window:
-            self.share(slot, self._slots + slot, max(first, held), end)
-            self._held[slot] = end
+    def run(self, spans: Sequence[TokenSpan]) -> None:
+        """Run one forward pass, and update the pins.
 
-    def cut(self, sequence: int, length: int = 0) -> bool:
+        llama.cpp finds cells for all tokens of a pass at once, so only the cells of earlier passes are at risk.
+        """
+        for slot, start, tokens, _ in spans:
+            self._unpin_unneeded(slot, min(start, self.settling.reach(start + len(tokens))))
+        super().run(spans)
+        for slot, start, tokens, _ in spans:
+            self.pin(slot, start + len(tokens))
+
+    def pin(self, slot: int, end: int) -> None:
+        """Pin the cells that a slot of `end` positions needs for a rollback.
+
+        Sharing scans every cell of the KV cache, so it is done only once per window. That is enough both for a sliding
+        window and for chunked attention.
+        """
+        first = self._unpin_unneeded(slot, self.settling.reach(end))
+        window = self._description.window
+        pinned_end = self._pinned_end[slot]
+        if end // window > pinned_end // window:
+            self.share(slot, self._slots + slot, max(first, pinned_end), end)
+            self._pinned_end[slot] = end
+
+    def truncate(self, sequence: int, length: int = 0) -> bool:
         if sequence < self._slots:
-            super().cut(self._slots + sequence, length)
-            self._held[sequence] = min(self._held[sequence], length)
-        return super().cut(sequence, length)
+            super().truncate(self._slots + sequence, length)
+            self._pinned_end[sequence] = min(self._pinned_end[sequence], length)
+        return super().truncate(sequence, length)
 
-    def let_go(self, slot: int) -> None:
-        """It keeps its rows, and has no window."""
-        self.cut(self._slots + slot)
+    def drop_window(self, slot: int) -> None:
+        """Drop a slot's window. Its KV entries in the other layers stay."""
+        self.truncate(self._slots + slot)
         self.forget_window(slot)
-        self._held[slot] = 0
+        self._pinned_end[slot] = 0
         self.settling.place(slot)
 
-    def _hold_from(self, slot: int, start: int) -> int:
-        """No segment will start earlier. Returns the first position that one may see."""
-        self.forget_before(self._slots + slot, first := max(start - self._own.window, 0))
+    def _unpin_unneeded(self, slot: int, start: int) -> int:
+        """Unpin the cells that no segment from `start` on attends to, and return the first position that stays."""
+        first = max(start - self._description.window, 0)
+        self.forget_before(self._slots + slot, first)
         return first
 
 
 class WindowSlots(Slots):
+    """The slots of a `RingContext`. A slot's state is its window."""
+
     context: RingContext
 
     def __init__(self, context: RingContext, slots: int, length: int, window: int) -> None:
         super().__init__(context, slots, length)
-        self._spare = 2 * slots
+        self._scratch = 2 * slots
         self._window = window
         self._settling = context.settling
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
         advances = self._settling.plan(segments)
-        lengths = list(self._rows)
+        lengths = list(self._lengths)
         for segment in segments:
             lengths[segment.slot] = segment.start + len(segment.tokens)
-            self._settling.place(segment.slot)  # so it stays if a pass fails
-        self.context.limit_rows(lengths)
+            self._settling.place(segment.slot)  # a failed pass must leave the slot without a state
+        self.context.limit_batch(lengths)
         super().forward(segments, passes)
         self._settling.passed(segments, advances)
 
     def clear(self, slot: int, keep: int = 0) -> None:
         super().clear(slot, keep)
         if not self._settling.cut(slot, keep):
-            self.context.let_go(slot)
+            self.context.drop_window(slot)
 
     def save_state(self, slot: int, position: int) -> Saved:
+        """Copy the window that ends at `position` to host memory."""
         self._settling.settled(slot, position)
         try:
-            self.context.share(slot, self._spare, max(position - self._window, 0), position)
-            return self._seals.state(position, self.context.save_unstated(self._spare, self._window, state_only=True))
+            self.context.share(slot, self._scratch, max(position - self._window, 0), position)
+            data = self.context.save_undeclared(self._scratch, self._window, state_only=True)
+            return self._checksums.wrap_state(position, data)
         finally:
-            self.context.cut(self._spare)
+            self.context.truncate(self._scratch)
 
-    def restore_state(self, copy: Saved, slot: int) -> None:
-        """Within the first window, the slot may have fewer rows than the state."""
-        position = self._seals.position(copy)
-        end = position if position > self._window else min(position, self._rows[slot])
-        self._make_way(slot, end)
-        self.context.restore(copy[1], slot, state_only=True)
-        self.context.cut(slot, end)
-        self.context.hold(slot, end)
+    def restore_state(self, arrays: Saved, slot: int) -> None:
+        """Load a saved window. Within the first window, the slot may have fewer positions than were saved."""
+        position = self._checksums.verify_state(arrays)
+        end = position if position > self._window else min(position, self._lengths[slot])
+        self._prepare_overwrite(slot, end)
+        self.context.restore(arrays[1], slot, state_only=True)
+        self.context.truncate(slot, end)
+        self.context.pin(slot, end)
         self._settling.restored(slot, end)
 
-    def _saved_spare(self) -> Bytes:
-        return self.context.save_unstated(self._spare, PIECE)
+    def _save_scratch(self) -> Bytes:
+        return self.context.save_undeclared(self._scratch, PIECE)
 
-    def _make_way(self, slot: int, start: int) -> None:
-        super()._make_way(slot, start)
-        self.context.let_go(slot)
+    def _prepare_overwrite(self, slot: int, start: int) -> None:
+        super()._prepare_overwrite(slot, start)
+        self.context.drop_window(slot)
 
     def _share(self, source: int, sequence: int, start: int, end: int) -> None:
         super()._share(source, sequence, start, end)

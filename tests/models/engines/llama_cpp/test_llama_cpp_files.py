@@ -55,9 +55,9 @@ def test_options_in_the_librarys_terms():
 def test_lines_are_joined_and_get_their_levels(caplog):
     caplog.set_level(logging.DEBUG, messages.logger.name)
     for level, text in ((2, b"loading"), (5, b"..\n"), (3, b"odd\n"), (4, b"one\ntwo"), (5, b" \xff\n"), (1, b"x\n")):
-        messages.relay(level, text)
-    with suppress(KeyError), messages.listening():
-        messages.relay(4, b"the error says it\n")
+        messages.on_log(level, text)
+    with suppress(KeyError), messages.capture_log():
+        messages.on_log(4, b"the error says it\n")
         raise KeyError
     assert [(record.levelname, record.getMessage().removeprefix("llama.cpp: ")) for record in caplog.records] == [
         ("DEBUG", "loading.."),
@@ -129,8 +129,9 @@ class TestWithTheLibrary:
     def test_an_abort_ends_the_process_with_a_named_error(self, tmp_path):
         program = (
             "import sys; from pathlib import Path; from dspark.models.engines.llama_cpp.library import *\n"
-            "context = Context(Model(Path(sys.argv[1]), Setup()), 1, 32, rows=32, outputs=1)\n"
-            "context.tap([1]); context.run([Rows(0, 0, [1])])"
+            "from dspark.models.engines.llama_cpp.setup import Setup\n"
+            "context = Context(Model(Path(sys.argv[1]), Setup()), 1, 32, max_tokens=32, max_outputs=1)\n"
+            "context.set_taps([1]); context.run([TokenSpan(0, 0, [1])])"
         )
         command = [sys.executable, "-c", program, write_gguf(tmp_path / "model.gguf")]
         ended = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -162,7 +163,7 @@ class TestWithTheLibrary:
         before = signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
             with pytest.raises(KeyboardInterrupt):
-                library.Context(library.Model(file, Setup()), 1, 32, rows=32, outputs=1)
+                library.Context(library.Model(file, Setup()), 1, 32, max_tokens=32, max_outputs=1)
         finally:
             assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
 

@@ -226,8 +226,8 @@ def test_a_prefix_is_not_computed_again_and_takes_what_is_stated(files, name):
 def test_a_batch_beyond_the_librarys_limits_takes_several_passes(files, name, monkeypatch):
     model, dice = load(files[name]), random.Random(6)
     with monkeypatch.context() as patch:
-        patch.setattr(target, "MOST_ROWS", 40)
-        patch.setattr(target, "MOST_OUTPUTS", 16)
+        patch.setattr(target, "MAX_BATCH_TOKENS", 40)
+        patch.setattr(target, "MAX_BATCH_OUTPUTS", 16)
         checked = Checked(model, 3)
     checked._fresh = model.new_cache(1, 160)
     checked.forward(Segment(0, 0, tokens(dice, 100), 100), Segment(1, 0, tokens(dice, 9)), rows=[108, 3, 99, 100])
@@ -240,7 +240,7 @@ def test_a_full_cache_is_named_and_the_next_pass_is_right(files, name):
     checked, dice = Checked(load(files[name], WINDOW), 2, 128), random.Random(7)
     checked.forward(Segment(0, 0, tokens(dice, 100), 100))
     state = checked.model.save_state(checked.cache, 0, 100) if name == "lfm2" else None
-    checked.cache.context.run([library.Rows(2, 0, tokens(dice, 150))])
+    checked.cache.context.run([library.TokenSpan(2, 0, tokens(dice, 150))])
     with pytest.raises(MemoryError, match="cache is full"):
         checked.forward(Segment(0, 100, tokens(dice, 3)), Segment(1, 0, tokens(dice, 100), 100))
     if state:
@@ -264,7 +264,7 @@ def test_what_would_abort_the_library_is_refused(files):
             model.forward(cache, segments, **more)
     with pytest.raises(ModelConfigError, match=r"--slots 128: llama\.cpp has at most 127"):
         model.new_cache(128, 16)
-    with pytest.raises(ModelConfigError, match=r"cannot make a cache .* smaller --max-context"):
+    with pytest.raises(ModelConfigError, match=r"cannot make a KV cache .* smaller --max-context"):
         model.new_cache(100, 1 << 30)
 
 

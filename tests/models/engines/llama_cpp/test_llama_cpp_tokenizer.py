@@ -48,12 +48,12 @@ def vocabulary(request, files, with_llama_cpp):
 def test_a_text_is_cut_as_by_the_library_itself(vocabulary):
     tokenizer, dice = LlamaCppTokenizer(vocabulary), random.Random(0)
     for text in ("".join(dice.choices(PARTS, k=dice.randint(0, 8))) for _ in range(300)):
-        assert tokenizer.encode(text) == vocabulary.cut(text, control_tokens=True)
+        assert tokenizer.encode(text) == vocabulary.tokenize(text, control_tokens=True)
 
 
 def test_a_long_text_of_words_is_not_cut(vocabulary):
     text = "aa" + "the " * 3000
-    assert LlamaCppTokenizer(vocabulary).encode(text) == vocabulary.cut(text)
+    assert LlamaCppTokenizer(vocabulary).encode(text) == vocabulary.tokenize(text)
 
 
 def test_marks_in_a_users_text_stay_text(vocabulary):

@@ -42,7 +42,7 @@ def plug_in(monkeypatch):
         monkeypatch.setattr(llama_install, "built_for_gpus", lambda: True)
 
     load = library.Model.__init__
-    monkeypatch.setattr(library.Model, "__init__", lambda self, path, setup, on=(), **k: load(self, path, setup, **k))
+    monkeypatch.setattr(library.Model, "__init__", lambda self, path, setup, gpus=(), **k: load(self, path, setup, **k))
     return plug
 
 
@@ -120,9 +120,9 @@ def test_a_directory_drafts_without_its_options(sibling_pair, caplog, engine):
 def test_the_plan_counts_every_state_that_is_allocated(plug_in, tmp_path, role):
     plug_in("Vulkan", 8 * GIB)
     engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf", "lfm2")), Options(role=role))
-    model, own, whole = engine.load(), engine.description, offload.of(engine).parts[-1]
+    model, own, whole = engine.load(), engine.description, offload.describe(engine).parts[-1]
     caches = [model.new_cache(1, n) for n in [64, *[PROFILED_ROWS] * (role == "verifier")]]
-    lines = [line for cache in caches for _, line in cache.context.heard if " rs_seq" in line]
+    lines = [line for cache in caches for _, line in cache.context.init_log if " rs_seq" in line]
     states = sum(int(re.search(r"(\d+) cells", line)[1]) for line in lines) * (1 + caches[0].context.snapshots)
     state_bytes = engine.description.slot_bytes / (1 + caches[0].context.snapshots)
     assert needs(engine, 1, 0)[-1] - whole.weight_bytes == states * state_bytes
@@ -137,7 +137,7 @@ def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded,
     engine = register.choose(embedded, Options("llama.cpp"))
     tensors = embedded.file.container.tensors
     size = {part: sum(int(t.n_bytes) for name, t in tensors.items() if part in name) for part in (".29.", ".0.ffn_up")}
-    none, head, one, *_, whole = offload.of(engine).parts
+    none, head, one, *_, whole = offload.describe(engine).parts
     assert (none.weight_bytes, head.cache, whole.cache) == (0, 0, 1)
     assert (one.weight_bytes - head.weight_bytes, one.cache) == (size[".29."], 1 / 30)
     assert whole.weight_bytes == sum(int(tensor.n_bytes) for tensor in tensors.values())  # its embedding is its head
@@ -145,7 +145,7 @@ def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded,
         embedded.file.container, "tensors", {n.replace("_up.", "_up_exps."): t for n, t in tensors.items()}
     )
     engine.options = replace(engine.options, n_cpu_moe=1)
-    assert offload.of(engine).parts[-1].weight_bytes == whole.weight_bytes - size[".0.ffn_up"]
+    assert offload.describe(engine).parts[-1].weight_bytes == whole.weight_bytes - size[".0.ffn_up"]
 
 
 def planned(tiny, capsys, **options):
@@ -183,10 +183,10 @@ def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp
 
     plug_in("Vulkan", 8 * GIB)
     engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf")), Options())
-    plain = offload.of(engine).parts
+    plain = offload.describe(engine).parts
     engine.source = open_target(write_gguf(tmp_path / "head.gguf", change=with_head))
     engine.description = replace(engine.description, layers=engine.source.file.sizes().layers)
-    _, head, with_mtp, *_, whole = offload.of(engine).parts
+    _, head, with_mtp, *_, whole = offload.describe(engine).parts
     assert (with_mtp.weight_bytes, with_mtp.cache) == (head.weight_bytes, 0)
     assert (whole.weight_bytes, whole.cache) == (plain[-2].weight_bytes, 1)
     assert (
@@ -253,7 +253,7 @@ def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_pat
 def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):
     plug_in("CUDA", MARGIN_BYTES + 300, MARGIN_BYTES + 600)
     engines = (register.choose(open_target(tiny), Options(tensor_split=s)) for s in ("", "3,1", "0,1", "1"))
-    assert [plan._room(offload.of(engine)) for engine in engines] == [900, 400, 600, 300]
+    assert [plan._room(offload.describe(engine)) for engine in engines] == [900, 400, 600, 300]
 
 
 @pytest.mark.parametrize(("kind", "tokens"), [("gpu", 4096), ("igpu", 2048)])

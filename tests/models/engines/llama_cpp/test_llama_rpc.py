@@ -89,7 +89,7 @@ def test_the_planner_times_no_questions_about_new_shapes(file, port, monkeypatch
 
 
 def test_a_lost_server_is_an_error_that_names_it_and_the_next_load_sends_no_weights(file, port, monkeypatch):
-    monkeypatch.setattr(conduit, "OFFERED", range(1, 1 << 20))
+    monkeypatch.setattr(conduit, "HASHED_SIZES", range(1, 1 << 20))
     model, heard = load(file, port.address), []
     first = servers.conduit(port.address)
     sent, first.on_loss = first.sent_bytes, heard.append
@@ -126,14 +126,14 @@ def test_a_load_ends_with_its_server_and_reads_no_further_weights(file, port, mo
 def test_a_new_stream_ends_a_server_that_hangs_in_a_request(port):
     with connected_to(port.address) as first:
         client = Channel(first)
-        client.ask(Command.HELLO, bytes(24))
+        client.call(Command.HELLO, bytes(24))
         (stuck,) = rpc_children()
         stuck.suspend()
         try:
-            client.request(Command.DEVICES)
+            client.send_request(Command.DEVICE_COUNT)
             client.flush()
             with connected_to(port.address) as second:
-                assert Channel(second).ask(Command.HELLO, bytes(24))[0] == wire.VERSION[0]
+                assert Channel(second).call(Command.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
             assert not stuck.is_running()
         finally:
             with suppress(psutil.NoSuchProcess):
@@ -143,16 +143,16 @@ def test_a_new_stream_ends_a_server_that_hangs_in_a_request(port):
 class Scripted:
     """A server of one device that offers RDMA, and ends the connection in the middle of its next reply."""
 
-    def __init__(self, version=wire.VERSION):
+    def __init__(self, version=wire.PROTO_VERSION):
         self.near, far = socket.socketpair()
         self.greetings = []
         threading.Thread(target=self._run, args=(Channel(far), version), daemon=True).start()
 
     def _run(self, client, version):
         with client.socket, suppress(OSError):
-            for reply in (bytes([*version, 0, 0]) + b"\7" * 24, wire.NUMBER.pack(1), wire.PAIR.pack(5, 9), None):
-                self.greetings.append(client.read(wire.HEAD.unpack(client.read(wire.HEAD.size))[1]))
-                client.answer(reply) if reply else client.socket.sendall(wire.SIZE.pack(16) + b"\7" * 9)
+            for reply in (bytes([*version, 0, 0]) + b"\7" * 24, wire.U32.pack(1), wire.U64_PAIR.pack(5, 9), None):
+                self.greetings.append(client.read(wire.REQUEST_HEADER.unpack(client.read(wire.REQUEST_HEADER.size))[1]))
+                client.send_reply(reply) if reply else client.socket.sendall(wire.U64.pack(16) + b"\7" * 9)
 
 
 def connected_to(endpoint):
@@ -164,22 +164,22 @@ def test_neither_end_hears_of_rdma_and_half_a_reply_is_a_loss():
     server = Scripted()
     with closing(conduit.Conduit("far", "it", server.near)) as own, connected_to(own.endpoint) as connected:
         client = Channel(connected)
-        assert client.ask(Command.HELLO, b"\7" * 24)[4:] == server.greetings[0] == bytes(24)
+        assert client.call(Command.HELLO, b"\7" * 24)[4:] == server.greetings[0] == bytes(24)
         own.check()
-        assert client.ask(Command.GET, bytes(wire.TENSOR.itemsize) + wire.PAIR.pack(0, 16)) == bytes(16)
+        assert client.call(Command.GET_TENSOR, bytes(wire.RPC_TENSOR.itemsize) + wire.U64_PAIR.pack(0, 16)) == bytes(16)
         with pytest.raises(GroupBrokenError, match="it is lost"):
             own.check()
 
 
 def test_the_port_of_the_first_machine_serves_no_other_process():
     script = "import socket, sys; s = socket.create_connection(('127.0.0.1', int(sys.argv[1])), 60)\n"
-    script += f"s.sendall({wire.HEAD.pack(Command.HELLO, 24) + bytes(24)})\n"
+    script += f"s.sendall({wire.REQUEST_HEADER.pack(Command.HELLO, 24) + bytes(24)})\n"
     script += "try: print(len(s.recv(99)))\nexcept ConnectionError: print(0)"
     with closing(conduit.Conduit("far", "it", Scripted().near)) as own:
         command = [sys.executable, "-c", script, own.endpoint.split(":")[1]]
         assert subprocess.run(command, capture_output=True, text=True).stdout == "0\n"
         with connected_to(own.endpoint) as connected:
-            assert Channel(connected).ask(Command.HELLO, bytes(24))[0] == wire.VERSION[0]
+            assert Channel(connected).call(Command.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
 
 
 def test_a_lenders_server_ends_before_it_answers_a_client_that_is_not_its_parent():
@@ -197,17 +197,17 @@ def test_a_lenders_server_ends_before_it_answers_a_client_that_is_not_its_parent
 
         wait_until(connects)
         with found[0], pytest.raises(ConnectionError):
-            Channel(found[0]).ask(Command.HELLO, bytes(24))
+            Channel(found[0]).call(Command.HELLO, bytes(24))
         assert server.stdout.read() == "ram\nanother program has connected to its port\n"
 
 
 def test_a_lender_opens_no_port_to_other_servers(port, caplog):
     with connected_to(port.address) as connected:
         client = Channel(connected)
-        client.ask(Command.HELLO, bytes(24))
-        client.request(20, bytes(80))
+        client.call(Command.HELLO, bytes(24))
+        client.send_request(20, bytes(80))
         with pytest.raises(ConnectionError):
-            client.reply(1)
+            client.read_reply(1)
     assert "command 20 of 80 bytes, which no lender takes" in caplog.text
     assert rpc_children() == []
 
@@ -232,33 +232,33 @@ def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port,
         load(file, port.address)
 
 
-def keep(held, name, size):
-    assert b"".join(held.keeping(name, size, [name * (size - 1), name])) == name * size
+def keep(cache, name, size):
+    assert b"".join(cache.write_through(name, size, [name * (size - 1), name])) == name * size
 
 
 def kept(folder):
     return sorted(bytes.fromhex(file.stem) for file in folder.iterdir())
 
 
-def test_the_shelf_drops_the_least_recently_used_and_nothing_of_the_model_in_use(tmp_path, monkeypatch):
-    monkeypatch.setattr(shelf, "SPARED_BYTES", 0)
-    first = shelf.Shelf(tmp_path, 30)
+def test_the_tensor_cache_drops_the_least_recently_used_and_nothing_of_the_model_in_use(tmp_path, monkeypatch):
+    monkeypatch.setattr(shelf, "MIN_FREE_DISK_BYTES", 0)
+    first = shelf.TensorCache(tmp_path, 30)
     for name in (b"a", b"b", b"c", b"d"):
         keep(first, name, 10)
     assert kept(tmp_path) == [b"a", b"b", b"c"]
     for age, file in enumerate(sorted(tmp_path.iterdir())):
         os.utime(file, (age, age))
-    second = shelf.Shelf(tmp_path, 30)
+    second = shelf.TensorCache(tmp_path, 30)
     with second.open(b"a") as opened:
         assert opened.read() == b"a" * 10
     keep(second, b"e", 21)
     keep(second, b"f", 10)
     assert kept(tmp_path) == [b"a", b"c", b"f"]
-    shelf.Shelf(tmp_path, 20)
+    shelf.TensorCache(tmp_path, 20)
     assert kept(tmp_path) == [b"a", b"f"]
 
 
-def test_the_shelf_keeps_no_part_of_a_tensor_and_spares_the_disk(tmp_path, monkeypatch):
+def test_the_tensor_cache_keeps_no_part_of_a_tensor_and_spares_the_disk(tmp_path, monkeypatch):
     def cut_short():
         yield b"aaa"
         raise ConnectionError
@@ -266,12 +266,12 @@ def test_the_shelf_keeps_no_part_of_a_tensor_and_spares_the_disk(tmp_path, monke
     def fails(descriptor):
         raise OSError(errno.ENOSPC, "full")
 
-    held = shelf.Shelf(tmp_path, 30)
-    monkeypatch.setattr(shelf, "SPARED_BYTES", 1 << 62)
-    keep(held, b"a", 10)
-    monkeypatch.setattr(shelf, "SPARED_BYTES", 0)
+    cache = shelf.TensorCache(tmp_path, 30)
+    monkeypatch.setattr(shelf, "MIN_FREE_DISK_BYTES", 1 << 62)
+    keep(cache, b"a", 10)
+    monkeypatch.setattr(shelf, "MIN_FREE_DISK_BYTES", 0)
     with pytest.raises(ConnectionError):
-        list(held.keeping(b"a", 10, cut_short()))
+        list(cache.write_through(b"a", 10, cut_short()))
     monkeypatch.setattr(os, "fsync", fails)
-    keep(held, b"a", 10)
-    assert (kept(tmp_path), held.open(b"a")) == ([], None)
+    keep(cache, b"a", 10)
+    assert (kept(tmp_path), cache.open(b"a")) == ([], None)

@@ -24,8 +24,12 @@ class Lenders:
             self.refused += 1
             raise ConnectionError("it sleeps")
         near, far = socket.socketpair()
-        for reply in (bytes([*wire.VERSION, 0, 0]) + wire.NO_RDMA, wire.NUMBER.pack(1), wire.PAIR.pack(5, 9)):
-            wire.Channel(far).answer(reply)
+        for reply in (
+            bytes([*wire.PROTO_VERSION, 0, 0]) + wire.NO_CONN_CAPS,
+            wire.U32.pack(1),
+            wire.U64_PAIR.pack(5, 9),
+        ):
+            wire.Channel(far).send_reply(reply)
         self.streams[name].append(far)
         return near
 

@@ -1,8 +1,13 @@
-"""llama.cpp's RPC server as a lender's child, for one connection: `python -m ... PORT THREADS DEVICE`.
+"""Runs llama.cpp's RPC server for one connection, as a lender's child: `python -m ... PORT THREADS DEVICE`.
 
-The server can only listen on a TCP port, which every user of the machine reaches. But it serves one client at a time,
-and logs each before it reads from it. So this process ends there unless that client is the one that its parent names.
-It prints its devices' kind when it is about to listen, and `ADMITTED` once its parent is that client.
+The server can listen only on a TCP port, which every user of the machine can reach. But it serves one client at a time,
+and logs each client before it reads from it. At that log line, this process exits unless the client is its parent.
+
+Child and parent exchange three lines:
+
+- The child prints the kind of its devices when it is about to listen.
+- The parent connects, and writes the address of its socket to the child's stdin.
+- The child prints `ADMITTED` if that address is its only client.
 """
 
 from __future__ import annotations
@@ -23,43 +28,45 @@ from dspark.models.engines.llama_cpp import library, messages
 ADMITTED = "admitted"
 
 
-def _end(reason: str = "") -> NoReturn:
+def _exit(reason: str = "") -> NoReturn:
+    """Exit at once, from any thread. A `reason` is printed for the parent, and makes the exit a failure."""
     if reason:
         print(reason, flush=True)
-    os._exit(bool(reason))
+    os._exit(1 if reason else 0)
 
 
 def _main(port: str, threads: str, device: str) -> None:
-    named: queue.SimpleQueue[str] = queue.SimpleQueue()
+    parent_address: queue.SimpleQueue[str] = queue.SimpleQueue()
 
     def follow_parent() -> None:
-        named.put(sys.stdin.readline().strip())
+        parent_address.put(sys.stdin.readline().strip())
         system.wait_for_end_of_input()
-        _end()
+        _exit()
 
-    def watch(line: str) -> None:
+    def on_log_line(line: str) -> None:
         if line == "Client connection closed":
-            _end()
+            _exit()
         if line == "Accepted client connection":
             is_parent = False
             try:
-                peers = [one.raddr for one in psutil.Process().net_connections("tcp4") if one.raddr]
-                is_parent = [f"{peer.ip}:{peer.port}" for peer in peers] == [named.get()]
-            finally:  # ctypes would drop an error, and the server go on
+                connections = psutil.Process().net_connections("tcp4")
+                peers = [connection.raddr for connection in connections if connection.raddr]
+                is_parent = [f"{peer.ip}:{peer.port}" for peer in peers] == [parent_address.get()]
+            finally:  # ctypes would drop an exception, and the server would continue
                 if not is_parent:
-                    _end("another program has connected to its port")
+                    _exit("another program has connected to its port")
             print(ADMITTED, flush=True)
 
     threading.Thread(target=follow_parent, daemon=True).start()
     try:
         gpus = [] if device == "cpu" else library.gpus()
         print("gpu" if gpus else RAM, flush=True)
-        messages.watchers.append(watch)
-        on = gpus or [one for one in library.devices() if one.kind == "cpu"]
-        library.serve_rpc(f"127.0.0.1:{port}", on, int(threads))
+        messages.watchers.append(on_log_line)
+        devices = gpus or [candidate for candidate in library.devices() if candidate.kind == "cpu"]
+        library.serve_rpc(f"127.0.0.1:{port}", devices, int(threads))
     except ModelConfigError as error:
-        _end(str(error))
-    _end(f"it cannot listen on port {port}")
+        _exit(str(error))
+    _exit(f"it cannot listen on port {port}")
 
 
 if __name__ == "__main__":

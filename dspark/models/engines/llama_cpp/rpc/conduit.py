@@ -1,7 +1,11 @@
-"""What llama.cpp's client takes for an RPC server: a port of this process, which passes its requests on.
+"""A proxy on a loopback port of this process, between llama.cpp's RPC client and one server.
 
-The client alone would abort the process when its server is lost, wait a round trip for each result of a pass, and
-offer the server RDMA. Invariant: `lost` is set before the client gets a reply that the server has not given.
+Connected directly, the client would abort the process when its server is lost, wait one round trip for each output of a
+pass, and offer the server RDMA. The proxy answers for a lost server with placeholders, fetches all outputs of a graph
+together, and hides the offer.
+
+Invariant: `lost` is set before the client gets a placeholder for a lost server's reply. So results are valid if `check`
+passes after they have been read.
 """
 
 from __future__ import annotations
@@ -18,40 +22,49 @@ from dspark.errors import GroupBrokenError
 from dspark.models.engines.device import RAM, RPC, Device
 from dspark.models.engines.llama_cpp.rpc import wire
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
-from dspark.models.engines.llama_cpp.setup import MOST_DEVICES
+from dspark.models.engines.llama_cpp.setup import MAX_DEVICES
 from dspark_proto.buffers import Buffer
 
-GREETING_S = 60.0
-"""A lender first starts its server, which may have to set up a GPU."""
-OFFERED = range(1 << 16, (10 << 20) + 1)
-"""Weights of these sizes are offered by a digest. The client itself does so with larger ones."""
-_MOST_GRAPHS = 4096
-_LOOK_S = 0.2
-_READS = frozenset({Command.GET, Command.GET_ROWS, Command.MEMORY, Command.NEEDED_BYTES})
+HELLO_TIMEOUT_S = 60.0
+"""The time that a lender has to answer HELLO. It first starts its server, which may have to initialise a GPU."""
+HASHED_SIZES = range(1 << 16, wire.HASH_THRESHOLD + 1)
+"""The sizes of the weights for which the proxy tries SET_TENSOR_HASH. The client does that itself for larger ones."""
+_MAX_GRAPHS = 4096
+_POLL_INTERVAL_S = 0.2
+_READ_ONLY_COMMANDS = frozenset(
+    {Command.GET_TENSOR, Command.GET_TENSOR_2D, Command.GET_DEVICE_MEMORY, Command.GET_ALLOC_SIZE}
+)
 
 
 class Conduit:
-    """It owns a connection to a server. title: what errors call that. Raises OSError for one that does not greet.
+    """The proxy for one RPC server. It owns the socket `connected`, and serves the client from a thread.
 
-    on_loss: called once, in the conduit's thread. While `is_loading`, what the client sets is weights.
+    `title` names the server in error messages. The constructor raises OSError if the handshake fails.
     """
 
-    def __init__(self, name: str, title: str, connected: socket.socket, greeting_s: float = GREETING_S) -> None:
+    def __init__(
+        self, name: str, title: str, connected: socket.socket, hello_timeout_s: float = HELLO_TIMEOUT_S
+    ) -> None:
         self.name = name
         self.title = title
         self.is_loading = False
+        """Whether a model is being loaded, so that SET_TENSOR carries weights."""
         self.sent_bytes = 0
         self.lost: str | None = None
+        """The error message, once the server is lost or the proxy is closed."""
         self.on_loss: Callable[[str], None] = lambda reason: None
+        """The callback that gets that message when the server is lost. It is called once, in the proxy's thread."""
         self._server = Channel(connected)
         self._is_closed = False
-        self._graphs: dict[bytes, list[bytes]] = {}
-        self._unread: dict[bytes, list[bytes]] = {}
-        """By device: the results of its last graph, as long as none of them has been asked for."""
-        self._fetched: dict[tuple[int, int, int], bytes] = {}
+        self._outputs_by_graph: dict[bytes, list[bytes]] = {}
+        """The GET_TENSOR requests for each graph's outputs. GRAPH_RECOMPUTE names a graph without repeating it."""
+        self._unfetched_outputs: dict[bytes, list[bytes]] = {}
+        """The requests for the outputs of each device's last graph, until the client asks for one of them."""
+        self._prefetched: dict[tuple[int, int, int], bytes] = {}
         try:
-            connected.settimeout(greeting_s)
-            self._greeting, self.devices = self._greet()
+            connected.settimeout(hello_timeout_s)
+            self._server_hello, self.devices = self._handshake()
+            self._server_flags = self._server_hello[3]
             connected.settimeout(None)
             self._listener = socket.create_server(("127.0.0.1", 0))
         except BaseException:
@@ -61,128 +74,158 @@ class Conduit:
         threading.Thread(target=self._run, name="dspark-rpc", daemon=True).start()
 
     def check(self) -> None:
-        """Raises GroupBrokenError if anything that the client has got may be blank."""
+        """Raise GroupBrokenError if the client may have received a placeholder instead of a result."""
         if self.lost:
             raise GroupBrokenError(self.lost)
 
     def close(self) -> None:
-        """The server frees its memory. A client that is still there gets blank replies until it leaves."""
+        """Disconnect, which frees the server's memory. A client that is still connected gets placeholders."""
         self.lost = self.lost or f"{self.title} is closed"
         self._is_closed = True
         with suppress(OSError):
             self._server.socket.shutdown(socket.SHUT_RDWR)
 
-    def _greet(self) -> tuple[bytes, list[Device]]:
-        major, minor, _, flags = greeting = self._server.ask(Command.HELLO, wire.NO_RDMA)[:4]
-        if major != wire.VERSION[0] or minor > wire.VERSION[1]:
-            own = "{}.{}".format(*wire.VERSION)
-            raise ConnectionError(f"it speaks version {major}.{minor} of RPC, and this llama.cpp {own}")
-        (count,) = wire.NUMBER.unpack(self._server.ask(Command.DEVICES))
+    def _handshake(self) -> tuple[bytes, list[Device]]:
+        """Check the server's version. Return the version and flag bytes of its HELLO, and its devices."""
+        major, minor, _, flags = hello = self._server.call(Command.HELLO, wire.NO_CONN_CAPS)[:4]
+        if major != wire.PROTO_VERSION[0] or minor > wire.PROTO_VERSION[1]:
+            local_version = "{}.{}".format(*wire.PROTO_VERSION)
+            raise ConnectionError(f"it speaks version {major}.{minor} of RPC, and this llama.cpp {local_version}")
+        (count,) = wire.U32.unpack(self._server.call(Command.DEVICE_COUNT))
         devices = []
-        if not 0 < count <= MOST_DEVICES:
+        if not 0 < count <= MAX_DEVICES:
             raise ConnectionError(f"it has {count} devices")
         for number in range(count):
-            free, total = wire.PAIR.unpack(self._server.ask(Command.MEMORY, wire.NUMBER.pack(number)))
+            free, total = wire.U64_PAIR.unpack(self._server.call(Command.GET_DEVICE_MEMORY, wire.U32.pack(number)))
             name = self.name if count == 1 else f"{self.name}/{number}"
             devices.append(Device(name, self.name, RAM if flags & wire.IS_RAM else "gpu", free, total, RPC))
-        return greeting, devices
+        return hello, devices
 
     def _run(self) -> None:
-        """The client connects anew for each question until it has memory there. The server sees one connection."""
+        """Serve the client's connections, one after the other, until the proxy is closed.
+
+        The client reconnects for each query until it has allocated memory. The server sees a single connection.
+        """
         with self._listener, self._server.socket:
             while not self._is_closed:
-                if self._has_input(self._listener, _LOOK_S):
+                if self._has_input(self._listener, _POLL_INTERVAL_S):
                     with suppress(OSError, psutil.Error), self._listener.accept()[0] as connected:
                         if _is_from_this_process(connected):
                             self._serve(Channel(connected))
 
-    def _has_input(self, near: socket.socket, timeout_s: float = 60.0) -> bool:
-        """A server says nothing unasked, so input from there is its end."""
-        ready = wire.readable(near, *[self._server.socket] * (not self.lost), timeout_s=timeout_s)
+    def _has_input(self, local: socket.socket, timeout_s: float = 60.0) -> bool:
+        """Wait for input on `local`, and return whether there is some.
+
+        The server is watched meanwhile. It never sends anything unasked, so input from it means that it is lost.
+        """
+        watched = [local] if self.lost else [local, self._server.socket]
+        ready = wire.wait_readable(*watched, timeout_s=timeout_s)
         if self._server.socket in ready:
-            self._safely(self._server.read, 1)
-            self._lose("it has spoken unasked")
-        return near in ready
+            self._unless_lost(self._server.read, 1)
+            self._mark_lost("it has sent data without a request")
+        return local in ready
 
     def _serve(self, client: Channel) -> None:
+        """Handle the requests of one connection. Its end raises OSError."""
         while True:
-            if not (client.ahead or self._has_input(client.socket)):
+            if not (client.unread or self._has_input(client.socket)):
                 continue
-            command, size = wire.HEAD.unpack(client.read(wire.HEAD.size))
-            if command not in _READS:
-                self._fetched.clear()
-            if command == Command.SET:
-                self._set(client, size)
-            elif command in wire.ANSWERED:
-                client.answer(self._reply(command, client.read(size)))
+            command, size = wire.REQUEST_HEADER.unpack(client.read(wire.REQUEST_HEADER.size))
+            if command not in _READ_ONLY_COMMANDS:
+                self._prefetched.clear()
+            if command == Command.SET_TENSOR:
+                self._forward_set_tensor(client, size)
+            elif command in wire.COMMANDS_WITH_REPLY:
+                client.send_reply(self._fetch_reply(command, client.read(size)))
             else:
-                self._pass_on(command, client.read(size))
+                self._forward(command, client.read(size))
 
-    def _set(self, client: Channel, size: int) -> None:
-        """It waits for the next request that is no SET, so that the inputs of a pass travel with their graph."""
-        place = client.read(wire.PLACE_BYTES)
-        size = size - wire.PLACE_BYTES
-        pieces = client.pieces(size)
-        if self.is_loading and self._greeting[3] & wire.KEEPS_ANY and size in OFFERED:
-            tensor = place[: wire.TENSOR.itemsize]
-            offset = place[-8:]
+    def _forward_set_tensor(self, client: Channel, size: int) -> None:
+        """Forward a SET_TENSOR, unless it carries weights that the lender has on its disk.
+
+        The request is not flushed, so that the inputs of a pass travel together with their graph.
+        """
+        header = client.read(wire.SET_TENSOR_HEADER_BYTES)
+        size -= wire.SET_TENSOR_HEADER_BYTES
+        chunks = client.read_chunks(size)
+        if self.is_loading and self._server_flags & wire.CACHES_ANY_HASH and size in HASHED_SIZES:
+            tensor = header[: wire.RPC_TENSOR.itemsize]
+            offset = header[-8:]
             data = client.read(size)
-            if self._reply(Command.SET_BY_HASH, tensor + offset + hashlib.sha256(data).digest()[:8]) == b"\1":
+            tensor_hash = hashlib.sha256(data).digest()[:8]
+            if self._fetch_reply(Command.SET_TENSOR_HASH, tensor + offset + tensor_hash) == b"\1":
                 return
-            place = tensor + b"\1" + offset
-            pieces = iter([data])
-        self._safely(self._server.write, wire.HEAD.pack(Command.SET, len(place) + size), place)
-        for piece in pieces:
-            self._safely(self._server.write, piece)
+            header = tensor + b"\1" + offset  # `cache_flag` asks the lender to store the data
+            chunks = iter([data])
+        self._unless_lost(self._server.write, wire.REQUEST_HEADER.pack(Command.SET_TENSOR, len(header) + size), header)
+        for chunk in chunks:
+            self._unless_lost(self._server.write, chunk)
         self.sent_bytes += size
 
-    def _pass_on(self, command: int, body: bytes) -> None:
-        self._safely(self._server.request, command, body)
-        self._safely(self._server.flush)
-        if command in (Command.COMPUTE, Command.COMPUTE_AGAIN):
-            name = wire.graph_name(body)
-            if command == Command.COMPUTE:
-                if len(self._graphs) >= _MOST_GRAPHS:
-                    self._graphs.clear()
-                self._graphs[name] = wire.results_of(body)
-            self._unread[name[: wire.NUMBER.size]] = self._graphs.get(name, [])
-        elif command == Command.FREE:
-            self._unread.clear()
+    def _forward(self, command: int, body: bytes) -> None:
+        """Forward a request that has no reply, and keep track of the outputs that can be prefetched."""
+        self._unless_lost(self._server.send_request, command, body)
+        self._unless_lost(self._server.flush)
+        if command in (Command.GRAPH_COMPUTE, Command.GRAPH_RECOMPUTE):
+            key = wire.graph_key(body)
+            if command == Command.GRAPH_COMPUTE:
+                if len(self._outputs_by_graph) >= _MAX_GRAPHS:
+                    self._outputs_by_graph.clear()
+                self._outputs_by_graph[key] = wire.build_output_requests(body)
+            device = key[: wire.U32.size]
+            self._unfetched_outputs[device] = self._outputs_by_graph.get(key, [])
+        elif command == Command.FREE_BUFFER:
+            self._unfetched_outputs.clear()
 
-    def _reply(self, command: int, body: bytes) -> Buffer:
+    def _fetch_reply(self, command: int, body: bytes) -> Buffer:
+        """Return the reply to a request. The server is asked only if the reply is not known here."""
         if command == Command.HELLO:
-            return self._greeting + wire.NO_RDMA
-        if command == Command.NEEDED_BYTES and self._greeting[3] & wire.IS_RAM:
-            return wire.blank_reply(command, body)  # it is asked for each new shape, and a CPU pads no tensor
-        is_get = command == Command.GET
-        reply = self._safely(self._get, body) if is_get else self._safely(self._server.ask, command, body)
-        return wire.blank_reply(command, body) if reply is None else reply
+            return self._server_hello + wire.NO_CONN_CAPS
+        if command == Command.GET_ALLOC_SIZE and self._server_flags & wire.IS_RAM:
+            return wire.placeholder_reply(command, body)  # the client asks for each new shape, but a CPU pads no tensor
+        if command == Command.GET_TENSOR:
+            reply = self._unless_lost(self._get_tensor, body)
+        else:
+            reply = self._unless_lost(self._server.call, command, body)
+        return wire.placeholder_reply(command, body) if reply is None else reply
 
-    def _get(self, body: bytes) -> bytes:
-        """The first GET behind a graph brings all its results, such as logits and taps, in one round trip."""
-        if (wanted := wire.span(body)) not in self._fetched:
-            asked = {wire.span(one): one for results in self._unread.values() for one in results} | {wanted: body}
-            self._unread.clear()
-            for one in asked.values():
-                self._server.request(Command.GET, one)
-            self._fetched |= {span: self._server.reply(span[2]) for span in asked}
-        return self._fetched.pop(wanted)
+    def _get_tensor(self, body: bytes) -> bytes:
+        """Return the data of a GET_TENSOR.
 
-    def _safely(self, call: Callable[..., bytes | None], *arguments: object) -> bytes | None:
-        """None from a server that is lost."""
+        The first such request after a graph fetches all its outputs, such as logits and taps, in one round trip.
+        """
+        wanted = wire.requested_range(body)
+        if wanted not in self._prefetched:
+            requests = {
+                wire.requested_range(request): request
+                for outputs in self._unfetched_outputs.values()
+                for request in outputs
+            }
+            requests[wanted] = body
+            self._unfetched_outputs.clear()
+            for request in requests.values():
+                self._server.send_request(Command.GET_TENSOR, request)
+            for buffer, address, size in requests:
+                self._prefetched[buffer, address, size] = self._server.read_reply(size)
+        return self._prefetched.pop(wanted)
+
+    def _unless_lost(self, call: Callable[..., bytes | None], *arguments: object) -> bytes | None:
+        """Call a function that talks to the server. Return None if the server is lost, before or during the call."""
         try:
             return None if self.lost else call(*arguments)
         except OSError as error:
-            self._lose(error.strerror or str(error))
+            self._mark_lost(error.strerror or str(error))
             return None
 
-    def _lose(self, why: str) -> None:
+    def _mark_lost(self, reason: str) -> None:
         if not self.lost:
-            self.lost = f"{self.title} is lost ({why})"
+            self.lost = f"{self.title} is lost ({reason})"
             self.on_loss(self.lost)
 
 
 def _is_from_this_process(accepted: socket.socket) -> bool:
-    """Every user of the machine can connect to a port on loopback."""
-    ends = accepted.getpeername(), accepted.getsockname()
-    return any((one.laddr, one.raddr) == ends for one in psutil.Process().net_connections("tcp4"))
+    """Return whether this process made the connection. Any user of the machine can connect to a loopback port."""
+    addresses = accepted.getpeername(), accepted.getsockname()
+    return any(
+        (connection.laddr, connection.raddr) == addresses for connection in psutil.Process().net_connections("tcp4")
+    )

@@ -1,7 +1,12 @@
-"""Lends this machine's GPUs or memory: each stream gets an RPC server of its own, which ends with it.
+"""Lends this machine's GPUs or RAM to another machine, the host, which offloads layers to it.
 
-Requests pass through here, so that the server is offered no RDMA, opens no port to other servers, and tells the memory
-that is really free, and so that weights stay on the disk.
+Each stream from the host gets a new llama.cpp RPC server in a child process, which ends with the stream. All requests
+pass through a relay, which:
+
+- hides the host's offer of RDMA from the server;
+- refuses the commands that would open ports to other servers;
+- reports the RAM that is really free;
+- caches weights on disk, so that they are sent only once.
 """
 
 from __future__ import annotations
@@ -22,143 +27,163 @@ from pathlib import Path
 from dspark import system
 from dspark.models.engines.device import RAM
 from dspark.models.engines.llama_cpp.rpc import child, wire
-from dspark.models.engines.llama_cpp.rpc.shelf import Shelf
+from dspark.models.engines.llama_cpp.rpc.shelf import TensorCache
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.process import host_memory
 
 logger = logging.getLogger(__name__)
 
-_PIECE = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Lending:
-    """device: `cpu` lends memory also beside a GPU. folder, most_bytes: of the weights that are kept."""
+    """The settings of a lender."""
 
     threads: int
     folder: Path
-    most_bytes: int
+    """The folder in which received weights are cached."""
+    max_cache_bytes: int
     device: str = "auto"
+    """The device to lend. With `cpu`, the machine lends its RAM even if it has a GPU."""
 
 
 class Lender:
-    """It serves one stream at a time. A new one ends the one before, whose host may be gone without a word."""
+    """Serves one stream at a time. A new stream ends the previous one, whose host may have vanished silently."""
 
     def __init__(self, lending: Lending) -> None:
         self._lending = lending
-        self._last: tuple[list[socket.socket], threading.Thread] | None = None
-        """The stream, and then the connection to its server too, which may hang in a pass."""
+        self._current: tuple[list[socket.socket], threading.Thread] | None = None
+        """The sockets and the thread of the latest stream.
+
+        The sockets include the connection to its server once that exists, because the server may hang in a pass.
+        """
 
     def connect(self) -> socket.socket:
-        """The other end of a new stream, at once."""
+        """Start serving a new stream, and return the host's end without waiting for the server."""
         near, far = socket.socketpair()
-        self.take(far)
+        self.accept(far)
         return near
 
-    def take(self, stream: socket.socket) -> None:
-        ends = [stream]
-        thread = threading.Thread(target=self._serve, args=(ends, self._hang_up()), name="dspark-lend", daemon=True)
-        self._last = ends, thread
+    def accept(self, stream: socket.socket) -> None:
+        """End the previous stream, and serve this one in a new thread."""
+        sockets = [stream]
+        previous_thread = self._hang_up()
+        thread = threading.Thread(target=self._serve, args=(sockets, previous_thread), name="dspark-lend", daemon=True)
+        self._current = sockets, thread
         thread.start()
 
     def close(self) -> None:
-        """The server ends with this process at the latest."""
+        """End the current stream, and wait briefly for its server. That ends with this process at the latest."""
         if thread := self._hang_up():
             thread.join(5)
 
     def _hang_up(self) -> threading.Thread | None:
-        if self._last is None:
+        """Shut down the current stream, if there is one, and return the thread that serves it."""
+        if self._current is None:
             return None
-        for end in self._last[0]:
+        sockets, thread = self._current
+        for connection in sockets:
             with suppress(OSError):
-                end.shutdown(socket.SHUT_RDWR)
-        return self._last[1]
+                connection.shutdown(socket.SHUT_RDWR)
+        return thread
 
-    def _serve(self, ends: list[socket.socket], before: threading.Thread | None) -> None:
-        with ends[0] as stream:
-            if before is not None:  # its memory would count as taken
-                before.join()
+    def _serve(self, sockets: list[socket.socket], previous_thread: threading.Thread | None) -> None:
+        with sockets[0] as stream:
+            if previous_thread is not None:  # the memory of its server would be reported as in use
+                previous_thread.join()
             try:
-                with _server(self._lending) as (connected, is_ram):
-                    ends.append(connected)
+                with _start_server(self._lending) as (connected, is_ram):
+                    sockets.append(connected)
                     logger.info("lending this machine's %s", "memory" if is_ram else "GPU")
-                    _Passage(Channel(stream), Channel(connected), is_ram, self._shelf()).run()
+                    _Relay(Channel(stream), Channel(connected), is_ram, self._open_tensor_cache()).run()
             except OSError as error:
                 logger.error("lending has failed: %s", error)
             else:
                 logger.info("the other machine has given the memory back")
 
-    def _shelf(self) -> Shelf | None:
+    def _open_tensor_cache(self) -> TensorCache | None:
+        """Return the cache of weights, or None if it is disabled or unusable. Opening it trims it to its limit."""
         try:
-            shelf = Shelf(self._lending.folder, self._lending.most_bytes)
+            tensor_cache = TensorCache(self._lending.folder, self._lending.max_cache_bytes)
         except OSError as error:
             logger.warning("no weights are kept in %s: %s", self._lending.folder, error.strerror)
             return None
-        return shelf if self._lending.most_bytes else None
+        return tensor_cache if self._lending.max_cache_bytes else None
 
 
 @contextmanager
-def _server(lending: Lending) -> Iterator[tuple[socket.socket, bool]]:
-    """The one connection to a new child, and whether that lends memory and no GPU. Raises OSError."""
+def _start_server(lending: Lending) -> Iterator[tuple[socket.socket, bool]]:
+    """Run an RPC server in a child process for the duration of the block.
+
+    Yields the only connection to it, and whether it lends RAM rather than a GPU. Raises OSError.
+    """
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         address = probe.getsockname()
     command = [sys.executable, "-P", "-m", child.__name__, str(address[1]), str(lending.threads), lending.device]
-    # A pass on the CPU is quicker without page walks.
-    variables = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1", **os.environ, "GGML_RPC_NO_RDMA": "1"}
-    with system.Child(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=variables) as process:
+    # Huge pages speed up a pass on the CPU.
+    environment = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1", **os.environ, "GGML_RPC_NO_RDMA": "1"}
+    with system.Child(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment) as process:
         assert process.stdin is not None
         assert process.stdout is not None
         try:
-            said = kind = process.stdout.readline().strip()
-            while kind in ("gpu", RAM) and process.poll() is None:
+            output = device_kind = process.stdout.readline().strip()
+            while device_kind in ("gpu", RAM) and process.poll() is None:
                 with socket.socket() as connected:
                     if connected.connect_ex(address):
                         time.sleep(0.02)
                         continue
                     print("{}:{}".format(*connected.getsockname()), file=process.stdin, flush=True)
-                    # Until the child says so, another user's program may have that port.
-                    if (said := process.stdout.readline().strip()) == child.ADMITTED:
-                        yield connected, kind == RAM
+                    # Until the child confirms the connection, the port may belong to another user's program.
+                    output = process.stdout.readline().strip()
+                    if output == child.ADMITTED:
+                        yield connected, device_kind == RAM
                         return
                     break
             else:
-                said = process.stdout.read().strip() or said
-            raise OSError(f"llama.cpp's RPC server has not started ({said or 'it gives no reason'})")
+                output = process.stdout.read().strip() or output
+            raise OSError(f"llama.cpp's RPC server has not started ({output or 'it gives no reason'})")
         finally:
             process.kill()
 
 
-class _Passage:
-    def __init__(self, host: Channel, server: Channel, is_ram: bool, shelf: Shelf | None) -> None:
+class _Relay:
+    """Passes the requests of one stream from the host to the local server, and the replies back."""
+
+    def __init__(self, host: Channel, server: Channel, is_ram: bool, tensor_cache: TensorCache | None) -> None:
         self._host = host
         self._server = server
         self._is_ram = is_ram
-        self._shelf = shelf
-        self._missed: bytes | None = None
+        self._tensor_cache = tensor_cache
+        self._missed_hash: bytes | None = None
+        """The hash of the last SET_TENSOR_HASH that missed the cache. The next SET_TENSOR brings its data."""
 
     def run(self) -> None:
-        """Until the host ends the stream between two requests. Raises OSError."""
+        """Relay until the host closes the stream between two requests. Any other end raises OSError."""
         host = self._host
         server = self._server
         while True:
-            if not host.ahead:
+            if not host.unread:
                 server.flush()
-                if not self._has_request():
+                if not self._wait_for_request():
                     return
-            command, size = wire.HEAD.unpack(host.read(wire.HEAD.size))
-            if command not in wire.COMMANDS or (command in wire.ANSWERED and size > _PIECE):
+            command, size = wire.REQUEST_HEADER.unpack(host.read(wire.REQUEST_HEADER.size))
+            if command not in wire.COMMANDS or (command in wire.COMMANDS_WITH_REPLY and size > _CHUNK_BYTES):
                 raise OSError(f"the other machine has sent command {command} of {size} bytes, which no lender takes")
-            if command == Command.SET_BY_HASH:
-                host.answer(bytes([self._set_from_disk(host.read(size))]))
-            elif command in wire.ANSWERED:
+            if command == Command.SET_TENSOR_HASH:
+                host.send_reply(bytes([self._set_from_disk(host.read(size))]))
+            elif command in wire.COMMANDS_WITH_REPLY:
                 self._answer(command, host.read(size))
             else:
-                self._pass_on(command, size)
+                self._forward(command, size)
 
-    def _has_request(self) -> bool:
-        """A server that dies between passes ends the stream at once."""
-        while not (ready := wire.readable(self._host.socket, self._server.socket)):
+    def _wait_for_request(self) -> bool:
+        """Wait for the host's next request, and return False if it has closed the stream.
+
+        If the server dies meanwhile, this raises OSError, so that the stream ends at once.
+        """
+        while not (ready := wire.wait_readable(self._host.socket, self._server.socket)):
             pass
         if self._host.socket not in ready:
             raise OSError("llama.cpp's RPC server has ended")
@@ -166,41 +191,51 @@ class _Passage:
 
     def _answer(self, command: int, body: bytes) -> None:
         if command == Command.HELLO:
-            flags = wire.IS_RAM * self._is_ram | (wire.ASKS_HASHES | wire.KEEPS_ANY) * (self._shelf is not None)
-            self._host.answer(self._server.ask(command, wire.NO_RDMA)[:3] + bytes([flags]) + wire.NO_RDMA)
-        elif command == Command.MEMORY and self._is_ram:  # llama.cpp calls all of it free
-            self._host.answer(wire.PAIR.pack(host_memory.free_bytes(), host_memory.free_bytes(steady=True)))
+            flags = wire.IS_RAM if self._is_ram else 0
+            if self._tensor_cache is not None:
+                flags |= wire.SEND_TENSOR_HASH | wire.CACHES_ANY_HASH
+            version = self._server.call(command, wire.NO_CONN_CAPS)[:3]
+            self._host.send_reply(version + bytes([flags]) + wire.NO_CONN_CAPS)
+        elif command == Command.GET_DEVICE_MEMORY and self._is_ram:  # llama.cpp would report all RAM as free
+            self._host.send_reply(wire.U64_PAIR.pack(host_memory.free_bytes(), host_memory.free_bytes(steady=True)))
         else:
-            self._server.request(command, body)
+            self._server.send_request(command, body)
             self._server.flush()
-            self._host.write(head := self._server.read(wire.SIZE.size))
-            for piece in self._server.pieces(*wire.SIZE.unpack(head)):
-                self._host.write(piece)
+            header = self._server.read(wire.U64.size)
+            self._host.write(header)
+            (reply_size,) = wire.U64.unpack(header)
+            for chunk in self._server.read_chunks(reply_size):
+                self._host.write(chunk)
             self._host.flush()
 
-    def _pass_on(self, command: int, size: int) -> None:
-        self._server.write(wire.HEAD.pack(command, size))
-        pieces = self._host.pieces(size)
-        name = self._missed
-        self._missed = None
-        if command == Command.SET and name and self._shelf and size > wire.PLACE_BYTES:
-            self._server.write(place := self._host.read(wire.PLACE_BYTES))
-            pieces = self._host.pieces(size := size - wire.PLACE_BYTES)
-            if place[wire.TENSOR.itemsize]:
-                pieces = self._shelf.keeping(name, size, pieces)
-        for piece in pieces:
-            self._server.write(piece)
+    def _forward(self, command: int, size: int) -> None:
+        """Forward a request that has no reply. Store its data if those are weights that have missed the cache."""
+        self._server.write(wire.REQUEST_HEADER.pack(command, size))
+        chunks = self._host.read_chunks(size)
+        tensor_hash = self._missed_hash
+        self._missed_hash = None
+        if command == Command.SET_TENSOR and tensor_hash and self._tensor_cache and size > wire.SET_TENSOR_HEADER_BYTES:
+            header = self._host.read(wire.SET_TENSOR_HEADER_BYTES)
+            self._server.write(header)
+            data_size = size - wire.SET_TENSOR_HEADER_BYTES
+            chunks = self._host.read_chunks(data_size)
+            cache_flag = header[wire.RPC_TENSOR.itemsize]
+            if cache_flag:
+                chunks = self._tensor_cache.write_through(tensor_hash, data_size, chunks)
+        for chunk in chunks:
+            self._server.write(chunk)
 
     def _set_from_disk(self, body: bytes) -> bool:
+        """Handle a SET_TENSOR_HASH by sending the cached data to the server. Return whether the cache had them."""
         tensor = body[:-16]
         offset = body[-16:-8]
-        name = body[-8:]
-        if self._shelf is None or (file := self._shelf.open(name)) is None:
-            self._missed = name
+        tensor_hash = body[-8:]
+        if self._tensor_cache is None or (file := self._tensor_cache.open(tensor_hash)) is None:
+            self._missed_hash = tensor_hash
             return False
         with file:
-            size = wire.PLACE_BYTES + os.fstat(file.fileno()).st_size
-            self._server.write(wire.HEAD.pack(Command.SET, size), tensor, b"\0", offset)
-            for piece in iter(partial(file.read, _PIECE), b""):
-                self._server.write(piece)
+            size = wire.SET_TENSOR_HEADER_BYTES + os.fstat(file.fileno()).st_size
+            self._server.write(wire.REQUEST_HEADER.pack(Command.SET_TENSOR, size), tensor, b"\0", offset)
+            for chunk in iter(partial(file.read, _CHUNK_BYTES), b""):
+                self._server.write(chunk)
         return True

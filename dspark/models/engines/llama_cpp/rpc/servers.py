@@ -1,4 +1,7 @@
-"""The RPC servers of this process, by the names that the option `rpc` has: addresses, and lenders."""
+"""The registry of the RPC servers that this process uses, with one proxy for each.
+
+A server has the name that the option `rpc` gives it: either HOST:PORT, or the name of a paired lender.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-CONNECT_S, UNREACHABLE_S = 5.0, 120
-"""The second also ends a server that reads nothing for so long, as in a pass over a prompt on a slow CPU."""
+CONNECT_TIMEOUT_S = 5.0
+UNREACHABLE_S = 120
+"""The time after which an unreachable server counts as lost.
+
+It also applies to a server that reads nothing for that long, as during a prefill on a slow CPU.
+"""
 lenders: dict[str, Callable[[], socket.socket]] = {}
-"""By name, what connects to each. It raises OSError while that is away."""
-_conduits: dict[str, Conduit] = {}
+"""The function that connects to each lender, by name. It raises OSError while the lender is offline."""
+_proxies: dict[str, Conduit] = {}
 _lock = threading.Lock()
 
 
@@ -31,29 +38,32 @@ class AwayError(ModelConfigError):
 
 
 def names(option: str) -> list[str]:
-    """Raises ModelConfigError."""
-    found = [name.strip() for name in option.split(",")] if option else []
-    for name in found:
+    """Split the value of `--rpc` into server names. Raises ModelConfigError for a malformed or repeated name."""
+    server_names = [name.strip() for name in option.split(",")] if option else []
+    for name in server_names:
         if name not in lenders:
-            _address(name)
-    if len(set(found)) < len(found):
+            _parse_address(name)
+    if len(set(server_names)) < len(server_names):
         raise ModelConfigError(f"--rpc {option}: name each server once")
-    return found
+    return server_names
 
 
-def _address(name: str) -> tuple[str, int]:
-    found = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([\w-]{1,63}(?:\.[\w-]{1,63})*)):([0-9]{1,5})", name, re.ASCII)
-    if found is None or not 0 < int(found[3]) < 65536:
+def _parse_address(name: str) -> tuple[str, int]:
+    match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([\w-]{1,63}(?:\.[\w-]{1,63})*)):([0-9]{1,5})", name, re.ASCII)
+    if match is None or not 0 < int(match[3]) < 65536:
         raise ModelConfigError(f"--rpc {name}: give HOST:PORT, such as 10.0.0.7:50052, with commas between several")
-    return found[1] or found[2], int(found[3])
+    return match[1] or match[2], int(match[3])
 
 
 def conduit(name: str) -> Conduit:
-    """It stays the same, also once it is lost, until `close_all`. Raises AwayError."""
+    """Return the proxy for a server, and connect on the first call. Raises `AwayError`.
+
+    Later calls return the same proxy until `close_all`, even if its server is lost.
+    """
     with _lock:
-        if name not in _conduits:
-            _conduits[name] = _connect(name)
-        return _conduits[name]
+        if name not in _proxies:
+            _proxies[name] = _connect(name)
+        return _proxies[name]
 
 
 def _connect(name: str) -> Conduit:
@@ -63,57 +73,67 @@ def _connect(name: str) -> Conduit:
     try:
         if name in lenders:
             return Conduit(name, f"the lender {name}", lenders[name]())
-        connected = socket.create_connection(_address(name), CONNECT_S)
+        connected = socket.create_connection(_parse_address(name), CONNECT_TIMEOUT_S)
         tune(connected, UNREACHABLE_S)
-        return Conduit(name, f"the RPC server {name}", connected, CONNECT_S)
+        return Conduit(name, f"the RPC server {name}", connected, CONNECT_TIMEOUT_S)
     except OSError as error:
-        why = error.strerror or str(error)
+        reason = error.strerror or str(error)
         if name in lenders:
-            raise AwayError(f"the lender {name} does not answer ({why}): run `dspark join --lend` there") from None
+            raise AwayError(f"the lender {name} does not answer ({reason}): run `dspark join --lend` there") from None
         raise AwayError(
-            f"--rpc {name} does not answer ({why}): start the ggml-rpc-server of this release of llama.cpp there, "
+            f"--rpc {name} does not answer ({reason}): start the ggml-rpc-server of this release of llama.cpp there, "
             "which takes one client at a time"
         ) from None
 
 
 def working() -> list[str]:
+    """Return the names of the servers that are connected and not lost."""
     with _lock:
-        return [name for name, one in _conduits.items() if not one.lost]
+        return [name for name, proxy in _proxies.items() if not proxy.lost]
 
 
 def close_all(but: Collection[str] = ()) -> None:
-    """Also those that are not lost: a server counts its client's graphs, so a new client needs a new connection."""
+    """Close the proxies of all servers except those in `but`.
+
+    That includes healthy ones: a server keeps count of its client's graphs, so a new client needs a new connection.
+    """
     with _lock:
-        for name in _conduits.keys() - set(but):
-            _conduits.pop(name).close()
+        for name in _proxies.keys() - set(but):
+            _proxies.pop(name).close()
 
 
 @contextmanager
-def loading(conduits: Sequence[Conduit]) -> Iterator[Callable[[float], bool]]:
-    """While a model's weights go to them. It yields the `show` of a load. Raises GroupBrokenError."""
+def loading(proxies: Sequence[Conduit]) -> Iterator[Callable[[float], bool]]:
+    """Show a progress bar while a model's weights are sent to these servers.
+
+    Yields the load's progress callback, which cancels the load once a server is lost. The block then raises
+    GroupBrokenError.
+    """
     from rich import progress
     from rich.console import Console
 
     console = Console(stderr=True)
-    before = [one.sent_bytes for one in conduits]
+    sent_before = [proxy.sent_bytes for proxy in proxies]
     columns = progress.TextColumn("{task.description}", markup=False), progress.BarColumn(None)
     counts = progress.TaskProgressColumn(), progress.TimeRemainingColumn()
     bar = progress.Progress(*columns, *counts, console=console, transient=True, disable=not console.is_terminal)
-    task = bar.add_task(f"weights for {' and '.join(one.name for one in conduits)}", total=1)
+    task = bar.add_task(f"weights for {' and '.join(proxy.name for proxy in proxies)}", total=1)
 
-    def show(share: float) -> bool:
-        bar.update(task, completed=share)
-        return not any(one.lost for one in conduits)
+    def on_progress(fraction: float) -> bool:
+        bar.update(task, completed=fraction)
+        return not any(proxy.lost for proxy in proxies)
 
-    for one in conduits:
-        one.is_loading = True
+    for proxy in proxies:
+        proxy.is_loading = True
     try:
         with bar:
-            yield show
+            yield on_progress
     finally:
-        for one in conduits:
-            one.is_loading = False
-        if lost := next((one.lost for one in conduits if one.lost), None):  # the cause of any other error
-            raise GroupBrokenError(lost) from None
-    for one, sent in zip(conduits, before, strict=True):
-        logger.info("%s has its weights; %s MB had to be sent", one.title, f"{(one.sent_bytes - sent) / 1e6:,.1f}")
+        for proxy in proxies:
+            proxy.is_loading = False
+        for proxy in proxies:
+            if proxy.lost:  # this is the cause of any other error
+                raise GroupBrokenError(proxy.lost) from None
+    for proxy, sent in zip(proxies, sent_before, strict=True):
+        sent_mb = (proxy.sent_bytes - sent) / 1e6
+        logger.info("%s has its weights; %s MB had to be sent", proxy.title, f"{sent_mb:,.1f}")

@@ -1,6 +1,6 @@
-"""The weights that a lender has been sent, on its disk: a file for each tensor, named by the sender's hash of it.
+"""A lender's disk cache of the weights that it has received. Each tensor is a file, named by the sender's hash.
 
-llama.cpp's own cache has no bound, and takes a file that was cut short for a whole one.
+It replaces llama.cpp's cache, which has no size limit and mistakes a truncated file for a complete one.
 """
 
 from __future__ import annotations
@@ -16,76 +16,92 @@ from typing import BinaryIO
 from dspark import system
 from dspark_proto.buffers import Buffer
 
-SPARED_BYTES = 2 << 30
-"""So much of the disk stays free."""
+MIN_FREE_DISK_BYTES = 2 << 30
+"""The disk space that the cache always leaves free."""
 _ABANDONED_S = 3600
+"""The age at which a partial file counts as abandoned, and is deleted."""
 
 
 def usual_folder() -> Path:
     return Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "lent")
 
 
-class Shelf:
-    """For one connection. What that has used is never dropped for room, or a model beyond the bound would get no hit.
+class TensorCache:
+    """The cache as one connection uses it, with LRU eviction.
 
-    Raises OSError for a folder that is not this user's alone.
+    A tensor that this connection has used is never evicted, or a model larger than `max_bytes` would get no hit at all.
+    The constructor raises OSError unless the folder is private to this user.
     """
 
-    def __init__(self, folder: Path, most_bytes: int) -> None:
+    def __init__(self, folder: Path, max_bytes: int) -> None:
         system.PrivateFolder(folder).close()
         self._folder = folder
-        self._most_bytes = most_bytes
-        self._bytes = 0
-        self._unused: dict[Path, int] = {}
-        """Sizes, the least recently used first."""
-        for facts, file in sorted(((file.stat(), file) for file in folder.iterdir()), key=lambda one: one[0].st_mtime):
+        self._max_bytes = max_bytes
+        self._used_bytes = 0
+        self._evictable: dict[Path, int] = {}
+        """The sizes of the files that this connection has not used, with the least recently used first."""
+        stats = {file: file.stat() for file in folder.iterdir()}
+        for file, stat in sorted(stats.items(), key=lambda item: item[1].st_mtime):
             if file.suffix == ".tensor":
-                self._unused[file], self._bytes = facts.st_size, self._bytes + facts.st_size
-            elif file.suffix == ".part" and time.time() - facts.st_mtime > _ABANDONED_S:
+                self._evictable[file] = stat.st_size
+                self._used_bytes += stat.st_size
+            elif file.suffix == ".part" and time.time() - stat.st_mtime > _ABANDONED_S:
                 file.unlink()
-        self._make_room(0)
+        self._evict_for(0)
 
-    def open(self, name: bytes) -> BinaryIO | None:
-        file = self._file(name)
+    def open(self, tensor_hash: bytes) -> BinaryIO | None:
+        """Open a cached tensor and mark it as used, or return None on a miss."""
+        file = self._path_of(tensor_hash)
         with suppress(OSError):
             os.utime(file)
-            self._unused.pop(file, None)
+            self._evictable.pop(file, None)
             return file.open("rb")
         return None
 
-    def keeping(self, name: bytes, size: int, pieces: Iterable[Buffer]) -> Iterator[Buffer]:
-        """Yields all pieces, whatever the disk does. The file appears whole or not at all."""
-        part = self._file(name).with_suffix(f".{os.getpid()}.part")
+    def write_through(self, tensor_hash: bytes, size: int, chunks: Iterable[Buffer]) -> Iterator[Buffer]:
+        """Yield all chunks of a tensor, and store them on the way.
+
+        Disk errors do not interrupt the chunks. The file appears either complete or not at all.
+        """
+        partial_file = self._path_of(tensor_hash).with_suffix(f".{os.getpid()}.part")
+        unwritten_bytes = size
         opened = None
         with suppress(OSError):
-            opened = part.open("wb", buffering=0) if self._make_room(size) else None
+            opened = partial_file.open("wb", buffering=0) if self._evict_for(size) else None
         try:
-            for piece in pieces:
+            for chunk in chunks:
                 if opened is not None:
                     with suppress(OSError):
-                        size -= opened.write(piece)
-                yield piece
-            if opened is not None and not size:
+                        unwritten_bytes -= opened.write(chunk)
+                yield chunk
+            if opened is not None and not unwritten_bytes:
                 with suppress(OSError):
                     os.fsync(opened.fileno())
-                    self._bytes += opened.tell()
+                    self._used_bytes += opened.tell()
                     opened.close()
-                    part.replace(self._file(name))
+                    partial_file.replace(self._path_of(tensor_hash))
         finally:
             if opened is not None:
                 with suppress(OSError):
                     opened.close()
-                    part.unlink()
+                    partial_file.unlink()
 
-    def _file(self, name: bytes) -> Path:
-        return self._folder / f"{name.hex()}.tensor"
+    def _path_of(self, tensor_hash: bytes) -> Path:
+        return self._folder / f"{tensor_hash.hex()}.tensor"
 
-    def _make_room(self, size: int) -> bool:
-        room = min(self._most_bytes - self._bytes, shutil.disk_usage(self._folder).free - SPARED_BYTES)
-        while room < size and self._unused and (not size or room + sum(self._unused.values()) >= size):
-            file = next(iter(self._unused))
-            freed = self._unused.pop(file)
+    def _evict_for(self, size: int) -> bool:
+        """Evict tensors until `size` more bytes fit, and return whether they do.
+
+        Nothing is evicted for a tensor that cannot fit anyway. A `size` of 0 trims the cache to its limits.
+        """
+        usable_disk_bytes = shutil.disk_usage(self._folder).free - MIN_FREE_DISK_BYTES
+        available_bytes = min(self._max_bytes - self._used_bytes, usable_disk_bytes)
+        while available_bytes < size and self._evictable:
+            if size and available_bytes + sum(self._evictable.values()) < size:
+                break
+            file = next(iter(self._evictable))
+            freed_bytes = self._evictable.pop(file)
             file.unlink(missing_ok=True)
-            room = room + freed
-            self._bytes = self._bytes - freed
-        return room >= size
+            available_bytes += freed_bytes
+            self._used_bytes -= freed_bytes
+        return available_bytes >= size

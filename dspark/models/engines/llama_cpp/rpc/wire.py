@@ -1,6 +1,10 @@
-"""As much of llama.cpp's RPC protocol as is needed to pass it on. It is that of the pinned release.
+"""The part of llama.cpp's RPC protocol that a proxy needs, as of the pinned release.
 
-A request is a command's byte, the size of its body, and the body. Some commands have a reply: its size, and its bytes.
+A request is a command byte, the size of the body as a uint64, and the body. Some commands have a reply, which is its
+size as a uint64 and then its bytes.
+
+Commands, structures and flags keep the names that they have in ggml/src/ggml-rpc/ggml-rpc.cpp, without prefixes such as
+`RPC_CMD_`. Compare them with that file when the pinned release changes.
 """
 
 from __future__ import annotations
@@ -16,154 +20,221 @@ import numpy as np
 from dspark import system
 from dspark_proto.buffers import Buffer
 
-VERSION = (10, 0)
-HEAD, SIZE, PAIR, NUMBER = map(struct.Struct, ("<BQ", "<Q", "<QQ", "<I"))
-NO_RDMA = bytes(24)
-"""What an end says in HELLO of other ways to reach it. With any, both would leave this connection for RDMA."""
-ASKS_HASHES, KEEPS_ANY, IS_RAM = 1, 0x80, 0x40
-"""Flags of HELLO's reply. The last two are a lender's: it keeps weights under any name, and its device is no GPU."""
-TENSOR = np.dtype(
+PROTO_VERSION = (10, 0)
+"""`RPC_PROTO_MAJOR_VERSION` and `RPC_PROTO_MINOR_VERSION` of ggml-rpc.h."""
+HASH_THRESHOLD = 10 << 20
+"""The size in bytes above which llama.cpp's client tries SET_TENSOR_HASH before it sends a tensor."""
+CONN_CAPS_SIZE = 24
+NO_CONN_CAPS = bytes(CONN_CAPS_SIZE)
+"""The `conn_caps` of a HELLO that offers no other transport. Otherwise both ends would switch to RDMA."""
+
+SEND_TENSOR_HASH = 1
+"""The flag in HELLO's reply that asks the client to try SET_TENSOR_HASH."""
+CACHES_ANY_HASH = 0x80
+"""A flag that dspark adds to HELLO's reply: the lender caches a tensor under whatever hash the client gives."""
+IS_RAM = 0x40
+"""A flag that dspark adds to HELLO's reply: the lender's device is its CPU with its RAM, and not a GPU."""
+
+REQUEST_HEADER = struct.Struct("<BQ")
+U32 = struct.Struct("<I")
+U64 = struct.Struct("<Q")
+U64_PAIR = struct.Struct("<QQ")
+RPC_TENSOR = np.dtype(
     [
-        *(("id", "<u8"), ("type", "<u4"), ("buffer", "<u8"), ("shape", "<u4", 4), ("strides", "<u4", 4)),
-        *(("op", "<u4"), ("parameters", "V64"), ("flags", "<i4"), ("sources", "V96"), ("data", "<u8"), ("rest", "V68")),
+        ("id", "<u8"),
+        ("type", "<u4"),
+        ("buffer", "<u8"),
+        ("ne", "<u4", 4),
+        ("nb", "<u4", 4),
+        ("op", "<u4"),
+        ("op_params", "V64"),
+        ("flags", "<i4"),
+        ("src", "V80"),
+        ("view_src", "<u8"),
+        ("view_offs", "<u8"),
+        ("data", "<u8"),
+        ("name", "V64"),
+        ("use_count", "<i4"),
     ]
 )
-PLACE_BYTES = TENSOR.itemsize + 9
-"""What stands before the data of a SET: the tensor, whether to keep the data, and an offset."""
-_SMALL = 1 << 16
-_PIECE = 1 << 20
-_INPUT = 1
-_OUTPUT = 2
-_F32 = 0
+"""The packed structure `rpc_tensor`. `ne` is the shape, and `nb` holds the strides in bytes."""
+SET_TENSOR_HEADER_BYTES = RPC_TENSOR.itemsize + 1 + U64.size
+"""The size of what precedes the data in SET_TENSOR: an `rpc_tensor`, `cache_flag` and `offset`."""
+
+_TENSOR_BUFFER_OFFSET = 12
+_TENSOR_DATA_OFFSET = 220
+_GRAPH_KEY_BYTES = U32.size + U64.size
+_GGML_TENSOR_FLAG_INPUT = 1
+_GGML_TENSOR_FLAG_OUTPUT = 2
+_GGML_TYPE_F32 = 0
+_SMALL_BYTES = 1 << 16
+_CHUNK_BYTES = 1 << 20
 
 
 class Command(IntEnum):
-    ALLOCATE, ALIGNMENT, MOST_BYTES, BASE, FREE, CLEAR, SET, SET_BY_HASH, GET, COPY, COMPUTE, MEMORY = range(12)
-    INITIALISE, NEEDED_BYTES, HELLO, DEVICES, COMPUTE_AGAIN, FILL, SET_ROWS, GET_ROWS = range(12, 20)
-    # Those behind these have servers open ports to each other.
+    """The values of `rpc_cmd`.
+
+    COMM_INIT, COMM_ALLREDUCE and COMM_FREE are left out, so a lender refuses them. They would make servers open ports
+    to each other.
+    """
+
+    ALLOC_BUFFER = 0
+    GET_ALIGNMENT = 1
+    GET_MAX_SIZE = 2
+    BUFFER_GET_BASE = 3
+    FREE_BUFFER = 4
+    BUFFER_CLEAR = 5
+    SET_TENSOR = 6
+    SET_TENSOR_HASH = 7
+    GET_TENSOR = 8
+    COPY_TENSOR = 9
+    GRAPH_COMPUTE = 10
+    GET_DEVICE_MEMORY = 11
+    INIT_TENSOR = 12
+    GET_ALLOC_SIZE = 13
+    HELLO = 14
+    DEVICE_COUNT = 15
+    GRAPH_RECOMPUTE = 16
+    MEMSET_TENSOR = 17
+    SET_TENSOR_2D = 18
+    GET_TENSOR_2D = 19
 
 
-_BLANKS: dict[int, bytes] = {
-    Command.ALIGNMENT: SIZE.pack(64),
-    Command.MOST_BYTES: SIZE.pack(1 << 62),
-    Command.BASE: SIZE.pack(1 << 20),
-    Command.SET_BY_HASH: b"\1",
-    Command.COPY: b"\1",
-    Command.MEMORY: PAIR.pack(1, 1),
-    Command.NEEDED_BYTES: SIZE.pack(0),
-    Command.HELLO: bytes(4) + NO_RDMA,
-    Command.DEVICES: NUMBER.pack(1),
+_PLACEHOLDER_REPLIES: dict[int, bytes] = {
+    Command.GET_ALIGNMENT: U64.pack(64),
+    Command.GET_MAX_SIZE: U64.pack(1 << 62),
+    Command.BUFFER_GET_BASE: U64.pack(1 << 20),
+    Command.SET_TENSOR_HASH: b"\1",
+    Command.COPY_TENSOR: b"\1",
+    Command.GET_DEVICE_MEMORY: U64_PAIR.pack(1, 1),
+    Command.GET_ALLOC_SIZE: U64.pack(0),
+    Command.HELLO: bytes(4) + NO_CONN_CAPS,
+    Command.DEVICE_COUNT: U32.pack(1),
 }
 COMMANDS = frozenset(Command)
-ANSWERED = frozenset({*_BLANKS, Command.ALLOCATE, Command.GET, Command.GET_ROWS})
+COMMANDS_WITH_REPLY = frozenset(
+    {*_PLACEHOLDER_REPLIES, Command.ALLOC_BUFFER, Command.GET_TENSOR, Command.GET_TENSOR_2D}
+)
 
 
 def reply_size(command: int, body: Buffer) -> int:
-    """Of a command in `ANSWERED`."""
-    if command == Command.GET:
-        return span(body)[2]
-    if command == Command.GET_ROWS:
-        return math.prod(PAIR.unpack_from(body, TENSOR.itemsize + 8))
-    return PAIR.size if command == Command.ALLOCATE else len(_BLANKS[command])
+    """Return the size in bytes of the reply to a command in `COMMANDS_WITH_REPLY`."""
+    if command == Command.GET_TENSOR:
+        return requested_range(body)[2]
+    if command == Command.GET_TENSOR_2D:
+        return math.prod(U64_PAIR.unpack_from(body, RPC_TENSOR.itemsize + U64.size))  # size times n_copies
+    return U64_PAIR.size if command == Command.ALLOC_BUFFER else len(_PLACEHOLDER_REPLIES[command])
 
 
-def blank_reply(command: int, body: Buffer) -> bytes:
-    """What a server would say that takes everything, and computes only zeros."""
-    if command == Command.ALLOCATE:
-        return PAIR.pack(1, *SIZE.unpack_from(body, NUMBER.size))
-    return _BLANKS.get(command) or bytes(reply_size(command, body))
+def placeholder_reply(command: int, body: Buffer) -> bytes:
+    """Return the reply of an imaginary server that accepts every request and computes only zeros."""
+    if command == Command.ALLOC_BUFFER:
+        return U64_PAIR.pack(1, *U64.unpack_from(body, U32.size))
+    return _PLACEHOLDER_REPLIES.get(command) or bytes(reply_size(command, body))
 
 
-def graph_name(body: Buffer) -> bytes:
-    """The device and the graph's number, with which COMPUTE and COMPUTE_AGAIN begin."""
-    return bytes(body[:12])
+def graph_key(body: Buffer) -> bytes:
+    """Return the `device` and `uid` that the bodies of GRAPH_COMPUTE and GRAPH_RECOMPUTE begin with."""
+    return bytes(body[:_GRAPH_KEY_BYTES])
 
 
-def results_of(graph: Buffer) -> list[bytes]:
-    """For each result of a COMPUTE, the body of a GET for all of it."""
-    (nodes,) = NUMBER.unpack_from(graph, 12)
-    tensors = np.frombuffer(graph, TENSOR, offset=20 + 8 * nodes)
-    found = []
-    for index in np.flatnonzero(tensors["flags"] & (_INPUT | _OUTPUT) == _OUTPUT):
-        one = tensors[index]
-        *strides, size = np.cumprod([4, *one["shape"].tolist()]).tolist()
-        if size and one["buffer"] and one["type"] == _F32 and one["strides"].tolist() == strides:
-            found.append(one.tobytes() + PAIR.pack(0, size))
-    return found
+def build_output_requests(graph: Buffer) -> list[bytes]:
+    """Return the body of a GET_TENSOR for each contiguous fp32 output of a graph.
+
+    `graph` is the body of a GRAPH_COMPUTE: `device`, `uid`, `n_nodes`, the node ids, `n_tensors` and the tensors.
+    """
+    (n_nodes,) = U32.unpack_from(graph, _GRAPH_KEY_BYTES)
+    tensors_offset = _GRAPH_KEY_BYTES + U32.size + n_nodes * U64.size + U32.size
+    tensors = np.frombuffer(graph, RPC_TENSOR, offset=tensors_offset)
+    directions = tensors["flags"] & (_GGML_TENSOR_FLAG_INPUT | _GGML_TENSOR_FLAG_OUTPUT)
+    requests = []
+    for index in np.flatnonzero(directions == _GGML_TENSOR_FLAG_OUTPUT):
+        tensor = tensors[index]
+        *dense_strides, size = np.cumprod([4, *tensor["ne"].tolist()]).tolist()
+        if size and tensor["buffer"] and tensor["type"] == _GGML_TYPE_F32 and tensor["nb"].tolist() == dense_strides:
+            requests.append(tensor.tobytes() + U64_PAIR.pack(0, size))
+    return requests
 
 
-def span(get: Buffer) -> tuple[int, int, int]:
-    """The buffer, address and size that the body of a GET asks for."""
-    (buffer,), (data,) = (SIZE.unpack_from(get, at) for at in (12, 220))
-    offset, size = PAIR.unpack_from(get, TENSOR.itemsize)
+def requested_range(body: Buffer) -> tuple[int, int, int]:
+    """Return the buffer, address and size that the body of a GET_TENSOR asks for."""
+    (buffer,) = U64.unpack_from(body, _TENSOR_BUFFER_OFFSET)
+    (data,) = U64.unpack_from(body, _TENSOR_DATA_OFFSET)
+    offset, size = U64_PAIR.unpack_from(body, RPC_TENSOR.itemsize)
     return buffer, data + offset, size
 
 
-def readable(*sockets: socket.socket, timeout_s: float = 60.0) -> list[socket.socket]:
-    """Those with input. `select` would refuse the descriptors of a process that has many clients."""
-    watch = system.poll()
-    for one in sockets:
-        watch.register(one, system.POLLIN)
-    ready = dict(watch.poll(1000 * timeout_s))
-    return [one for one in sockets if one.fileno() in ready]
+def wait_readable(*sockets: socket.socket, timeout_s: float = 60.0) -> list[socket.socket]:
+    """Wait until a socket has input or the time is up, and return those that have input.
+
+    This uses `poll`, because `select` refuses the high descriptors of a process with many clients.
+    """
+    poller = system.poll()
+    for connection in sockets:
+        poller.register(connection, system.POLLIN)
+    ready = dict(poller.poll(1000 * timeout_s))
+    return [connection for connection in sockets if connection.fileno() in ready]
 
 
 class Channel:
-    """A blocking connection. llama.cpp writes a request in four parts, so small writes wait for `flush`.
+    """A blocking, buffered RPC connection.
 
-    Every method raises OSError, also at the connection's end.
+    llama.cpp writes a request in four parts, so small writes are collected until `flush`. Every method may raise
+    OSError, which includes the end of the connection.
     """
 
     def __init__(self, connected: socket.socket) -> None:
         self.socket = connected
-        self.ahead = memoryview(b"")
-        self._held = bytearray()
+        self.unread = memoryview(b"")
+        """The bytes that have been received but not consumed. Polling the socket does not show them."""
+        self._write_buffer = bytearray()
         if connected.family in (socket.AF_INET, socket.AF_INET6):
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def pieces(self, size: int) -> Iterator[Buffer]:
-        """So many bytes, as they come."""
+    def read_chunks(self, size: int) -> Iterator[Buffer]:
+        """Yield the next `size` bytes in chunks, as they arrive."""
         while size:
-            if not self.ahead:
-                self.ahead = memoryview(self.socket.recv(min(max(size, _SMALL), _PIECE)))
-                if not self.ahead:
+            if not self.unread:
+                self.unread = memoryview(self.socket.recv(min(max(size, _SMALL_BYTES), _CHUNK_BYTES)))
+                if not self.unread:
                     raise ConnectionError("the connection has ended")
-            piece = self.ahead[:size]
-            self.ahead = self.ahead[size:]
-            size -= len(piece)
-            yield piece
+            chunk = self.unread[:size]
+            self.unread = self.unread[size:]
+            size -= len(chunk)
+            yield chunk
 
     def read(self, size: int) -> bytes:
-        return b"".join(self.pieces(size))
+        return b"".join(self.read_chunks(size))
 
     def write(self, *parts: Buffer) -> None:
         for part in parts:
-            if len(part) < _SMALL and len(self._held) < _PIECE:
-                self._held += part
+            if len(part) < _SMALL_BYTES and len(self._write_buffer) < _CHUNK_BYTES:
+                self._write_buffer += part
             else:
                 self.flush()
                 self.socket.sendall(part)
 
     def flush(self) -> None:
-        if self._held:
-            held = self._held
-            self._held = bytearray()
-            self.socket.sendall(held)
+        if self._write_buffer:
+            buffered = self._write_buffer
+            self._write_buffer = bytearray()
+            self.socket.sendall(buffered)
 
-    def request(self, command: int, body: Buffer = b"") -> None:
-        self.write(HEAD.pack(command, len(body)), body)
+    def send_request(self, command: int, body: Buffer = b"") -> None:
+        self.write(REQUEST_HEADER.pack(command, len(body)), body)
 
-    def answer(self, reply: Buffer) -> None:
-        self.write(SIZE.pack(len(reply)), reply)
+    def send_reply(self, reply: Buffer) -> None:
+        self.write(U64.pack(len(reply)), reply)
         self.flush()
 
-    def reply(self, size: int) -> bytes:
-        """To the oldest request that has none yet."""
+    def read_reply(self, size: int) -> bytes:
+        """Read the reply to the oldest unanswered request, which must have `size` bytes."""
         self.flush()
-        if SIZE.unpack(self.read(SIZE.size)) != (size,):
+        if U64.unpack(self.read(U64.size)) != (size,):
             raise ConnectionError("it does not answer as llama.cpp's RPC server does")
         return self.read(size)
 
-    def ask(self, command: int, body: Buffer = b"") -> bytes:
-        self.request(command, body)
-        return self.reply(reply_size(command, body))
+    def call(self, command: int, body: Buffer = b"") -> bytes:
+        """Send a request, and wait for its reply."""
+        self.send_request(command, body)
+        return self.read_reply(reply_size(command, body))

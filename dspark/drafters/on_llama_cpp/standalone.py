@@ -1,6 +1,7 @@
-"""A GGUF with all that a drafter reads and no more, for a process that has not loaded its target.
+"""Writes a temporary GGUF with exactly the tensors that a drafter reads, for a process without the target.
 
-llama.cpp loads every layer of a file, and lends a drafter only the matrices of a target that it has loaded.
+llama.cpp loads every layer of a file, and a drafter can borrow matrices only from a target that is loaded. So the
+temporary file leaves out the target's layers, and includes the borrowed matrices.
 """
 
 from __future__ import annotations
@@ -22,33 +23,37 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
 
-_LEFT_S = 3600
-"""A copy of this age is of a worker that was ended while it loaded."""
+_ABANDONED_S = 3600
+"""The age at which a temporary file is taken to be left over from a worker that was killed while loading."""
 Tensor = tuple[int, tuple[int, ...], np.ndarray]
-"""Its format, its shape with the rows first, and its bytes."""
+"""A tensor's ggml type, its shape in numpy's order, and its bytes."""
 
 
 def source_of(name: str, target: TargetOutline) -> str:
-    """The target's tensor that stands for one of `Graph.lacks`."""
+    """Return the name of the target's tensor that provides one of `Graph.borrowed_tensors`."""
     return EMBEDDING if is_tied(target) else name
 
 
 @contextmanager
-def written(graph: Graph, target: TargetOutline) -> Iterator[Path]:
-    """For the block's duration, in the cache, since /tmp may be memory. Raises ModelConfigError."""
+def temporary_gguf(graph: Graph, target: TargetOutline) -> Iterator[Path]:
+    """Write the GGUF, yield its path, and delete it afterwards. Raises ModelConfigError.
+
+    It goes into the user's cache folder, because /tmp may be in RAM.
+    """
     container = graph.file.container
-    tensors = {name: _raw(container, name) for name in container.tensors if graph.owns(name)}
-    for name in graph.lacks:
-        tensors |= _of_target(name, target)
+    tensors = {name: _read_tensor(container, name) for name in container.tensors if graph.reads(name)}
+    for name in graph.borrowed_tensors:
+        tensors |= _read_from_target(name, target)
     folder = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "llama.cpp")
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for left in folder.glob("drafter-*"):
+        for leftover in folder.glob("drafter-*"):
             with suppress(OSError):  # another worker may have been quicker
-                if time.time() - left.stat().st_mtime > _LEFT_S:
-                    shutil.rmtree(left)
+                if time.time() - leftover.stat().st_mtime > _ABANDONED_S:
+                    shutil.rmtree(leftover)
         with tempfile.TemporaryDirectory(prefix="drafter-", dir=folder) as directory:
-            _write(path := Path(directory, graph.file.path.name.replace("-of-", "-")), graph, tensors)
+            path = Path(directory, graph.file.path.name.replace("-of-", "-"))  # it is no part of a split GGUF
+            _write(path, graph, tensors)
             yield path
     except OSError as error:
         size = sum(data.nbytes for *_, data in tensors.values())
@@ -58,30 +63,31 @@ def written(graph: Graph, target: TargetOutline) -> Iterator[Path]:
         ) from None
 
 
-def _raw(container: GgufContainer, name: str) -> Tensor:
+def _read_tensor(container: GgufContainer, name: str) -> Tensor:
     tensor = container.tensors[name]
     return int(tensor.tensor_type), tuple(tensor.shape[::-1].tolist()), tensor.data
 
 
-def _of_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
+def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
+    """Read a borrowed tensor from the target, together with its scale if it has one."""
     source = source_of(name, target)
     if isinstance(target, SourceOutline) and target.gguf is not None:
         target.fetch((source.removesuffix("weight"),))
-        own = target.gguf.container
+        container = target.gguf.container
         pairs = ((name, source), (name.replace("weight", "scale"), source.replace("weight", "scale")))
-        found = {new: _raw(own, old) for new, old in pairs if old in own.tensors}
+        tensors = {new: _read_tensor(container, old) for new, old in pairs if old in container.tensors}
     else:
-        one = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]}))).get(OUTSIDE_LAYERS[source])
-        found = {name: (one.kind, one.shape, one.data)} if one else {}
-    if name not in found:
+        stored = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]}))).get(OUTSIDE_LAYERS[source])
+        tensors = {name: (stored.kind, stored.shape, stored.data)} if stored else {}
+    if name not in tensors:
         raise ModelConfigError(
             f"the drafter needs {source} of {target.name}, which lacks it: name its GGUF as --target"
         )
-    return found
+    return tensors
 
 
 def _write(path: Path, graph: Graph, tensors: dict[str, Tensor]) -> None:
-    """Without a tokenizer, and without the tables that only the target's layers look tokens up in."""
+    """Write the GGUF, without a tokenizer and without the per-layer embeddings that only the target reads."""
     container = graph.file.container
     prefix = f"{graph.architecture}."
     with closing(gguf.GGUFWriter(path, graph.architecture)) as writer:

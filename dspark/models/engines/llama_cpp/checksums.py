@@ -1,0 +1,57 @@
+"""Headers with checksums for the KV entries and states that llama.cpp saves.
+
+llama.cpp trusts the bytes that it restores, and may abort on a damaged number, so they are checked first. A header
+holds the first position, the end position, a check value of those two, and a checksum of each array that follows.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from dspark.models import saved
+from dspark.models.saved import Bytes, Saved
+
+_STATE = -1
+"""The value that a state's header has in place of the first position."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checksums:
+    """Adds such headers and verifies them. A failed check raises ValueError."""
+
+    cache_kind: int
+    """A number that tells apart KV caches which have the same layout but incompatible contents."""
+
+    def wrap_entries(self, first: int, end: int, parts: list[Bytes]) -> Saved:
+        """Put a header before the KV entries of the positions [first, end)."""
+        return [saved.head(first, end, *self._compute(first, end, parts)), *parts]
+
+    def wrap_state(self, position: int, data: Bytes) -> Saved:
+        """Put a header before the state after `position` tokens."""
+        return self.wrap_entries(_STATE, position, [data])
+
+    def verify_entries(self, arrays: Saved) -> tuple[int, int]:
+        """Check what `wrap_entries` returned, and return its `first` and `end`."""
+        first, end, *checksums = saved.read_head(arrays, 2 + len(arrays), None)
+        if checksums != self._compute(first, end, arrays[1:]):
+            raise ValueError("these bytes are damaged, or were not saved from such a cache")
+        return first, end
+
+    def verify_state(self, arrays: Saved) -> int:
+        """Check what `wrap_state` returned, and return its `position`."""
+        first, position = self.verify_entries(arrays)
+        if first != _STATE:
+            raise ValueError("KV entries were saved in these bytes, and no state")
+        return position
+
+    def _compute(self, first: int, end: int, parts: list[Bytes]) -> list[int]:
+        return [(first << 32) + 2 * end + self.cache_kind, *map(_checksum, parts)]
+
+
+def _checksum(data: Bytes) -> int:
+    """Sum the data as 64-bit words. Unlike a CRC, that runs as fast as memory can be read."""
+    words = np.frombuffer(data, "<i8", data.nbytes // 8)
+    total = int(words.sum()) + int.from_bytes(data[words.nbytes :].tobytes(), "little") + data.nbytes
+    return total % (1 << 64) - (1 << 63)

@@ -1,0 +1,34 @@
+"""All calls into llama.cpp. Importing this package loads neither the library nor its Python binding.
+
+- `binding` loads llama-cpp-python, and looks up C functions.
+- `backends` lists the devices, including those of RPC servers.
+- `model` loads weights.
+- `context` runs a target's forward passes and manages its KV cache. `draft_context` does so for a drafter.
+- `vocabulary` tokenizes.
+"""
+
+from dspark.models.engines.llama_cpp.library.backends import devices, gpus, serve_rpc
+from dspark.models.engines.llama_cpp.library.binding import PINNED, SWITCH, cpu_features, obstacle, version
+from dspark.models.engines.llama_cpp.library.context import MAX_SEQUENCES, Context, TokenSpan
+from dspark.models.engines.llama_cpp.library.draft_context import NO_TOKEN, DraftContext
+from dspark.models.engines.llama_cpp.library.model import Model
+from dspark.models.engines.llama_cpp.library.vocabulary import TokenAttribute, Vocabulary
+
+__all__ = [
+    "MAX_SEQUENCES",
+    "NO_TOKEN",
+    "PINNED",
+    "SWITCH",
+    "Context",
+    "DraftContext",
+    "Model",
+    "TokenAttribute",
+    "TokenSpan",
+    "Vocabulary",
+    "cpu_features",
+    "devices",
+    "gpus",
+    "obstacle",
+    "serve_rpc",
+    "version",
+]

@@ -1,0 +1,102 @@
+"""The `llama_context` of a drafter, whose input is a hidden state for each token."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from ctypes import c_bool, c_int32, c_size_t, c_void_p
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.models.config import RING_ROWS
+from dspark.models.engines.llama_cpp.library.binding import bind_short_call, find_symbol, load_api
+from dspark.models.engines.llama_cpp.library.context import Context, TokenSpan
+from dspark.models.engines.llama_cpp.library.model import Model
+from dspark.models.segments import FINAL_NORM
+
+NO_TOKEN = -1
+"""The placeholder in a `TokenSpan` for a position that has only a hidden state."""
+
+
+class _Embedding(ctypes.Structure):
+    """The C structure `llama_embd`."""
+
+    _fields_ = (("data", c_void_p), ("rows", c_size_t), ("width", c_size_t))
+
+
+class DraftContext(Context):
+    """A drafter's KV cache and forward passes.
+
+    `target` is the context whose embedding, LM head or KV cache the drafter may read. `is_head` is for an MTP head or
+    Gemma 4's assistant, which give logits for only one token of each sequence.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        sequences: int,
+        cells: int,
+        *,
+        max_tokens: int = RING_ROWS,
+        is_head: bool = False,
+        is_causal: bool = True,
+        target: Context | None = None,
+    ) -> None:
+        fields: dict[str, Any] = {"ctx_type": int(is_head), "ctx_other": target._handle if target else None}
+        super().__init__(
+            model, sequences, cells, max_tokens=max_tokens, max_outputs=sequences if is_head else max_tokens, **fields
+        )
+        self._target = target  # it must outlive this context
+        load_api().llama_set_embeddings_nextn(self._handle, True, True)
+        load_api().llama_set_causal_attn(self._handle, is_causal)
+        symbol = find_symbol(load_api(), f"llama_batch_ext_set_embd_{'state' if is_head else 'token'}")
+        self._attach_state = ctypes.PYFUNCTYPE(c_bool, c_void_p, c_int32, _Embedding)(symbol)
+
+    def run_with_states(self, spans: Sequence[TokenSpan], states: NDArray[np.float32], *, encode: bool = False) -> None:
+        """Run one forward pass with a row of `states` for each token. A token may be `NO_TOKEN`.
+
+        With `encode`, the pass runs the drafter's encoder, which leaves the KV cache unchanged. It raises the same
+        errors as `run`.
+        """
+        batch = self._batch
+        states = np.ascontiguousarray(states, np.float32)
+        index = 0
+        position = (c_int32 * 4)()
+        embedding = _Embedding(states.ctypes.data, 1, states.shape[1])
+        add_token = bind_short_call("llama_batch_ext_add_token")
+        add_without_token = bind_short_call("llama_batch_ext_add")
+        set_position = bind_short_call("llama_batch_ext_set_pos")
+        request_logits = bind_short_call("llama_batch_ext_set_output_logits")
+        if len(states) != sum(len(span.tokens) for span in spans):
+            raise ValueError(f"{len(states)} hidden states are not one for each token")
+        bind_short_call("llama_batch_ext_clear")(batch)
+        for sequence, start, tokens, outputs in spans:
+            for position[0], token in enumerate(tokens, start):
+                added = add_token(batch, sequence, token) if token >= 0 else add_without_token(batch, sequence)
+                if added < 0 or not self._attach_state(batch, index, embedding):
+                    raise ValueError(f"llama.cpp refuses token {token} with {embedding.width} values at index {index}")
+                position[1] = position[2] = position[0]  # an entry without a token must give all axes of M-RoPE
+                set_position(batch, index, position)
+                embedding.data += states.strides[0]
+                index += 1
+            for output_index in outputs:
+                request_logits(batch, index - len(tokens) + output_index, True)
+        self._process(load_api().LLAMA_PROCESS_TYPE_ENCODE if encode else load_api().LLAMA_PROCESS_TYPE_DECODE)
+
+    def prefill(self, spans: Sequence[TokenSpan], states: NDArray[np.float32]) -> None:
+        """Add any number of tokens to the KV cache, in as many passes as that takes, and compute no logits."""
+        entries = [(span.sequence, *entry) for span in spans for entry in enumerate(span.tokens, span.start)]
+        for begin in range(0, len(entries), self.max_tokens):
+            end = begin + self.max_tokens
+            batch = [TokenSpan(sequence, position, (token,)) for sequence, position, token in entries[begin:end]]
+            self.run_with_states(batch, states[begin:end])
+
+    def states(self, outputs: int) -> NDArray[np.float32]:
+        """Return the hidden states that the last pass gave with its logits, as a view of the library's memory."""
+        return self.read_tap(FINAL_NORM, outputs)
+
+    def use_head(self, number: int) -> None:
+        """Select the MTP head for later passes, in a model that has one head for each draft position."""
+        bind_short_call("llama_set_nextn_layer_offset")(self._handle, number)
