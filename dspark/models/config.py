@@ -18,8 +18,8 @@ from dspark_proto.transports.text_file import TextFileError, decode
 
 Number = TypeVar("Number", int, float)
 
-_LARGEST_SIZE = 1 << 24
-_LARGEST = {
+_MAX_SIZE = 1 << 24
+_MAX_SIZE_BY_FIELD = {
     "num_hidden_layers": 1 << 12,
     "head_dim": 1 << 14,
     "n_routed_experts": 1 << 14,
@@ -28,12 +28,12 @@ _LARGEST = {
     "hc_sinkhorn_iters": 1 << 10,
     "max_position_embeddings": 1 << 62,
 }
-"""Far above any model's. Tables and loops of these sizes come before the comparison with the tensors."""
+"""Limits far above any real model's. Tables and loops of these sizes are made before the tensors are checked."""
 
 REPLAYED_ROWS = 24
-"""The most positions that a recurrent state stays behind its text, so that they can be taken back."""
+"""The maximum number of positions by which a recurrent state lags its sequence, so that they can be rolled back."""
 RING_ROWS = 512
-"""What the packed pass keeps beside a window: the rows of a chunk, which may also be taken back."""
+"""The positions that a ring buffer holds beyond its sliding window: one prefill chunk, which can be rolled back."""
 
 
 class ModelConfigError(UserError):
@@ -65,8 +65,11 @@ class TargetSizes:
 
 @dataclass(frozen=True, slots=True)
 class Experts:
-    """Every layer has `count` small MLPs of `width`. A row goes through the `active` ones that a router scores highest,
-    and their outputs are weighted by the softmax of those scores. The layer's own MLP, if any, is the shared expert.
+    """The configuration of the MoE layers.
+
+    Every layer has `count` small MLPs of `width`. A token goes through the `active` ones that the router scores
+    highest, and their outputs are weighted by the softmax of those scores. The layer's dense MLP, if any, is the shared
+    expert.
     """
 
     count: int
@@ -75,9 +78,9 @@ class Experts:
     softmax_of_all: bool = False
     """The softmax runs over all experts, so that the weights of the active ones sum to less than one."""
     biases: bool = False
-    """Of the router and of all three matrices."""
+    """Whether the router and all three matrices have biases."""
     limit: float = 0.0
-    """Where set, an expert computes g * sigmoid(1.702 g) * (u + 1) of a gate g below it and an up u within it."""
+    """If set, an expert computes g * sigmoid(1.702 g) * (u + 1), with g clamped to at most this and u to ± this."""
     shared_gate: bool = False
     """The shared expert's output is weighted by the sigmoid of a score."""
     own_norms: bool = False
@@ -94,9 +97,9 @@ class Experts:
 class DeltaNet:
     """These `layers` have the gated delta rule in place of attention: each value head has a state [key_dim, value_dim].
 
-    A row's queries, keys and values pass a convolution over the last `convolution` positions and SiLU, and queries and
-    keys get length 1. The state decays, learns from the difference between the value and what it recalls for the key,
-    and is read with the query. The result is normed by heads and gated.
+    A token's queries, keys and values pass a convolution over the last `convolution` positions and SiLU, and queries
+    and keys get length 1. The state decays, learns from the difference between the value and what it recalls for the
+    key, and is read with the query. The result is normed by heads and gated.
     """
 
     layers: tuple[int, ...]
@@ -123,30 +126,28 @@ class DeltaNet:
 
     @property
     def channels(self) -> int:
-        """Of the convolution: queries, keys and values, in that order."""
+        """The number of the convolution's channels: queries, keys and values, in that order."""
         return 2 * self.key_heads * self.key_dim + self.value_heads * self.value_dim
 
     @property
     def slot_numbers(self) -> int:
-        """What a slot keeps in all layers: the states, and the inputs of the rows that they have not yet taken in."""
+        """The number of floats in one slot, over all layers: the states, and the inputs they have yet to absorb."""
         inputs = (REPLAYED_ROWS + self.convolution - 1) * (self.channels + 2 * self.value_heads)
         return len(self.layers) * (self.value_heads * self.key_dim * self.value_dim + inputs)
 
 
 @dataclass(frozen=True, slots=True)
 class LayerSizes:
-    """What may differ from layer to layer. kept_by: the layer whose keys and values it attends to, usually itself.
-
-    A layer of a `DeltaNet` has no `kv_heads`.
-    """
+    """The sizes that may differ from layer to layer. A layer of a `DeltaNet` has 0 `kv_heads`."""
 
     kv_heads: int
     head_dim: int
     intermediate_size: int
     window: int
     query_scale: float
-    """Besides the usual head_dim ** -0.5."""
+    """A factor for the queries, in addition to the usual head_dim ** -0.5."""
     kept_by: int
+    """The layer whose keys and values this layer attends to, which is usually itself."""
     values_from_keys: bool = False
 
 
@@ -175,13 +176,16 @@ class DecoderConfig:
     qk_norm: bool = False
     qkv_bias: bool = False
     windows: tuple[int, ...] = ()
-    """For each layer the positions that a query sees, its own included, or 0 for all. Empty where all are 0."""
+    """Each layer's sliding window, including the query's position, or 0 for full attention.
+
+    It is empty if all are 0.
+    """
     window_rope_theta: float | None = None
     """Where set, layers with a window have this base and no scaling."""
     query_scale: float = 1.0
-    """Besides the usual head_dim ** -0.5."""
+    """A factor for the queries, in addition to the usual head_dim ** -0.5."""
     unscaled_scores: bool = False
-    """Without that usual factor."""
+    """Whether the usual factor head_dim ** -0.5 is left out."""
     embedding_scale: float = 1.0
     output_norms: bool = False
     """Whether the outputs of attention and MLP are normed before they are added."""
@@ -189,12 +193,12 @@ class DecoderConfig:
     """The gate's activation is GELU in its tanh form, not SiLU."""
     experts: Experts | None = None
     residual_scale: float = 1.0
-    """Of what attention and MLP add to the residual stream."""
+    """A factor for what attention and MLP add to the residual stream."""
     logit_scale: float = 1.0
     logit_cap: float = 0.0
     """Where set, a logit x becomes cap * tanh(x / cap)."""
     output_bias: bool = False
-    """Of attention's last product."""
+    """Whether attention's output projection has a bias."""
     sinks: bool = False
     """Each head has one more score in its softmax, which belongs to no value."""
     window_heads: tuple[int, int] | None = None
@@ -204,7 +208,7 @@ class DecoderConfig:
     values_from_keys: bool = False
     """Layers without a window have no product for values: they take that of the keys, before its norm and rotation."""
     reusing_layers: int = 0
-    """So many last layers make no keys and values. Each reads those of the last layer of its kind that does."""
+    """The number of final layers that reuse the keys and values of the last earlier layer with the same window."""
     reusing_mlp_factor: int = 1
     """How many times wider their MLPs are."""
     layer_input_size: int = 0
@@ -219,7 +223,7 @@ class DecoderConfig:
 
     @property
     def rotated_numbers(self) -> int:
-        """Of each head."""
+        """The number of dimensions of each head that RoPE rotates."""
         return self.rotary_dim or self.head_dim
 
     def is_recurrent(self, layer: int) -> bool:
@@ -243,16 +247,19 @@ class DecoderConfig:
 
     @property
     def position_numbers(self) -> int:
-        """Of the keys of one position in all layers; the values have as many."""
+        """The number of key elements for one position, over all layers. The values have as many."""
         return sum(layer.kv_heads * layer.head_dim for layer in self.keepers())
 
     def ring_window(self, positions: int) -> int:
-        """What the packed pass keeps of texts of this length in layers with a window, beside `RING_ROWS`; 0 for all."""
+        """Return the window of the packed engine's ring buffers for slots of this length, or 0 if it uses none."""
         window = max(self.windows, default=0)
         return window if positions > window + RING_ROWS and not self.delta_net else 0
 
     def keepers(self, rings: bool = False, *, in_rings: bool = False) -> list[LayerSizes]:
-        """The layers that make keys and values. Where there are `rings`, only those in them, or only the others."""
+        """Return the layers that compute keys and values.
+
+        With `rings`, `in_rings` selects either the sliding-window layers or all the others.
+        """
         sizes = map(self.layer, range(self.layers - self.reusing_layers))
         return [layer for layer in sizes if in_rings == bool(rings and layer.window)]
 
@@ -286,21 +293,25 @@ class DecoderConfig:
 
 
 def kept_bytes(layers: Iterable[LayerSizes], number_bytes: int) -> int:
-    """Of the keys and values of one position. In 8 bits each head of either has a scale."""
-    return sum(2 * layer.kv_heads * (layer.head_dim * number_bytes + 4 * (number_bytes == 1)) for layer in layers)
+    """Return the bytes of KV cache for one position in these layers."""
+    scale_bytes = 4 if number_bytes == 1 else 0  # in 8 bits, each head of keys or values has an fp32 scale
+    return sum(2 * layer.kv_heads * (layer.head_dim * number_bytes + scale_bytes) for layer in layers)
 
 
 def check_sizes(**sizes: int) -> None:
-    """By their fields in config.json. Compiled code takes them as they are, and has no case for a size of 0."""
+    """Raise ModelConfigError for a size that is out of range. The keywords are fields of config.json.
+
+    Compiled code takes sizes unchecked, and cannot handle 0.
+    """
     for field, size in sizes.items():
-        largest = _LARGEST.get(field, _LARGEST_SIZE)
+        largest = _MAX_SIZE_BY_FIELD.get(field, _MAX_SIZE)
         if not 1 <= size <= largest:
             raise ModelConfigError(f"{field} {size} must be positive and at most {largest}: fetch the model again")
 
 
 @contextmanager
 def naming(path: Path) -> Iterator[None]:
-    """A refusal says which model it is about: a server has up to three."""
+    """Add the model's path to a ModelConfigError from the block, since a server has up to three models."""
     try:
         yield
     except ModelConfigError as error:
@@ -311,7 +322,7 @@ def naming(path: Path) -> Iterator[None]:
 
 @contextmanager
 def fields_of(what: str) -> Iterator[None]:
-    """Around code that does nothing but read fields, any of which may hold anything."""
+    """Turn errors from missing or malformed fields into ModelConfigError. The block must do nothing but read fields."""
     try:
         yield
     except ModelConfigError:
@@ -361,7 +372,7 @@ def positive(raw: Mapping[str, Any], field: str, default: float | None = None) -
 
 
 def number(kind: Callable[[Any], Number], field: str, value: Any) -> Number:
-    """Of a field that some files have as a float or as text. Raises ModelConfigError that names it."""
+    """Convert a field that some files store as a float or as text. Raises ModelConfigError with the field's name."""
     try:
         return kind(value)
     except (TypeError, ValueError, OverflowError):

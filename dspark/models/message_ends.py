@@ -1,6 +1,7 @@
-"""Where later prompts of a chat are likely to part from a prompt, as far as its tokens tell.
+"""Predicts, from its tokens, where later prompts of a chat will diverge from a prompt.
 
-A model with a recurrent state can go on only where that state was saved, so the places must be known beforehand.
+A model with a recurrent state can reuse a prefix only where its state was saved, so those positions must be chosen in
+advance.
 """
 
 from __future__ import annotations
@@ -8,24 +9,26 @@ from __future__ import annotations
 from collections.abc import Collection
 
 OPENING = 4
-"""So many tokens at a prompt's end may be missing from the next turn: templates leave out the opening of a thought."""
+"""The number of a prompt's last tokens that the next turn may lack, since templates drop the opening of reasoning."""
 HEADER = 24
-"""The most tokens behind the last message that count as the template's opening of the answer."""
+"""The maximum number of tokens after the last message that count as the template's opening of the answer."""
 
 
 def message_ends(tokens: list[int], eos_ids: Collection[int]) -> list[int]:
-    """Ascending positions. tokens: a prompt without its last token, which may join with what follows it.
+    """Return the positions at which a state is worth saving, in ascending order.
 
-    - Behind the first message, which other chats share: the system prompt with the tools. In a chat's first prompt also
-      behind the second, since some templates make two messages of them.
-    - Before the first answer that opens as the coming one does. Templates keep thoughts only since the user's last
-      question, so the next question changes the text from there on, however many calls of tools lie between.
-    - Behind the last message, and near the end if that is far from it or the text is no chat.
+    `tokens` is a prompt without its last token, which may merge with what follows it. The positions are:
+
+    - After the first message, which other chats share: the system prompt with the tools. In a chat's first prompt also
+      after the second, since some templates make two messages of them.
+    - Before the first answer that opens as the coming one does. Templates keep reasoning only since the user's last
+      question, so the next question changes the text from there on, however many tool calls lie between.
+    - After the last message, and near the end if that is far from it or the text is no chat.
     """
-    ends = [at + 1 for at, token in enumerate(tokens) if token in eos_ids]
-    places = set(ends) if len(ends) <= 3 else {ends[0], ends[-1]}
+    ends = [index + 1 for index, token in enumerate(tokens) if token in eos_ids]
+    positions = set(ends) if len(ends) <= 3 else {ends[0], ends[-1]}
     if ends and len(header := tokens[ends[-1] :]) <= HEADER:
-        places.add(next(end for end in ends if tokens[end : end + len(header)] == header))
+        positions.add(next(end for end in ends if tokens[end : end + len(header)] == header))
     else:
-        places.add(max(0, len(tokens) + 1 - OPENING))
-    return sorted(places)
+        positions.add(max(0, len(tokens) + 1 - OPENING))
+    return sorted(positions)

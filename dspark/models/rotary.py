@@ -15,8 +15,8 @@ import numpy as np
 from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, positive
 
 _ORIGINAL = "original_max_position_embeddings"
-_STILL = 1e20
-"""A GGUF stops a frequency by a huge divisor. Its sines would give subnormal products, which are slow."""
+_ZERO_FREQUENCY_DIVISOR = 1e20
+"""The divisor from which a GGUF's frequency counts as zero. Its sines would give subnormal products, which are slow."""
 
 
 def tables(
@@ -29,18 +29,24 @@ def tables(
 
 
 def configured(config: DecoderConfig, raw: Mapping[str, Any], *, partial: bool = False) -> DecoderConfig:
-    """`config` with the rotary fields of a config.json. Raises ModelConfigError, and KeyError for a missing field.
+    """Add the RoPE fields of a config.json to `config`. Raises ModelConfigError, and KeyError for a missing field.
 
-    partial: the family rotates only the share of a head that `partial_rotary_factor` states.
+    With `partial`, the family rotates only the fraction of a head that `partial_rotary_factor` gives.
     """
     stated = raw.get("rope_parameters") or {}
-    own = {**stated.get("full_attention", stated), **(raw.get("rope_scaling") or {})}
-    rope = {_ORIGINAL: config.max_context, **raw, **{name: value for name, value in own.items() if value is not None}}
+    parameters = {**stated.get("full_attention", stated), **(raw.get("rope_scaling") or {})}
+    rope = {
+        _ORIGINAL: config.max_context,
+        **raw,
+        **{name: value for name, value in parameters.items() if value is not None},
+    }
     if raw.get(_ORIGINAL):
         rope[_ORIGINAL] = raw[_ORIGINAL]
     config = replace(config, rope_theta=positive(rope, "rope_theta", config.rope_theta))
     # Older configs spell the field `type`.
-    kind = next((own[field] for field in ("rope_type", "type") if own.get(field) not in (None, "default")), None)
+    kind = next(
+        (parameters[field] for field in ("rope_type", "type") if parameters.get(field) not in (None, "default")), None
+    )
     if kind != "proportional" and (rope.get("partial_rotary_factor") or 1.0) != 1.0:
         if not partial:
             raise ModelConfigError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
@@ -57,7 +63,7 @@ def scaled(config: DecoderConfig, divisors: np.ndarray, amplitude: float = 1.0) 
     """`config` with one more scaling: a divisor for each frequency, and a factor of cos and sin."""
     if divisors.shape != (pairs := config.rotated_numbers // 2,):
         raise ModelConfigError(f"rope_scaling has {divisors.size} factors, head_dim needs {pairs}")
-    divisors = np.where(divisors < _STILL, divisors, np.inf)
+    divisors = np.where(divisors < _ZERO_FREQUENCY_DIVISOR, divisors, np.inf)
     if config.rope_scaling is not None:
         divisors = divisors * config.rope_scaling.divisors
         amplitude = amplitude * config.rope_scaling.amplitude
@@ -79,7 +85,7 @@ def _linear(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
 
 
 def _proportional(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
-    """Only the highest frequencies turn."""
+    """Apply the scaling in which only the highest frequencies rotate."""
     turning = int(positive(rope, "partial_rotary_factor", 1) * config.head_dim // 2)
     return scaled(config, np.where(np.arange(config.head_dim // 2) < turning, positive(rope, "factor", 1), np.inf))
 
@@ -98,7 +104,7 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     factor = positive(rope, "factor", config.max_context / original)
 
     def index(turns: float) -> float:
-        """Of the frequency that turns so often within the original context."""
+        """Return the index of the frequency that makes so many rotations within the original context."""
         return config.rotated_numbers * math.log(original / (turns * math.tau)) / (2 * math.log(config.rope_theta))
 
     def gain(weight: float) -> float:
@@ -119,7 +125,7 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
 
 
 def _longrope(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
-    """Within the original context only: past it the model changes to other angles, for its cached keys too."""
+    """Apply LongRoPE within the original context. Beyond it, the model changes the angles of its cached keys too."""
     original = positive(rope, _ORIGINAL)
     factor = positive(rope, "factor", config.max_context / original)
     amplitude = positive(rope, "attention_factor", math.sqrt(1 + math.log(max(factor, 1)) / math.log(original)))

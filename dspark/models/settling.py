@@ -75,11 +75,11 @@ class Settling:
             state_position = self.settled(segment.slot, segment.start)
             end = segment.start + len(segment.tokens)
             promised_floor = min(segment.start + 1 if segment.firm is None else segment.firm, end)
-            rollback_floor = self.reach(end) if self._window else max(promised_floor, end - self._rollback)
+            rollback_floor = self.ring_floor(end) if self._window else max(promised_floor, end - self._rollback)
             advances.append(Advance(state_position, max(state_position, rollback_floor)))
         return advances
 
-    def reach(self, end: int) -> int:
+    def ring_floor(self, end: int) -> int:
         """Return the first position whose window a ring buffer still holds after it has been written up to `end`."""
         return end - self._rollback if end > self._window + self._rollback else 0
 

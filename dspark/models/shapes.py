@@ -62,12 +62,14 @@ def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]
         "attention_output_norm": c.output_norms and (d,),
     }
     shapes = {"input_layernorm": (d,), "self_attn.q_proj": (q_rows, d), "self_attn.o_proj": (d, q_rows)}
-    biased = (f"self_attn.{part}_proj" for part in "qkv" * c.qkv_bias + "o" * c.output_bias)
+    biased = [f"self_attn.{part}_proj" for part in "qkv"] if c.qkv_bias else []
+    if c.output_bias:
+        biased.append("self_attn.o_proj")
     return _weights(shapes | {name: shape for name, shape in optional.items() if shape}, biased)
 
 
 def _delta_net_shapes(net: DeltaNet, d: int) -> dict[str, tuple[int, ...]]:
-    """A state is multiplied by exp(decay * softplus(a + dt)) at each row, so `decay` is -exp(A_log)."""
+    """A state is multiplied by exp(decay * softplus(a + dt)) at each token, so `decay` is -exp(A_log)."""
     values = net.value_heads * net.value_dim
     shapes: dict[str, tuple[int, ...]] = {
         "in_proj_qkv": (net.channels, d),
@@ -131,7 +133,7 @@ def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
 
 
 def mtp_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
-    """Of an MTP head with this one layer, without embedding and head, which are usually the target's."""
+    """Return the shapes of a one-layer MTP head, without embedding and LM head, which are usually the target's."""
     d = config.hidden_size
     shapes = target_shapes(config)
     join = _weights({"model.join": (d, 2 * d), "model.join_embedding_norm": (d,), "model.join_hidden_norm": (d,)})
@@ -139,7 +141,7 @@ def mtp_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
 
 
 def check_mtp(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
-    """As `check_target`."""
+    """Check the tensors of an MTP head as `check_target` checks a target's."""
     ends = {name: (config.vocab_size, config.hidden_size) for name in _ENDS if name in weights}
     try:
         _check(mtp_shapes(config) | ends, weights)

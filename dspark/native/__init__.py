@@ -1,8 +1,8 @@
-"""The compiled libraries, and whether rows are computed in C or in numpy.
+"""The compiled libraries, and the choice between C and numpy for the sampling kernels.
 
-The library of rows is made from ``rows.c`` and its neighbours, and ``kernels`` calls it. Without it everything still
-works, in numpy, with equal results; only a drafter's phrases are then not read, and no answers can be remembered. The
-decision falls once, when this package is imported.
+The sampling library is built from ``rows.c`` and its neighbours, and ``kernels`` calls it. Without it, numpy gives
+equal results, except that a drafter's phrases are not read and no answers can be remembered. The choice is made once,
+when this package is imported.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The C kernels as functions on arrays; each one may decline, and then numpy does the work.
 
-Purpose: check types, shapes and bounds, make room for outputs and scratch, call, and hand back arrays.
+Purpose: check types, shapes and bounds, allocate outputs and scratch, call, and hand back arrays.
 
 Invariants:
 
@@ -32,9 +32,9 @@ Uint64s = NDArray[np.uint64]
 # GROUP and SHORT of rows.c, which refuses what does not fit its own.
 _GROUP = 32
 _SHORT = 1024
-_LONGEST = 2**31 - 1
-_LARGEST_MASS = 2**29
-_LARGEST_WEIGHT = 2**60
+_MAX_LENGTH = 2**31 - 1
+_MAX_MASS = 2**29
+_MAX_WEIGHT = 2**60
 
 _HEAD_BYTES = object.__basicsize__
 _word_at = c_size_t.from_address
@@ -43,7 +43,10 @@ _team = (0, 1)
 
 
 def share_rows(run: int, threads: int) -> None:
-    """From now on, so many threads make each target row, with the same bits. run: the address of `dspark_team_run`."""
+    """Compute each target distribution with `threads` threads from now on, which gives the same bits.
+
+    `run` is the address of `dspark_team_run`.
+    """
     global _team
     _team = (run, threads)
 
@@ -59,7 +62,7 @@ def exponentiate(values: Array) -> bool:
 def target_row(logits: Array, temperature: float) -> Int64s | None:
     """Tickets int64[n], in all 2**60, of logits float32[n] at a temperature > 0; ``-inf`` is a removed token."""
     library = native.choice().library
-    if library is None or logits.dtype != np.float32 or logits.ndim != 1 or not 1 <= logits.size <= _LONGEST:
+    if library is None or logits.dtype != np.float32 or logits.ndim != 1 or not 1 <= logits.size <= _MAX_LENGTH:
         return None
     logits = _plain(logits)
     tickets = np.empty(logits.size, np.int64)
@@ -71,13 +74,13 @@ def target_row(logits: Array, temperature: float) -> Int64s | None:
 
 
 def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> Uint64s | None:
-    """What a prefix of this weight keeps by going on to each supported token, and behind the last one the sum.
+    """What a prefix of this weight keeps by going on to each supported token, and after the last one the sum.
 
     uint64[entries + 1, 2], the lower word first.
     """
     library = native.choice().library
     fits = tickets.dtype == counts.dtype == np.int64 and ids.dtype == np.int32
-    if library is None or not (fits and 0 <= weight <= _LARGEST_WEIGHT):
+    if library is None or not (fits and 0 <= weight <= _MAX_WEIGHT):
         return None
     tickets = _plain(tickets)
     ids = _plain(ids)
@@ -90,9 +93,12 @@ def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> U
 
 
 def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, chosen: int) -> int | None:
-    """The first token whose cumulative mass is above ``chosen``. shares: `block_shares` of the same arguments."""
+    """Return the first token whose cumulative mass is above `chosen`.
+
+    `shares` is what `block_shares` returned for the same arguments.
+    """
     library = native.choice().library
-    if library is None or not 0 <= chosen <= _LARGEST_WEIGHT**2:
+    if library is None or not 0 <= chosen <= _MAX_WEIGHT**2:
         return None
     tickets = _plain(tickets)
     ids = _plain(ids)
@@ -104,29 +110,30 @@ def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, chos
 
 
 def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:
-    """Of values float32[rows, n]: chosen int64[rows, wanted] ascending, and found int64[rows], how many are set.
+    """Find the `wanted` largest entries in each row of `values`, float32[rows, n].
 
-    Declines when ``wanted`` is more than about a thirtieth of n: there numpy is as fast.
+    Returns their ascending indices, int64[rows, wanted], and how many of those are set, int64[rows]. Declines when
+    `wanted` is more than about a thirtieth of n, because numpy is then as fast.
     """
     library = native.choice().library
     rows, length = values.shape
     if library is None or values.dtype != np.float32 or not 1 <= wanted <= length // (_GROUP + 1):
         return None
-    if length > _LONGEST:
+    if length > _MAX_LENGTH:
         return None
-    room = max(length // _GROUP, wanted * (_GROUP + 1))
+    capacity = max(length // _GROUP, wanted * (_GROUP + 1))
     values = _plain(values)
-    scratch = np.empty(3 * room, np.uint64)
+    scratch = np.empty(3 * capacity, np.uint64)
     chosen = np.zeros((rows, wanted), np.int64)
     found = np.empty(rows, np.int64)
     refused = library.dspark_top_rows(
-        address_of(values), rows, length, wanted, address_of(scratch), room, address_of(chosen), address_of(found)
+        address_of(values), rows, length, wanted, address_of(scratch), capacity, address_of(chosen), address_of(found)
     )
     return None if refused else (chosen, found)
 
 
 def widest_sparse_row(length: int) -> int:
-    """The most entries of a row that C makes of so many logits."""
+    """Return the maximum number of entries that `sparse_row` can select from `length` logits."""
     return min(_SHORT, length // (_GROUP + 1))
 
 
@@ -136,16 +143,16 @@ def sparse_row(
     """Places, or their ``ids``, and counts of the ``wanted`` largest logits float32[n]. Declines as ``top`` does."""
     library = native.choice().library
     length = logits.size
-    if library is None or logits.dtype != np.float32 or logits.ndim != 1 or length > _LONGEST:
+    if library is None or logits.dtype != np.float32 or logits.ndim != 1 or length > _MAX_LENGTH:
         return None
     if not (1 <= wanted <= widest_sparse_row(length) and 0 < temperature < np.inf):
         return None
     if ids is not None and (ids.dtype != np.int32 or ids.size != length):
         return None
     ids = None if ids is None else _plain(ids)
-    room = max(length // _GROUP, wanted * (_GROUP + 1))
+    capacity = max(length // _GROUP, wanted * (_GROUP + 1))
     logits = _plain(logits)
-    scratch = np.empty(3 * room, np.uint64)
+    scratch = np.empty(3 * capacity, np.uint64)
     places = np.empty(wanted, np.int32)
     counts = np.empty(wanted, np.int64)
     kept = library.dspark_sparse_row(
@@ -154,7 +161,7 @@ def sparse_row(
         temperature,
         wanted,
         address_of(scratch),
-        room,
+        capacity,
         address_of(places),
         address_of(counts),
         None if ids is None else address_of(ids),
@@ -170,7 +177,7 @@ def allocate(weights: Array, mass: int) -> Int64s | None:
     rows, length = weights.shape
     if library is None or weights.dtype != np.float64:
         return None
-    if not (1 <= length <= _LONGEST and 1 <= mass <= _LARGEST_MASS):
+    if not (1 <= length <= _MAX_LENGTH and 1 <= mass <= _MAX_MASS):
         return None
     weights = _plain(weights)
     counts = np.empty((rows, length), np.int64)
@@ -185,9 +192,10 @@ def allocate(weights: Array, mass: int) -> Int64s | None:
 def drop_zeros(counts: Int64s) -> tuple[Int32s, Int64s] | None:
     """Places int32[n] and values int64[n] of the nonzero counts int64[length]; ``counts`` is consumed."""
     library = native.choice().library
-    if library is None or not 1 <= counts.size <= _LONGEST:
+    if library is None or not 1 <= counts.size <= _MAX_LENGTH:
         return None
-    counts, places = _plain(counts), np.empty(counts.size, np.int32)
+    counts = _plain(counts)
+    places = np.empty(counts.size, np.int32)
     kept = library.dspark_drop_zeros(address_of(counts), counts.size, address_of(places))
     return places[:kept], counts[:kept]
 
@@ -221,7 +229,7 @@ def sparse_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Array, vocab: 
 def dense_row(q: Array, vocab: int, token: int) -> tuple[Int32s, Int64s] | None:
     """Ids int32[n] and counts int64[n] of one faultless dense row q float32[width], vocab <= width."""
     library = native.choice().library
-    if library is None or not 1 <= vocab <= q.size <= _LONGEST:
+    if library is None or not 1 <= vocab <= q.size <= _MAX_LENGTH:
         return None
     q = _plain(q)
     ids = np.empty(vocab, np.int32)
@@ -273,7 +281,7 @@ def chains_repeat(
 ) -> bool:
     """Whether tokens [rows] are the draws of the padded rows that `sparse_reply` has returned; False when it declines.
 
-    chains: first row, number of rows at consecutive positions, and Philox's six words for the first.
+    Each of `chains` is a first row, a number of rows at consecutive positions, and Philox's six words for the first.
     """
     library = native.choice().library
     rows, support = ids.shape
@@ -301,7 +309,7 @@ def _plain(array: Array) -> Array:
 
 
 def address_of(array: Array) -> int:
-    """Where an array begins, read as numpy's macro `PyArray_DATA` reads it: from the word behind the object's head.
+    """Where an array begins, read as numpy's macro `PyArray_DATA` reads it: from the word after the object's header.
 
     The ways that numpy offers in Python take ten times as long, and a round asks dozens of times.
     """

@@ -18,7 +18,7 @@ VARIABLE = "DSPARK_NATIVE"
 FOLDER = Path(__file__).resolve().parent
 
 Signatures = Mapping[str, tuple[tuple[object, ...], object]]
-"""By a function's name, the types of its arguments and of its result."""
+"""The argument types and the result type of each function, by its name."""
 
 
 class LibraryError(Exception):
@@ -29,7 +29,7 @@ class LibraryError(Exception):
 class Library:
     """What this code expects of the shared object `_NAME`, whose `dspark_NAME_interface()` must return `interface`.
 
-    opener: `ctypes.CDLL` releases the interpreter lock during a call, `ctypes.PyDLL` keeps it.
+    As the `opener`, `ctypes.CDLL` releases the GIL during a call, and `ctypes.PyDLL` keeps it.
     """
 
     name: str
@@ -38,7 +38,7 @@ class Library:
     opener: type[ctypes.CDLL] = ctypes.CDLL
 
     def find(self, folder: Path = FOLDER, environment: Mapping[str, str] = os.environ) -> Path:
-        """Raises LibraryError when it is not built, or forbidden."""
+        """Return the path of the shared object. Raises LibraryError if it is not built, or is disabled."""
         if environment.get(VARIABLE) == "0":
             raise LibraryError(f"{VARIABLE}=0")
         for suffix in EXTENSION_SUFFIXES:

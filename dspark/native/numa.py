@@ -1,4 +1,4 @@
-"""Where weights lie on a machine with several NUMA nodes: any thread may read any of them, so they are spread."""
+"""Interleaves weights across NUMA nodes, because any thread may read any of them."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ CPUS = Path("/sys/devices/system/cpu")
 
 
 def own_nodes() -> set[int]:
-    """Those with a CPU that this process may run on, so none that is only memory. Only Linux names any."""
+    """Return the nodes with a CPU that this process may use, which excludes memory-only ones. Only Linux has any."""
     cpus = system.allowed_cpus()
     return {int(link.name[4:]) for cpu in cpus for link in CPUS.glob(f"cpu{cpu}/node[0-9]*")}
 
 
 def spread(native: ctypes.CDLL, address: int, size: int) -> None:
-    """Call it for a mapping before anything is written there. Left alone, pages go to the node of the first writer."""
+    """Interleave a mapping that has not been written yet. Otherwise each page goes to its first writer's node."""
     if len(nodes := own_nodes()) > 1:
         words = (ctypes.c_uint64 * (max(nodes) // 64 + 1))()
         for node in nodes:

@@ -206,20 +206,20 @@ def library() -> ctypes.CDLL | None:
 
 
 def lend_team(members: int | None = None) -> None:
-    """Let the threads of passes also make the target's rows, which follow a pass while they are still awake."""
+    """Let the threads of passes also compute the target's distributions, since they are still awake after a pass."""
     if (native := library()) is not None:
         kernels.share_rows(ctypes.cast(native.dspark_team_run, _POINTER).value or 0, members or threads())
 
 
 def rest() -> None:
-    """Let the threads of passes sleep now, and not after their usual look for more work."""
+    """Put the threads of passes to sleep now, instead of letting them spin for more work first."""
     if (call := _rest_call()) is not None:
         call()
 
 
 @cache
 def _rest_call() -> Callable[[], object] | None:
-    """It keeps the interpreter lock, which a round could wait milliseconds to get back."""
+    """Bind `dspark_step_rest` so that it holds the GIL, which a round could wait milliseconds to get back."""
     native = library()
     return None if native is None else ctypes.PYFUNCTYPE(None)(("dspark_step_rest", native))
 
@@ -230,7 +230,7 @@ def padded(count: int) -> int:
 
 
 def threads() -> int:
-    """How many threads a pass takes: what this process was set up for (`dspark.app.serving.cores`), else the usual number."""
+    """Return the number of threads for a pass: what `dspark.app.serving.cores` has set, or else the default."""
     wished = os.environ.get("OMP_NUM_THREADS", "")
     return int(wished) if wished.isdigit() and int(wished) else topology.usual_threads()
 

@@ -58,7 +58,7 @@ FROM_KEYS = {"attention_k_eq_v": True, "num_global_key_value_heads": 1, "use_bid
 
 
 class Case(NamedTuple):
-    """gguf: the metadata that llama.cpp's converter adds for it, if a GGUF is to be tried, under that architecture."""
+    """A model to test. If its GGUF is tested too, `gguf` is the metadata that llama.cpp's converter adds."""
 
     family: str
     fields: dict
@@ -190,7 +190,7 @@ def random_model(case):
 
 
 def wrapped_model(name, case=None):
-    """With a vision tower, and the text model of that case."""
+    """Build a multimodal model with a vision tower and the text model of that case."""
     kind = getattr(transformers, f"{WRAPPERS[name]}ForConditionalGeneration")
     text = json.loads(json.dumps(published_config(case or CASES[name]) | {"pad_token_id": 0}))
     del text["architectures"]

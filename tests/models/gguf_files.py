@@ -43,9 +43,10 @@ def interleave(weight, heads):
 
 
 def write_converted(path, architecture, config, tensors, metadata, vocabulary=None, extra=None, **split):
-    """config: as in config.json. metadata: further keys; None leaves one out.
+    """Write a GGUF as llama.cpp's converter would for the config.json `config`.
 
-    tensors: pairs of a name, GGUF's or Hugging Face's, and floats or the bits of bf16.
+    `metadata` has further keys, and None leaves one out. `tensors` are pairs of a name, GGUF's or Hugging Face's, and
+    floats or the bits of bf16.
     """
     sizes = {key: config[field] for key, field in _KEYS.items() if field in config} | metadata
     sizes = {key: value for key, value in sizes.items() if value is not None}
@@ -69,7 +70,7 @@ def write_converted(path, architecture, config, tensors, metadata, vocabulary=No
 
 
 def vocabulary_with(marks, pre, bos, eos):
-    """Of 288 tokens: the bytes, 31 marks and one merge."""
+    """Return a vocabulary of 288 tokens: the bytes, 31 special tokens and one merge."""
     return byte_vocabulary({TokenType.CONTROL: marks, TokenType.NORMAL: ["ab"]}, ["a b"], pre, bos, eos)
 
 
@@ -113,7 +114,7 @@ def convert(model, path, architecture, metadata):
 
 
 def _converted(model, architecture):
-    """Under GGUF's names where the converter does not go by the library's table, and cut as it cuts them."""
+    """Yield the tensors as the converter splits them, with GGUF's names where it departs from the library's table."""
     for name, value in model.state_dict().items():
         if name == "lm_head.weight" and model.config.tie_word_embeddings:
             continue

@@ -34,7 +34,7 @@ _KEYS = {
 
 
 def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadata=(), **rest):
-    """From a wrapped directory with its head. joined: with every fused tensor that the converter can write."""
+    """Convert a multimodal directory with its MTP head. With `joined`, fuse every tensor that the converter can."""
     config = json.loads((directory / "config.json").read_text())["text_config"]
     architecture, layers = "qwen35moe" if "num_experts" in config else "qwen35", config["num_hidden_layers"]
     keys = {key: config[field] for key, field in _KEYS.items() if field in config}

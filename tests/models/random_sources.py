@@ -11,7 +11,10 @@ from dspark.models.shapes import target_shapes
 
 def source_of(config):
     rng = np.random.default_rng(0)
-    values = {n: 0.1 * rng.standard_normal(s, np.float32) + ("norm" in n) for n, s in target_shapes(config).items()}
+    values = {}
+    for name, shape in target_shapes(config).items():
+        mean = 1 if "norm" in name else 0
+        values[name] = mean + 0.1 * rng.standard_normal(shape, np.float32)
     return SimpleNamespace(
         name="random",
         path=Path("random"),

@@ -74,7 +74,7 @@ def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype, co
 
 
 def test_logits_in_lockstep(reference, sources):
-    """As `dspark train` writes its corpus."""
+    """This is how `dspark train` writes its corpus."""
     model = load_target(sources[0], device="cpu", dtype=torch.float32)
     writing = TorchWriting(model, 1, 48, [0])
     with torch.inference_mode():

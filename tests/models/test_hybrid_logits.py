@@ -21,7 +21,7 @@ pytestmark = pytest.mark.system
 TOKENS = [(37 * n * n + 11) % 288 for n in range(230)]
 CUTS = (0, 150), (150, 151), (151, 157), (157, 230)
 CLOSE = 1e-4
-"""Of logits as they are, the largest of which are above 10."""
+"""The absolute tolerance for logits, the largest of which are above 10."""
 needs_native = pytest.mark.skipif(step_library.library() is None, reason="the native pass is not compiled")
 each_engine = pytest.mark.parametrize("engine", ["torch", pytest.param("packed", marks=needs_native)])
 
@@ -64,7 +64,7 @@ def test_logits_beyond_a_chunk(source, theirs, engine):
 
 @needs_native
 def test_more_heads_than_a_panel_has_columns(tmp_path):
-    """As in the 27B."""
+    """The 27B model has that many."""
     source = open_target(str(tiny_hybrid.write(tmp_path, linear_num_key_heads=16, linear_num_value_heads=48)))
     assert error(loaded("packed", source.config, dict(source.stored())), in_transformers(source)) < CLOSE
 

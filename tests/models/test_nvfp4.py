@@ -84,7 +84,7 @@ def logits(source, **options):
 
 
 def error(found, wanted):
-    """Of the median row, as a share of the largest logit: rounding may send a row to another expert."""
+    """Return the median token's error relative to the largest logit, since rounding may change a token's experts."""
     return np.median(np.abs(found - wanted).max(1)) / np.abs(wanted).max()
 
 

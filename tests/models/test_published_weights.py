@@ -14,7 +14,7 @@ TOKENS = 24
 
 
 def greedy_texts(name):
-    """Of each prompt: its tokens, and those of the answer."""
+    """Return the tokens of each prompt and of its greedy answer."""
     source = open_target(name)
     tokenizer, texts = source.tokenizer(), []
     model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=1024)

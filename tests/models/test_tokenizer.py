@@ -275,7 +275,7 @@ def test_a_stored_length_cuts_no_text(tmp_path: Path) -> None:
 
 
 def test_the_template_of_a_file_wins(tmp_path: Path) -> None:
-    """As in transformers: a list's `default`, then the template file, then the default among the additional files."""
+    """Precedence rises as in transformers: a list's `default`, the template file, the additional files' default."""
     byte_tokenizer(288).save(str(tmp_path / "tokenizer.json"))
     named = [{"name": "tool_use", "template": "tools"}, {"name": "default", "template": "list"}]
     (tmp_path / "tokenizer_config.json").write_text(json.dumps({"chat_template": named}))

@@ -43,7 +43,10 @@ def compiled(folder: Path, *options: str, sources: Sequence[Path] | None = None)
 
 
 def digests(*command):
-    """Of a run of step_check.c, by instructions, format and narrowness; all must agree with the plain code."""
+    """Run step_check.c, and return its digests by instructions, format and narrowness.
+
+    All results must agree with the plain code.
+    """
     found = {}
     for line in subprocess.check_output(command, text=True).splitlines():
         code, stored, narrow, distance, same_bits, digest = line.split()

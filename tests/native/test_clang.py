@@ -62,7 +62,8 @@ def test_the_clones_of_rows_are_chosen_by_what_linux_reports(tmp_path):
     answers = " + ".join(f'{1 << bit} * !!__builtin_cpu_supports("{name}")' for bit, name in enumerate(names))
     (tmp_path / "ask.c").write_text(f"int main(void) {{ __builtin_cpu_init(); return {answers}; }}")
     subprocess.run(["clang", tmp_path / "ask.c", *package_sources(), "-lm", "-o", program], check=True)
-    assert subprocess.run([program]).returncode == ("avx2" in cpu_flags()) + 2 * ("avx512vl" in cpu_flags())
+    expected = sum(bit for flag, bit in (("avx2", 1), ("avx512vl", 2)) if flag in cpu_flags())
+    assert subprocess.run([program]).returncode == expected
 
 
 SIX_ROWS = """
@@ -79,7 +80,7 @@ void six(const char *panel, const float *x, int64_t stride, int64_t inputs, tile
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs x86-64")
 def test_the_sums_of_attention_stay_in_registers():
-    """On the stack they give the same bits, in more than twice the time."""
+    """Sums on the stack would give the same bits, in more than twice the time."""
     command = ["clang", "-O2", "-march=haswell", "-w", f"-I{NATIVE / 'step'}", "-S", "-o", "-", "-xc", "-"]
     lines = subprocess.check_output(command, input=SIX_ROWS, text=True).splitlines()
     assert sum("vfmadd" in line for line in lines) >= 12

@@ -520,7 +520,7 @@ def test_a_thread_that_flushes_subnormals_to_zero_gets_the_same_refusals() -> No
 
 
 def test_the_kernels_themselves_read_strided_and_unaligned_memory() -> None:
-    """They get a copy; what numpy would mend afterwards could already have read beyond an array."""
+    """The kernels get a copy. A fallback to numpy would come too late, after a read beyond the array."""
     q = np.zeros(6, np.float32)
     q[[1, 4]] = 0.25, 0.75
     spread = np.full(12, 7, np.float32)
@@ -545,7 +545,8 @@ def test_every_bit_pattern_near_an_edge_is_judged_as_numpy_judges_it() -> None:
     for value in values[:, np.newaxis]:
         rest = 1 - value if np.isfinite(value[0]) else value
         q = np.stack((value, rest), axis=1)
-        accepted += not isinstance(same_both_ways(validate_dense_reply, np.array([1], np.int32), q, 2, 1), str)
+        if not isinstance(same_both_ways(validate_dense_reply, np.array([1], np.int32), q, 2, 1), str):
+            accepted += 1
     assert accepted > 25, "zero, and every power of two from a ticket to one half, leave the token a count"
 
 

@@ -53,7 +53,7 @@ class DecoderEngine(ModelEngine):
 
 
 def _check_for_zeros(source: TargetSource) -> None:
-    """No model answers without embedding, last norm or head. Within a layer, zeros may be its maker's intent."""
+    """Refuse an embedding, final norm or LM head of zeros. In a layer, zeros may be intended, so they only warn."""
     read = target_shapes(source.config)
     names = zeroed((name, tensor.held) for name, tensor in source.stored() if name in read)
     if vital := [name for name in names if not name.startswith("model.layers.")]:

@@ -1,15 +1,20 @@
-"""What llama.cpp can compute on."""
+"""The description of a device that llama.cpp can compute on."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-RPC, RAM = "RPC", "ram"
-"""The back end of another machine's devices, whose description is their server's name; the kind of a lender's CPU."""
+RPC = "RPC"
+"""The back end of another machine's devices. Their description is their server's name."""
+RAM = "ram"
+"""The kind of a lender's device if that is its CPU."""
 
 
 class Device(NamedTuple):
-    """kind: cpu, gpu, igpu (which shares the host's memory) or accel. free, total: bytes."""
+    """A local or remote device. `free` and `total` are its memory in bytes.
+
+    `kind` is cpu, gpu, igpu (which shares the host's memory), accel or `RAM`.
+    """
 
     name: str
     description: str

@@ -27,25 +27,30 @@ ENGINES = {
     "torch": "dspark.models.engines.on_torch.engine:TorchEngine",
     LLAMA: "dspark.models.engines.llama_cpp.engine:LlamaCppEngine",
 }
-"""In the order in which they are asked."""
+"""The engines' classes, in the order in which they are asked."""
 
 Answer = TypeVar("Answer")
 Reasons = dict[str, ModelConfigError]
 
 
 def choose(source: TargetSource, options: Options) -> ModelEngine:
-    """The first engine that serves these files with these options. Raises ModelConfigError with the reasons."""
+    """Return the first engine that accepts these files and options. Raises ModelConfigError with all reasons."""
     if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
         options = _without_llama(options, source.name)
     names = candidates(options)
     reasons = Reasons()
-    why = None
+    llama_reason = None
     if options.engine == AUTO and LLAMA in names:
-        why = f"{options.needs_llama} needs it" if options.needs_llama else _gpu_reason(source, options)
-        names.sort(key=lambda name: not (why and name == LLAMA))
+        llama_reason = f"{options.needs_llama} needs it" if options.needs_llama else _gpu_reason(source, options)
+        if llama_reason:
+            names.remove(LLAMA)
+            names.insert(0, LLAMA)
     with _offering_llama(source, options):
-        name, engine = next(_answers(names, lambda kind: kind(source, options), reasons, _asked_by(options)))
-    engine.name, engine.passed_over = name, why if why and name == LLAMA else _joined(reasons)
+        name, engine = next(
+            _answers(names, lambda engine_class: engine_class(source, options), reasons, _forcing_option(options))
+        )
+    engine.name = name
+    engine.passed_over = llama_reason if llama_reason and name == LLAMA else _join_reasons(reasons)
     return engine
 
 
@@ -72,20 +77,23 @@ def _without_llama(options: Options, name: str) -> Options:
 
 @cache
 def _warn_once(text: str) -> None:
-    """An engine is chosen for the plan of memory, and again for loading."""
+    """Log a warning once, although an engine is chosen twice: for planning memory, and for loading."""
     logger.warning(text)
 
 
 def candidates(options: Options, *, here: bool = True) -> list[str]:
-    """The engines that take these options, which needs no files. here: on this machine. Raises ModelConfigError."""
+    """Return the engines that accept these options, without opening any file. Raises ModelConfigError.
 
-    def check(kind: type[ModelEngine]) -> None:
+    With `here`, they must also be usable on this machine.
+    """
+
+    def check(engine_class: type[ModelEngine]) -> None:
         if here:
-            kind.check_machine()
-        if options.ranks > 1 and not kind.shares:
+            engine_class.check_machine()
+        if options.ranks > 1 and not engine_class.shares:
             engine = f"the engine {LLAMA}, which {options.needs_llama} needs," if options.needs_llama else "the engine"
             raise OutOfScopeError(f"--tensor-parallel-size {options.ranks}: {engine} runs on one rank only: give 1")
-        kind.check_options(options)
+        engine_class.check_options(options)
 
     if options.needs_llama and options.engine not in (AUTO, LLAMA):
         raise ModelConfigError(
@@ -97,11 +105,11 @@ def candidates(options: Options, *, here: bool = True) -> list[str]:
         from dspark.models.engines.llama_cpp import llama_install
 
         if reason := llama_install.obstacle():
-            raise ModelConfigError(f"{_asked_by(options)}: {reason}")
-    return [name for name, _ in _answers(names, check, {}, _asked_by(options))]
+            raise ModelConfigError(f"{_forcing_option(options)}: {reason}")
+    return [name for name, _ in _answers(names, check, {}, _forcing_option(options))]
 
 
-def _asked_by(options: Options) -> str:
+def _forcing_option(options: Options) -> str:
     """The option that leaves only one engine, if any."""
     if options.engine != AUTO:
         return f"--engine {options.engine}"
@@ -110,33 +118,36 @@ def _asked_by(options: Options) -> str:
 
 @contextmanager
 def _offering_llama(source: TargetSource, options: Options) -> Iterator[None]:
-    """The refusal of a GGUF says how to install the engine that was not asked."""
+    """Add to the refusal of a GGUF how to install llama.cpp, if that engine is missing and might serve it."""
     try:
         yield
     except ModelConfigError as error:
         from dspark.models.engines.llama_cpp import llama_install
 
-        is_open = options.engine == AUTO and options.ranks == 1 and not options.needs_packed
-        if is_open and source.path.is_file() and llama_install.is_missing():
+        could_use_llama = options.engine == AUTO and options.ranks == 1 and not options.needs_packed
+        if could_use_llama and source.path.is_file() and llama_install.is_missing():
             error.args = (f"{error}; the engine {LLAMA} may serve it, but {llama_install.obstacle()}",)
         raise
 
 
 def check_config(raw: Mapping[str, Any]) -> None:
-    """Raises ModelConfigError for a config.json whose model no engine would serve."""
-    next(_answers(ENGINES, lambda kind: kind.check_config(raw), {}))
+    """Raise ModelConfigError for a config.json whose model no engine would serve."""
+    next(_answers(ENGINES, lambda engine_class: engine_class.check_config(raw), {}))
 
 
 def read_tokenizer(source: TargetSource) -> ChatTokenizer:
-    """dspark's own, or else that of an engine. Raises ModelConfigError."""
+    """Load dspark's tokenizer for a model or, failing that, an engine's. Raises ModelConfigError."""
     with _offering_llama(source, Options()):
-        return next(_answers(ENGINES, lambda kind: kind.tokenizer(source), {}))[1]
+        return next(_answers(ENGINES, lambda engine_class: engine_class.tokenizer(source), {}))[1]
 
 
 def _answers(
-    names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: Reasons, asked_by: str = ""
+    names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: Reasons, forcing_option: str = ""
 ) -> Iterator[tuple[str, Answer]]:
-    """Of the engines that do not refuse; `reasons` gets those of the others. Raises if all refuse."""
+    """Yield the name and answer of each engine that does not refuse, and collect the refusals in `reasons`.
+
+    Raises ModelConfigError if all refuse.
+    """
     for name in names:
         try:
             answer = ask(resolve_name(ENGINES[name]))
@@ -145,15 +156,15 @@ def _answers(
         else:
             yield name, answer
     if all(name in reasons for name in names):
-        text = _joined(reasons)
-        raise ModelConfigError(f"{asked_by}: {text}" if asked_by and not text.startswith("--") else text)
+        text = _join_reasons(reasons)
+        raise ModelConfigError(f"{forcing_option}: {text}" if forcing_option and not text.startswith("--") else text)
 
 
-def _joined(errors: Reasons) -> str:
-    """A reason that all give needs no names."""
-    telling = {name: error for name, error in errors.items() if not isinstance(error, OutOfScopeError)}
-    reasons = {name: str(error) for name, error in (telling or errors).items()}
-    givers = {text: [name for name in reasons if reasons[name] == text] for text in reasons.values()}
-    if len(givers) == 1:
-        return next(iter(givers))
-    return "; ".join(f"{text} (engine {' and '.join(names)})" for text, names in givers.items())
+def _join_reasons(errors: Reasons) -> str:
+    """Join the engines' refusals into one message, which names the engines only if their reasons differ."""
+    specific = {name: error for name, error in errors.items() if not isinstance(error, OutOfScopeError)}
+    reasons = {name: str(error) for name, error in (specific or errors).items()}
+    engines_by_reason = {text: [name for name in reasons if reasons[name] == text] for text in reasons.values()}
+    if len(engines_by_reason) == 1:
+        return next(iter(engines_by_reason))
+    return "; ".join(f"{text} (engine {' and '.join(names)})" for text, names in engines_by_reason.items())

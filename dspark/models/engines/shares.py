@@ -35,7 +35,7 @@ class Ranks(Protocol):
         """Addresses of `gather` and `context` of a `rank_group` (step.h)."""
 
     def check(self) -> None:
-        """Raises if a collective has failed."""
+        """Raise if a collective has failed."""
 
 
 class Shareable(Protocol):
@@ -50,7 +50,7 @@ class Shareable(Protocol):
 
 @runtime_checkable
 class DrafterSizes(Shareable, Protocol):
-    """Of a dense block drafter: a decoder's layers under a head of its own."""
+    """The sizes of a dense block drafter, which is a decoder's layers with a separate LM head."""
 
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
@@ -74,7 +74,7 @@ Config = TypeVar("Config", bound=DecoderConfig | DrafterSizes)
 
 
 def check_ranks(config: Shareable, size: int) -> None:
-    """Raises ModelConfigError unless `size` ranks can share this model."""
+    """Raise ModelConfigError unless `size` ranks can share this model."""
     if size > 1 and isinstance(config, DrafterSizes) and config.selector:
         raise ModelConfigError(
             f"--tensor-parallel-size {size}: DFlash 2's selector_top_k needs the whole head on one rank: give 1"
@@ -139,9 +139,7 @@ def in_blocks(config: DecoderConfig, size: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """predicted: rows of the head. embedded: rows of the embedding; None where every rank has all.
-    bounds: those of a `rank_group` (step.h).
-    """
+    """The part of a model that one tensor-parallel rank holds."""
 
     ranks: Ranks
     head_dim: int
@@ -149,12 +147,15 @@ class Share:
     kv_heads: range
     mlp: range
     predicted: range
+    """The rank's rows of the LM head."""
     embedded: range | None
+    """The rank's rows of the embedding, or None if every rank has all of them."""
     bounds: list[list[int]]
+    """The `bounds` of a `rank_group` in step.h."""
 
     @classmethod
     def of(cls, config: DecoderConfig | DrafterSizes, ranks: Ranks, *, whole_head: bool = False) -> Share:
-        """Raises ModelConfigError as `check_ranks` does."""
+        """Compute this rank's share. Raises ModelConfigError as `check_ranks` does."""
         rank = ranks.rank
         size = ranks.size
         check_ranks(config, size)
@@ -166,10 +167,10 @@ class Share:
         return cls(ranks, config.head_dim, *_heads(config, rank, size), mlp, predicted, embedded, bounds)
 
     def sizes(self, config: Config) -> Config:
-        """The smaller decoder."""
-        own: dict[str, Any] = {"heads": len(self.heads), "kv_heads": len(self.kv_heads)}
-        own["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.predicted)
-        return replace(config, intermediate_size=len(self.mlp), **own)
+        """Return the config of the smaller decoder that this rank computes."""
+        local: dict[str, Any] = {"heads": len(self.heads), "kv_heads": len(self.kv_heads)}
+        local["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.predicted)
+        return replace(config, intermediate_size=len(self.mlp), **local)
 
     def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
         """This rank's outputs of every tensor. Raises ModelConfigError where it gets no whole blocks."""
@@ -178,15 +179,15 @@ class Share:
                 f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
                 "each rank: give fewer ranks, or --dtype fp32"
             )
-        own = dict(stored)
+        local = dict(stored)
         stream = slice(*self.bounds[2][self.ranks.rank :][:2])
         for name, whole in stored.items():
             outputs, inputs = self._cut(name)
             if len(whole.shape) == 2:
-                own[name] = whole.rows(outputs if inputs == _ALL else stream)
+                local[name] = whole.rows(outputs if inputs == _ALL else stream)
             elif outputs != _ALL:
-                own[name] = replace(from_floats(as_floats(whole).reshape(-1)[outputs]), paired=whole.paired)
-        return own
+                local[name] = replace(from_floats(as_floats(whole).reshape(-1)[outputs]), paired=whole.paired)
+        return local
 
     def tensor(self, name: str, tensor: Tensor) -> Tensor:
         """This rank's part for torch, copied so that the rest can be freed."""

@@ -17,13 +17,13 @@ from dspark.models.segments import DeviceLogits, ForwardResult, Target
 
 
 class _Suppressing:
-    """All but `forward` is the target's own."""
+    """A wrapper that masks the logits of `forward`, and delegates everything else to the target."""
 
     def __init__(self, target: Target, ids: tuple[int, ...], predicted: range) -> None:
         self._target = target
         self.description = replace(target.description, suppressed_ids=ids)
-        self._own = frozenset(token - predicted.start for token in ids if token in predicted)
-        self._columns = np.array(sorted(self._own), np.int64)
+        self._local_ids = frozenset(token - predicted.start for token in ids if token in predicted)
+        self._columns = np.array(sorted(self._local_ids), np.int64)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._target, name)
@@ -32,20 +32,23 @@ class _Suppressing:
         result = self._target.forward(*arguments, **options)
         logits = result.logits
         best = result.best or []
-        if not self._own:
+        if not self._local_ids:
             return result
         if isinstance(logits, DeviceLogits):
-            logits.ban(self._columns, has_best=not self._own.isdisjoint(logits.best))
+            logits.ban(self._columns, has_best=not self._local_ids.isdisjoint(logits.best))
             return result
         logits[:, self._columns] = -np.inf
         for row, token in enumerate(best):
-            if token in self._own:
+            if token in self._local_ids:
                 token = int(logits[row].argmax())
                 best[row] = token if math.isfinite(logits.item(row, token)) else -1
         return result
 
 
 def suppressing(target: Target, ids: Sequence[int], vocab: int, predicted: range | None = None) -> Target:
-    """predicted: the ids whose logits this rank has. Ids outside the vocabulary are passed over, as in llama.cpp."""
+    """Wrap a target so that it never gives `ids`. Ids outside the vocabulary are ignored, as in llama.cpp.
+
+    `predicted` are the ids whose logits this rank computes.
+    """
     known = tuple(token for token in ids if 0 <= token < vocab)
     return cast(Target, _Suppressing(target, known, predicted or range(vocab))) if known else target

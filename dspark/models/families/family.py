@@ -21,7 +21,7 @@ GGUF_EXPERTS = {
     "expert_feed_forward_length": "moe_intermediate_size",
 }
 _WIDEST_WINDOW = 1 << 62
-"""As good as any wider one, and it fits an integer of compiled code."""
+"""The cap on a sliding window. It acts like any wider window, and fits an integer of compiled code."""
 _REFUSED = {
     "attention_bias": "use a checkpoint without biases",
     "mlp_bias": "use a checkpoint without biases",
@@ -45,7 +45,7 @@ class Family:
     """Further architectures that it reads."""
     wrappers: Mapping[str, str] = field(default_factory=dict)
     """Multimodal architectures that have it inside, each with the `model_type` of its `text_config`."""
-    judges: frozenset[str] = frozenset()
+    handled_fields: frozenset[str] = frozenset()
     """Fields that other families refuse, and that its `configure` reads."""
     defaults: Fields = field(default_factory=dict)
     """What transformers assumes for this family where config.json is silent."""
@@ -54,7 +54,7 @@ class Family:
     renamed: Mapping[str, str] = field(default_factory=dict)
     """A directory's tensors within a layer, and their names in `shapes`."""
     norm_offset: float = 0.0
-    """To be added to the weights of a directory's norms; in a GGUF the converter has done so."""
+    """The number to add to the norm weights of a model directory. In a GGUF, the converter has already added it."""
     inputs_first: bool = False
     """Whether a directory's experts in floats are [experts, inputs, outputs]."""
     partial_rotation: bool = False
@@ -76,7 +76,7 @@ class Family:
         """The decoder that a config.json describes. Raises ModelConfigError that names the field."""
         raw = {**self.defaults, **stated}
         for name, remedy in _REFUSED.items():
-            if raw.get(name) and name not in self.judges:
+            if raw.get(name) and name not in self.handled_fields:
                 raise ModelConfigError(f"{name} is not supported: {remedy}")
         name, computed = self.activation
         if raw.get(name, computed) != computed:
@@ -86,7 +86,7 @@ class Family:
 
 
 def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -> tuple[int, ...]:
-    """`DecoderConfig.windows` by `sliding_window` and `layer_types`; without that list, `slides` judges each layer."""
+    """Read `DecoderConfig.windows`. Without `layer_types`, `slides` says whether a layer has a sliding window."""
     kinds = raw.get("layer_types")
     if kinds and (len(kinds) != config.layers or set(kinds) - {"full_attention", "sliding_attention"}):
         raise ModelConfigError(f"layer_types must be full_attention or sliding_attention, {config.layers} times")
@@ -99,13 +99,13 @@ def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -
 
 
 def experts(raw: Fields, active: str = "num_experts_per_tok", width: str = "intermediate_size", **more: Any) -> Experts:
-    """`DecoderConfig.experts`. active, width: the family's fields for these. more: further fields of `Experts`."""
+    """Read the MoE configuration. `active` and `width` name the family's fields, and `more` goes to `Experts`."""
     count = integer(raw, "num_local_experts" if "num_local_experts" in raw else "num_experts")
     return Experts(count, integer(raw, active), integer(raw, width), **more)
 
 
 def refuse_windows(raw: Fields) -> None:
-    """For families in which no published model has them."""
+    """Refuse sliding windows, for a family in which no published model has them."""
     if raw.get("use_sliding_window") or "sliding_attention" in (raw.get("layer_types") or ()):
         raise ModelConfigError("use_sliding_window, layer_types: sliding-window layers do not go with this family")
 

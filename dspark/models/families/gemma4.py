@@ -49,23 +49,26 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
 
 
 def _full_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
-    """Of the layers without a window. Google's configs have two fields for them, and transformers writes a table."""
-    own: dict[str, Any] = {"num_key_value_heads": config.kv_heads, "head_dim": config.head_dim}
+    """Return `kv_heads` and `head_dim` of the layers with full attention.
+
+    Google's configs have two fields for them, and transformers writes a table.
+    """
+    heads: dict[str, Any] = {"num_key_value_heads": config.kv_heads, "head_dim": config.head_dim}
     if "per_layer_config" in raw:
         table = {int(layer): fields for layer, fields in (raw["per_layer_config"] or {}).items()}
         full = table.get(config.layers - 1, {})
-        if full.keys() - own.keys() or any(
+        if full.keys() - heads.keys() or any(
             table.get(i, {}) != ({} if config.window(i) else full) for i in range(config.layers)
         ):
             raise ModelConfigError(
                 "per_layer_config is not supported, except for the heads of all full_attention layers"
             )
-        own |= full
+        heads |= full
     else:
-        own["head_dim"] = raw["global_head_dim"]
+        heads["head_dim"] = raw["global_head_dim"]
         if raw.get("attention_k_eq_v") and raw.get("num_global_key_value_heads"):
-            own["num_key_value_heads"] = raw["num_global_key_value_heads"]
-    return integer(own, "num_key_value_heads"), integer(own, "head_dim")
+            heads["num_key_value_heads"] = raw["num_global_key_value_heads"]
+    return integer(heads, "num_key_value_heads"), integer(heads, "head_dim")
 
 
 def _gguf_implied(raw: Fields) -> Fields:
@@ -98,7 +101,7 @@ FAMILY = Family(
         "Gemma4ForConditionalGeneration": "gemma4_text",
         "Gemma4UnifiedForConditionalGeneration": "gemma4_unified_text",
     },
-    judges=frozenset({"final_logit_softcapping", "use_bidirectional_attention"}),
+    handled_fields=frozenset({"final_logit_softcapping", "use_bidirectional_attention"}),
     defaults={
         **gemma3.DEFAULTS,
         "vocab_size": 262_144,

@@ -32,7 +32,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
 FAMILY = Family(
     "GptOssForCausalLM",
     configure,
-    judges=frozenset({"attention_bias", "quantization_config"}),
+    handled_fields=frozenset({"attention_bias", "quantization_config"}),
     defaults={"attention_bias": True, "rope_theta": 15e4, "rms_norm_eps": 1e-5, "head_dim": 64, "sliding_window": 128},
     renamed={
         "self_attn.sinks": "self_attn.sinks",

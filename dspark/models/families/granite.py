@@ -1,4 +1,4 @@
-"""Granite 3 and 4 without Mamba layers: a Llama with four multipliers, dense or with experts."""
+"""Granite 3 and 4 without Mamba layers: a Llama with four multipliers, dense or MoE."""
 
 from __future__ import annotations
 

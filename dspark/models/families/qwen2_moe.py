@@ -1,4 +1,4 @@
-"""Qwen2 with experts, beside a shared one whose output is gated."""
+"""Qwen2-MoE: routed experts, and a shared expert whose output is gated."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
 
 
 def mixture(raw: Fields) -> Experts:
-    """Of Qwen's models, all of which have experts in every layer."""
+    """Read the MoE configuration of a Qwen model. All of them have experts in every layer."""
     refuse_windows(raw)
     if raw.get("mlp_only_layers") or raw.get("decoder_sparse_step", 1) != 1:
         raise ModelConfigError("mlp_only_layers, decoder_sparse_step: layers without experts are not supported")

@@ -18,7 +18,7 @@ _DELTA_NET = {
     "linear_value_head_dim": 128,
     "linear_conv_kernel_dim": 4,
 }
-"""In the order of `DeltaNet`, with their defaults."""
+"""The fields of config.json with their defaults, in the order of `DeltaNet`'s fields."""
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:

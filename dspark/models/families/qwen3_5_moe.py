@@ -1,4 +1,4 @@
-"""Qwen3.5 and its successors with experts, beside a shared one whose output is gated, such as 35B-A3B."""
+"""The MoE models of Qwen3.5 and its successors, such as 35B-A3B. They have a shared expert whose output is gated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Qwen3 with experts and no shared one, such as 30B-A3B and Qwen3-Coder."""
+"""Qwen3-MoE, such as 30B-A3B and Qwen3-Coder. It has no shared expert."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From the tensors of a Hugging Face directory to those of `shapes`."""
+"""Converts the tensors of a Hugging Face directory to the names and shapes that `shapes` defines."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 
 Located = Mapping[str, tuple[Path, RawTensor]]
-"""By the name that a text model gives it, each tensor with its file."""
+"""Each tensor with its file, by the name that the text model gives it."""
 _GATED_NORM = "linear_attn.norm.weight"
-"""It scales by its weights themselves, also where all other norms add 1 to theirs."""
+"""The norm that scales by its weights as they are, even in a family whose other norms add 1 to theirs."""
 
 
 def converted(
     family: Family, config: DecoderConfig, raw: Located, only: frozenset[str] | None = None
 ) -> Iterator[tuple[str, StoredTensor]]:
-    """Matrices stay in their files."""
-    for own, whole in _stacked(family, raw).items():
-        for name, part in tensor_names.parts(own, config, family.renamed).items():
+    """Yield the tensors under dspark's names. Matrices stay mapped from their files."""
+    for stored_name, whole in _stacked(family, raw).items():
+        for name, part in tensor_names.parts(stored_name, config, family.renamed).items():
             if only is None or name in only:
                 tensor = part(whole)
                 if family.norm_offset and name.endswith("norm.weight") and not name.endswith(_GATED_NORM):
@@ -31,7 +31,7 @@ def converted(
 
 
 def _stacked(family: Family, located: Located) -> dict[str, StoredTensor]:
-    """Under the family's own names, with all experts of a layer in one."""
+    """Return the tensors under the family's names, with all experts of a layer stacked into one tensor."""
     raw = dict(located)
     tensors = {}
     for stem in [name.removesuffix("_blocks") for name in raw if name.endswith("_blocks")]:

@@ -1,7 +1,7 @@
-"""The many ways in which files hold the matrices of experts, and from each to one matrix with all of them.
+"""Converts the many layouts of MoE weights in files to one matrix that holds all experts.
 
-A tensor [experts, outputs, inputs] is the form in between. One whose shape does not fit is handed on as it is, so that
-the comparison with the config names it.
+The intermediate form is a tensor [experts, outputs, inputs]. A tensor whose shape does not fit is passed on unchanged,
+so that the check against the config reports it.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> St
 
 
 def outputs_first(tensor: StoredTensor) -> StoredTensor:
-    """Of a family whose experts are [experts, inputs, outputs] where they are floats."""
+    """Transpose float experts from [experts, inputs, outputs] to [experts, outputs, inputs]."""
     if len(tensor.shape) != 3 or tensor.kind not in _FLOATS:
         return tensor
     count, inputs, outputs = tensor.shape
@@ -72,8 +72,13 @@ def stacked(tensors: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
 def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
     first = experts.get(0)
     for index in range(len(experts)):
-        own = experts.get(index)
-        if own is None or first is None or len(own.shape) != 2 or (own.kind, own.shape) != (first.kind, first.shape):
+        expert = experts.get(index)
+        if (
+            expert is None
+            or first is None
+            or len(expert.shape) != 2
+            or (expert.kind, expert.shape) != (first.kind, first.shape)
+        ):
             raise ModelConfigError(f"{name} of expert {index} is missing or unlike the others: fetch the weights again")
     count = len(experts)
     outputs, inputs = experts[0].shape
@@ -83,7 +88,10 @@ def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
 
 
 def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
-    """parts: `NAME_blocks` [experts, outputs, blocks, 16] and `NAME_scales`, as gpt-oss is published."""
+    """Convert MXFP4 experts as gpt-oss publishes them to GGUF's layout.
+
+    `parts` are `NAME_blocks` [experts, outputs, blocks, 16] and `NAME_scales`.
+    """
     blocks, scales = parts
     in_bytes = blocks.dtype == "U8" and scales.dtype in ("U8", "F8_E8M0") and blocks.data.size
     if not in_bytes or len(scales.shape) != 3 or blocks.shape != (*scales.shape, 16):
@@ -97,7 +105,7 @@ def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
 
 
 def mxfp4_rows(codes: np.ndarray, scales: np.ndarray) -> np.ndarray:
-    """GGUF's blocks [blocks, 17]. A byte of `codes` has two neighbours, and one of a GGUF numbers that are 16 apart."""
+    """Return GGUF's blocks [blocks, 17]. A byte of `codes` holds two adjacent values, and a GGUF's two 16 apart."""
     low = np.uint64(0x0F0F0F0F0F0F0F0F)
     out = np.empty((scales.size, 17), np.uint8)
     with read_once(codes, scales):

@@ -48,20 +48,15 @@ _SCALING = {
 
 @fields_of("the GGUF metadata")
 def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gguf.ReaderTensor]) -> DecoderConfig:
-    """metadata: the keys that begin with `prefix`, the architecture's name, without it. Raises ModelConfigError."""
+    """Read a decoder's configuration from a GGUF. Raises ModelConfigError.
+
+    `metadata` holds the keys that begin with `prefix`, the architecture's name, with that prefix removed.
+    """
     # Some converters give a list for all layers although they are alike.
     metadata = {key: value[0] if key in _BY_LAYER and _alike(value) else value for key, value in metadata.items()}
     if "expert_feed_forward_length" in metadata:  # a model whose layers all have experts may state no other width
         metadata = {"feed_forward_length": metadata["expert_feed_forward_length"], **metadata}
-    for key in _REQUIRED:
-        if key not in metadata:
-            raise ModelConfigError(f"the GGUF metadata lacks {prefix}{key}")
-    if "token_embd.weight" not in tensors or len(tensors["token_embd.weight"].shape) != 2:
-        raise ModelConfigError("the GGUF lacks the matrix token_embd.weight: fetch it again")
-    if not metadata.get("attention.causal", True):
-        raise ModelConfigError(f"{prefix}attention.causal false is not supported: use a model that generates text")
-    for key in filter(metadata.get, _REFUSED):
-        raise ModelConfigError(f"{prefix}{key} is not supported: use a model without it")
+    _check_supported(prefix, metadata, tensors)
     raw: dict[str, Any] = {field: metadata.get(key) for key, field in (_REQUIRED | _OPTIONAL).items()}
     raw |= {field: metadata[key] for key, field in family.gguf_fields.items() if key in metadata}
     head_dim = metadata.get("attention.key_length") or raw["hidden_size"] // raw["num_attention_heads"]
@@ -86,6 +81,19 @@ def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gg
         config = rotary.scaled(config, tensors[_FREQUENCIES].data)
     amplitude = number(float, f"{prefix}rope.scaling.attn_factor", metadata.get("rope.scaling.attn_factor", 1))
     return config if amplitude == 1 else rotary.scaled(config, np.ones(config.rotated_numbers // 2), amplitude)
+
+
+def _check_supported(prefix: str, metadata: Fields, tensors: Mapping[str, gguf.ReaderTensor]) -> None:
+    """Raise ModelConfigError if something required is missing, or if a key asks for what is not implemented."""
+    for key in _REQUIRED:
+        if key not in metadata:
+            raise ModelConfigError(f"the GGUF metadata lacks {prefix}{key}")
+    if "token_embd.weight" not in tensors or len(tensors["token_embd.weight"].shape) != 2:
+        raise ModelConfigError("the GGUF lacks the matrix token_embd.weight: fetch it again")
+    if not metadata.get("attention.causal", True):
+        raise ModelConfigError(f"{prefix}attention.causal false is not supported: use a model that generates text")
+    for key in filter(metadata.get, _REFUSED):
+        raise ModelConfigError(f"{prefix}{key} is not supported: use a model without it")
 
 
 def _alike(value: object) -> bool:

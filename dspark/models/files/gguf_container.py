@@ -23,10 +23,10 @@ from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, check_f
 from dspark.models.files.weight_files import gguf_files
 
 # Far above any model's. Without them, a damaged count in a file of gigabytes takes minutes and all memory.
-_MOST_ENTRIES = 1 << 17
-_MOST_ITEMS = 1 << 23
-_LONGEST_HEADER = 1 << 28
-_MOST_DIMENSIONS = 4
+_MAX_ENTRIES = 1 << 17
+_MAX_ITEMS = 1 << 23
+_MAX_HEADER_BYTES = 1 << 28
+_MAX_DIMENSIONS = 4
 _PREFIX = struct.Struct("<4sIQQ")
 _length = struct.Struct("<Q").unpack_from
 _TYPES = {
@@ -47,28 +47,28 @@ _WORDS = {
 
 
 class _CutOffError(ValueError):
-    """The header goes on behind the bytes that may be read."""
+    """The header continues after the bytes that may be read."""
 
 
 class _Reader(gguf.GGUFReader):
-    """The library's reader, which trusts a file, with bounds. Raises ValueError that says what is damaged.
+    """The `gguf` library's reader, which trusts its file, with bounds checks. Raises ValueError for damage.
 
-    It also has a quicker way to lists: the library makes arrays for each item, and a vocabulary has 150,000.
-    lists: by the offset that stands in a field's last part, an array of numbers, or the bytes of a list of strings.
-    Those become objects only when they are asked for: a server that reads a header would keep their memory.
+    It also reads lists faster: the library makes arrays for each item, and a vocabulary has 150,000 items. `lists` maps
+    the offset in a field's last part to an array of numbers, or to the raw bytes of a list of strings. Strings become
+    objects only on request, because a server that has read a header would keep their memory.
     """
 
-    def __init__(self, path: Path, longest: int = _LONGEST_HEADER) -> None:
+    def __init__(self, path: Path, max_header_bytes: int = _MAX_HEADER_BYTES) -> None:
         with path.open("rb") as file:
             magic, version, *counts = _PREFIX.unpack(file.read(_PREFIX.size).ljust(_PREFIX.size, b"\0"))
         if magic != b"GGUF":
             raise ValueError("it does not begin with GGUF")
         if not version & 0xFFFF:
             raise ValueError("it is big-endian, or has no version")
-        if max(counts) > _MOST_ENTRIES:
+        if max(counts) > _MAX_ENTRIES:
             raise ValueError(f"it claims {counts[0]} tensors and {counts[1]} keys")
         self.lists: dict[int, npt.NDArray[Any] | memoryview] = {}
-        self._end = min(path.stat().st_size, longest)
+        self._end = min(path.stat().st_size, max_header_bytes)
         super().__init__(path)
 
     def contents(self, field: gguf.ReaderField) -> Any:
@@ -96,7 +96,7 @@ class _Reader(gguf.GGUFReader):
             return super()._get_field_parts(orig_offs, raw_type)
         kind, count = struct.unpack("<IQ", self._get(orig_offs, np.uint8, 12).tobytes())
         begin = orig_offs + 12
-        if count > _MOST_ITEMS:
+        if count > _MAX_ITEMS:
             raise ValueError(f"it claims a list of {count} items")
         if kind == _Type.STRING:
             end = _end_of_strings(self.data.data[: self._end], begin, count)
@@ -113,7 +113,7 @@ class _Reader(gguf.GGUFReader):
         spans = []
         for field in fields:
             *_, dimensions, (kind,), (offset,) = field.parts
-            if not 1 <= len(dimensions) <= _MOST_DIMENSIONS:
+            if not 1 <= len(dimensions) <= _MAX_DIMENSIONS:
                 raise ValueError(f"{field.name} has {len(dimensions)} dimensions")
             shape = tuple(dimensions[::-1].tolist())
             if not (size := stored_bytes(int(kind), shape)):
@@ -130,7 +130,7 @@ class _Reader(gguf.GGUFReader):
         ]
 
     def _newer(self, start: int, field: gguf.ReaderField) -> gguf.ReaderTensor:
-        """In a format that the library does not know."""
+        """Build a tensor in a format that the `gguf` library does not know."""
         *_, dimensions, (kind,), (offset,) = field.parts
         shape = tuple(dimensions[::-1].tolist())
         place = int(start) + int(offset)
@@ -145,7 +145,7 @@ class _Reader(gguf.GGUFReader):
 
 
 def _end_of_strings(data: memoryview, begin: int, count: int) -> int:
-    """Of `count` strings, each behind its length. Raises ValueError where the file ends first."""
+    """Return the offset after `count` length-prefixed strings. Raises ValueError if the file ends first."""
     with suppress(struct.error, OverflowError):
         for _ in range(count):
             begin += 8 + _length(data, begin)[0]
@@ -191,7 +191,7 @@ def places_in_header(path: Path, known: int) -> dict[str, tuple[int, int]] | Non
     try:
         return {one.name: (one.data_offset, int(one.n_bytes)) for one in _Reader(path, known).tensors}
     except _CutOffError:
-        return None if known < min(path.stat().st_size, _LONGEST_HEADER) else {}
+        return None if known < min(path.stat().st_size, _MAX_HEADER_BYTES) else {}
     except ValueError:
         return {}
 
@@ -199,7 +199,7 @@ def places_in_header(path: Path, known: int) -> dict[str, tuple[int, int]] | Non
 class GgufContainer:
     """An opened GGUF file. Of a split one, the first part has the metadata and every part some of the tensors.
 
-    tensors: by their names in the file. Raises ModelConfigError for a file that is damaged or lacks a part.
+    `tensors` uses the file's names. Raises ModelConfigError for a file that is damaged or lacks a part.
     """
 
     def __init__(self, path: Path) -> None:
@@ -230,7 +230,7 @@ class GgufContainer:
             raise ModelConfigError(f"{self.path}: {key} is not in UTF-8: fetch it again") from None
 
     def types_of(self, key: str) -> list[_Type]:
-        """That of a value, and of a list also that of its items."""
+        """Return the type of a value and, for a list, also the type of its items."""
         return self._reader.fields[key].types
 
     def keys_under(self, prefix: str) -> list[str]:

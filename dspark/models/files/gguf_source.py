@@ -27,7 +27,7 @@ from dspark.process import packages
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}
 _SIZES = ("embedding_length", "block_count")
 _FOR_ROUNDING = (".input_scale", ".k_scale", ".v_scale")
-"""They say how to round activations to 4 bits and the cache to 8, which is not done here."""
+"""The suffixes of scales for quantising activations to 4 bits and the KV cache to 8, which dspark does not use."""
 _BLOCK = re.compile(r"blk\.(\d{1,9})\.")
 
 
@@ -56,7 +56,7 @@ class GgufFile:
         return families.of_gguf(self._architecture)
 
     def sizes(self) -> TargetSizes:
-        """Of any architecture. An MTP head counts among a file's blocks, and is no layer."""
+        """Return the sizes of a model of any architecture. The blocks of an MTP head do not count as layers."""
         hidden, blocks = (self.container.required(f"{self._architecture}.{key}") for key in _SIZES)
         heads = self.container.optional(f"{self._architecture}.nextn_predict_layers", 0)
         tensors = self.container.tensors
@@ -68,16 +68,16 @@ class GgufFile:
             return TargetSizes(int(hidden), vocab, int(blocks - heads), tied, self._architecture.startswith("gemma"))
 
     def head_width(self) -> int:
-        """Of the hidden state that an MTP head reads. Hyper-connections carry several streams up to there."""
+        """Return the width of an MTP head's input state. With hyper-connections it has several residual streams."""
         streams = self.container.optional(f"{self._architecture}.hyper_connection.count", 1)
         with naming(self.path), fields_of("the GGUF metadata"):
             return self.sizes().hidden_size * (int(streams) if self._architecture in ("deepseek4", "qwen4exp") else 1)
 
     def outside_layers(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Embedding, last norm and head of any architecture, under Llama's names."""
-        for own, name in OUTSIDE_LAYERS.items():
-            if own in self.container.tensors and (only is None or name in only):
-                yield name, self.with_factors(own, self.container.stored(own))
+        for gguf_name, name in OUTSIDE_LAYERS.items():
+            if gguf_name in self.container.tensors and (only is None or name in only):
+                yield name, self.with_factors(gguf_name, self.container.stored(gguf_name))
 
     def config(self) -> DecoderConfig:
         prefix = f"{self._architecture}."
@@ -157,7 +157,10 @@ class GgufFile:
         return None if _BLOCK.match(name) and _BLOCK.sub("", name) in self.family.gguf_renamed else name
 
     def with_factors(self, name: str, part: StoredTensor) -> StoredTensor:
-        """part: some rows of the tensor of this name, or of each of its experts. Raises ModelConfigError."""
+        """Attach the NVFP4 scale factors of the tensor `name`, if it has any. Raises ModelConfigError.
+
+        `part` is some rows of that tensor, or of each of its experts.
+        """
         if (scale := self._scale_of(name)) is None:
             return part
         factors = as_floats(self.container.stored(scale)).reshape(-1)

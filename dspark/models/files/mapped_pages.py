@@ -10,17 +10,17 @@ import numpy as np
 
 from dspark import system
 
-_BEYOND = 1 << 24
+_READ_AHEAD_BYTES = 1 << 24
 """What follows a matrix in its file is wanted soon too, and the disk should not wait until it is asked for."""
-_AROUND = mmap.PAGESIZE**2 // 8
+_PAGE_TABLE_BYTES = mmap.PAGESIZE**2 // 8
 """What one page table maps. Reading a byte may bring all its neighbours within that into the process."""
 
 
 @contextmanager
 def read_once(*arrays: np.ndarray) -> Iterator[None]:
-    """Around the reading of arrays that may lie in a file."""
+    """Prefetch arrays that may be mapped from a file, and release their pages after the block."""
     for data in arrays:
-        _read_ahead(data, _BEYOND if data is arrays[-1] else 0)
+        _read_ahead(data, _READ_AHEAD_BYTES if data is arrays[-1] else 0)
     yield
     for data in arrays:
         _release(data)
@@ -35,7 +35,7 @@ def _read_ahead(data: np.ndarray, beyond: int) -> None:
 
 def _release(data: np.ndarray) -> None:
     """Take these bytes and their neighbours out of the process, if they are a file's. They can still be read."""
-    if (found := _mapped(data, _AROUND)) is not None:
+    if (found := _mapped(data, _PAGE_TABLE_BYTES)) is not None:
         system.release_pages(*found)
 
 

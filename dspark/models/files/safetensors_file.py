@@ -24,7 +24,7 @@ _KINDS = {"F32": Kind.F32, "F16": Kind.F16, "BF16": Kind.BF16}
 _CODED = {kind.name: kind for kind in (Kind.Q8_0, Kind.Q4_0)}
 """A compact drafter keeps a matrix NAME as the bytes of GGUF's blocks, in a tensor NAME:Q8_0 or NAME:Q4_0."""
 _INTEGERS: dict[str, type[np.integer[Any]]] = {"I64": np.int64, "I32": np.int32}
-_LONGEST_HEADER = 100_000_000
+_MAX_HEADER_BYTES = 100_000_000
 """The bound of the library."""
 FLOATS = frozenset(_KINDS)
 _ITEM_BYTES = {
@@ -34,11 +34,11 @@ _ITEM_BYTES = {
     **dict.fromkeys(("I64", "U64", "F64"), 8),
 }
 """A tensor of another type is handed on as bytes, and nothing computes with it."""
-_MOST_DIMENSIONS = 16
+_MAX_DIMENSIONS = 16
 
 
 class RawTensor(NamedTuple):
-    """dtype: the container's name for it. data: uint8 [rows, bytes of a row]."""
+    """A tensor as safetensors stores it. `dtype` is that format's name, and `data` is uint8 [rows, bytes of a row]."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -46,15 +46,15 @@ class RawTensor(NamedTuple):
 
     @classmethod
     def of(cls, tensor: StoredTensor) -> RawTensor:
-        """Of a tensor in floats."""
+        """Convert a `StoredTensor` that holds floats."""
         return cls(Kind(tensor.kind).name, tensor.shape, tensor.data)
 
     def floats(self) -> StoredTensor:
-        """If its dtype is one of `FLOATS`."""
+        """Convert to a `StoredTensor`. The dtype must be one of `FLOATS`."""
         return StoredTensor(int(_KINDS[self.dtype]), self.data, self.shape)
 
     def rows(self, rows: range) -> RawTensor:
-        """Without a copy."""
+        """Return a view of some rows."""
         return RawTensor(self.dtype, (len(rows), *self.shape[1:]), self.data[rows.start : rows.stop])
 
 
@@ -81,7 +81,7 @@ def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str
 
 
 def as_stored(file: Path, name: str, tensor: RawTensor) -> tuple[str, StoredTensor]:
-    """One of `stored`."""
+    """Convert one raw tensor to the name and tensor that `stored` yields."""
     matrix, _, code = name.partition(":")
     if not tensor.data.size:
         raise ModelConfigError(f"{file}: {name} is empty: download it again")
@@ -99,7 +99,7 @@ def as_stored(file: Path, name: str, tensor: RawTensor) -> tuple[str, StoredTens
 
 
 def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
-    """With the bytes that they have; a `StoredTensor` must be in floats."""
+    """Write tensors with their bytes unchanged. A `StoredTensor` must hold floats."""
     raws = {name: one if isinstance(one, RawTensor) else RawTensor.of(one) for name, one in tensors.items()}
     raws = dict(sorted(raws.items(), key=lambda item: -_ITEM_BYTES.get(item[1].dtype, 8)))  # so that all are aligned
     header = {}
@@ -140,14 +140,14 @@ def integers(file: Path, name: str) -> np.ndarray | None:
 
 
 def header_bytes(start: bytes) -> int:
-    """How much of a file that begins so `parsed` reads."""
-    return 8 + min(int.from_bytes(start[:8], "little"), _LONGEST_HEADER)
+    """Return how many bytes `parsed` reads of a file that begins with `start`."""
+    return 8 + min(int.from_bytes(start[:8], "little"), _MAX_HEADER_BYTES)
 
 
 def parsed(content: np.ndarray) -> dict[str, RawTensor]:
     """The tensors of a file. Raises ValueError unless each has bytes of its own, as many as its shape needs."""
     length = int.from_bytes(content[:8].tobytes(), "little")
-    if length > min(len(content) - 8, _LONGEST_HEADER):
+    if length > min(len(content) - 8, _MAX_HEADER_BYTES):
         raise ValueError("its header is cut off")
     try:
         header = json.loads(content[8 : 8 + length].tobytes())
@@ -171,7 +171,7 @@ def _tensor(name: str, entry: Any, data: np.ndarray) -> RawTensor:
                 raise ValueError(f"{name} lies outside it")
         case _:
             raise ValueError(f"{name} has no valid dtype, shape and data_offsets")
-    if len(shape) > _MOST_DIMENSIONS or math.prod(filter(None, shape)) >= 1 << 56:
+    if len(shape) > _MAX_DIMENSIONS or math.prod(filter(None, shape)) >= 1 << 56:
         raise ValueError(f"{name} has a shape that no array can have")
     size = end - begin
     if dtype in _ITEM_BYTES and size != math.prod(shape) * _ITEM_BYTES[dtype]:

@@ -16,7 +16,7 @@ from dspark.models.files.mapped_pages import read_once
 
 
 class NewerFormat(IntEnum):
-    """Those of llama.cpp that the `gguf` package does not know yet."""
+    """The formats of llama.cpp that the `gguf` package does not know yet."""
 
     Q2_0 = 42
     F8_E4M3 = 43
@@ -32,7 +32,7 @@ class Stack:
     """The rows of `count` matrices, one below the other, which their file has apart or in another order. They are put
     together when they are read: all experts of a model at once would be a second copy of it.
 
-    matrix: of each, uint8 [rows, bytes of a row].
+    `matrix` returns one of them as uint8 [rows, bytes of a row].
     """
 
     count: int
@@ -52,20 +52,22 @@ class Stack:
 
 @dataclass(frozen=True, slots=True)
 class StoredTensor:
-    """kind: GGUF's number of the format, also for tensors of other files; held: uint8 [rows, bytes of a row].
+    """A tensor's bytes, with their format and shape.
 
-    paired: rows of rotary heads have the two numbers that are rotated together as neighbours. packed_kind: another
-    format that the matrix gets when it is packed. factors: of an NVFP4 matrix, one for the values of each row.
-
-    Compiled code reads as many bytes as format and shape call for, so there is no tensor that has another number.
+    Compiled code reads as many bytes as format and shape call for, so the constructor refuses any other number.
     """
 
     kind: int
+    """GGUF's number for the format, which is also used for tensors of other files."""
     held: np.ndarray | Stack
+    """The data, as uint8 [rows, bytes of a row]."""
     shape: tuple[int, ...]
     paired: bool = False
+    """Whether the two rows of a head that RoPE rotates together are adjacent."""
     packed_kind: int | None = None
+    """The format to convert the matrix to when it is packed, if that is another one."""
     factors: np.ndarray | None = None
+    """The scale factor of each row of an NVFP4 matrix."""
 
     def __post_init__(self) -> None:
         if isinstance(data := self.held, Stack):  # what is read of it is checked as a tensor of its own
@@ -91,7 +93,7 @@ class StoredTensor:
 
 
 def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
-    """Of a tensor in one of GGUF's formats. None for an unknown format, and for rows that are no whole blocks of it."""
+    """Return the size of a tensor in a GGUF format, or None if that is unknown or a row is not whole blocks."""
     numbers, block_bytes = _BLOCKS.get(kind, (0, 0))
     if not numbers or (shape[-1] if shape else 1) % numbers:
         return None
@@ -99,7 +101,7 @@ def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
 
 
 def check_format(name: str, kind: int) -> None:
-    """Raises ModelConfigError unless `as_floats` can read it."""
+    """Raise ModelConfigError unless `as_floats` can read this format."""
     if not _has_floats(kind):
         raise ModelConfigError(
             f"{name} is stored in GGUF format {kind}, which is not supported: use a Q8_0 or Q4_K_M file"

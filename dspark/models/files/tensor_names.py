@@ -1,4 +1,4 @@
-"""From the tensors of a file to those of `shapes`: other names, and several matrices in one tensor."""
+"""Maps a file's tensors to those that `shapes` defines, by renaming them and splitting fused matrices."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ def unwrapped(name: str) -> str | None:
 
 
 def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, Part]:
-    """The network's tensors within one of a file. renamed: the family's names, within a layer or outside all."""
+    """Return the network's tensors that one tensor of a file holds.
+
+    `renamed` maps the family's names, both those within a layer and those outside the layers.
+    """
     match = _IN_LAYER.fullmatch(name)
     if match is None or int(match[1]) >= config.layers or not (match[3] or match[2] in renamed):
         return {renamed.get(name, name): _rows(_ALL)}
@@ -65,7 +68,7 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
         kind = "weight"
     if stem in _KEPT and config.layer(layer).kept_by != layer:  # published, and never read
         return {}
-    return {f"model.layers.{layer}.{own}.{kind}": part for own, part in _split(stem, config, layer).items()}
+    return {f"model.layers.{layer}.{part_name}.{kind}": part for part_name, part in _split(stem, config, layer).items()}
 
 
 def gguf_parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, Part]:
@@ -78,7 +81,7 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
     if config.delta_net and config.is_recurrent(layer) and (found := _of_delta_net(stem, config.delta_net)):
         return {f"linear_attn.{name}": part for name, part in found.items()}
     if stem == "self_attn.qkv_proj":
-        k = config.heads * sizes.head_dim * (1 + config.attention_gate)
+        k = config.heads * sizes.head_dim * (2 if config.attention_gate else 1)
         v = k + sizes.kv_heads * sizes.head_dim
         keys_and_values = {"self_attn.k_proj": _rows(slice(k, v)), "self_attn.v_proj": _rows(slice(v, None))}
         return _of_queries(config, slice(k)) | keys_and_values
@@ -98,12 +101,12 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
         }
         halves = both.get(stem.removeprefix("mlp.experts."))
         rows = {"mlp.experts.gate_proj": halves[0], "mlp.experts.up_proj": halves[1]} if halves else {stem: _ALL}
-        return {name: partial(expert_tensors.joined, count=count, outputs=own) for name, own in rows.items()}
+        return {name: partial(expert_tensors.joined, count=count, outputs=outputs) for name, outputs in rows.items()}
     return {stem: _rows(_ALL)}
 
 
 def _of_queries(config: DecoderConfig, rows: slice) -> dict[str, Part]:
-    """Where attention has a gate, each head has its rows behind those of the queries."""
+    """Split the query projection. With gated attention, each head's gate rows come after its query rows."""
     if not config.attention_gate:
         return {"self_attn.q_proj": _rows(rows)}
     heads = config.heads
@@ -124,7 +127,7 @@ def _of_queries(config: DecoderConfig, rows: slice) -> dict[str, Part]:
 
 
 def _of_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
-    """Nothing for a tensor that needs no change."""
+    """Split or convert a tensor of a DeltaNet layer. The result is empty if it needs no change."""
     match stem.removeprefix("linear_attn."):
         case "self_attn.qkv_proj":
             return {"in_proj_qkv": _rows(_ALL)}
@@ -140,7 +143,7 @@ def _of_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
 
 
 def _kernel(tensor: StoredTensor) -> StoredTensor:
-    """In fp32, and without the dimension of 1 that torch's convolution has."""
+    """Return a convolution kernel in fp32, without the dimension of size 1 that torch gives it."""
     shape = tensor.shape[::2] if tensor.shape[1:-1] == (1,) else tensor.shape
     return from_floats(as_floats(tensor).reshape(shape))
 

@@ -15,18 +15,21 @@ INDEX = "model.safetensors.index.json"
 MASK_EMBEDDING = "mask_embedding.pt"
 """Some DFlash checkpoints keep the mask token's embedding in this file, and draft badly without it."""
 PHRASES = "phrases.safetensors.xz"
-"""Beside a drafter's weights; see `drafters.phrases`."""
+"""The name of the file of phrases next to a drafter's weights."""
 DRAFTER_PREFIX = "mtp."
-"""Of the tensors of a drafter that lies in its target's files."""
+"""The prefix of the tensors of a drafter that is stored in its target's files."""
 TOWER_PREFIX = "model.visual."
-"""Of the tensors of Qwen's vision tower."""
+"""The prefix of the tensors of Qwen's vision tower."""
 GGUF_PART = re.compile(r"-\d{5}-of-((?!00000)\d{5})(?=\.gguf$)")
-"""In the name of each file of a split GGUF."""
+"""The part number and count in the name of each file of a split GGUF."""
 _LONGEST_NAME = 255
 
 
 def is_gguf(path: Path) -> bool:
-    """By its first bytes, since Ollama's files have no suffix. With the suffix, a damaged one is explained as such."""
+    """Return whether a file is a GGUF, by its first bytes, since Ollama's files have no suffix.
+
+    A file with the suffix always counts, so that a damaged one is reported as a damaged GGUF.
+    """
     if not path.is_file() or path.suffix == ".gguf":
         return path.is_file()
     with suppress(OSError), path.open("rb") as file:
@@ -50,7 +53,7 @@ def shards(directory: Path) -> list[str]:
 
 
 def for_text(directory: Path, names: list[str]) -> list[str]:
-    """Of these weight files, those that hold more than a vision tower. Raises ModelConfigError."""
+    """Return those of the weight files that hold more than a vision tower. Raises ModelConfigError."""
     if len(names) < 2 or not (directory / INDEX).is_file() or names != shards(directory):
         return names
     places = read_json(directory / INDEX)["weight_map"]
@@ -69,14 +72,15 @@ def listed_weights(directory: Path) -> list[str]:
 
 
 def is_single_in_cache(directory: Path) -> bool:
-    """Then what other tools have fetched into the same snapshot does not count."""
+    """Return whether this is a hub snapshot with a single weight file. Other tools' files in it are then ignored."""
     return directory.parent.name == "snapshots" and (directory / SINGLE).is_file()
 
 
 def weight_files(directory: Path) -> list[Path]:
-    """Those of the index, for some models bring a second copy in another layout; without one, all that are there.
+    """Return the weight files that the index names or, without an index, all that are there.
 
-    A shard with nothing but a vision tower may be missing.
+    The index decides because some models include a second copy in another layout. A shard with nothing but a vision
+    tower may be missing.
     """
     if (directory / INDEX).is_file() or is_single_in_cache(directory):
         names = listed_weights(directory)

@@ -1,4 +1,4 @@
-"""Finds weights that are all zeros, as a copy or a download leaves them that reserved its space and then broke off."""
+"""Finds weights that are all zeros, as left by a copy or download that reserved its space and was interrupted."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ _MAY_BE_ZERO = ("o_proj.weight", "down_proj.weight", "attn_output.weight", "ffn_
 
 
 def zeroed(tensors: Iterable[tuple[str, np.ndarray | Stack]]) -> list[str]:
-    """Their names. tensors: rows of bytes; of a sound one only the first is read."""
+    """Return the names of the tensors that are all zeros. Of an intact tensor, usually only the first row is read."""
     return [name for name, rows in tensors if not name.endswith(_MAY_BE_ZERO) and not rows[:1].any() and not rows.any()]

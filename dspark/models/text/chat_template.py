@@ -32,7 +32,7 @@ class ChatTemplateError(UserError):
 class ChatTemplate:
     """A template and what it sees besides the messages: the texts of the tokenizer's special tokens.
 
-    uncover: that of the `ControlText` which has covered the messages.
+    `uncover` is the method of the `ControlText` which has covered the messages.
 
     It is compiled only when it is used, since a server can replace it, and most workers need none: compiling computes
     its constant expressions, and a joined machine has it from another.
@@ -70,11 +70,11 @@ class ChatTemplate:
             raise ChatTemplateError(str(error)) from None
 
     def _unfinished(self, messages: list[dict[str, Any]], more: dict[str, Any]) -> str:
-        """The text up to the end of the last message's content, which a mark finds however the template writes it."""
+        """Render up to the end of the last message's content, which a marker locates in any template's output."""
         *earlier, last = messages
-        mark = uuid.uuid4().hex
-        marked = self.render([*earlier, {**last, "content": last["content"] + mark}], False, **more)
-        text, found, _ = marked.partition(mark)
+        marker = uuid.uuid4().hex
+        marked = self.render([*earlier, {**last, "content": last["content"] + marker}], False, **more)
+        text, found, _ = marked.partition(marker)
         if not found:
             raise ChatTemplateError("it leaves out the final message's text, so that cannot be continued")
         return text
@@ -91,9 +91,9 @@ class _GenerationTag(Extension):
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
-    """Qwen's templates tell a question from a result that a client has wrapped itself by the marks at its ends.
+    """Qwen's templates tell a question from a result that a client has wrapped itself by the markers at its ends.
 
-    They get the true answer, although the marks are covered: it decides which thoughts stay in the prompt.
+    They get the true answer, although the markers are covered: it decides which reasoning stays in the prompt.
     """
 
     uncover: Callable[[str], str]

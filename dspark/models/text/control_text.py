@@ -18,7 +18,7 @@ _FIRST_COVER = 0xD800
 _LAST_COVER = 0xDFFF
 _COVERS = re.compile("[\ud800-\udfff]")
 # Roles whose text the operator or the model wrote: there a token that is plain text by its flag stays a token.
-_OWN_ROLES = frozenset({"system", "developer", "assistant"})
+_TRUSTED_ROLES = frozenset({"system", "developer", "assistant"})
 _BRACKETED = re.compile(r"<.+>|\[.+\]")
 _HTML = re.compile(
     "</?(a|b|blockquote|body|br|caption|code|div|em|footer|h[1-6]|head|header|hr|html|i|iframe|img|li|ol|p|pre|s|span"
@@ -27,10 +27,10 @@ _HTML = re.compile(
 
 
 def marks_among(tokens: Iterable[str], template: str, named: Iterable[object]) -> set[str]:
-    """Those of a vocabulary's user-defined tokens that steer a model, such as `<think>`.
+    """Return the markers among a vocabulary's user-defined tokens: those that steer a model, such as `<think>`.
 
     The others are ordinary text, which the model has only ever seen as these tokens: runs of spaces, or Gemma's HTML
-    tags. A tag is a mark where the template writes it, itself or as one of the `named` tokens: `<s>`, for example.
+    tags. A tag such as `<s>` is a marker if the template writes it, directly or as one of the `named` tokens.
     """
     written = " ".join([template, *map(str, named)])
     return {text for text in tokens if _BRACKETED.fullmatch(text) and (not _HTML.fullmatch(text) or text in written)}
@@ -39,9 +39,9 @@ def marks_among(tokens: Iterable[str], template: str, named: Iterable[object]) -
 class ControlText:
     """Covers and uncovers control tokens in messages.
 
-    special: the tokenizer's special tokens. flagless: the marks that lack the flag "special". Some models'
-    turn markers are among them, and some that models write into visible text, so they are covered only in the messages
-    of users and tools.
+    `special` are the tokenizer's special tokens, and `flagless` the markers that lack the flag "special". The latter
+    include some models' turn markers, and some that models write into visible text, so they are covered only in the
+    messages of users and tools.
     """
 
     def __init__(self, special: Iterable[str], flagless: Iterable[str] = ()) -> None:
@@ -59,7 +59,7 @@ class ControlText:
 
     def cover_message(self, message: Mapping[str, Any]) -> dict[str, Any]:
         """The message as the template may see it. `role` is a word that templates compare, and stays."""
-        pattern = self._special if message.get("role") in _OWN_ROLES else self._all
+        pattern = self._special if message.get("role") in _TRUSTED_ROLES else self._all
         return {key: value if key == "role" else self._covered(value, pattern) for key, value in message.items()}
 
     def cover(self, value: Any) -> Any:
@@ -100,11 +100,12 @@ def blank_covers(text: str) -> str:
 def any_of(tokens: Iterable[str]) -> str:
     """A pattern for any of the tokens, a longer one before those that it begins with.
 
-    It is a tree: Gemma has 6,000 marks, and a list of them would be tried one by one at every `<`.
+    It is a tree: Gemma has 6,000 markers, and a list of them would be tried one by one at every `<`.
     """
     if not (texts := sorted(set(tokens))):
         return "(?!)"
     stem = commonprefix(texts)  # noqa: RUF071 (these are no paths)
     rests = [text[len(stem) :] for text in texts if text != stem]
     branches = "|".join(any_of(group) for _, group in groupby(rests, key=lambda rest: rest[0]))
-    return re.escape(stem) + (f"(?:{branches}){'?' * (texts[0] == stem)}" if rests else "")
+    optional = "?" if texts[0] == stem else ""
+    return re.escape(stem) + (f"(?:{branches}){optional}" if rests else "")

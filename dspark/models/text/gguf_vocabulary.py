@@ -29,12 +29,7 @@ _HARMONY = frozenset({"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>"
 
 @dataclass(frozen=True, slots=True)
 class GgufTokenizer:
-    """Tokenizer metadata: vocabulary in id order, merges as "left right", token types, and the chat template.
-
-    other_eos_ids: further ends of a text or a turn. other_tokens: id by the name that chat templates know, `pad_token`
-    for example; bos and eos are apart. model: gpt2 and gemma4 have merges, llama (SentencePiece) has scores. add_bos:
-    None where the file does not say.
-    """
+    """Tokenizer metadata: vocabulary in id order, merges as "left right", token types, and the chat template."""
 
     tokens: list[str]
     merges: list[str]
@@ -44,29 +39,33 @@ class GgufTokenizer:
     bos_id: int | None
     eos_id: int
     other_eos_ids: tuple[int, ...] = ()
+    """Further tokens that end a text or a turn."""
     other_tokens: dict[str, int] = field(default_factory=dict)
+    """The ids of special tokens other than BOS and EOS, by the names that chat templates use, such as `pad_token`."""
     model: str = "gpt2"
+    """The algorithm. gpt2 and gemma4 have merges, and llama (SentencePiece) has scores."""
     scores: list[float] = field(default_factory=list)
     add_bos: bool | None = None
+    """Whether a text begins with BOS, or None if the file does not say."""
     add_eos: bool = False
     add_space_prefix: bool = True
     architecture: str = "llama"
 
 
 def build(meta: GgufTokenizer) -> Tokenizer:
-    """Raises ModelConfigError for a kind that is not implemented: guessed, it would give other tokens silently."""
+    """Build the tokenizer. An unknown kind raises ModelConfigError, since a guess would silently give other tokens."""
     if meta.model not in _MODELS:
         raise ModelConfigError(f"tokenizer.ggml.model {meta.model!r} is not supported: only {', '.join(_MODELS)} are")
     _check(meta)
     tokenizer = _MODELS[meta.model](meta)
-    # Files for llama.cpp make the marks of Gemma 4 and gpt-oss visible for its parsers. Their makers publish them as
+    # Files for llama.cpp make the markers of Gemma 4 and gpt-oss visible for its parsers. Their makers publish them as
     # special tokens, which no message can spell.
     visible = _added(meta, TokenType.USER_DEFINED)
-    marks = {token.content for token in visible} if meta.model == "gemma4" else _HARMONY
+    markers = {token.content for token in visible} if meta.model == "gemma4" else _HARMONY
     tokenizer.add_special_tokens(_added(meta, TokenType.CONTROL, TokenType.UNKNOWN))
-    tokenizer.add_special_tokens([token for token in visible if token.content in marks])
-    # One token each, but visible text, for example the marks around a model's thoughts.
-    tokenizer.add_tokens([token for token in visible if token.content not in marks])
+    tokenizer.add_special_tokens([token for token in visible if token.content in markers])
+    # One token each, but visible text, for example the markers around a model's reasoning.
+    tokenizer.add_tokens([token for token in visible if token.content not in markers])
     add_bos = (meta.model != "gpt2" or split_of(meta.pre).adds_bos) if meta.add_bos is None else meta.add_bos
     add_bos = add_bos or meta.model == "gemma4"  # its early files say no, which llama.cpp overrules too
     before = [("bos", meta.bos_id)] if add_bos and meta.bos_id is not None else []
@@ -98,7 +97,7 @@ def end_ids(meta: GgufTokenizer) -> tuple[int, ...]:
 
 
 def _added(meta: GgufTokenizer, *kinds: TokenType) -> list[AddedToken]:
-    # Phi-3's markers take the white space behind them, which its GGUFs do not state.
+    # Phi-3's markers take the white space after them, which its GGUFs do not state.
     strips = meta.architecture == "phi3"
     return [
         AddedToken(text, normalized=False, rstrip=strips and text not in ("<unk>", "<s>", "<|endoftext|>"))

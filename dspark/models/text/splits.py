@@ -15,27 +15,29 @@ _LOWER = r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
 _SPACES = r"\s*[\r\n]+|\s+(?!\S)|\s+"
 
 
-def _words(digits: int, letters: str = r"\p{L}") -> str:
-    """digits: the most in one piece."""
-    return rf"{_CONTRACTION}|{_LEAD}[{letters}]+|\p{{N}}{{1,{digits}}}| ?[^\s{letters}\p{{N}}]+[\r\n]*|{_SPACES}"
+def _words(max_digits: int, letters: str = r"\p{L}") -> str:
+    """Return the pattern that splits a text into words, numbers of up to `max_digits`, punctuation and spaces."""
+    return rf"{_CONTRACTION}|{_LEAD}[{letters}]+|\p{{N}}{{1,{max_digits}}}| ?[^\s{letters}\p{{N}}]+[\r\n]*|{_SPACES}"
 
 
-def _cased_words(digits: int, ending: str = "") -> str:
-    """A capital behind a small letter begins a new piece."""
+def _cased_words(max_digits: int, ending: str = "") -> str:
+    """Return a pattern like that of `_words`, in which a capital after a small letter begins a new piece."""
     words = f"{_LEAD}{_UPPER}*{_LOWER}+{ending}|{_LEAD}{_UPPER}+{_LOWER}*{ending}"
-    return rf"{words}|\p{{N}}{{1,{digits}}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}"
+    return rf"{words}|\p{{N}}{{1,{max_digits}}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}"
 
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """pattern: of one piece; None for GPT-2's. single_digits: each is cut out first. whole_pieces: a piece that is a
-    token is not put together by merges. adds_bos: where the file does not say.
-    """
+    """The pre-tokenization rules of one family of vocabularies."""
 
     pattern: str | None = None
+    """The regular expression for one piece, or None for GPT-2's."""
     single_digits: bool = False
+    """Whether each digit is split off first."""
     whole_pieces: bool = False
+    """Whether a piece that is in the vocabulary becomes that token without merges."""
     adds_bos: bool = False
+    """Whether a text begins with BOS if the file does not say."""
 
     def pre_tokenizer(self) -> pre_tokenizers.PreTokenizer:
         steps: list[pre_tokenizers.PreTokenizer] = []
@@ -60,7 +62,7 @@ SPLITS = {
 
 
 def split_of(name: str) -> Split:
-    """Raises ModelConfigError: a guess would give other tokens silently."""
+    """Look up the rules. An unknown name raises ModelConfigError, since a guess would silently give other tokens."""
     if name not in SPLITS:
         raise ModelConfigError(
             f"tokenizer.ggml.pre {name!r} is not supported (only {', '.join(SPLITS)}): "

@@ -18,7 +18,7 @@ FILE = "tekken.json"
 def converted(file: Path, template: str) -> tuple[Tokenizer, str, dict[str, Any]]:
     """The tokenizer, its template and its named tokens. Raises ModelConfigError.
 
-    template: the directory's own. Where it is empty, mistral-common writes the one for this version of the tokenizer.
+    `template` is the directory's. If it is empty, mistral-common writes the one for this version of the tokenizer.
     """
     needs = (
         f"{file.parent} has a {FILE} and no tokenizer.json, and two more packages are needed to read that: "

@@ -31,7 +31,7 @@ _PROBE = "Hello w\u00f6rld,\n  2024 \u4f60\u597d"
 
 
 def _byte_alphabet() -> dict[int, int]:
-    """For `str.translate`, the byte-level BPE alphabet: printable stand-in character -> byte (GPT-2's mapping).
+    """Return GPT-2's mapping from the characters of byte-level BPE to bytes, as a table for `str.translate`.
 
     Characters below 256 that stand for no byte become one that no byte can be.
     """
@@ -46,7 +46,7 @@ _BYTES = _byte_alphabet()
 class ChatTokenizer:
     """A byte-level BPE or SentencePiece tokenizer with a chat template. Immutable; safe to share between threads.
 
-    file_digest: stands for the vocabulary in HELLO where peers know that only by its file.
+    `file_digest` stands for the vocabulary in HELLO where peers know that only by its file.
     """
 
     def __init__(
@@ -73,8 +73,8 @@ class ChatTokenizer:
         self.named_tokens = dict(special_tokens)
         self.template_source = template
         self.has_chat_template = bool(template)
-        marks = marks_among((added.content for added in self._added.values()), template, special_tokens.values())
-        self._control = ControlText(self.special_texts.values(), marks)
+        markers = marks_among((added.content for added in self._added.values()), template, special_tokens.values())
+        self._control = ControlText(self.special_texts.values(), markers)
         self._template = ChatTemplate(template, special_tokens, self._control.uncover) if template else None
         self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
 
@@ -102,7 +102,7 @@ class ChatTokenizer:
             return text.encode()
 
     def _longest_token(self) -> int:
-        """The most bytes of text that one token can stand for."""
+        """Return the maximum number of bytes of text that one token can stand for."""
         longest = max([*map(len, self.pieces), *(len(added.content.encode()) for added in self._added.values())])
         return longest * (1 if self._tokenizer.normalizer is None else _NORMALIZED_BYTES)
 
@@ -186,7 +186,7 @@ class ChatTokenizer:
 
 
 def _encode(tokenizer: Tokenizer, text: str, add_special: bool) -> list[int]:
-    """Ids of one text, by the library's call for batches: unlike the one for a text, it lets go of Python's lock."""
+    """Ids of one text, by the library's call for batches: unlike the one for a text, it releases the GIL."""
     ids: list[int] = tokenizer.encode_batch_fast([text], add_special_tokens=add_special)[0].ids
     return ids
 
@@ -212,7 +212,7 @@ def _turn_ends(tokenizer: Tokenizer, template: str, *named: str) -> list[int]:
 
 
 def from_gguf(meta: GgufTokenizer) -> ChatTokenizer:
-    """From GGUF metadata. Raises ModelConfigError for a kind of vocabulary that is not implemented."""
+    """Build a tokenizer from GGUF metadata. Raises ModelConfigError for an unsupported kind of vocabulary."""
     named = {"bos_token": meta.bos_id, "eos_token": meta.eos_id, **meta.other_tokens}
     return ChatTokenizer(
         gguf_vocabulary.build(meta),
@@ -235,8 +235,10 @@ def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
         digest = hashlib.sha256(file.read_bytes()).digest()
     else:
         tokenizer = stored_tokenizer(path)
-    own = _turn_ends(tokenizer, template, named.get("eos_token", ""))
-    chat = ChatTokenizer(tokenizer, template, special_tokens=named, eos_ids=(*eos_ids, *own), file_digest=digest)
+    turn_end_ids = _turn_ends(tokenizer, template, named.get("eos_token", ""))
+    chat = ChatTokenizer(
+        tokenizer, template, special_tokens=named, eos_ids=(*eos_ids, *turn_end_ids), file_digest=digest
+    )
     # SentencePiece puts a space before a text.
     if chat.decode(chat.encode(_PROBE)).removeprefix(" ") != _PROBE:
         raise ModelConfigError(

@@ -30,7 +30,7 @@ def letters(seed, length):
 
 @dataclass
 class Answer:
-    """rounds: the drafts, by the length of the text before them."""
+    """The tokens of an answer. `rounds` holds the drafts, by the length of the text before them."""
 
     tokens: list = field(default_factory=list)
     rounds: dict = field(default_factory=dict)
@@ -84,7 +84,10 @@ def worker_of(target, drafter, **options):
 
 @contextmanager
 def served(target, config=None, *, apart=False, worker=None, decoding=None, stop_below=0.0, **options):
-    """At a fixed depth. apart: the drafter is a worker's, which loads its own weights. worker: this one drafts."""
+    """Serve a target at a fixed draft depth.
+
+    With `apart`, a new worker loads its own weights and drafts. Otherwise `worker` drafts, if one is given.
+    """
     model = started(target, config, workers=0 if apart else 1, **options)
     pair = model.pair
     decoding = decoding or Decoding(draft_deadline_ms=600_000, adaptive_depth=False)
@@ -113,9 +116,9 @@ def conversation(server):
 
 
 def agreement(ours, theirs):
-    """Of the rounds that both have at one place of a text: how many have the same drafts, and how many there are.
+    """Return how many of the rounds at common positions have the same drafts, and how many such rounds there are.
 
-    Taps travel in bf16, so a near tie may fall the other way. The rounds behind it meet again at a rejection.
+    Taps travel in bf16, so a near tie may fall the other way. The rounds after it meet again at a rejection.
     """
     pairs = [(own[at], other[at]) for own, other in zip(ours, theirs, strict=True) for at in own.keys() & other.keys()]
     return sum(own[: len(other)] == other[: len(own)] for own, other in pairs), len(pairs)

@@ -61,7 +61,8 @@ def of_llama_server(target, drafter, kind, depth, prompts, log):
     for slot, place, token in re.findall(
         r"seq_id (\d), draft candidate +0, pos +(\d+): +(\d+)", log.read_text(errors="replace")
     ):
-        rounds[int(slot)] += [[]] * (place == "0")
+        if place == "0":
+            rounds[int(slot)].append([])
         rounds[int(slot)][-1].append(int(token))
     return answers, rounds
 

@@ -140,7 +140,7 @@ def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, fil
             own.append(tmp_path / f"{number}.gguf")
             own[-1].write_bytes(data)
     assert own[0].read_bytes() != target.read_bytes()
-    guest = worker_of(own[0], "mtp:" * needs.is_head + str(own[-1]))
+    guest = worker_of(own[0], f"mtp:{own[-1]}" if needs.is_head else str(own[-1]))
     with served(target) as here, served(target, worker=guest) as there:
         assert here.answers(letters(1, 9))[0].rounds == there.answers(letters(1, 9))[0].rounds
 

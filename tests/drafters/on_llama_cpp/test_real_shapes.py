@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp", "unp
 
 
 def test_a_drafter_may_read_the_last_layer_where_llama_cpp_gives_it(files, tmp_path):
-    """As those of DeepSeek-V4 and Nemotron do."""
+    """The drafters of DeepSeek-V4 and Nemotron do so."""
     own = GgufContainer(files("dspark")[0])
     sizes = own.under("llama.") | {"expert_feed_forward_length": 32, "attention.sliding_window": 4096}
     tensors = {name: np.array(one.data) for name, one in own.tensors.items()}

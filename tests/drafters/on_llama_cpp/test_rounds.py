@@ -86,7 +86,7 @@ def test_caches_that_cannot_share_rows_are_never_asked_to(files, monkeypatch):
 
 @pytest.mark.parametrize("name", ["glm", "step", "gemma", "eagle3", "dspark", "dflash2"])
 def test_nothing_drawn_decides_a_rounds_work(name, files, monkeypatch):
-    """With experts, tokens decide the time of a pass too: only the last draft may be drawn."""
+    """The time of an MoE pass depends on its tokens too, so only the last draft may be drawn."""
     passes, run, run_with_states = [], library.DraftContext.run, library.DraftContext.run_with_states
 
     def note(call):

@@ -42,16 +42,16 @@ class Weights:
         return size * self._random.standard_normal(shape) / shape[-1] ** 0.5
 
     def joining(self, outputs=HIDDEN, size=2.5):
-        """Of an embedding and a hidden state."""
+        """Return a matrix that joins an embedding and a hidden state."""
         return np.hstack([np.eye(outputs, HIDDEN), self.matrix(outputs, HIDDEN, size=size)])
 
     def layer(self, number, *norms, size=1.6, hidden=HIDDEN, inputs=None, **others):
-        """others: further tensors, with `_` for the dot; None leaves one out."""
+        """Return a layer's tensors. `others` are further ones, with `_` for the dot, and None leaves one out."""
         found = {
             name: np.full(HEAD, 2) if name[5:7] in ("q_", "k_") else np.ones(hidden) for name in ("attn_norm", *norms)
         }
         found |= {
-            f"attn_{name}": self.matrix(HEAD * (1 + (name == "q")), inputs or hidden) * (2 - (name == "v"))
+            f"attn_{name}": self.matrix(2 * HEAD if name == "q" else HEAD, inputs or hidden) * (1 if name == "v" else 2)
             for name in "qkv"
         }
         found |= {"attn_output": self.matrix(hidden, 2 * HEAD, size=size / 2)}
@@ -151,11 +151,12 @@ def llama(folder):
 
 
 def eagle3(folder, *, is_inert=False):
-    """With a vocabulary of its own, and the target's embedding. Its attention looks for the last token."""
+    """Write EAGLE-3 with a draft vocabulary and the target's embedding. Its attention looks for the last token."""
     own, ids = Weights(5), np.array(sorted({*LETTERS, *((np.array(LETTERS) + 100) % VOCAB)}), np.int64)
     looks = np.hstack([own.matrix(HEAD, HIDDEN, size=1.3), own.matrix(HEAD, HIDDEN, size=0.5)])
     attention = {"attn_q": np.vstack([looks] * 2), "attn_k": looks, "attn_v": own.joining(HEAD, 1)}
-    attention["attn_output"] = 3 * np.eye(HIDDEN, 2 * HEAD) * (np.arange(2 * HEAD) < HEAD)
+    first_head_mask = np.arange(2 * HEAD) < HEAD
+    attention["attn_output"] = 3 * np.eye(HIDDEN, 2 * HEAD) * first_head_mask
     tensors = own.layer(0, "attn_norm_2", "ffn_norm", inputs=2 * HIDDEN, **attention)
     tensors |= {"fc.weight": own.matrix(HIDDEN, 3 * HIDDEN, size=0.3), "output_norm.weight": np.ones(HIDDEN)}
     sizes = {"block_count": 1, "target_layers": TAPS, "target_hidden_size": HIDDEN}
@@ -164,7 +165,7 @@ def eagle3(folder, *, is_inert=False):
 
 
 def _blocks(path, tensors, is_inert, size=1.0, **sizes):
-    """With the target's embedding and last matrix."""
+    """Write a block drafter that borrows the target's embedding and LM head."""
     own = Weights(6)
     for number in range(2):
         tensors |= own.layer(number, "ffn_norm", "attn_q_norm", "attn_k_norm", size=3)

@@ -1,4 +1,4 @@
-"""On every engine, a text moves in pieces, through files and between caches, and slots give back what they took."""
+"""Every engine transfers KV entries in blocks, through files and between caches, and frees a slot's memory."""
 
 import random
 from dataclasses import replace
@@ -34,7 +34,9 @@ CASES = {
 }
 
 
-@pytest.fixture(scope="module", params=[pytest.param(n, marks=[pytest.mark.system] * ("llama" in n)) for n in CASES])
+@pytest.fixture(
+    scope="module", params=[pytest.param(n, marks=[pytest.mark.system] if "llama" in n else []) for n in CASES]
+)
 def model(request, tmp_path_factory):
     write, options = CASES[request.param]
     if options is LLAMA:
@@ -47,11 +49,11 @@ def run(model, cache, slot, start, end):
 
 
 def check_same(model, found, wanted):
-    np.testing.assert_allclose(found, wanted, rtol=0, atol=0.03 * ("llama" in model.description.layout))
+    np.testing.assert_allclose(found, wanted, rtol=0, atol=0.03 if "llama" in model.description.layout else 0)
 
 
 def as_from_a_file(saved):
-    """Not aligned, and not to be written."""
+    """Return the arrays unaligned and read-only."""
     assert all(type(part) is np.ndarray and part.flags.c_contiguous for part in saved)
     return [np.frombuffer(b" " + part.tobytes(), np.uint8, offset=1) for part in saved]
 
@@ -74,7 +76,7 @@ def test_pieces_go_into_another_slot_or_cache_between_passes(model):
 
 
 def test_a_piece_joins_rows_that_end_in_a_round_of_drafts(model):
-    """As when the disk adds to the hit of a chat's last turn, and others have had a pass since."""
+    """This happens when the disk tier extends the hit of a chat's last turn, and others have had a pass since."""
     cache = model.new_cache(3, 640)
     run(model, cache, 0, 0, PIECE - 3)
     model.forward(cache, [Segment(0, PIECE - 3, TEXT[PIECE - 3 : PIECE + 1])])

@@ -44,7 +44,7 @@ def test_torch_rows_are_copied(source):
 
 
 def check_saved(model):
-    """Into another slot, whole and in part, after the first one has been written over."""
+    """Restore KV entries into another slot, whole and in part, after the first slot has been overwritten."""
     cache = model.new_cache(3, 150)
     model.forward(cache, [Segment(2, 0, TOKENS)])
     saved = model.save_rows(cache, 2, 80)

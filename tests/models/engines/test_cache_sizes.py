@@ -50,7 +50,7 @@ def test_one_request_of_32k_takes_no_more_than_in_llama_cpp(tmp_path, name):
 
 
 def fill(file, name, slots, length):
-    """In a fresh process: how much it grows by loading the model and filling every slot, and what is stated."""
+    """Return how much a fresh process grows by loading the model and filling every slot, and the stated size."""
     engine, process = register.choose(open_target(file), Options(name, threads=1, n_gpu_layers=0)), psutil.Process()
     footprint, before = engine.footprint(), process.memory_info().rss
     model = engine.load(length)

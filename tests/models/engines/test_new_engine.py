@@ -43,7 +43,10 @@ ALPHABET = sorted(pre_tokenizers.ByteLevel.alphabet())
 
 
 class Reciter:
-    """After the last '>' it recites its story, in capitals if the text begins with '!'. It refuses what it disowns."""
+    """A mock target that recites its story after the last '>', in capitals if the text begins with '!'.
+
+    It refuses the calls that its description does not promise.
+    """
 
     def __init__(self, description, story):
         self.description, self._story = description, story

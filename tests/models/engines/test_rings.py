@@ -34,7 +34,8 @@ def check_any_calls(model, wanted, slots, steps, same):
         segments, rows, expected, first = [], [], [], 0
         for slot in dice.sample(range(slots), dice.randint(1, slots)):
             earliest = model.starts(cache, slot).start
-            start = dice.choice([ends[slot]] * 4 + [max(earliest, ends[slot] - 40), earliest] * (earliest > 0))
+            rollbacks = [max(earliest, ends[slot] - 40), earliest] if earliest > 0 else []
+            start = dice.choice([ends[slot]] * 4 + rollbacks)
             count, wrong = dice.choice([1, 2, 9, 60, 300, RING_ROWS + 90]), dice.choice([0, 3, 32])
             start = start if start + count + wrong <= LENGTH else 0
             segments.append(Segment(slot, start, TEXTS[texts[slot]][start : start + count] + [7] * wrong))
@@ -98,7 +99,7 @@ def test_a_packed_slot_goes_back_as_far_as_its_ring_reaches_and_a_short_one_has_
 @pytest.mark.usefixtures("with_llama_cpp")
 @pytest.mark.parametrize(("slots", "steps"), [(2, 12), *(pytest.param(n, 12, marks=pytest.mark.slow) for n in (9, 12))])
 def test_llama_cpp_needs_no_more_cells_than_it_has(tmp_path, monkeypatch, slots, steps):
-    """With this window no cell is left over from rounding."""
+    """This window leaves no spare cell from rounding."""
     monkeypatch.setattr(tiny_gguf, "WINDOW", 256)
     options = Options(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
     engine = register.choose(open_target(tiny_gguf.write_gguf(tmp_path / "model.gguf", "olmo2")), options)

@@ -65,7 +65,7 @@ class RingContext(Context):
         llama.cpp finds cells for all tokens of a pass at once, so only the cells of earlier passes are at risk.
         """
         for slot, start, tokens, _ in spans:
-            self._unpin_unneeded(slot, min(start, self.settling.reach(start + len(tokens))))
+            self._unpin_unneeded(slot, min(start, self.settling.ring_floor(start + len(tokens))))
         super().run(spans)
         for slot, start, tokens, _ in spans:
             self.pin(slot, start + len(tokens))
@@ -76,7 +76,7 @@ class RingContext(Context):
         Sharing scans every cell of the KV cache, so it is done only once per window. That is enough both for a sliding
         window and for chunked attention.
         """
-        first = self._unpin_unneeded(slot, self.settling.reach(end))
+        first = self._unpin_unneeded(slot, self.settling.ring_floor(end))
         window = self._description.window
         pinned_end = self._pinned_end[slot]
         if end // window > pinned_end // window:

@@ -31,7 +31,7 @@ def softplus(x: Tensor) -> Tensor:
 
 
 def gelu(x: Tensor) -> Tensor:
-    """In its tanh form."""
+    """Compute GELU in its tanh form."""
     if not _keeps_bits(x):
         return F.gelu(x, approximate="tanh")
     return _sigmoid_of_minus((x * x).mul_(-GELU_CUBIC).sub_(GELU_SLOPE).mul_(x)).mul_(x)
@@ -42,5 +42,5 @@ def _keeps_bits(x: Tensor) -> bool:
 
 
 def _sigmoid_of_minus(x: Tensor) -> Tensor:
-    """In place."""
+    """Compute sigmoid(-x) in place."""
     return x.exp_().add_(1).reciprocal_()

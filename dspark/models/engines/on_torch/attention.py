@@ -1,4 +1,4 @@
-"""How the rows of a pass attend on a GPU: in few calls, which split the keys where the card can and else use masks."""
+"""Attention for a batch on a GPU, in few calls. They split the keys if the GPU can, and otherwise use masks."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from dspark.models.segments import Segment
 class Attention(Protocol):
     """Stores the new keys and values, then attends. q [rows, heads, hd] -> [rows, heads * hd].
 
-    new: each [rows, kv_heads, hd]; None where the layer reads what an earlier one has stored.
-    sinks [heads] in fp32: for each head one more score in the softmax.
+    `new` holds the keys and values, each [rows, kv_heads, hd]. It is None if the layer reads an earlier layer's.
+    `sinks` is fp32 [heads], and gives each head one more score in the softmax.
     """
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor: ...
@@ -38,8 +38,8 @@ class SplitAttention:
         cache = self._cache
         runs = self._runs
         cache.store(layer, runs.slots, runs.latest, new)
-        held = cache.keys[layer], cache.values[layer]
-        return cache.split_keys(q, *held, runs, window=cache.kinds[layer].window, sinks=sinks)
+        cached = cache.keys[layer], cache.values[layer]
+        return cache.split_keys(q, *cached, runs, window=cache.kinds[layer].window, sinks=sinks)
 
 
 class _Blockwise:
@@ -54,9 +54,10 @@ class _Blockwise:
 
 
 def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) -> Attention:
-    """For slots [requests] and positions [requests, rows of each] that only the device knows: a graph can hold it.
+    """Build an attention that a CUDA graph can capture, for requests with equally many tokens.
 
-    span: above every position. Requests that only fill a static size share a slot that no other has.
+    `slots` [requests] and `positions` [requests, tokens of each] are on the device, and `span` is above every position.
+    Requests that only pad the batch share a slot that no other request has.
     """
     runs = Runs.even(slots, positions, span)
     requests, width = positions.shape
@@ -69,9 +70,10 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
 
 
 class LaidOut(NamedTuple):
-    """A pass whose rows come block by block. places, wanted: where the caller's rows are, and those with logits.
+    """The inputs of a pass on the device, with its tokens reordered block by block.
 
-    more: the caller's own tables, on the device.
+    `places` holds the new index of each of the caller's tokens, and `wanted` that of each token with logits. `more`
+    holds the caller's further tables.
     """
 
     ids: Tensor
@@ -89,7 +91,7 @@ def lay_out(
     staging: Staging,
     more: Sequence[np.ndarray] = (),
 ) -> LaidOut:
-    """With one upload."""
+    """Group the segments into blocks, and send all inputs of the pass to the device in one upload."""
     for segment in (segment for segment in segments if segment.slot in cache.spoiled):
         cache.clear(segment.slot, slice(segment.start, None))
         cache.spoiled.remove(segment.slot)
@@ -107,14 +109,14 @@ def lay_out(
     rows = slice(0)
     for block, on_host, on_device in zip(blocks, borders, rest[: len(borders)], strict=True):
         rows = slice(rows.stop, rows.stop + int(on_host[-1]))
-        own = slots[rows], positions[rows]
+        coordinates = slots[rows], positions[rows]
         if splits:
-            parts.append((rows, SplitAttention(cache, Runs(*own, on_device, block.width, block.span))))
+            parts.append((rows, SplitAttention(cache, Runs(*coordinates, on_device, block.width, block.span))))
         elif len(block.segments) == 1:  # nothing to lay out, and a single row needs no mask
             parts.append((rows, RaggedAttention(cache, [segments[block.segments[0]]])))
         else:
             padded = BatchedAttention(
-                cache, *own, block.span, columns=columns[rows], width=block.width, among=block.among
+                cache, *coordinates, block.span, columns=columns[rows], width=block.width, among=block.among
             )
             parts.append((rows, padded))
     return LaidOut(ids, positions, _Blockwise(parts), places, wanted, rest[len(borders) :])

@@ -18,21 +18,25 @@ from dspark.models.engines.on_torch.masked import MASK_ALIGNMENT, attend_masked
 from dspark.models.segments import Segment
 
 TILE = 16
-"""Rows of a request that one reading of its keys serves: a kernel's 64 queries, at four heads to a KV head."""
+"""The tokens of a request that one reading of its keys serves: a kernel's 64 queries, at four heads to a KV head."""
 CALL = 8192
 """What a further call costs, in positions read: five launches of 8 µs are 8,192 times 4 kB at 1 TB/s, roughly."""
-MOST_SHORT = 2 * TILE
-"""More rows are a prefill chunk, to whose length no decode rows are padded."""
+MAX_DECODE_TOKENS = 2 * TILE
+"""The length above which a segment counts as a prefill chunk. Decoding requests are never padded to such a length."""
 
 
 class BatchedAttention:
     """An `Attention` whose shapes depend on no data, and which never waits for the device: a CUDA graph can hold it.
 
-    slots, positions: int64 [rows], on the cache's device. span: above every position.
-    columns: int64 [rows] below `width`, which tell the rows of one slot apart; None where each slot has one row.
-    among: the slots that are read, which include all of `slots`; None is the whole cache. As a tensor it has the
-    slot of every `width` rows, and these slots are copied out: for a few that lie far apart.
-    Rows that only fill a static size need a slot that no request has; they may share it, and their results are garbage.
+    Tokens that only pad the batch need a slot that no request has. They may share it, and their results are garbage.
+
+    Args:
+        slots: the slot of each token, as int64 on the KV cache's device.
+        positions: the position of each token, likewise.
+        span: a bound above every position.
+        columns: an int64 below `width` that tells the tokens of one slot apart, or None if each slot has one token.
+        among: the slots that are read, which include all of `slots`, or None for the whole KV cache. As a tensor, it
+            has the slot of every `width` tokens. Those slots are then copied out, which suits a few that lie far apart.
     """
 
     def __init__(
@@ -72,7 +76,7 @@ class BatchedAttention:
         }
 
     def _mask(self, latest: Tensor, window: int) -> Tensor:
-        """Added to the scores. In their dtype, or every layer would convert it."""
+        """Return the mask to add to the scores. It has their dtype, or every layer would convert it."""
         places = torch.arange(-(-self._span // MASK_ALIGNMENT) * MASK_ALIGNMENT, device=latest.device)
         hidden = (places > latest) | (places <= latest - window) if window else places > latest
         return torch.zeros_like(hidden, dtype=self._cache.dtype).masked_fill_(hidden, -torch.inf)[..., : self._span]
@@ -117,11 +121,11 @@ def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[Block
     long: list[Block] = []
     for number, segment in sorted(enumerate(segments), key=lambda numbered: numbered[1].slot):
         width = len(segment.tokens)
-        own = Block((number,), range(segment.slot, segment.slot + 1), width, segment.start + width)
-        blocks = short if width <= MOST_SHORT else long
+        single = Block((number,), range(segment.slot, segment.slot + 1), width, segment.start + width)
+        blocks = short if width <= MAX_DECODE_TOKENS else long
         apart = not blocks or segment.slot in blocks[-1].among
-        if apart or (padded and blocks[-1].joined(own).cost > blocks[-1].cost + own.cost):
-            blocks.append(own)
+        if apart or (padded and blocks[-1].joined(single).cost > blocks[-1].cost + single.cost):
+            blocks.append(single)
         else:
-            blocks[-1] = blocks[-1].joined(own)
+            blocks[-1] = blocks[-1].joined(single)
     return short + long

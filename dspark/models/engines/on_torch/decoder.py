@@ -1,17 +1,17 @@
 """The target network: one decoder for every family, on torch. Its blocks are in `decoder_layer`.
 
-A forward pass takes *segments*: for each request the slot that owns its KV rows, the position of its first new token
+A forward pass takes *segments*: for each request the slot that owns its KV entries, the position of its first new token
 and the new tokens (a prefill chunk, one decode token, or anchor + drafts to verify). All segments share the matrix
 products. On a CPU attention runs per segment, so a request's arithmetic does not depend on who else is in the batch
 beyond the product's own blocking; on a GPU segments attend together (`attention`). Taps (outputs of chosen
 layers, which the drafter conditions on) are captured in the same pass.
 
-KV rows past the committed length of a slot are garbage by contract: the next pass over those positions rewrites them
-before any query can see them (causal masks stop at the segment's own rows). That is the whole rollback, but
+KV entries past the committed length of a slot are garbage by contract: the next pass over those positions rewrites them
+before any query can see them (causal masks stop at the segment's last token). That is the whole rollback, but
 for recurrent layers (`recurrent_cache`).
 
 Layer indices of taps are zero-based indices of the layer whose *output* is tapped (the native DSpark convention).
-The tap `FINAL_NORM` comes behind all others.
+The tap `FINAL_NORM` comes after all others.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from dspark.models.segments import FINAL_NORM, Segment
 class NetworkResult:
     """logits [rows, vocab] for the rows asked for; taps [all rows, taps * hidden] in bf16 or None; hidden [rows, d].
 
-    finite: on a GPU, whether all rows of the pass are. If not, the caller adds their slots to `KVCache.spoiled`.
+    On a GPU, `finite` says whether all hidden states are finite. If not, the caller marks the slots `KVCache.spoiled`.
     """
 
     logits: Tensor
@@ -53,9 +53,10 @@ class NetworkResult:
 class TargetModel:
     """A loaded target. Not thread-safe: the engine thread owns it.
 
-    weights: those of `target_shapes`, in any float dtype or as `joined_weights` takes codes; as pairs they are placed
-    one by one, and need never be on the host together.
-    share: what part of a larger network config and weights are.
+    `weights` are the tensors of `target_shapes`, in any float dtype or in the codes that `joined_weights` takes. Given
+    as pairs, they are placed one by one, and need never be on the host together. `share` says which part of a larger
+    network `config` and `weights` are.
+
     Raises ModelConfigError naming a tensor that is missing, has another shape, or has no place in this network.
     """
 
@@ -79,9 +80,9 @@ class TargetModel:
         self.staging = Staging(self.device, grows=True)
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
         self.embed = weights["model.embed_tokens.weight"]
-        own = LayerWeights(weights, "model.", config.rms_eps)
-        self._norm = own.norm("norm")
-        self._layer_inputs = LayerInputs(config, own) if config.layer_input_size else None
+        model_weights = LayerWeights(weights, "model.", config.rms_eps)
+        self._norm = model_weights.norm("norm")
+        self._layer_inputs = LayerInputs(config, model_weights) if config.layer_input_size else None
         # Not a method of this model: a cycle would keep its weights on the device until the collector runs.
         self._summed: Callable[[Tensor], Tensor] = lambda part: part if share is None else share.ranks.sum_tensor(part)
         self._layers = [
@@ -111,7 +112,7 @@ class TargetModel:
     ) -> NetworkResult:
         """Run all segments in one pass.
 
-        logit_rows: indices into the concatenated rows whose logits are wanted, in that order; None is every row.
+        `logit_rows` are the indices of the tokens whose logits are wanted, in that order. None means all tokens.
         Raises ValueError where a segment starts at a position from which its slot's recurrent state cannot go on.
         """
         finite = None
@@ -149,7 +150,7 @@ class TargetModel:
         logit_rows: Sequence[int] | None,
         recurrence: Recurrence | None,
     ) -> tuple[Tensor, Tensor | None, Tensor]:
-        """The rows run in the order of their blocks, and come back in the caller's."""
+        """Run the tokens in the order of their attention blocks, and return the results in the caller's order."""
         laid = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
         if recurrence:
             recurrence.place(laid.more, laid.places)
@@ -173,8 +174,8 @@ class TargetModel:
         taps = []
         inputs = self._layer_inputs(ids, x) if self._layer_inputs else None
         for index, layer in enumerate(self._layers):
-            own = None if inputs is None else inputs[:, index]
-            x = layer(x, window_angles if self.config.window(index) else angles, attention, own, recurrence)
+            layer_input = None if inputs is None else inputs[:, index]
+            x = layer(x, window_angles if self.config.window(index) else angles, attention, layer_input, recurrence)
             if index in tap_layers:
                 taps.append(x.to(torch.bfloat16))
         if FINAL_NORM in tap_layers:

@@ -23,7 +23,8 @@ class _SelfAttention:
         self._index = index
         self._sizes = config.layer(index)
         self._heads = config.heads
-        self._rotates, self._keeps = index not in config.unrotated_layers, self._sizes.kept_by == index
+        self._rotates = index not in config.unrotated_layers
+        self._computes_kv = self._sizes.kept_by == index
         self._input_norm = weights.norm("input_layernorm")
         self._qkv = weights.linear("self_attn.qkv_proj")
         self._out = weights.linear("self_attn.o_proj")
@@ -41,21 +42,21 @@ class _SelfAttention:
         qk = qkv[:, : heads + sizes.kv_heads]
         if self._q_norm is not None:
             q = self._q_norm(qk[:, :heads])
-            qk = torch.cat([q, self._k_norm(qk[:, heads:])], dim=1) if self._keeps else q
+            qk = torch.cat([q, self._k_norm(qk[:, heads:])], dim=1) if self._computes_kv else q
         if self._rotates:
             qk = rotate(qk, *angles)
         if sizes.query_scale != 1:
             qk[:, :heads] *= sizes.query_scale
         new = None
-        if self._keeps:
+        if self._computes_kv:
             v = qkv[:, -sizes.kv_heads :]  # the keys' product, where values have none
             new = qk[:, heads:], v if self._v_norm is None else self._v_norm(v)
         attended = attention(self._index, qk[:, :heads], new, self._sinks)
         return self._out(attended if self._gate is None else attended * sigmoid(self._gate(normed)))
 
 
-class _OwnInput:
-    """What a layer adds of the input that the token has for it."""
+class _PerLayerInput:
+    """The gated projection by which a layer adds a token's per-layer embedding to the residual stream."""
 
     def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
         self._gate = weights.linear("per_layer_input_gate")
@@ -63,12 +64,12 @@ class _OwnInput:
         self._norm = weights.norm("post_per_layer_input_norm")
         self._gelu = config.gelu
 
-    def __call__(self, x: Tensor, own: Tensor) -> Tensor:
-        return self._norm(self._up(activated(self._gate(x), self._gelu) * own))
+    def __call__(self, x: Tensor, layer_input: Tensor) -> Tensor:
+        return self._norm(self._up(activated(self._gate(x), self._gelu) * layer_input))
 
 
 class DecoderLayer:
-    """summed: adds up the ranks' parts of a product."""
+    """One layer of the decoder. `summed` is the all-reduce that adds up the ranks' parts of a product."""
 
     def __init__(
         self, config: DecoderConfig, index: int, weights: LayerWeights, summed: Callable[[Tensor], Tensor]
@@ -79,7 +80,7 @@ class DecoderLayer:
         self._mixer = DeltaLayer(net, index, weights) if net else _SelfAttention(config, index, weights)
         self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights)
         self._output_norms = weights.norm("attention_output_norm"), weights.norm("mlp_output_norm")
-        self._own_input = _OwnInput(config, weights) if config.layer_input_size else None
+        self._per_layer_input = _PerLayerInput(config, weights) if config.layer_input_size else None
         self._scalar = weights.take("layer_scalar") if config.layer_scalars else None
 
     def __call__(
@@ -87,10 +88,10 @@ class DecoderLayer:
         x: Tensor,
         angles: tuple[Tensor, Tensor],
         attention: Attention,
-        own: Tensor | None,
+        layer_input: Tensor | None,
         recurrence: Recurrence | None = None,
     ) -> Tensor:
-        """The residual stream [rows, d] after this layer. own: its part of `LayerInputs`."""
+        """Return the residual stream [tokens, d] after this layer. `layer_input` is its part of `LayerInputs`."""
         if isinstance(self._mixer, DeltaLayer):
             assert recurrence is not None, "the host plans a pass over recurrent layers: call `TargetModel.forward`"
             mixed = self._mixer(x, recurrence)
@@ -98,8 +99,8 @@ class DecoderLayer:
             mixed = self._mixer(x, angles, attention)
         x = self._added(x, mixed, self._output_norms[0])
         x = self._added(x, self._feed_forward(x), self._output_norms[1])
-        if self._own_input is not None and own is not None:
-            x = x + self._own_input(x, own)
+        if self._per_layer_input is not None and layer_input is not None:
+            x = x + self._per_layer_input(x, layer_input)
         return x if self._scalar is None else x * self._scalar
 
     def _added(self, x: Tensor, part: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:

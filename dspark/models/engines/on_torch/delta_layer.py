@@ -12,7 +12,7 @@ from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.recurrence import Recurrence
 
 _LENGTH_EPS = 1e-6
-"""Whatever the config says of the other norms."""
+"""The epsilon for normalising queries and keys, whatever the config says of the other norms."""
 
 
 class DeltaLayer:

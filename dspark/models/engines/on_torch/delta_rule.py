@@ -1,7 +1,7 @@
-"""The gated delta rule, row by row and in chunks (Yang et al., Gated Delta Networks, 2412.06464). All is in fp32.
+"""The gated delta rule, token by token and in chunks (Yang et al., Gated Delta Networks, 2412.06464). All is in fp32.
 
-For each row, the state S [key_dim, value_dim] of a head becomes S' = exp(decay) S, then S' + k u^T with the correction
-u = rate (v - S'^T k), and the output is what that gives for q.
+For each token, the state S [key_dim, value_dim] of a head becomes S' = exp(decay) S, then S' + k u^T with the
+correction u = rate (v - S'^T k), and the output is what that gives for q.
 """
 
 from __future__ import annotations
@@ -29,27 +29,27 @@ class Rows(NamedTuple):
 
 
 def stepwise(state: Tensor, rows: Rows) -> Tensor:
-    """The outputs of one text, whose state [1, heads, key_dim, value_dim] takes the rows in.
+    """Return the outputs of one sequence, and update its state [1, heads, key_dim, value_dim] in place.
 
-    A row makes the same calls in any company, and gets the same bits. Those of torch's products depend on how their
-    inputs are aligned, so these are copied out.
+    A token makes the same calls in any batch, and gets the same bits. The bits of torch's products depend on how their
+    inputs are aligned, so those are copied out.
     """
-    own = state[0]
+    head_states = state[0]
     outputs = []
     parts = rows.q, rows.k, rows.v, rows.decay.clone().exp_(), rows.rate
     for q, k, v, kept, rate in zip(*(torch.split(part[0], 1, 1) for part in parts), strict=True):
         key = k.clone(memory_format=torch.contiguous_format)
-        own.mul_(kept)
-        own.add_(key.mT * ((v - key @ own) * rate))
-        outputs.append(q.clone(memory_format=torch.contiguous_format) @ own)
+        head_states.mul_(kept)
+        head_states.add_(key.mT * ((v - key @ head_states) * rate))
+        outputs.append(q.clone(memory_format=torch.contiguous_format) @ head_states)
     return torch.cat(outputs, 1)[None]
 
 
 def chunked(state: Tensor, rows: Rows, taken: Tensor | None = None) -> tuple[Tensor, Tensor]:
-    """The outputs, and new states behind the rows. Only the states go from chunk to chunk; the rest is done at once.
+    """Return the outputs and the new states. Only the states go from chunk to chunk, and the rest is done at once.
 
-    taken [texts, 1, rows, 1]: 1 for the rows that the new states take in, and 0 for those behind them, which must be
-    among the last `CHUNK`.
+    `taken` [sequences, 1, tokens, 1] is 1 for the tokens that the new states absorb. It is 0 for the later ones, which
+    must be among the last `CHUNK`.
     """
     count = rows.q.shape[2]
     size = min(count, CHUNK)

@@ -13,7 +13,11 @@ from dspark.models.segments import DeviceLogits, Head, Logits
 
 
 class TorchLogits(DeviceLogits):
-    """small, large: staging for heads and for whole rows. That of the pass holds its taps until the next one."""
+    """The `DeviceLogits` of the torch engine.
+
+    `small` stages top-k results, and `large` whole rows. The staging buffer of the pass cannot be used, because it
+    holds the taps until the next pass.
+    """
 
     def __init__(self, logits: Tensor, peaks: Logits, best: list[int], small: Staging, large: Staging) -> None:
         self._logits = logits
@@ -43,9 +47,9 @@ class TorchLogits(DeviceLogits):
             return np.empty((0, self.vocab), np.float32)
         places = [self._fetched[row] for row in rows]
         arrays, first = places[0]
-        if all(own is arrays and place == first + i for i, (own, place) in enumerate(places)):
+        if all(array is arrays and place == first + i for i, (array, place) in enumerate(places)):
             return arrays[first : first + len(rows)]
-        return np.stack([own[place] for own, place in places])
+        return np.stack([array[place] for array, place in places])
 
     @torch.inference_mode()
     def heads(self, rows: Sequence[int], count: int) -> list[Head]:
@@ -59,6 +63,6 @@ class TorchLogits(DeviceLogits):
     def standings(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
         chosen, ids = self._small.upload(np.array(rows), np.array(tokens))
         found = self._logits[chosen]
-        own = found.gather(1, ids[:, None])
-        values, above = self._small.download(own[:, 0].float(), (found > own).sum(-1))
+        token_logits = found.gather(1, ids[:, None])
+        values, above = self._small.download(token_logits[:, 0].float(), (found > token_logits).sum(-1))
         return list(zip(values.tolist(), above.tolist(), strict=True))

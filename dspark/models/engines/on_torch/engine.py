@@ -31,13 +31,13 @@ class TorchEngine(DecoderEngine):
         self.dtype = "fp32" if options.packed else options.dtype
         self._number_bytes = 4 if self.dtype == "fp32" else 2
         self.description = Description.of_decoder(source.config, self._number_bytes, compiled=False)
-        own_products = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
-        self.kernels = best_instructions() if own_products else "torch"
+        has_native_products = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
+        self.kernels = best_instructions() if has_native_products else "torch"
         self.layout = f"torch {packages.torch_version()} on {options.device.partition(':')[0]}"
 
     @staticmethod
     def check_options(options: Options) -> None:
-        """Where nobody has named it, it stands in for packed weights that cannot be had."""
+        """Refuse options that need packed weights. With `--engine auto`, torch is the fallback for a packed dtype."""
         DecoderEngine.check_options(options)
         if options.needs_packed or (options.packed and options.engine != AUTO):
             option = options.needs_packed or f"--dtype {options.dtype}"

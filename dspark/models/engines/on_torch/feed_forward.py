@@ -37,7 +37,7 @@ class Mlp:
 
 
 class Mixture:
-    """See `config.Experts`. On a GPU the host learns nothing of the routing, so a CUDA graph can hold the call."""
+    """An MoE layer, as `config.Experts` describes it. The routing stays on a GPU, so a CUDA graph can capture it."""
 
     def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
         assert config.experts is not None
@@ -84,7 +84,7 @@ def _routed_sum(experts: Experts, gelu: bool, weights: LayerWeights) -> RoutedSu
 
 
 def _product(stack: Stack, number: int) -> Callable[[Tensor], Tensor]:
-    """For a CPU, where `Linear` gives a row the same bits in any batch."""
+    """Return the product with one expert's matrix on a CPU, where `Linear` gives the same bits in any batch."""
     matrix, scales, bias = (None if part is None else part[number] for part in stack)
     assert matrix is not None
     if scales is None:

@@ -22,12 +22,12 @@ _FEW_PRODUCTS = 1 << 16
 """Fewer multiplications than this are not worth waking other threads."""
 
 
-class _OfThread(threading.local):
+class _ThreadState(threading.local):
     def __init__(self) -> None:
         self.scratch = Buffer(np.uint8)
 
 
-_own = _OfThread()
+_thread_state = _ThreadState()
 
 
 def works() -> bool:
@@ -48,7 +48,9 @@ class PanelWeight:
     def __call__(self, x: Tensor) -> Tensor:
         if x.dtype is not torch.float32 or x.shape[-1] != self.in_features:
             raise ValueError(f"x is {x.dtype} {list(x.shape)}, wanted float32 [..., {self.in_features}]")
-        x, rows, width = x.contiguous(), x.numel() // self.in_features, step_library.padded(self.out_features)
+        x = x.contiguous()
+        rows = x.numel() // self.in_features
+        width = step_library.padded(self.out_features)
         y = x.new_empty((*x.shape[:-1], width))
         crew = torchs_crew()
         if x.numel() * width <= _FEW_PRODUCTS:
@@ -56,7 +58,7 @@ class PanelWeight:
         work = step_library.Product(
             self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, crew=ctypes.pointer(crew)
         )
-        _own.scratch.lend(work, len(_own.scratch.array))
+        _thread_state.scratch.lend(work, len(_thread_state.scratch.array))
         while needed := self._panels.native.dspark_step_product(self._panels.code, work, crew.threads):
-            _own.scratch.lend(work, needed)
+            _thread_state.scratch.lend(work, needed)
         return y if width == self.out_features else y[..., : self.out_features].contiguous()

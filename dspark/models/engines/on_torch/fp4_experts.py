@@ -13,7 +13,10 @@ def stays_coded(name: str, stored: StoredTensor) -> bool:
 
 
 def codes_and_scales(blocks: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """As `coded.formats` has them, from GGUF's MXFP4 [rows, blocks, 17]: a scale, and bytes with numbers 16 apart."""
+    """Convert GGUF's MXFP4 [rows, blocks, 17] to the codes and scales of `coded.formats`.
+
+    A GGUF's block is a scale and 16 bytes, each of which holds two values that are 16 apart.
+    """
     even = blocks[..., 1::2]
     odd = blocks[..., 2::2]
     codes = np.concatenate([even & 15 | odd << 4, even >> 4 | odd & 240], axis=2)

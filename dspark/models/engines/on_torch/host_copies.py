@@ -1,4 +1,4 @@
-"""Between tensors on any device and the bytes of `saved.Saved`."""
+"""Converts between tensors on any device and the bytes of `saved.Saved`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dspark.models.saved import Bytes
 
 
 def gathered(parts: Sequence[Tensor]) -> Bytes:
-    """See `saved.gathered`. A GPU needs room for a dense copy of the largest part."""
+    """Copy tensors into one new host buffer. A GPU needs free VRAM for a contiguous copy of the largest one."""
     data = saved.fresh(sum(part.nbytes for part in parts))
     for copy, part in zip(shaped(data, [part.shape for part in parts], parts[0].dtype), parts, strict=True):
         copy.copy_(part)
@@ -21,7 +21,7 @@ def gathered(parts: Sequence[Tensor]) -> Bytes:
 
 
 def shaped(data: Bytes, shapes: Sequence[Sequence[int]], dtype: torch.dtype) -> list[Tensor]:
-    """See `saved.shaped`."""
+    """Split `data` into tensors of these shapes, without a copy. Raises ValueError unless they cover it exactly."""
     parts = saved.split(data, [torch.Size(shape).numel() * dtype.itemsize for shape in shapes])
     with warnings.catch_warnings(action="ignore"):  # of bytes that cannot be written, which nobody tries
         flat = [torch.frombuffer(part, dtype=dtype) if part.size else torch.empty(0, dtype=dtype) for part in parts]

@@ -18,7 +18,7 @@ from dspark.models.saved import Saved
 
 
 class Kind(NamedTuple):
-    """Layers of one kind share their masks. group: query heads of each KV head."""
+    """A kind of attention layer, whose members share their masks. `group` is the number of query heads per KV head."""
 
     window: int
     group: int
@@ -28,8 +28,6 @@ class KVCache:
     """Keys and values of every slot, allocated once: for each layer [slots, kv_heads, length, head_dim].
 
     A layer that reuses the keys and values of another has that layer's memory, and a recurrent layer has none.
-    recurrent: what those keep instead. A slot that gets the rows of another text loses it.
-    spoiled: slots that may hold NaN, which no mask hides. Their next pass on a GPU clears their garbage rows first.
     """
 
     def __init__(
@@ -42,13 +40,13 @@ class KVCache:
         for index in sorted({layer.kept_by for layer in layers if layer.kv_heads}):
             alike[layers[index].kv_heads, layers[index].head_dim].append(index)
         # One tensor for all layers of a shape, so that a prefix is copied in few launches.
-        self._held = [
+        self._buffers = [
             torch.zeros(2 * len(indices), slots, kv_heads, length + padding, head_dim, device=device, dtype=dtype)
             for (kv_heads, head_dim), indices in alike.items()
         ]
-        pairs = (pair for rows in self._held for pair in torch.unflatten(rows, 0, (-1, 2)))
+        pairs = (pair for entries in self._buffers for pair in torch.unflatten(entries, 0, (-1, 2)))
         kept = dict(zip(itertools.chain(*alike.values()), pairs, strict=True))
-        nothing = self._held[0][:2, :, :0]
+        nothing = self._buffers[0][:2, :, :0]
         self.keys, self.values = ([kept.get(layer.kept_by, nothing)[part] for layer in layers] for part in range(2))
         self.slots = slots
         self.length = length
@@ -56,12 +54,17 @@ class KVCache:
         self.device = device
         self.dtype = dtype
         self.spoiled: set[int] = set()
+        """The slots that may hold NaN, which no mask hides.
+
+        Their next pass on a GPU first clears their stale entries.
+        """
         self.kinds = [Kind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers]
         self.split_keys = SplitKeys(config.heads, [pair[0] for pair in kept.values()])
         self.recurrent = RecurrentCache(config.delta_net, slots, device) if config.delta_net else None
+        """The states of the recurrent layers. A slot loses them when it gets another sequence's KV entries."""
 
     def store(self, layer: int, slots: Tensor, positions: Tensor, new: tuple[Tensor, Tensor] | None) -> None:
-        """new: as an `Attention` gets it."""
+        """Write the new keys and values that an `Attention` gets, if there are any."""
         if new is not None:
             self.keys[layer][slots, :, positions], self.values[layer][slots, :, positions] = new
 
@@ -69,35 +72,40 @@ class KVCache:
         saved.check_piece(start, count, self.length)
         if self.recurrent:
             self.recurrent.forget(slot)
-        for rows in self._held:
-            rows[:, slot, :, start:count] = rows[:, source, :, start:count]
+        for entries in self._buffers:
+            entries[:, slot, :, start:count] = entries[:, source, :, start:count]
         if source in self.spoiled:
             self.spoiled.add(slot)
 
     def saved_bytes(self, count: int) -> int:
-        return sum(rows[:, 0, :, :count].nbytes for rows in self._held)
+        return sum(entries[:, 0, :, :count].nbytes for entries in self._buffers)
 
     def save(self, slot: int, count: int, start: int = 0) -> Saved:
         saved.check_piece(start, count, self.length)
-        return [saved.head(start, count, slot in self.spoiled), host_copies.gathered(self._rows(slot, start, count))]
+        return [
+            saved.head(start, count, slot in self.spoiled),
+            host_copies.gathered(self._layer_views(slot, start, count)),
+        ]
 
     def restore(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
         first, end, spoiled = saved.read_head(copy, 3)
         saved.check_piece(start, count, self.length)
         saved.check_saved_piece(first, end, start, count)
-        own = self._rows(slot, start, count)
-        parts = host_copies.shaped(copy[1], [(len(rows), end - start, rows.shape[2]) for rows in own], self.dtype)
+        destinations = self._layer_views(slot, start, count)
+        parts = host_copies.shaped(
+            copy[1], [(len(entries), end - start, entries.shape[2]) for entries in destinations], self.dtype
+        )
         if self.recurrent:
             self.recurrent.forget(slot)
-        for rows, part in zip(own, parts, strict=True):
-            rows.copy_(part[:, : count - start])
+        for entries, part in zip(destinations, parts, strict=True):
+            entries.copy_(part[:, : count - start])
         if spoiled:
             self.spoiled.add(slot)
 
-    def _rows(self, slot: int, start: int, count: int) -> list[Tensor]:
-        """Layer by layer: a GPU needs room for a dense copy of all that it transfers at once."""
-        return [rows[index, slot, :, start:count] for rows in self._held for index in range(len(rows))]
+    def _layer_views(self, slot: int, start: int, count: int) -> list[Tensor]:
+        """Return views layer by layer, since a GPU needs VRAM for a contiguous copy of what it transfers at once."""
+        return [entries[index, slot, :, start:count] for entries in self._buffers for index in range(len(entries))]
 
     def clear(self, slots: int | slice, positions: slice) -> None:
-        for rows in self._held:
-            rows[:, slots, :, positions].zero_()
+        for entries in self._buffers:
+            entries[:, slots, :, positions].zero_()

@@ -28,7 +28,7 @@ class Norm:
 class LayerWeights:
     """Takes tensors whose names begin with `prefix` out of `placed`: one that is laid out anew is freed at once.
 
-    placed: as `joined_weights` gives them, which has checked that they are those of the config.
+    `placed` comes from `joined_weights`, which has checked that the tensors are those of the config.
     """
 
     def __init__(self, placed: dict[str, Tensor], prefix: str, eps: float) -> None:
@@ -42,7 +42,7 @@ class LayerWeights:
         return self._placed.pop(f"{self._prefix}{name}.weight")
 
     def norm(self, name: str) -> Callable[[Tensor], Tensor]:
-        """One that the family does not have changes nothing."""
+        """Return a norm, or the identity if the family does not have it."""
         weight = self._optional(f"{name}.weight")
         return (lambda x: x) if weight is None else Norm(weight, self._eps)
 
@@ -50,7 +50,7 @@ class LayerWeights:
         return Linear(self.take(name), self._optional(f"{name}.bias"))
 
     def stack(self, name: str, count: int) -> Stack:
-        """Of `count` experts."""
+        """Return one matrix of each of `count` experts, with their scales and biases."""
         scales, bias = (self._optional(f"{name}.{part}") for part in ("scales", "bias"))
         others = (None if rows is None else rows.view(count, -1, *rows.shape[1:]) for rows in (scales, bias))
         matrices = self.take(name)

@@ -1,4 +1,4 @@
-"""Models on torch's operators: the reference, and what runs on GPUs."""
+"""Reads weights from model files into torch tensors, and builds a target's network from them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def read_weights(
 ) -> Iterator[tuple[str, Tensor]]:
     """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves.
 
-    keep_codes: experts in MXFP4 come as `joined_weights` takes them.
+    With `keep_codes`, experts in MXFP4 come as `joined_weights` takes them.
     """
     if only is None:
         check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
@@ -91,7 +91,7 @@ def load_target(
 
 
 def _shares(source: TargetSource, share: Share) -> Iterator[tuple[str, Tensor]]:
-    """One tensor at a time: a rank need not have room for the whole target."""
+    """Yield this rank's part of one tensor at a time, so that it never needs memory for the whole target."""
     for name, whole in read_weights(source):
         yield name, share.tensor(name, whole)
 

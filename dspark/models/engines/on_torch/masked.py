@@ -14,7 +14,7 @@ _SCORES_AT_ONCE = 1 << 25
 def attend_masked(q: Tensor, keys: Tensor, values: Tensor, mask: Tensor | None, sinks: Tensor | None) -> Tensor:
     """q [batch, kv_heads, group * rows, hd], head by head; keys, values [batch, kv_heads, positions, hd].
 
-    mask: added to the scores. sinks [heads] in fp32: for each head one more score in the softmax, which has no value.
+    `mask` is added to the scores. `sinks`, fp32 [heads], gives each head one more softmax score, which has no value.
     """
     out = F.scaled_dot_product_attention(q, keys, values, attn_mask=mask)
     if sinks is None:

@@ -1,4 +1,4 @@
-"""Weights on their way to a device: one at a time, each straight to where it stays."""
+"""Moves weights to a device one at a time, each straight into its final tensor."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _JOINED = {
     "linear_attn.in_proj": tuple(f"linear_attn.in_proj_{part}" for part in ("qkv", "b", "a", "z")),
 }
 _IN_FP32 = tuple(f"linear_attn.{name}" for name in ("conv1d", "decay", "dt", "norm"))
-"""They are small, and a rounded decay would add up over a text."""
+"""The weights that stay in fp32. They are small, and the error of a rounded decay would add up over a sequence."""
 
 
 def prepare_device(device: torch.device | str) -> None:
-    """Whoever attends on a device calls this first."""
+    """Choose torch's attention back ends. Call this before any attention runs on the device."""
     if torch.device(device).type == "cuda":
         # On Hopper and Blackwell torch prefers cuDNN, which builds a plan for each new shape, in some 0.4 s. Our keys
         # have a new length in every round.
@@ -51,14 +51,14 @@ def joined_weights(
             parts = (torch.from_numpy(part).to(device) for part in codes_and_scales(tensor.numpy()))
             placed[name], placed[name.replace(".weight", ".scales")] = parts
             continue
-        own = ".".join(name.split(".")[-3:-1])
-        whole = next((whole for whole, joins in _JOINED.items() if own in joins), None)
+        module = ".".join(name.split(".")[-3:-1])
+        whole = next((whole for whole, joins in _JOINED.items() if module in joins), None)
         if whole is None:
-            placed[name] = tensor.to(device=device, dtype=torch.float32 if own in _IN_FP32 else dtype)
+            placed[name] = tensor.to(device=device, dtype=torch.float32 if module in _IN_FP32 else dtype)
             continue
-        rows = [shapes.get(name.replace(own, part), (0,))[0] for part in _JOINED[whole]]
-        if (joined := name.replace(own, whole)) not in placed:
+        rows = [shapes.get(name.replace(module, part), (0,))[0] for part in _JOINED[whole]]
+        if (joined := name.replace(module, whole)) not in placed:
             placed[joined] = torch.empty(sum(rows), *tensor.shape[1:], device=device, dtype=dtype)
-        torch.split(placed[joined], rows)[_JOINED[whole].index(own)].copy_(tensor.detach())
+        torch.split(placed[joined], rows)[_JOINED[whole].index(module)].copy_(tensor.detach())
     check_target(config, seen)
     return placed

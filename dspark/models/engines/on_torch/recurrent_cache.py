@@ -1,4 +1,4 @@
-"""What torch's decoder keeps for the layers of a `DeltaNet`: one state a slot, and the inputs of its last rows.
+"""What torch's decoder keeps for the layers of a `DeltaNet`: one state a slot, and the inputs of its last tokens.
 
 `settling` says where each state stands. The inputs are results of the layer's matrices, so a replay reads no weights.
 """
@@ -20,14 +20,15 @@ from dspark.models.settling import Settling
 
 
 class Stretch(NamedTuple):
-    """What a segment asks of its slot: replay the positions [first, start), go on to `end`, and keep the state that is
-    reached at `firm`. row: of its first token in the pass.
+    """The work of one segment: replay the positions [first, start), and continue to `end`.
+
+    The slot keeps the state at `rollback_floor`. `row` is the index of the segment's first token in the pass.
     """
 
     slot: int
     first: int
     start: int
-    firm: int
+    rollback_floor: int
     end: int
     row: int
 
@@ -47,15 +48,15 @@ class RecurrentCache:
         self._settling = Settling(slots)
 
     def begin(self, segments: Sequence[Segment]) -> list[Stretch]:
-        """Until `finish`, their slots can only start anew: a pass that fails leaves some layers ahead of the others.
+        """Plan a pass. Raises ValueError, and changes nothing, if a segment starts where it may not.
 
-        Raises ValueError, and changes nothing, where a segment starts where it may not.
+        The slots count as empty until `finish`, because a failed pass leaves some layers ahead of the others.
         """
         stretches = []
         row = 0
-        for segment, (first, firm) in zip(segments, self._settling.plan(segments), strict=True):
+        for segment, (first, rollback_floor) in zip(segments, self._settling.plan(segments), strict=True):
             stretches.append(
-                Stretch(segment.slot, first, segment.start, firm, segment.start + len(segment.tokens), row)
+                Stretch(segment.slot, first, segment.start, rollback_floor, segment.start + len(segment.tokens), row)
             )
             row += len(segment.tokens)
             self.forget(segment.slot)
@@ -63,26 +64,26 @@ class RecurrentCache:
 
     def finish(self, stretches: Sequence[Stretch]) -> None:
         for stretch in stretches:
-            self._settling.place(stretch.slot, stretch.firm, stretch.end)
+            self._settling.place(stretch.slot, stretch.rollback_floor, stretch.end)
 
     def forget(self, slot: int, keep: int = 0) -> None:
-        """All but a state for its first `keep` positions."""
+        """Drop a slot's state, unless it is valid for the first `keep` positions."""
         self._settling.cut(slot, keep)
 
     def save(self, slot: int, position: int) -> Saved:
-        """With the inputs, so that nothing is computed. Raises ValueError as `begin` does."""
+        """Copy the state and its inputs to the host, which needs no computation. Raises ValueError as `begin` does."""
         return [saved.head(self._settling.settled(slot, position), position), host_copies.gathered(self._parts(slot))]
 
     def restore(self, copy: Saved, slot: int) -> None:
-        settled, position = saved.read_head(copy, 2)
-        self._settling.check_saved(settled, position)
-        own = self._parts(slot)
-        parts = host_copies.shaped(copy[1], [part.shape for part in own], torch.float32)
+        state_position, position = saved.read_head(copy, 2)
+        self._settling.check_saved(state_position, position)
+        destinations = self._parts(slot)
+        parts = host_copies.shaped(copy[1], [part.shape for part in destinations], torch.float32)
         self.forget(slot)
-        for numbers, part in zip(own, parts, strict=True):
+        for numbers, part in zip(destinations, parts, strict=True):
             numbers.copy_(part)
-        self._settling.place(slot, settled, position)
+        self._settling.place(slot, state_position, position)
 
     def _parts(self, slot: int) -> list[Tensor]:
-        """Each is dense, so a GPU needs no room to transfer it."""
+        """Return a slot's tensors. Each is contiguous, so a GPU needs no extra VRAM to transfer it."""
         return [*self.states[:, slot], *self.inputs[:, slot * self.ring : (slot + 1) * self.ring]]

@@ -2,7 +2,7 @@
 
 A program of the first takes a tile of one request's queries at one KV head, and one part of its keys, which it reads
 where they lie. The second merges a query's parts by their softmax sums. Positions are read on the device, so a program
-whose part lies behind its request's end does nothing, and no mask is made.
+whose part lies after its request's end does nothing, and no mask is made.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-MOST_PARTS = 64
+MAX_PARTS = 64
 PROGRAMS = 1024
 """Keys are split until a call has so many: several for each multiprocessor of the largest cards."""
 KEYS_A_QUERY = 8
-"""The fewest in a part, for each query of a tile. Its results then move a quarter of the bytes of its keys."""
+"""The minimum keys in a part, for each query of a tile. Its results then move a quarter of the bytes of its keys."""
 OPTIONS = {"enable_fp_fusion": True, "num_stages": 2}
 """Triton warns where the first is left to a default that changes. More stages do not fit a small card's blocks."""
 
@@ -31,7 +31,7 @@ def attend_to_parts(
     KV_HEADS: tl.constexpr, GROUP: tl.constexpr, HEAD_DIM: tl.constexpr, WIDE: tl.constexpr,
     QUERIES: tl.constexpr, KEYS: tl.constexpr,
 ):  # fmt: skip
-    """For each row, head and part: the largest score, and the sums of weights and of weighted values below it."""
+    """Compute, for each token, head and part, the largest score and the sums of weights and of weighted values."""
     kv_head = tl.program_id(0) % KV_HEADS
     places = tl.program_id(0) // KV_HEADS * QUERIES + tl.arange(0, QUERIES)
     first = tl.load(bounds + tl.program_id(2))
@@ -53,8 +53,8 @@ def attend_to_parts(
         where = (line + at)[:, None] * HEAD_DIM + dims
         held = (at < stop)[:, None] & (dims < HEAD_DIM)
         scores = tl.dot(queries, tl.trans(tl.load(keys + where, held, 0.0)), input_precision="ieee") * scale
-        behind = last[:, None] - at[None, :]
-        scores = tl.where((behind >= 0) & (behind < window), scores, -float("inf"))
+        distance = last[:, None] - at[None, :]
+        scores = tl.where((distance >= 0) & (distance < window), scores, -float("inf"))
         higher = tl.maximum(peak, tl.max(scores, 1))
         weights = tl.exp(scores - higher[:, None])
         kept = tl.exp(peak - higher)
@@ -62,53 +62,58 @@ def attend_to_parts(
         total = tl.dot(weights.to(seen.dtype), seen, total * kept[:, None], input_precision="ieee")
         peak = higher
         mass = mass * kept + tl.sum(weights, 1)
-    own = (rows * (KV_HEADS * GROUP) + heads) * tl.num_programs(1) + tl.program_id(1)
-    tl.store(peaks + own, peak, present)
-    tl.store(masses + own, mass, present)
-    tl.store(sums + own[:, None] * HEAD_DIM + dims, total, (present & (mass != 0))[:, None] & (dims < HEAD_DIM))
+    output_index = (rows * (KV_HEADS * GROUP) + heads) * tl.num_programs(1) + tl.program_id(1)
+    tl.store(peaks + output_index, peak, present)
+    tl.store(masses + output_index, mass, present)
+    tl.store(
+        sums + output_index[:, None] * HEAD_DIM + dims, total, (present & (mass != 0))[:, None] & (dims < HEAD_DIM)
+    )
 
 
 @triton.jit(do_not_specialize=["parts"])
 def merge_parts(
     sums, peaks, masses, sinks, out, parts,
-    HEAD_DIM: tl.constexpr, WIDE: tl.constexpr, MOST_PARTS: tl.constexpr, AT_ONCE: tl.constexpr,
+    HEAD_DIM: tl.constexpr, WIDE: tl.constexpr, MAX_PARTS: tl.constexpr, AT_ONCE: tl.constexpr,
 ):  # fmt: skip
     """The result of one row and head. Its sink is one more score, which has no value."""
-    own = tl.program_id(0).to(tl.int64) * tl.num_programs(1) + tl.program_id(1)
+    output_index = tl.program_id(0).to(tl.int64) * tl.num_programs(1) + tl.program_id(1)
     dims = tl.arange(0, WIDE)
-    every = tl.arange(0, MOST_PARTS)
+    every = tl.arange(0, MAX_PARTS)
     sink = tl.load(sinks + tl.program_id(1))
-    peak = tl.maximum(tl.max(tl.load(peaks + own * parts + every, every < parts, -1e30)), sink)
+    peak = tl.maximum(tl.max(tl.load(peaks + output_index * parts + every, every < parts, -1e30)), sink)
     total = tl.zeros((WIDE,), tl.float32)
     mass = tl.exp(sink - peak)
     for step in range(0, parts, AT_ONCE):
         some = step + tl.arange(0, AT_ONCE)
-        at = own * parts + some
+        at = output_index * parts + some
         shares = tl.exp(tl.load(peaks + at, some < parts, -1e30) - peak)
         found = tl.load(masses + at, some < parts, 0.0)
         written = (found != 0)[:, None] & (dims < HEAD_DIM)[None, :]
         total += tl.sum(tl.load(sums + at[:, None] * HEAD_DIM + dims[None, :], written, 0.0) * shares[:, None], 0)
         mass += tl.sum(found * shares)
-    tl.store(out + own * HEAD_DIM + dims, total / mass, dims < HEAD_DIM)
+    tl.store(out + output_index * HEAD_DIM + dims, total / mass, dims < HEAD_DIM)
 
 
 def sizes(kv_heads: int, group: int, head_dim: int, number_bytes: int, width: int) -> dict[str, int]:
     """The constants of `attend_to_parts`. Large heads get small tiles, which fit registers and shared memory."""
     wide = max(16, triton.next_power_of_2(head_dim))
-    most = max(16, min(64, (1 << 14) // (wide * number_bytes)))
-    tiles = {"QUERIES": max(16, min(most, triton.next_power_of_2(width * group))), "KEYS": most}
+    max_tile = max(16, min(64, (1 << 14) // (wide * number_bytes)))
+    tiles = {"QUERIES": max(16, min(max_tile, triton.next_power_of_2(width * group))), "KEYS": max_tile}
     return {"KV_HEADS": kv_heads, "GROUP": group, "HEAD_DIM": head_dim, "WIDE": wide, **tiles}
 
 
 def merge_sizes(head_dim: int, wide: int) -> dict[str, int]:
-    return {"HEAD_DIM": head_dim, "WIDE": wide, "MOST_PARTS": MOST_PARTS, "AT_ONCE": 8}
+    return {"HEAD_DIM": head_dim, "WIDE": wide, "MAX_PARTS": MAX_PARTS, "AT_ONCE": 8}
 
 
-def division(programs: int, reach: int, queries: int, keys: int) -> tuple[int, int]:
-    """Into how many parts of which size `reach` keys go, for tiles of `queries` by `keys`. programs: of each part."""
-    parts = max(1, min(MOST_PARTS, PROGRAMS // programs, reach // (KEYS_A_QUERY * queries)))
-    part = triton.cdiv(reach, parts * keys) * keys
-    return triton.cdiv(reach, part), part
+def division(programs: int, key_count: int, queries: int, keys: int) -> tuple[int, int]:
+    """Return the number and size of the parts that `key_count` keys are split into.
+
+    A tile is `queries` by `keys`, and each part takes `programs` programs.
+    """
+    parts = max(1, min(MAX_PARTS, PROGRAMS // programs, key_count // (KEYS_A_QUERY * queries)))
+    part = triton.cdiv(key_count, parts * keys) * keys
+    return triton.cdiv(key_count, part), part
 
 
 # As a function of torch's, so that what records or counts torch's calls sees the kernels too.
@@ -117,7 +122,7 @@ def attend(
     q: Tensor, keys: Tensor, values: Tensor, sinks: Tensor, runs: tuple[Tensor, Tensor, Tensor, int, int], window: int,
     scale: float,
 ) -> Tensor:  # fmt: skip
-    """See `SplitKeys.__call__`."""
+    """Launch both kernels. `SplitKeys.__call__` describes the shapes."""
     rows, heads, head_dim = q.shape
     _, kv_heads, length, _ = keys.shape
     slots, latest, bounds, width, span = runs

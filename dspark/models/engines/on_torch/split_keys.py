@@ -15,22 +15,22 @@ from dspark.models.engines.on_torch.masked import attend_masked
 from dspark.models.engines.on_torch.triton_trial import objection
 
 _TRIAL_KEYS = 300
-"""Enough for two parts."""
+"""The number of keys in the trial, which is enough for two parts."""
 
 
 class Runs(NamedTuple):
-    """The rows of a call, request by request. Tensors are contiguous int64 on the device.
-
-    slots, latest: of each row, its slot and the last key that it sees, which rises by at most one from row to row.
-    bounds: the first row of each request, and the end of the last. width: no request has more rows. span: above every
-    key that is seen.
-    """
+    """The tokens of a call, request by request. Tensors are contiguous int64 on the device."""
 
     slots: Tensor
+    """The slot of each token."""
     latest: Tensor
+    """The last key that each token attends to. It rises by at most one from token to token."""
     bounds: Tensor
+    """The index of each request's first token, and then the end of the last request."""
     width: int
+    """The maximum number of tokens of a request."""
     span: int
+    """A bound above every key that is attended to."""
 
     @classmethod
     def even(cls, slots: Tensor, latest: Tensor, span: int) -> Runs:
@@ -41,9 +41,9 @@ class Runs(NamedTuple):
 
 
 class SplitKeys:
-    """For `heads` query heads over these caches, each [slots, kv_heads, length, head_dim] and contiguous.
+    """Split-key attention for `heads` query heads over contiguous caches [slots, kv_heads, length, head_dim].
 
-    unused_because: None, or why the caller must attend with masks instead.
+    `unused_because` is None, or says why the caller must attend with masks instead.
     """
 
     def __init__(self, heads: int, caches: list[Tensor]) -> None:

@@ -20,8 +20,10 @@ from dspark.models.segments import ForwardResult, Logits, Segment
 
 
 class TorchTarget:
-    """threads: OpenMP threads of the thread that runs the passes; None leaves torch's setting as it is.
-    keep_logits: on a GPU, a pass gives `DeviceLogits` instead of an array.
+    """A target that torch computes.
+
+    `threads` is the number of OpenMP threads for passes, and None keeps torch's setting. With `keep_logits`, a pass on
+    a GPU gives `DeviceLogits` instead of an array.
     """
 
     def __init__(self, network: TargetModel, threads: int | None = None, *, keep_logits: bool = False) -> None:
@@ -80,7 +82,7 @@ class TorchTarget:
         cache.recurrent.restore(state, slot)
 
     def free_slot(self, cache: KVCache, slot: int, keep: int = 0) -> None:
-        """torch's cache is allocated once, and stays."""
+        """Drop the slot's recurrent state if need be. No memory is freed, since this KV cache is allocated once."""
         if cache.recurrent:
             cache.recurrent.forget(slot, keep)
 
@@ -93,7 +95,7 @@ class TorchTarget:
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
     ) -> ForwardResult:
-        """See `segments.Target.forward`."""
+        """Run all segments in one pass, and fetch the results from the device in one download."""
         if self._threads is not None and torch.get_num_threads() != self._threads:
             torch.set_num_threads(self._threads)
         result = self.network.forward(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)

@@ -11,7 +11,7 @@ from torch import Tensor
 log = logging.getLogger(__name__)
 
 CLOSE = 0.05
-"""Of the result's norm: far above bf16's rounding, and far below what a wrong index does."""
+"""The tolerance, relative to the result's norm. It is far above bf16's rounding, and far below an indexing error."""
 
 
 def objection(kernels: Callable[[], Tensor], plain: Callable[[], Tensor], otherwise: str) -> str | None:

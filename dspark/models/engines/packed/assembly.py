@@ -1,4 +1,4 @@
-"""From a config and its tensors to the `network` of step.h: matrices are packed, and vectors kept in fp32."""
+"""Builds the `network` of step.h from a config and its tensors. Matrices are packed, and vectors are kept in fp32."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ JOIN = "model.join.weight"
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """How the tensors of a checkpoint are called. head: the embedding's name where both are one."""
+    """The names of a checkpoint's tensors. With tied embeddings, `head` equals `embedding`."""
 
     layers: str
     embedding: str
@@ -57,8 +57,9 @@ class Names:
 
 
 class Assembly:
-    """It owns the memory that the network points to. narrow: the matrices, by their fields or "head", whose activations
-    may have 8 bits.
+    """The builder of a network, which also owns the memory that the network points to.
+
+    `narrow` names the matrices whose activations may have 8 bits, by their fields or as "head".
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class Assembly:
         self._stored = {}
 
     def network(self, names: Names, positions: int, rings: bool = False) -> Network:
-        """With a head as long as its matrix."""
+        """Build the network. Its vocabulary size is the number of rows of the LM head."""
         c = self._config
         layers = (Layer * c.layers)()
         self._kept.append(layers)
@@ -112,7 +113,10 @@ class Assembly:
         return network
 
     def vector(self, name: str, head_dim: int = 0) -> int:
-        """Address of a vector in fp32, which stays alive as long as this. head_dim: of rotary heads."""
+        """Return the address of an fp32 copy of a vector, which lives as long as this object.
+
+        With `head_dim`, the elements of each head are reordered into RoPE pairs.
+        """
         tensor = self._stored[name]
         value = as_floats(tensor).reshape(-1)
         if head_dim and not tensor.paired:

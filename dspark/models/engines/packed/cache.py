@@ -1,4 +1,4 @@
-"""What the compiled pass keeps of each slot's text."""
+"""The KV cache of the packed engine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dspark.native.step_library import padded
 class PackedCache:
     """Keys and values of every position, and the `states` of recurrent layers or of those that keep a window.
 
-    number_bytes, columns: see `Rows`. window: its network's.
+    `Rows` explains `number_bytes` and `columns`. `window` is that of the network's ring buffers, or 0.
     """
 
     def __init__(
@@ -42,24 +42,24 @@ class PackedCache:
             self.states = PackedRings(rows, slots, self.length, window)
             self.description.rings = ctypes.addressof(rows.description)
 
-    def reach(self, slot: int, end: int) -> None:
-        """See `Rows.reach`."""
-        self._rows.reach(slot, end)
+    def commit_memory(self, slot: int, end: int) -> None:
+        """Commit the memory of a slot's positions before `end`, including its ring buffers."""
+        self._rows.commit_memory(slot, end)
         if isinstance(self.states, PackedRings):
-            self.states.rows.reach(slot, end)
+            self.states.rows.commit_memory(slot, end)
 
     def copy_rows(self, source: int, slot: int, count: int, start: int = 0) -> None:
-        """See `Target.copy_rows`."""
+        """Copy the KV entries [start, count) between slots, as `Target.copy_rows` describes."""
         saved.check_piece(start, count, self.length)
-        for own, other in zip(*(self._rows.views(one, start, count) for one in (slot, source)), strict=True):
-            own[...] = other
+        for destination, original in zip(*(self._rows.views(one, start, count) for one in (slot, source)), strict=True):
+            destination[...] = original
         self._lose_state(slot)
 
     def saved_bytes(self, count: int) -> int:
         return self._rows.saved_bytes(0, count)
 
     def save_rows(self, slot: int, count: int, start: int = 0) -> Saved:
-        """See `SavingTarget.save_rows`."""
+        """Copy the KV entries [start, count) out of a slot, as `SavingTarget.save_rows` describes."""
         saved.check_piece(start, count, self.length)
         return [saved.head(start, count), self._rows.save(slot, start, count)]
 
@@ -71,7 +71,7 @@ class PackedCache:
         self._lose_state(slot)
 
     def free_slot(self, slot: int, keep: int = 0) -> None:
-        """See `Target.free_slot`."""
+        """Free a slot's positions from `keep` on, as `Target.free_slot` describes."""
         self._rows.free(slot, keep)
         if self.states and not self.states.settling.cut(slot, keep):
             self.states.free(slot)

@@ -52,7 +52,7 @@ class PackedEngine(DecoderEngine):
         return sum(packed_bytes(packed_kind(tensor), tensor.shape) for tensor in self._tensors().values())
 
     def _tensors(self) -> dict[str, StoredTensor]:
-        """Each marked with the format that it gets at load."""
+        """Return the tensors, each marked with the format that it gets when it is loaded."""
         stored = self.source.stored()
         if self.options.packed:
             return dict(quantize.quantized(stored, self._quantization()))

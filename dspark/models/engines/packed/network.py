@@ -1,7 +1,7 @@
 """A decoder whose weights stay packed, and the native passes over it: what a target and a drafter have in common.
 
 The weights keep the codes and scales of their file (see `dspark/native/step/panels.h`), activations are integers within
-blocks of 32, keys and values are floats, halves or bytes. A row's bits depend on its request alone.
+blocks of 32, keys and values are floats, halves or bytes. A token's results depend on its request alone.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dspark.system import MUST_COMMIT
 
 @dataclass(frozen=True, slots=True)
 class PassResult(ForwardResult):
-    """hidden: what the head read, [rows asked for, d]."""
+    """A `ForwardResult` with `hidden`, the input of the LM head: [tokens whose logits were requested, d]."""
 
     hidden: np.ndarray
 
@@ -43,12 +43,16 @@ def is_supported(config: DecoderConfig) -> bool:
 
 
 class PackedNetwork:
-    """The weights and the native calls. Not thread-safe: one thread owns it.
+    """The packed weights, and the native calls that use them. It is not thread-safe.
 
-    stored: tensors of the checkpoint. whole_block: new rows of a request see each other
-    in both directions. narrow: projections, and "head", whose activations may have 8 bits. instructions: one of
-    `step_library.usable_instructions()`. threads: by default `step_library.threads()`. share: what part of a larger
-    network config and tensors are. rings: its caches keep only the windows of layers that have one.
+    Args:
+        stored: the tensors of the checkpoint.
+        whole_block: the new tokens of a request attend to each other in both directions.
+        rings: its KV caches keep only the window in sliding-window layers.
+        narrow: the projections, and "head", whose activations may have 8 bits.
+        instructions: one of `step_library.usable_instructions()`.
+        threads: the threads of a pass, by default `step_library.threads()`.
+        share: the part of a larger network that `config` and `stored` describe.
     """
 
     def __init__(
@@ -107,10 +111,10 @@ class PackedNetwork:
         best: bool = False,
         before: np.ndarray | None = None,
     ) -> PassResult:
-        """One pass over all segments; logits of `logit_rows`, or of every row. best: also find their argmaxes.
+        """Run one pass over all segments, with logits for `logit_rows` or for every token.
 
-        before: for an MTP head, the hidden state that goes with each token, fp32 [rows, d]. It may be the `hidden` of
-        the last pass.
+        With `best`, the pass also finds their argmaxes. For an MTP head, `before` is the hidden state that goes with
+        each token, as fp32 [tokens, d]. It may be the `hidden` of the last pass.
         """
         work = self._work
         tokens = [token for segment in segments for token in segment.tokens]
@@ -133,8 +137,8 @@ class PackedNetwork:
         numbers = [*tokens, *wanted, *tap_layers]
         count = len(wanted)
         given = len(numbers)
-        room = self._numbers.take(given + count)
-        room[:given] = numbers
+        buffer = self._numbers.take(given + count)
+        buffer[:given] = numbers
         width = padded(vocabulary)
         first = self._numbers.address
         taps = self._taps.take(rows * len(tap_layers) * hidden_size).reshape(rows, -1)
@@ -157,7 +161,7 @@ class PackedNetwork:
             cache.states.settling.passed(segments, advances)
         if self._share is not None:
             self._share.ranks.check()
-        return PassResult(logits[:, :vocabulary], taps, hidden, best=room[given:].tolist() if best else None)
+        return PassResult(logits[:, :vocabulary], taps, hidden, best=buffer[given:].tolist() if best else None)
 
     def extend(
         self,
@@ -167,9 +171,10 @@ class PackedNetwork:
         fc: step_library.Matrix,
         norm: int,
     ) -> None:
-        """Keys and values of places (slot, start, count) from the target's taps [rows, taps * d], bf16 as uint16.
+        """Compute the keys and values of `places` (slot, start, count) from the target's taps.
 
-        fc: taps to hidden rows. norm: address of their norm's weights.
+        `taps` is [tokens, taps * d], in bf16 as uint16. `fc` projects them to hidden states, and `norm` is the address
+        of the weights that those are normed with.
         """
         self._place(cache, places)
         if len(taps) != self._work.rows:
@@ -180,19 +185,23 @@ class PackedNetwork:
         self._call(cache, step_library.Tapped(fc, norm, kernels.address_of(taps)))
 
     def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
-        """For the passes from now on. With `work_ns`, for a measurement, the last of them works at half its speed, and
-        all add to it how long their work would have taken at full speed."""
-        self.threads, self._work.work_ns = threads, None if work_ns is None else ctypes.pointer(work_ns)
+        """Set the number of threads for later passes.
+
+        `work_ns` is for a measurement. With it, the last thread works at half speed, and all threads add to it how long
+        their work would have taken at full speed.
+        """
+        self.threads = threads
+        self._work.work_ns = None if work_ns is None else ctypes.pointer(work_ns)
 
     def read_weights(self) -> int:
-        """Read as many bytes of the panels as a pass of one row does, and compute nothing; returns how many."""
-        size = sum(outputs * matrix.column_bytes for matrix, outputs in self._of_a_row())
+        """Read as many bytes of the panels as a pass of one token does, and compute nothing; returns how many."""
+        size = sum(outputs * matrix.column_bytes for matrix, outputs in self._matrices_per_token())
         self.panels.native.dspark_step_read(self.panels.base, size, self.threads)
         return size
 
     def only_multiply(self, rows: int) -> int:
-        """Do as many products of bytes as a pass of so many rows does, and read nothing; returns how many."""
-        count = rows * sum(outputs * matrix.inputs for matrix, outputs in self._of_a_row())
+        """Do as many products of bytes as a pass of so many tokens does, and read nothing; returns how many."""
+        count = rows * sum(outputs * matrix.inputs for matrix, outputs in self._matrices_per_token())
         self.panels.native.dspark_step_only_multiply(self.panels.code, count, self.threads)
         return count
 
@@ -200,32 +209,51 @@ class PackedNetwork:
         """Address of a vector in fp32, which stays alive as long as this."""
         return self._assembly.vector(name)
 
-    def _of_a_row(self) -> Iterator[tuple[step_library.Matrix, int]]:
-        """The matrices that a row is multiplied with, and how many outputs of each."""
+    def _matrices_per_token(self) -> Iterator[tuple[step_library.Matrix, int]]:
+        """Yield the matrices that one token is multiplied with, and the number of outputs that it uses of each."""
         network = self._network
         whole = [network.head, network.own_inputs_projection, network.join]
-        for at in network.layers[: network.layer_count]:
-            whole += [at.q, at.k, at.v, at.out, at.gate, at.up, at.down, at.own_input_gate, at.own_input_out]
-            whole += [at.experts.router, at.attention_gate, at.delta.qkv, at.delta.z, at.delta.b, at.delta.a]
-            for matrix in (at.experts.gate, at.experts.up, at.experts.down) if network.expert_count else ():
+        for layer in network.layers[: network.layer_count]:
+            whole += [
+                layer.q,
+                layer.k,
+                layer.v,
+                layer.out,
+                layer.gate,
+                layer.up,
+                layer.down,
+                layer.own_input_gate,
+                layer.own_input_out,
+            ]
+            whole += [
+                layer.experts.router,
+                layer.attention_gate,
+                layer.delta.qkv,
+                layer.delta.z,
+                layer.delta.b,
+                layer.delta.a,
+            ]
+            for matrix in (layer.experts.gate, layer.experts.up, layer.experts.down) if network.expert_count else ():
                 yield matrix, matrix.outputs // network.expert_count * network.active_experts
         yield from ((matrix, matrix.outputs) for matrix in whole)
 
     def _place(self, cache: PackedCache, places: Sequence[tuple[int, int, int]]) -> None:
-        """Say where the rows go: (slot, start, count). Native code writes where it is told, so they must fit."""
-        room = min(cache.length, self.positions)
+        """Say where the tokens go: (slot, start, count). Native code writes where it is told, so they must fit."""
+        max_positions = min(cache.length, self.positions)
         rows = 0
         fields: list[int] = []
         for slot, start, count in places:
-            if not (0 <= slot < cache.slots and start >= 0 and count and start + count <= room):
+            if not (0 <= slot < cache.slots and start >= 0 and count and start + count <= max_positions):
                 raise ValueError(f"slot {slot}, positions {start} to {start + count} do not fit the cache")
-            self._assembly.rotations.reach(start + count)
+            self._assembly.rotations.fill_to(start + count)
             if MUST_COMMIT:
-                cache.reach(slot, start + count)
+                cache.commit_memory(slot, start + count)
             fields += (slot, start, rows, count, 0, 0)
             rows += count
         self._places.take(len(fields))[:] = fields
-        self._work.segments, self._work.segment_count, self._work.rows = self._places.address, len(places), rows
+        self._work.segments = self._places.address
+        self._work.segment_count = len(places)
+        self._work.rows = rows
 
     def _call(self, cache: PackedCache, tapped: step_library.Tapped | None) -> None:
         run = self.panels.native.dspark_step_pass

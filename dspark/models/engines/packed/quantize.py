@@ -19,15 +19,18 @@ from dspark.native import step_library
 NONE = "none"
 _LAYERS = {"int8": Kind.Q8_0, "int4": Kind.Q4_1}
 _OUTSIDE_LAYERS = Kind.Q8_0
-"""Of embedding and head, which lose the most by 4 bits."""
+"""The format of embedding and LM head, which would lose the most in 4 bits."""
 _KEPT = tuple(f"{name}.weight" for name in ("mlp.router", "conv1d", "in_proj_a", "in_proj_b"))
-"""They are small. A rounded router would choose other experts, and the errors of the others add up in a state."""
+"""The small matrices that are never quantised.
+
+A rounded router would choose other experts, and the errors of the others would add up in a recurrent state.
+"""
 _FLOATS = frozenset({Kind.F32, Kind.F16, Kind.BF16})
-_AT_ONCE = 1 << 22
+_CHUNK_WEIGHTS = 1 << 22
 
 
 def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> Iterator[tuple[str, StoredTensor]]:
-    """The same tensors, the matrices marked with their new format. quantization: 'none', 'int8' or 'int4'.
+    """Yield the tensors, with each matrix marked for its new format. `quantization` is 'none', 'int8' or 'int4'.
 
     Raises ModelConfigError for matrices that are quantised already: doing it twice would lose twice.
     """
@@ -71,6 +74,6 @@ def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
         blocks.view(np.float16)[:, 0] = scales
         return blocks.reshape(rows, -1)
     # Some at a time: a head in fp32 can be as large as all layers in 4 bits.
-    step = max(1, _AT_ONCE // inputs)
+    step = max(1, _CHUNK_WEIGHTS // inputs)
     pieces = (tensor.rows(slice(first, first + step)) for first in range(0, rows, step))
     return np.concatenate([gguf.quantize(as_floats(piece), Kind(kind)).view(np.uint8) for piece in pieces])

@@ -1,4 +1,4 @@
-"""The layers that keep only a window, as the state of a slot; and how a long segment passes through their rings."""
+"""The ring buffers of sliding-window layers, which act as the state of a slot."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from dspark.models.settling import Settling
 
 
 class PackedRings:
-    """It has the methods of `PackedStates`. rows: as long as the window and `RING_ROWS`, or as the slots."""
+    """The windows of all slots, with the same methods as `PackedStates`.
+
+    `rows` holds the window plus `RING_ROWS` positions, or the whole slot if that is shorter.
+    """
 
     def __init__(self, rows: Rows, slots: int, length: int, window: int) -> None:
         self.rows = rows
@@ -37,17 +40,20 @@ class PackedRings:
         self.rows.free(slot)
 
     def passes(self, segments: Sequence[Segment]) -> list[list[Segment]]:
-        """With the rows in the same order. A pass writes all its keys before it attends, so its last row must not take
-        the place of one that its first still sees."""
+        """Split the segments into passes that fit the ring buffers, and keep the tokens in order.
+
+        A pass writes all its keys before it attends, so its last token must not overwrite a KV entry that its first
+        token still attends to.
+        """
         passes: list[list[Segment]] = [[]]
         for segment in segments:
             slot = segment.slot
             start = segment.start
             tokens = segment.tokens
-            while len(tokens) > (most := max(RING_ROWS, self._window + RING_ROWS - start)):
-                passes[-1].append(Segment(slot, start, tokens[:most]))
+            while len(tokens) > (max_tokens := max(RING_ROWS, self._window + RING_ROWS - start)):
+                passes[-1].append(Segment(slot, start, tokens[:max_tokens]))
                 passes.append([])
-                start = start + most
-                tokens = tokens[most:]
+                start = start + max_tokens
+                tokens = tokens[max_tokens:]
             passes[-1].append(Segment(slot, start, tokens))
         return passes

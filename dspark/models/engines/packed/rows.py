@@ -14,13 +14,14 @@ from dspark.native import step_library
 from dspark.system import MUST_COMMIT, address_of, commit, decommit, sparse_memory
 
 _COMMITTED_AT_ONCE = 512
-"""Positions. Each stripe takes a call of the system, and a large model has thousands."""
+"""The number of positions committed at a time. Each stripe takes a system call, and a large model has thousands."""
 
 
 class Rows:
-    """Of some layers in every slot. Memory is taken as positions are written. length: a multiple of `BLOCK`.
+    """The KV entries of some layers, for all slots. Memory is taken as positions are written.
 
-    number_bytes: 4 for floats, 2 for halves, 1 for codes with a scale for each position and head. columns: of a panel.
+    `length` is a multiple of `BLOCK`, and `columns` is the width of a panel. `number_bytes` is 4 for fp32, 2 for fp16,
+    or 1 for 8-bit codes with a scale for each position and head.
     """
 
     def __init__(self, layers: Sequence[LayerSizes], slots: int, length: int, number_bytes: int, columns: int) -> None:
@@ -36,14 +37,17 @@ class Rows:
         keys, values = (part.view(f"u{number_bytes}").reshape(slots, -1) for part in (keys, values))
         parts: list[np.ndarray] = []  # each [slots, stripes, length, ...]
         for head_dim, alike in groupby(layers, lambda layer: layer.head_dim):
-            own, keys = np.split(keys, [sum(layer.kv_heads for layer in alike) * length * head_dim], axis=1)
-            parts.append(own.reshape(slots, -1, length, head_dim))
+            view, keys = np.split(keys, [sum(layer.kv_heads for layer in alike) * length * head_dim], axis=1)
+            parts.append(view.reshape(slots, -1, length, head_dim))
         parts += [values.reshape(slots, -1, length, columns), scales.view("f4").reshape(slots, -1, length)]
         self._parts = [part for part in parts if part.size]
         self._committed = [0] * slots
 
-    def reach(self, slot: int, end: int) -> None:
-        """Where the system `MUST_COMMIT`, no position may be touched before this has passed it. Raises MemoryError."""
+    def commit_memory(self, slot: int, end: int) -> None:
+        """Commit the memory of a slot's positions before `end`. Raises MemoryError.
+
+        On a system with `MUST_COMMIT`, no position may be touched before that.
+        """
         if (done := self._committed[slot]) < min(end, self.length):
             end = min(end + -end % _COMMITTED_AT_ONCE, self.length)
             for part in self._parts:
@@ -54,49 +58,54 @@ class Rows:
             self._committed[slot] = end
 
     def views(self, slot: int, start: int, end: int) -> list[np.ndarray]:
-        """Of all that belongs to these positions, which lie along the second axis: in whole panels, whose keys are
-        interleaved. Where they go around the end, as in a ring, a second set of views follows."""
+        """Return views of the positions [start, end), which run along the second axis.
+
+        The range is widened to whole panels, because a panel's keys are interleaved. If it wraps around the end of a
+        ring buffer, a second set of views follows.
+        """
         if MUST_COMMIT:
-            self.reach(slot, end)
+            self.commit_memory(slot, end)
         first = (start - start % self._columns) % self.length
-        count = self._count(start, end)
-        spans = [(first, first + count), *[(0, first + count - self.length)] * (first + count > self.length)]
+        count = self._padded_count(start, end)
+        spans = [(first, first + count)]
+        if first + count > self.length:
+            spans.append((0, first + count - self.length))
         return [part[slot, :, begin:stop] for begin, stop in spans for part in self._parts]
 
     def save(self, slot: int, start: int, end: int) -> Bytes:
-        """In the order of their positions, so that the copy does not depend on the length. Raises MemoryError."""
+        """Copy KV entries in the order of their positions, which is independent of `length`. Raises MemoryError."""
         data = saved.fresh(self.saved_bytes(start, end))
-        for own, copy in self._beside(data, slot, start, end, end):
-            copy[...] = own
+        for view, copy in self._pair_views(data, slot, start, end, end):
+            copy[...] = view
         return data
 
     def restore(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> None:
-        """Raises ValueError unless `save` may have given that for [start, saved_end)."""
-        for own, copy in self._beside(data, slot, start, end, saved_end):
-            own[...] = copy
+        """Load the positions [start, end). Raises ValueError unless `data` has the size for [start, saved_end)."""
+        for view, copy in self._pair_views(data, slot, start, end, saved_end):
+            view[...] = copy
 
     def saved_bytes(self, start: int, end: int) -> int:
-        return self._count(start, end) * sum(part[0, :, 0].nbytes for part in self._parts)
+        return self._padded_count(start, end) * sum(part[0, :, 0].nbytes for part in self._parts)
 
     def free(self, slot: int, keep: int = 0) -> None:
-        """Give back the pages behind the first positions. One that is shared with those, or another slot, stays."""
-        self._committed[slot] = min(self._committed[slot], self._count(0, keep))
+        """Free the pages after the first `keep` positions. A page shared with those, or with another slot, stays."""
+        self._committed[slot] = min(self._committed[slot], self._padded_count(0, keep))
         for part in self._parts:
             rows = part[slot]
-            kept = self._count(0, keep) * part.strides[2]
+            kept = self._padded_count(0, keep) * part.strides[2]
             first = rows.ctypes.data - address_of(self._memory)
             size = rows[0].nbytes if keep else rows.nbytes
             for begin in range(first, first + rows.nbytes, size):
                 decommit(self._memory, begin + kept, size - kept)
 
-    def _count(self, start: int, end: int) -> int:
+    def _padded_count(self, start: int, end: int) -> int:
         return end + -end % self._columns - (start - start % self._columns)
 
-    def _beside(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> list[tuple[np.ndarray, ...]]:
-        """Each of the `views`, with its place in the data."""
-        count = self._count(start, saved_end)
+    def _pair_views(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> list[tuple[np.ndarray, ...]]:
+        """Pair each of the `views` with its part of `data`."""
+        count = self._padded_count(start, saved_end)
         views = self.views(slot, start, end)
         copies = saved.shaped(data, [((part.shape[1], count, *part.shape[3:]), part.dtype) for part in self._parts])
         before = views[0].shape[1] if views else 0  # the wrap
         copies += [copy[:, before:] for copy in copies]
-        return [(own, copy[:, : own.shape[1]]) for own, copy in zip(views, copies, strict=False)]
+        return [(view, copy[:, : view.shape[1]]) for view, copy in zip(views, copies, strict=False)]

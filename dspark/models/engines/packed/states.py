@@ -13,7 +13,7 @@ from dspark.system import address_of, anonymous_memory, decommit
 
 
 class PackedStates:
-    """Of every slot. Memory is taken when a slot is first used. into: gets the addresses."""
+    """The recurrent states of all slots, whose addresses are written to `into`. A slot takes memory on first use."""
 
     def __init__(self, net: DeltaNet, slots: int, into: KeyValues) -> None:
         self.settling = Settling(slots)
@@ -30,24 +30,24 @@ class PackedStates:
         self._memories = (states, inputs)
 
     def save(self, slot: int, position: int) -> Saved:
-        """See `RecurrentTarget.save_state`: the states where they stand, and the inputs that lead on from there."""
-        settled = self.settling.settled(slot, position)
-        inputs = [self._inputs[slot, row] for row in self._rows(settled, position)]
-        return [saved.head(settled, position), saved.gathered([self._states[slot], *inputs])]
+        """Copy a slot's states as they are, together with the inputs that lead from there to `position`."""
+        state_position = self.settling.settled(slot, position)
+        inputs = [self._inputs[slot, row] for row in self._rows(state_position, position)]
+        return [saved.head(state_position, position), saved.gathered([self._states[slot], *inputs])]
 
     def restore(self, copy: Saved, slot: int) -> None:
-        settled, position = saved.read_head(copy, 2)
-        self.settling.check_saved(settled, position)
-        rows = self._rows(settled, position)
+        state_position, position = saved.read_head(copy, 2)
+        self.settling.check_saved(state_position, position)
+        rows = self._rows(state_position, position)
         floats = self._states.dtype
         forms = [(self._states.shape[1:], floats), ((len(rows), self._inputs.shape[2]), floats)]
         self._states[slot], self._inputs[slot, rows] = saved.shaped(copy[1], forms)
-        self.settling.place(slot, settled, position)
+        self.settling.place(slot, state_position, position)
 
     def free(self, slot: int) -> None:
         for memory, numbers in zip(self._memories, (self._states, self._inputs), strict=True):
             decommit(memory, slot * numbers[slot].nbytes, numbers[slot].nbytes)
 
-    def _rows(self, settled: int, position: int) -> np.ndarray:
+    def _rows(self, state_position: int, position: int) -> np.ndarray:
         """Where the inputs lie that a segment from `position` on needs."""
-        return np.arange(max(0, settled - self._earlier), position) % self._inputs.shape[1]
+        return np.arange(max(0, state_position - self._earlier), position) % self._inputs.shape[1]

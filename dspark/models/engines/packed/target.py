@@ -32,18 +32,23 @@ _PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention
 
 
 def _narrow_products(head: StoredTensor) -> frozenset[str]:
-    """Those whose activations have 8 bits. The head's cause a third of what that costs the logits, which matters
-    only beside weights that are as fine as Q8_0."""
+    """Return the matrices whose activations have 8 bits.
+
+    The LM head causes a third of the resulting error in the logits, which matters only with weights as precise as Q8_0.
+    """
     return _PROJECTIONS if packed_kind(head) == gguf.GGMLQuantizationType.Q8_0 else _PROJECTIONS | {"head"}
 
 
 class PackedTarget:
     """A loaded target. Not thread-safe: the engine thread owns it. Results are valid until the next pass.
 
-    stored: tensors by their Hugging Face names. instructions: one of `step_library.usable_instructions()`. narrow:
-    activations of 8 bits beside quantised weights, which moves logits by some 3 percent (else by 0.1).
-    threads: of a pass; by default `step_library.threads()`. kv_bytes: `number_bytes` of its `PackedCache`.
-    share: the part that this rank keeps and computes; `config` and the logits are then those of the part.
+    Args:
+        stored: the tensors, by their Hugging Face names.
+        instructions: one of `step_library.usable_instructions()`.
+        narrow: use 8-bit activations with quantised weights, which moves logits by about 3 percent instead of 0.1.
+        threads: the threads of a pass, by default `step_library.threads()`.
+        kv_bytes: the size of one element of the KV cache.
+        share: the part that this rank holds and computes. `config` and the logits are then those of the part.
     """
 
     def __init__(
@@ -85,7 +90,7 @@ class PackedTarget:
         self._columns = PANEL_COLUMNS[self._network.panels.code]
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> PackedCache:
-        """Every slot has the addresses for its whole length, and a pool is what is written of them."""
+        """Create a KV cache. `pool` is not needed: each slot reserves addresses, and only written pages take memory."""
         window = self.description.window
         return PackedCache(
             self.config, slots, length, number_bytes=self._kv_bytes, columns=self._columns, window=window
@@ -119,15 +124,15 @@ class PackedTarget:
         cache.free_slot(slot, keep)
 
     def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
-        """See `PackedNetwork.use_threads`."""
+        """Set the number of threads for later passes, as `PackedNetwork.use_threads` describes."""
         self._network.use_threads(threads, work_ns)
 
     def read_weights(self) -> int:
-        """See `PackedNetwork.read_weights`."""
+        """Read the weights that a pass of one token reads, without computing, and return their size in bytes."""
         return self._network.read_weights()
 
     def only_multiply(self, rows: int) -> int:
-        """See `PackedNetwork.only_multiply`."""
+        """Do the multiplications of a pass of `rows` tokens, without reading weights, and return their number."""
         return self._network.only_multiply(rows)
 
     def forward(
@@ -138,16 +143,16 @@ class PackedTarget:
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
     ) -> PassResult:
-        """See `segments.Target.forward`."""
+        """Run all segments, in several native passes if one is too long for the ring buffers."""
         if isinstance(rings := cache.states, PackedRings) and any(len(one.tokens) > RING_ROWS for one in segments):
             rings.settling.plan(segments)  # what it refuses changes nothing
-            return self._in_turn(cache, rings.passes(segments), tap_layers, logit_rows)
+            return self._run_passes(cache, rings.passes(segments), tap_layers, logit_rows)
         return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows, best=True)
 
-    def _in_turn(
+    def _run_passes(
         self, cache: PackedCache, passes: list[list[Segment]], taps: Sequence[int], logit_rows: Sequence[int] | None
     ) -> PassResult:
-        """Several passes as one. Each writes over the results of the last, so they are copied."""
+        """Run several passes, and join their results. Each pass overwrites the last one's, so they are copied."""
         ends = list(accumulate((sum(len(one.tokens) for one in segments) for segments in passes), initial=0))
         wanted = np.arange(ends[-1]) if logit_rows is None else np.array(logit_rows, np.int64)
         if not ((wanted >= 0) & (wanted < ends[-1])).all():

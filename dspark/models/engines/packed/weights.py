@@ -28,8 +28,10 @@ _PIECE = 1 << 23
 
 
 def in_pairs(values: np.ndarray, head_dim: int, rotated: int = 0) -> np.ndarray:
-    """Rotary heads along the first axis, with the numbers that are rotated together as neighbours. rotated: so many
-    first numbers of a head, by default all."""
+    """Reorder the heads along the first axis so that the elements which RoPE rotates together are adjacent.
+
+    `rotated` is the number of leading elements of a head that are rotated, by default all.
+    """
     order = np.arange(len(values)).reshape(-1, head_dim)
     half = (rotated or head_dim) // 2
     order[:, : 2 * half] = order[:, :1] + np.arange(2 * half).reshape(2, half).T.reshape(-1)
@@ -60,7 +62,7 @@ class Buffer:
 class Panels:
     """All matrices of a model in one piece of memory, in huge pages where the system has them.
 
-    instructions: one of `step_library.usable_instructions()`, by default the best; panels are as wide as its vectors.
+    `instructions` is one of `step_library.usable_instructions()`, by default the best. Its vectors set a panel's width.
     """
 
     def __init__(self, stored: Mapping[str, StoredTensor], instructions: str | None = None) -> None:
@@ -93,7 +95,11 @@ class Panels:
         self._stored = {}
 
     def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotated: int = 0) -> step_library.Matrix:
-        """Pack one matrix. heads: rotary ones, which are put `in_pairs` where they are not. narrow: see `step.h`."""
+        """Pack one matrix.
+
+        `heads` is its number of RoPE heads, which are reordered by `in_pairs` if need be. With `narrow`, its
+        activations may have 8 bits.
+        """
         tensor = self._stored[name]
         rows, inputs = tensor.shape
         kind = packed_kind(tensor)
@@ -117,7 +123,8 @@ class Panels:
         return matrix
 
     def _pack(self, matrix: step_library.Matrix, kind: int, rows: np.ndarray) -> None:
-        matrix.outputs, threads = len(rows), step_library.threads()
+        matrix.outputs = len(rows)
+        threads = step_library.threads()
         self.native.dspark_step_pack(self.code, matrix, kind, rows.ctypes.data, rows.shape[1], _grid(kind), threads)
 
     def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:
@@ -142,7 +149,7 @@ def _grid(kind: int) -> bytes | None:
 
 
 def packed_bytes(kind: int, shape: tuple[int, ...]) -> int:
-    """The memory that a tensor in one of GGUF's formats takes once it is loaded. shape: the inputs come last.
+    """Return the memory that a tensor in a GGUF format takes once it is loaded. In `shape`, the inputs come last.
 
     Vectors are kept in fp32, and without the compiled library everything is.
     """

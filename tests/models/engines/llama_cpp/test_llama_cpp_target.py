@@ -130,7 +130,7 @@ def test_a_slot_that_sits_out_keeps_its_own_snapshots(files, others):
     checked.forward(*(Segment(slot, 35, tokens(dice, others)) for slot in (0, 2)))
     before = checked.computed
     checked.forward(Segment(1, 32, tokens(dice, 2)))
-    assert checked.computed - before == 2 + (others == 1)
+    assert checked.computed - before == (3 if others == 1 else 2)
 
 
 def test_requests_without_drafts_share_a_pass(files):

@@ -83,7 +83,8 @@ def embedded():
     ],
 )
 def test_it_is_chosen_where_only_it_can_use_the_gpu(plug_in, embedded, backend, options, chosen, why):
-    plug_in(backend, *[8 * GIB] * bool(backend))
+    vram_bytes = [8 * GIB] if backend else []
+    plug_in(backend, *vram_bytes)
     engine = register.choose(embedded, Options(**{"n_gpu_layers": AUTO_LAYERS} | options))
     assert (engine.name, engine.passed_over) == (chosen, why)
 
@@ -121,7 +122,8 @@ def test_the_plan_counts_every_state_that_is_allocated(plug_in, tmp_path, role):
     plug_in("Vulkan", 8 * GIB)
     engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf", "lfm2")), Options(role=role))
     model, own, whole = engine.load(), engine.description, offload.describe(engine).parts[-1]
-    caches = [model.new_cache(1, n) for n in [64, *[PROFILED_ROWS] * (role == "verifier")]]
+    lengths = [64, PROFILED_ROWS] if role == "verifier" else [64]
+    caches = [model.new_cache(1, length) for length in lengths]
     lines = [line for cache in caches for _, line in cache.context.init_log if " rs_seq" in line]
     states = sum(int(re.search(r"(\d+) cells", line)[1]) for line in lines) * (1 + caches[0].context.snapshots)
     state_bytes = engine.description.slot_bytes / (1 + caches[0].context.snapshots)

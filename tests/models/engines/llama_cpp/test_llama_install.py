@@ -199,8 +199,10 @@ def test_a_wheel_is_kept_only_if_doctor_passes_it(machine, monkeypatch, things, 
     def run(words, env=None, **_):
         if "doctor" in words:
             is_good = done[-1] in good
-            findings = [f"{doctor.NO_GPU}: why"] * (done[-1] == "cpu")
-            findings += ["port 8000 is taken"] + [fault] * (not is_good)
+            findings = [f"{doctor.NO_GPU}: why"] if done[-1] == "cpu" else []
+            findings.append("port 8000 is taken")
+            if not is_good:
+                findings.append(fault)
             report = json.dumps({"findings": findings, "llama_cpp": {"release": "some"}})
             done.append("doctor")
             return subprocess.CompletedProcess(words, 0, "" if "crash" in findings else report)

@@ -26,7 +26,7 @@ def caches(kv_heads: int, dim: int, seed: int = 7) -> tuple[Tensor, Tensor]:
 
 
 def attend(q, k, v, keys, values, start, window=0, slot=0):
-    """Through a slot that holds `keys` and `values`, which get what is written there."""
+    """Attend through a slot that holds `keys` and `values`, which get what is written there."""
     config = DecoderConfig(1, 1, 1, q.shape[1], k.shape[1], k.shape[2], 1, 1e-5, LENGTH, True, windows=(window,))
     cache = KVCache(config, slot + 1, LENGTH, torch.device("cpu"), torch.float32)
     held = cache.keys[0][slot, :, :LENGTH], cache.values[0][slot, :, :LENGTH]

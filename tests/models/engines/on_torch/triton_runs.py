@@ -62,7 +62,7 @@ def interpret():
 
 
 def interpret_small_steps():
-    """With more rows than one program takes. A few of Sinkhorn's steps show their order, and twenty hide it."""
+    """Run more rows than one program takes. A few of Sinkhorn's steps show their order, and twenty hide it."""
     for c, steps in zip(FLASHES, (2, 20), strict=True):
         c = replace(c, head_dim=192, sinkhorn_steps=steps, stream_eps=1e-3)
         given = {"coefficients": 4 * cases.normal(3, 7, 24), "rounded": checkpoints.awkward_keys(192)[:50]}
@@ -161,7 +161,7 @@ def compile_experts(width, inner, number, cards, **stack):
 
 
 def compile_for_cards():
-    """At the sizes of DeepSeek's two drafters and of Qwen3-8B's attention, in bf16."""
+    """Compile at the sizes of DeepSeek's two drafters and of Qwen3-8B's attention, in bf16."""
     types = {"rows": "i32", "eps": "fp32", "least_peak": "fp32"}
     for c in FLASHES:
         compile_experts(c.hidden_size, c.expert_size, "*bf16", CARDS, codes="*u8", scales="*u8", bias=None)

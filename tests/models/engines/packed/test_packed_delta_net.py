@@ -28,7 +28,8 @@ def weights():
     for name, value in values.items():
         if name.endswith("decay.weight"):  # from a long memory to none
             value[:] = -np.geomspace(0.01, 200, len(value))
-        value += "norm" in name
+        if "norm" in name:
+            value += 1
     return {name: value.astype(np.float32) for name, value in values.items()}
 
 

@@ -79,7 +79,7 @@ def test_copied_rows_serve_like_computed_ones(source, kv_bytes):
 
 
 def test_a_row_that_is_not_finite_is_reported_and_spoils_no_other(source):
-    """Through the choice of experts, their limits and the cap of the logits."""
+    """The fault must survive the MoE routing, the experts' limits and the cap of the logits."""
     stored = dict(source.stored())
     stored.setdefault("lm_head.weight", stored["model.embed_tokens.weight"])
     values = as_floats(stored["model.embed_tokens.weight"])

@@ -144,7 +144,7 @@ def flat_activations() -> np.ndarray:
 
 
 def identity_like(kind: Kind) -> StoredTensor:
-    """In a format that meets activations of the same form."""
+    """Return an identity matrix in a format that gets the same form of activations as `kind`."""
     if kind == Kind.Q6_K:
         data, at = np.zeros((INPUTS, INPUTS // 256, 210), np.uint8), np.arange(INPUTS)
         data[..., 128:192], data[..., 192:208], data[..., 209] = 0xAA, 1, 0x3C  # codes of 32, and scales of 1
@@ -247,7 +247,7 @@ def test_a_matrix_is_the_same_in_pieces(kind, becomes, heads, monkeypatch) -> No
 
 
 def resident_bytes(file: Path) -> int:
-    """Of this process's mapping of it."""
+    """Return the resident size of this process's mapping of the file."""
     return 1024 * int(
         re.search(rf"{re.escape(str(file))}\n(?s:.*?)Rss: +(\d+)", Path("/proc/self/smaps").read_text())[1]
     )

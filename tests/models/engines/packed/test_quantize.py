@@ -56,7 +56,7 @@ def test_a_quantised_target_is_that_of_a_quantised_file(
     source: TargetSource, how: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # So few values at once that every matrix is quantised in several pieces, the last one shorter.
-    monkeypatch.setattr("dspark.models.engines.packed.quantize._AT_ONCE", 64 * 7)
+    monkeypatch.setattr("dspark.models.engines.packed.quantize._CHUNK_WEIGHTS", 64 * 7)
     model, used = load_for_serving(source, device="cpu", dtype=PACKED16, quantization=how)
     assert used == PACKED16
     assert isinstance(model, PackedTarget)

@@ -13,14 +13,14 @@ from dspark.models.engines.on_torch.coded.formats import FP4_BLOCK, Expert, as_b
 from dspark.models.engines.on_torch.triton_trial import objection
 
 RoutedSum = Callable[[Tensor, Tensor, Tensor], Tensor]
-"""As `Experts.__call__`."""
+"""A function that computes the weighted sum of the chosen experts, as `Experts.__call__` does."""
 
 
 class Experts:
     """An expert is `w2 @ (silu(min(w1 @ x, limit)) * clip(w3 @ x, -limit, limit))`.
 
-    matrices: those of the experts `first`, `first + 1` and so on, which this process holds. narrow: compiled
-    code on a CPU rounds activations to 8 bits, and not to 16.
+    `matrices` are those of the experts `first`, `first + 1` and so on, which this process holds. With `narrow`,
+    compiled code on a CPU rounds activations to 8 bits instead of 16.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ def on_gpu(matrices: Stacked, first: int, gating: Gating, dtype: torch.dtype) ->
 
 
 def _width(held: Sequence[Expert]) -> int:
-    """d, after a check of every shape: compiled code trusts them."""
+    """Return the hidden size, after checking every shape, because compiled code trusts them."""
     if not held:
         raise ValueError("a process must hold at least one expert")
     inner = len(held[0][0][0])

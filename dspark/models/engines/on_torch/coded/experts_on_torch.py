@@ -39,7 +39,7 @@ class Gating(NamedTuple):
 
 
 class Stack(NamedTuple):
-    """One matrix of every expert: floats [experts, out, in], or FP4 codes with their scales. bias: [experts, out]."""
+    """One matrix of every expert: floats [experts, out, in], or FP4 codes with scales. `bias` is [experts, out]."""
 
     weights: Tensor
     scales: Tensor | None = None
@@ -69,9 +69,10 @@ def stacked(held: Sequence[Expert], device: torch.device | str) -> Stacked:
 
 
 class OneByOne:
-    """For a CPU: each chosen expert meets the rows that chose it, and a row's results are added by rising number.
+    """MoE for a CPU: each chosen expert runs on the tokens that chose it, and results are added in expert order.
 
-    product(matrix, expert, x): with gate (0), up (1) or down (2) of one of the experts `held`, counted from 0.
+    `product(matrix, expert, x)` multiplies by gate (0), up (1) or down (2) of one of the experts `held`, counted from
+    0.
     """
 
     def __init__(self, product: Callable[[int, int, Tensor], Tensor], held: range, gating: Gating) -> None:
@@ -83,15 +84,15 @@ class OneByOne:
         total = torch.zeros(x.shape)
         for number in sorted(set(chosen.flatten().tolist()).intersection(self._held)):
             rows, places = torch.where(chosen == number)
-            own = x[rows]
+            inputs = x[rows]
             expert = number - self._held.start
-            between = self._gating(self._product(0, expert, own), self._product(1, expert, own))
+            between = self._gating(self._product(0, expert, inputs), self._product(1, expert, inputs))
             total.index_add_(0, rows, self._product(2, expert, between) * weights[rows, places, None].float())
         return total
 
 
 class Together:
-    """For a GPU: as many experts as the rows can have chosen meet all rows, so no shape depends on the choice."""
+    """MoE for a GPU: as many experts as can have been chosen run on all tokens, so no shape depends on the routing."""
 
     def __init__(self, matrices: Stacked, first: int, gating: Gating) -> None:
         self._matrices = matrices

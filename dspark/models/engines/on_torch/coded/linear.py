@@ -23,7 +23,7 @@ from dspark.models.engines.on_torch.coded.formats import (
 )
 
 Product = Callable[[Tensor], Tensor]
-"""From x [..., in] to [..., out], in the same dtype."""
+"""A function that maps x [..., in] to [..., out], in the same dtype."""
 
 _PIECE = 1 << 22
 """Weights that are decoded at a time, so that no whole matrix ever lies in the host's memory as floats."""
@@ -32,7 +32,10 @@ _PIECE = 1 << 22
 def fp8_linear(
     weight: np.ndarray, scale: np.ndarray, device: torch.device | str, dtype: torch.dtype, tile: int = FP8_TILE
 ) -> Product:
-    """weight: codes [out, in]; scale: [out / tile, in / tile], rounded up. tile: 128 or 32."""
+    """Return the product with the FP8 codes `weight` [out, in].
+
+    `scale` is [out / tile, in / tile], rounded up, and `tile` is 128 or 32.
+    """
     weight = as_bytes(weight)
     scale = as_bytes(scale)
     check_fp8(weight, scale, tile)
@@ -47,7 +50,7 @@ def fp8_linear(
 
 
 def bf16_linear(bits: np.ndarray, device: torch.device | str, dtype: torch.dtype) -> Product:
-    """bits: [out, in] of 16 bits, or the same as bytes, [out, 2 * in]."""
+    """Return the product with a bf16 matrix. `bits` is [out, in] of 16 bits, or [out, 2 * in] of bytes."""
     bits = as_bytes(bits)
     if torch.device(device).type == "cpu" and on_cpu.takes(bits.shape[1] // 2):
         return on_cpu.Product(bits)

@@ -68,7 +68,7 @@ class Product:
 
 
 class ExpertSum:
-    """What `Experts` computes, for matrices and arguments whose shapes it has checked. narrow: see `step.h`."""
+    """The compiled form of `Experts`, which has checked all shapes. With `narrow`, activations have 8 bits."""
 
     def __init__(
         self, held: Sequence[Expert], first: int, limit: float, narrow: bool, instructions: str | None = None

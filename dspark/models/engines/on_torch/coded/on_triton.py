@@ -16,7 +16,10 @@ from torch import Tensor
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stacked
 
 CHOICES = 16
-"""Of one expert, at a time: the fewest that tensor cores take. Further ones find its codes in the cache."""
+"""The choices of one expert that run at a time, which is the minimum for tensor cores.
+
+Further choices find the expert's codes in the GPU's cache.
+"""
 OPTIONS = {"enable_fp_fusion": True}
 """Triton warns where this is left to a default that changes."""
 
@@ -28,7 +31,10 @@ def _tile(matrix, rows, step, ROW: tl.constexpr, STEP: tl.constexpr):
 
 @triton.jit
 def _product(codes, scales, bias, outputs, rows, present, INPUTS: tl.constexpr, STEP: tl.constexpr):
-    """[outputs, rows] in fp32, with a `Stack`. outputs: numbers of its matrices' rows; rows: addresses of inputs."""
+    """Multiply by a `Stack`, and return fp32 [outputs, rows].
+
+    `outputs` are row numbers of its matrices, and `rows` are the addresses of the inputs.
+    """
     count: tl.constexpr = outputs.shape[0]
     total = tl.zeros((count, rows.shape[0]), tl.float32)
     for step in range(INPUTS // STEP):
