@@ -65,10 +65,16 @@ def local_workers(
         without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY,
     )
     arguments += ["--drafter", str(pair.drafter.directory), *logs.child_arguments()]
+
+    def relay(line: str) -> None:
+        # The verifier reports when the drafter is ready. The worker's private address would mean nothing to a user.
+        if local_worker.READY_PREFIX not in line:
+            log(line)
+
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     workers = [
         local_worker.LocalWorker(
-            arguments, restart=restart, log=log, name=name, scheme=scheme, gives_way=has_remote_layers
+            arguments, restart=restart, log=relay, name=name, scheme=scheme, gives_way=has_remote_layers
         )
         for name in names
     ]
