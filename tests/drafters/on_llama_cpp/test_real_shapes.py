@@ -79,7 +79,7 @@ def test_a_drafter_whose_context_finds_no_memory_is_dropped_unless_it_is_named(f
     monkeypatch.setattr(library, "DraftContext", refuse)
     monkeypatch.setattr(library, "Model", model)
     spark = load(None)
-    assert "copied from each request's own text instead, because the MTP head does not load" in capsys.readouterr().out
+    assert "prompt lookup instead, because the MTP head does not load" in capsys.readouterr().out
     assert not models[-1]().setup.with_head
     assert Served(spark, None).answers(letters(1, 9) * 3)[0].last.stats.verified
     models.clear()

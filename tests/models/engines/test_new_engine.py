@@ -181,7 +181,7 @@ def test_a_bare_serve_finds_the_engine_and_copies_drafts(reciter):
     wanted = {"engine": "toy", "dtype": "letters", "kernels": "python", "num_speculative_tokens": ROLLBACK}
     assert {name: facts[name] for name in wanted} == wanted
     for said in (
-        "(--engine toy, letters, cpu",
+        "(toy engine, letters, 1 CPU thread)",
         "no prefix is cached",
         "'reciter' is not supported",
     ):

@@ -20,8 +20,8 @@ from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import library, llama_install, offload
 from dspark.random_models.tiny_gguf import HEADS, LAYERS, write_gguf
-from dspark.startup import memory, plan
-from dspark.startup.memory_use import MARGIN_BYTES, Memory
+from dspark.startup import memory
+from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, Memory, gpu_usage, usable_vram_bytes
 from dspark.startup.plan import MIN_CONTEXT_TOKENS, make_plan
 from dspark.startup.request import MemoryRequest
 from dspark.targets.source import open_target
@@ -50,7 +50,7 @@ def needs(engine, slots, tokens):
     """Bytes on the GPUs for each number of layers."""
     own = engine.footprint()
     every = (replace(own, offload=replace(own.offload, layers=n)) for n in range(len(own.offload.parts)))
-    return [sum(plan.on_gpus(one, plan.Load(slots, tokens, tokens))) for one in every]
+    return [sum(gpu_usage(one, CacheShape(slots, tokens, tokens))) for one in every]
 
 
 def context_of(engine, host, slots, **changes):
@@ -255,7 +255,7 @@ def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_pat
 def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):
     plug_in("CUDA", MARGIN_BYTES + 300, MARGIN_BYTES + 600)
     engines = (register.choose(open_target(tiny), Options(tensor_split=s)) for s in ("", "3,1", "0,1", "1"))
-    assert [plan._room(offload.describe(engine)) for engine in engines] == [900, 400, 600, 300]
+    assert [usable_vram_bytes(offload.describe(engine)) for engine in engines] == [900, 400, 600, 300]
 
 
 @pytest.mark.parametrize(("kind", "tokens"), [("gpu", 4096), ("igpu", 2048)])

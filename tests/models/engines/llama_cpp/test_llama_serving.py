@@ -48,7 +48,7 @@ class Lenders:
 def test_a_lender_that_left_during_the_download_is_awaited_and_the_one_that_is_away_is_named(monkeypatch, caplog):
     with closing(Lenders()) as lenders, socket.create_server(("127.0.0.1", 0)) as listener:
         monkeypatch.setattr(servers, "lenders", {name: partial(lenders.connect, name) for name in "ab"})
-        monkeypatch.setattr(rpc_recovery, "AGAIN_S", 0.01)
+        monkeypatch.setattr(rpc_recovery, "RECONNECT_INTERVAL_S", 0.01)
         url, served = "http://{}:{}/v1/models".format(*listener.getsockname()), []
 
         def load():
@@ -60,7 +60,13 @@ def test_a_lender_that_left_during_the_download_is_awaited_and_the_one_that_is_a
             return text in httpx.get(url, timeout=60, trust_env=False).json()["error"]["message"]
 
         lenders.lose("a")
-        arguments = "a,b", Endpoint(Http(), [listener]), load, lambda spark, endpoint: served.extend(endpoint.sockets)
+        engine = SimpleNamespace(options=SimpleNamespace(rpc="a,b"))
+        verifier = SimpleNamespace(
+            model=SimpleNamespace(pair=SimpleNamespace(engine=engine)),
+            load=load,
+            serve=lambda spark, endpoint: served.extend(endpoint.sockets),
+        )
+        arguments = verifier, Endpoint(Http(), [listener])
         serving = threading.Thread(target=rpc_recovery.serve, args=arguments, daemon=True)
         serving.start()
         wait_until(lambda: lenders.refused or not serving.is_alive())
