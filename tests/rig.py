@@ -280,7 +280,7 @@ class Rig:
 
     def finish(self, *readers: Reader, limit: int = 400) -> None:
         """Turn until all have ended. With prefixes on disk a turn may only wait, so a busy machine needs many."""
-        for _ in range(60_000 if self.engine.core.stored else limit):
+        for _ in range(60_000 if self.engine.core.disk_tier else limit):
             if all(r.finish for r in readers):
                 return
             self.engine.turn()

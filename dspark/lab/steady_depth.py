@@ -15,26 +15,28 @@ from unittest import mock
 from dspark.sampling.stopping_rules import Load
 from dspark_proto import Lane
 from dspark_spark.engine import engine
-from dspark_spark.engine.pacing.depth import DepthPlanner, TurnTimes
+from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 
 ROW_COST = 0.02
 """Of an empty pass: low enough that most first drafts pay, high enough that unlikely ones are cut."""
 
 
 class SteadyPlanner(DepthPlanner):
-    def __init__(self, depth: int, most_rows: int, _measure: Callable[[int], float], **how: bool) -> None:
-        super().__init__(depth, most_rows, lambda rows: 1 + ROW_COST * rows, **how)
+    def __init__(self, depth: int, max_batch_tokens: int, _measure: Callable[[int], float], **how: bool) -> None:
+        super().__init__(depth, max_batch_tokens, lambda rows: 1 + ROW_COST * rows, **how)
 
-    def timed(self, turn: TurnTimes) -> None:
+    def timed(self, turn: StepTiming) -> None:
         """The machine's times are not looked at."""
 
-    def _depths(self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load) -> dict[int, int]:
+    def _choose_depths(
+        self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load
+    ) -> dict[int, int]:
         """An empty plan would stand for many turns. Whether one comes depends on how requests happen to be batched."""
-        depths = super()._depths(limits, rates, load)
+        depths = super()._choose_depths(limits, rates, load)
         if any(depths.values()):
             return depths
-        self._kind.account.planned(1)
-        self._kind.account.rest_left = 0
+        self._load.account.record_plan(1)
+        self._load.account.pause_steps_left = 0
         return {slot: min(limit, 1) for slot, (_, limit) in limits.items()}
 
 

@@ -11,12 +11,12 @@ LANES = frozenset({Lane.RATIO})
 def last_plan(requests, accepted):
     planner = SteadyPlanner(4, 40, lambda rows: 1.0)
     for _ in range(200):
-        assert planner.begin(requests, LANES)
+        assert planner.begin_step(requests, LANES)
         depths = planner.plan(dict.fromkeys(range(requests), (Lane.RATIO, 4)), requests)
         assert any(depths.values())
         assert planner.will_draft(requests, LANES)
         for slot, depth in depths.items():
-            planner.judged(slot, Lane.RATIO, depth, min(depth, accepted))
+            planner.record_acceptance(slot, Lane.RATIO, depth, min(depth, accepted))
     return depths
 
 

@@ -14,7 +14,7 @@ from unittest import mock
 from dspark.lab.proof.served_pair import Served
 from dspark.lab.proof.trials import Evidence
 from dspark_spark.engine.pacing import account
-from dspark_spark.engine.pacing.depth import DepthPlanner, TurnTimes
+from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 
 CLIENTS = 3
 """The load then moves between two accounts, and at two requests the worker works ahead."""
@@ -31,21 +31,21 @@ def _pass_seconds(rows: int) -> float:
 class PlannerOnAClock(DepthPlanner):
     """trials: how many have begun after a rest."""
 
-    def __init__(self, depth: int, most_rows: int, _measure: Callable[[int], float], **how: bool) -> None:
-        super().__init__(depth, most_rows, _pass_seconds, **how)
+    def __init__(self, depth: int, max_batch_tokens: int, _measure: Callable[[int], float], **how: bool) -> None:
+        super().__init__(depth, max_batch_tokens, _pass_seconds, **how)
         self._rounds = self.trials = 0
 
-    def timed(self, turn: TurnTimes) -> None:
+    def timed(self, turn: StepTiming) -> None:
         if turn.draft_s is not None:
             self._rounds += 1
-            self.trials += self._kind.rounds > 0 and not self._kind.account.warm
+            self.trials += self._load.timed_rounds > 0 and not self._load.account.is_warm
             turn = replace(turn, draft_s=DRAFT_S * turn.depth + STALL_S * (self._rounds % EVERY >= EVERY - STALLS))
-        super().timed(replace(turn, verify_s=_pass_seconds(turn.rows), sample_s=0.0))
+        super().timed(replace(turn, verify_s=_pass_seconds(turn.batch_tokens), sample_s=0.0))
 
 
 def short_rests() -> AbstractContextManager[object]:
     """A served rest would outlast a series."""
-    return mock.patch.multiple(account, FIRST_REST=8, LONGEST_REST=8, LONGEST_EMPTY=16)
+    return mock.patch.multiple(account, MIN_PAUSE_STEPS=8, MAX_PAUSE_STEPS=8, MAX_EMPTY_PLAN_PAUSE_STEPS=16)
 
 
 @contextmanager

@@ -33,7 +33,7 @@ from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.cache.transfers import URGENT_PIECES
 from dspark_spark.engine.engine import Engine, EngineSettings
-from dspark_spark.engine.events import Event, Stage, StepOutput
+from dspark_spark.engine.events import Event, Stage, StageOutput
 from dspark_spark.monitoring.finish_reasons import FINISH_ERROR
 
 SESSIONS_PER_HOST = 10_000_000
@@ -153,7 +153,9 @@ class Host(Process):
 
     def _fail_requests(self, engine: Engine, error: GroupBrokenError) -> None:
         if engine.stage in (Stage.VERIFY, Stage.JUDGE):
-            self.discards["group_failed"] += sum(proposal is not None for _, proposal in engine.turn.batch.decoding)
+            self.discards["group_failed"] += sum(
+                proposal is not None for _, proposal in engine.current_step.batch.decoding
+            )
         running = engine.scheduler.sequences()
         self.traffic.failing = True
         self._deliver(engine.shut_down(Delta(finish_reason=FINISH_ERROR, error=str(error))))
@@ -177,16 +179,16 @@ class Host(Process):
             return
         self._ask(engine)
         if self._step(engine, Stage.WAIT).awaited:
-            self.system.wait(lambda: not engine.turn.awaited())
+            self.system.wait(lambda: not engine.current_step.awaited())
             self._pause(options.read_us)
         generations = self._read(engine)
         self._step(engine, Stage.VERIFY)
-        self._pause(options.forward_us, engine.turn.batch.decode_rows() * options.row_us)
+        self._pause(options.forward_us, engine.current_step.batch.decode_rows() * options.row_us)
         self._step(engine, Stage.JUDGE)
         self._commit(engine, generations)
         self._step(engine, Stage.RECORD)
 
-    def _step(self, engine: Engine, stage: Stage, events: Iterable[Event] = ()) -> StepOutput:
+    def _step(self, engine: Engine, stage: Stage, events: Iterable[Event] = ()) -> StageOutput:
         assert engine.stage is stage
         self.target.moved = 0
         output = engine.step(events, self.clock())
@@ -197,7 +199,7 @@ class Host(Process):
                 look()
         return self._deliver(output)
 
-    def _deliver(self, output: StepOutput) -> StepOutput:
+    def _deliver(self, output: StageOutput) -> StageOutput:
         for sink, delta in output.deltas:
             sink(delta)
         if output.record is not None:
@@ -227,7 +229,7 @@ class Host(Process):
             if contexts.client.given(lease) != sequence.computed:
                 self._ledger.violate("wrong_context", f"session {lease.session}: taps and cache end apart")
         self._step(engine, Stage.ASK)
-        rounds = [round_ for round_ in (*engine.turn.due, *engine.rounds.under_way) if round_.asked]
+        rounds = [round_ for round_ in (*engine.current_step.due, *engine.rounds.under_way) if round_.asked]
         self._asked_ns = {round_: self._asked_ns.get(round_, self._world_clock.now_ns) for round_ in rounds}
         if rounds:
             self._idle_turns = 0
@@ -238,7 +240,7 @@ class Host(Process):
         generations = {}
         blocks = []
         self._drawn = {}
-        for round_ in engine.turn.due:
+        for round_ in engine.current_step.due:
             for slot, reply in round_.replies.ready.items() if round_.replies else ():
                 request = round_.asked[slot]
                 self._ledger.reads(self.index, request.lease.session, request.round, self._asked_ns[round_])
@@ -255,7 +257,7 @@ class Host(Process):
 
     def _commit(self, engine: Engine, generations: dict[int, int]) -> None:
         consumed = self.traffic.consumed = {}
-        for outcome in engine.turn.outcomes:
+        for outcome in engine.current_step.outcomes:
             sequence = outcome.sequence
             proposal = outcome.proposal
             slot = outcome.sequence.slot
@@ -276,7 +278,7 @@ class Host(Process):
         self._step(engine, Stage.COMMIT)
 
     def _count_drafts(self, engine: Engine) -> None:
-        for outcome in engine.turn.outcomes:
+        for outcome in engine.current_step.outcomes:
             if outcome.proposal is not None:
                 verified = len(outcome.proposal.tokens)
                 cut = 0 if outcome.proposal.copied else self._drawn[outcome.sequence.slot] - verified

@@ -39,10 +39,10 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.reply_reader import ReplyReader
 from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.drafting.token_contexts import TokenContexts
-from dspark_spark.engine.cache.index import Text
-from dspark_spark.engine.cache.pool import Pool
+from dspark_spark.engine.cache.index import CachedText
+from dspark_spark.engine.cache.pool import KVPool
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
-from dspark_spark.engine.cache.transfers import Moves, Place
+from dspark_spark.engine.cache.transfers import Location, TransferQueue
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.account import DraftAccount
@@ -304,7 +304,7 @@ def _cut_front() -> list[Change]:
 
 
 def _endless_rest() -> list[Change]:
-    return [(DraftAccount, "pass_turn", lambda self: False)]
+    return [(DraftAccount, "count_paused_step", lambda self: False)]
 
 
 def _hasty_choice() -> list[Change]:
@@ -388,34 +388,34 @@ def _any_salt() -> list[Change]:
     def any_taps(self: TapStore, key: Any) -> int | None:
         return next((find(self, other) for other in self._by_key if other[1] == key[1]), None)  # type: ignore[index]
 
-    return [(Text, "_scope", lambda self: b""), (TapStore, "find", any_taps)]
+    return [(CachedText, "_hash_salt", lambda self: b""), (TapStore, "find", any_taps)]
 
 
 def _unrestored_rows() -> list[Change]:
-    add = Moves.add_rows
+    add = TransferQueue.add_kv
 
-    def not_from_memory(self: Moves, source: Place, *others: Any) -> None:
+    def not_from_memory(self: TransferQueue, source: Location, *others: Any) -> None:
         if isinstance(source, int):
             add(self, source, *others)
 
-    return [(Moves, "add_rows", not_from_memory)]
+    return [(TransferQueue, "add_kv", not_from_memory)]
 
 
 def _unawaited_moves() -> list[Change]:
-    return [(Moves, "waits", lambda *_: False)]
+    return [(TransferQueue, "is_blocked", lambda *_: False)]
 
 
 def _overdrawn_pool() -> list[Change]:
-    return [(Pool, "has_room", lambda *_: True), (Pool, "lack", lambda *_: 0)]
+    return [(KVPool, "can_grow", lambda *_: True), (KVPool, "shortfall", lambda *_: 0)]
 
 
 def _unnoticed_loss() -> list[Change]:
-    fail = Moves._fail
+    fail = TransferQueue._fail
 
-    def silently(self: Moves, *others: Any) -> set[Place]:
+    def silently(self: TransferQueue, *others: Any) -> set[Location]:
         return {place for place in fail(self, *others) if not isinstance(place, int)}
 
-    return [(Moves, "_fail", silently)]
+    return [(TransferQueue, "_fail", silently)]
 
 
 def _unheld_taps() -> list[Change]:
@@ -438,7 +438,7 @@ def _no_rollback() -> list[Change]:
 
 
 def _stateless_hit() -> list[Change]:
-    return [(Moves, "add_state", lambda *_: None)]
+    return [(TransferQueue, "add_state", lambda *_: None)]
 
 
 # Ranks

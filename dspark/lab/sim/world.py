@@ -55,7 +55,7 @@ from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.pacing import account
 
 RANK_DELAY_US = (20, 300)
-RESTS: dict[str, Any] = {"FIRST_REST": 2, "LONGEST_REST": 8}
+RESTS: dict[str, Any] = {"MIN_PAUSE_STEPS": 2, "MAX_PAUSE_STEPS": 8}
 """Turns for which drafting rests where it does not pay. A served rest would outlast a world, and hide its faults."""
 FICKLE: dict[str, Any] = {"ROUNDS": 2, "TRIED_BELOW": 1.0, "KEPT_BELOW": 1.0, "RETRY_S": 0.5, "LONGEST_RETRY_S": 0.5}
 """Rules that change the drafter every few rounds, by the luck of their times."""

@@ -58,7 +58,9 @@ class Batch:
         for sequence, chunk in self.prefilling:
             start = sequence.computed
             end = sequence.computed + chunk
-            segments.append(Segment(sequence.slot, start, sequence.tokens[start:end], min([end, *sequence.marks[:1]])))
+            segments.append(
+                Segment(sequence.slot, start, sequence.tokens[start:end], min([end, *sequence.checkpoints[:1]]))
+            )
         return segments
 
     def logit_rows(self) -> list[int]:

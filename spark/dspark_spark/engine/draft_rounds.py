@@ -13,7 +13,7 @@ from dspark_spark.drafting.client import Ask, DraftClient, Pending
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.draft_contexts import DraftContexts
-from dspark_spark.engine.pacing.backoff import Rest, State
+from dspark_spark.engine.pacing.backoff import Backoff, State
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
@@ -38,7 +38,7 @@ class DraftRounds:
         # A drafter that reads tokens may end a chain early, so its drafts are counted when they come.
         self._counts_late = client is not None and client.reads_tokens
         self.under_way: list[GroupRound] = []
-        self.rest = Rest(self._rows_are_dear)
+        self.backoff = Backoff(self._is_verification_expensive)
         self._client = client
         self._link = client.link if client else None
         self.deepest = depth
@@ -63,11 +63,13 @@ class DraftRounds:
                 lanes.append(sequence.lane)
         requests = len(decoding) + len(joining)
         if lanes and self._planner is not None:
-            pay = self._planner.begin(len(decoding), frozenset(lanes))
-            self.rest.begin(requests, drafts_pay=pay and (not joining or self.expected([*decoding, *joining])))
+            pay = self._planner.begin_step(len(decoding), frozenset(lanes))
+            self.backoff.begin_step(requests, drafts_pay=pay and (not joining or self.expected([*decoding, *joining])))
         else:
-            self.rest.end(requests)
-        groups = self._groups.choose(0 if self.rest.rests else len(lanes))  # two would only read the weights twice
+            self.backoff.reset(requests)
+        groups = self._groups.choose(
+            0 if self.backoff.is_paused else len(lanes)
+        )  # two would only read the weights twice
         if groups == 1 and decoding and not self.under_way:
             return [self._ask(everyone, limits, tally)]
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
@@ -122,9 +124,9 @@ class DraftRounds:
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
         planned = self._plan(batch, limits)
-        copies = {} if self.rest.state is State.BARE else self._copy(batch, planned)
+        copies = {} if self.backoff.state is State.BARE else self._copy(batch, planned)
         if copies:
-            self.rest.copied()
+            self.backoff.record_lookup_draft()
             batch.decoding = [(sequence, copies.get(sequence.slot)) for sequence, _ in batch.decoding]
         for sequence, copy in batch.decoding:
             sequence.round += 1
@@ -156,34 +158,38 @@ class DraftRounds:
         """The copies that take the place of a worker's drafts, or of none, by slot."""
         offers: dict[int, Offer] = {}
         # A plain turn follows only where rows are cheap, and one in which everyone drafts need not know.
-        dear = self.rest.is_timed and not all(planned.values()) and self._rows_are_dear(self.rest.load)
+        dear = (
+            self.backoff.is_timed and not all(planned.values()) and self._is_verification_expensive(self.backoff.load)
+        )
         for sequence, _ in batch.decoding:
             copier = sequence.copier
             # Only a long copy pays for dear rows, or beats a worker, which copies too.
-            if copier is None or ((planned[sequence.slot] or dear) and not copier.repeats(planned[sequence.slot] > 0)):
+            if copier is None or (
+                (planned[sequence.slot] or dear) and not copier.may_have_long_match(planned[sequence.slot] > 0)
+            ):
                 continue
             if offer := copier.offer(sequence.depth_limit()):
                 offers[sequence.slot] = offer
         if not offers or self._copies is None:
             return {}
         if self._planner is not None:
-            depths = choice.by_gain(offers, self._planner.without_copies(planned, len(batch.decoding)))
+            depths = choice.by_gain(offers, self._planner.estimate_without_lookup(planned, len(batch.decoding)))
         else:
-            least = self._copies.least_survival if self._client is None else choice.BESIDE_FIXED_DEPTH
-            depths = {slot: choice.by_chance(offer, least) for slot, offer in offers.items()}
+            least = self._copies.least_survival if self._client is None else choice.MIN_SURVIVAL_WITH_WORKER
+            depths = {slot: choice.choose_depth_by_survival(offer, least) for slot, offer in offers.items()}
         return {slot: choice.proposal(offers[slot], n) for slot, n in depths.items() if n}
 
     def _plan(self, batch: Batch, limits: dict[int, int]) -> dict[int, int]:
         """Depths by slot: fixed before any draw, from budgets, link and earlier rounds only."""
         if self._planner is None:
             return limits
-        if self.rest.rests:
+        if self.backoff.is_paused:
             return dict.fromkeys(limits, 0)
         wanted = {s.slot: (s.lane, 0 if self._is_too_late(s) else limits[s.slot]) for s, _ in batch.decoding}
         return self._planner.plan(wanted, len(batch.decoding))
 
-    def _rows_are_dear(self, requests: int) -> bool:
-        return self._planner is not None and self._planner.rows_are_dear(requests)
+    def _is_verification_expensive(self, requests: int) -> bool:
+        return self._planner is not None and self._planner.is_verification_expensive(requests)
 
     def _depth_limit(self, sequence: Sequence) -> int:
         """Drafts that drafter, worker and the request's budgets allow."""

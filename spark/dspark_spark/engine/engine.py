@@ -1,17 +1,23 @@
-"""The engine: a state machine that makes one forward pass of the target per turn, and never waits.
+"""The engine: a state machine that makes one forward pass of the target in each step, and never waits.
+
+An engine step has eight stages:
 
     ADMIT -> ASK -> WAIT -> READ -> VERIFY -> JUDGE -> COMMIT -> RECORD
 
-`step` runs one stage. Its caller owns the clock, the thread and all waiting: `runner` in a server, the simulator in
-virtual time. Several ranks are one `Target` to the engine: see `ranks.group_target`.
+The caller runs one stage at a time, and owns the clock, the thread and all waiting. That is `runner` in a server, and
+the simulator in virtual time. Several ranks look like one `Target` to the engine (see `ranks.group_target`).
 
-Prefill chunks and decode rows share the forward pass. A decoding request contributes its anchor and its drafts; without
-drafts (no worker, a discarded round, no budget left, k = 0) it contributes its anchor and samples from the target.
+Prefill chunks and decoding requests share the forward pass. A decoding request contributes its *anchor*, which is its
+last committed token, and its drafts. Without drafts (no worker, a discarded round, no budget left, a depth of 0) it
+contributes only its anchor, and samples from the target.
 
-Invariants: tokens and taps become a request's in COMMIT alone; whether a draft is verified is settled without looking
-at it; every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in
-every turn that samples for it; requests of the match lane are keyed by position alone instead, so that no round can
-change their text. A failure inside one request (a NaN row, say) ends that request alone.
+Invariants:
+
+- Only COMMIT adds tokens and taps to a request.
+- Whether a draft is verified is decided without looking at it.
+- Every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in every step
+  that samples for it. In the match mode the key has no round, so that no round can change the text.
+- A failure inside one request, such as NaN logits, ends only that request.
 """
 
 from __future__ import annotations
@@ -20,7 +26,6 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from functools import partial
 
 from dspark.drafters.reach import cached_taps
 from dspark.errors import UserError
@@ -38,16 +43,17 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.cache.disk_tier import StoredPrefixes
-from dspark_spark.engine.cache.prefix_cache import PrefixCache
+from dspark_spark.engine.cache.disk_tier import DiskTier
+from dspark_spark.engine.cache.prefix_cache import CacheConfig, PrefixCache
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from dspark_spark.engine.cache.ram_tier import MOST_SAVED
+from dspark_spark.engine.cache.ram_tier import MAX_OFFLOADED_TEXTS
 from dspark_spark.engine.cache.state_cache import StateCache
+from dspark_spark.engine.cache.transfer_scheduler import TransferScheduler
 from dspark_spark.engine.cache.window_cache import WindowCache
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
-from dspark_spark.engine.events import Cancel, Event, Stage, StepOutput, Submit
-from dspark_spark.engine.mask_waits import with_masks
+from dspark_spark.engine.events import Cancel, Event, Stage, StageOutput, Submit
+from dspark_spark.engine.mask_waits import select_with_ready_masks
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
@@ -57,7 +63,7 @@ from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
-from dspark_spark.engine.step import Outcome, Turn
+from dspark_spark.engine.step import Outcome, Step
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
@@ -65,35 +71,38 @@ from dspark_spark.monitoring.tally import Tally
 
 logger = logging.getLogger(__name__)
 
-RESTING_PUMP_S = 0.1
-"""While drafting rests, the link carries only heartbeats: a look in each turn takes 2 % of a small model's step."""
+PAUSED_PUMP_INTERVAL_S = 0.1
+"""The interval at which the link is polled while speculation is paused. It carries only heartbeats then, and polling it
+in every step takes 2 % of a small model's step."""
 NO_MEMORY = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
 
 
 @dataclass(frozen=True, slots=True)
 class EngineSettings:
-    """The defaults are those of `dspark serve`. Lengths in tokens; `queue_limit` bounds requests that wait for a slot.
-
-    audit_rate: share of the drafted tokens whose draw is repeated, 0 to 1. adaptive_depth: choose depths by past
-    acceptance and measured times, and stop rounds early by the worker's confidences. request_groups: 1 or 2 groups that
-    take turns on the link; None chooses by measurement. kv_cache_tokens: the most positions of all slots together.
-    prefix_cache_gib: memory for prefixes beyond the slots. `dspark serve` chooses it by the machine; None is none.
-    piece: the positions of a prefix that are copied at a time. copy_share: further pieces follow between two turns
-    until this share of a pass's time is spent.
-    """
+    """The sizes and policies of the engine. Lengths are in tokens, and the defaults are those of `dspark serve`."""
 
     slots: int = 8
     max_context: int = 2048
     prefill_chunk: int = 256
     queue_limit: int = 128
+    """The maximum number of requests that wait for a slot."""
     audit_rate: float = 1.0
+    """The share of drafted tokens whose draw the verifier repeats to check it, from 0 to 1."""
     adaptive_depth: bool = True
+    """Whether depths follow past acceptance and measured times, and the worker's confidences stop rounds early."""
     request_groups: int | None = None
+    """The number of groups that alternate between drafting and verification: 1, 2, or None to choose by measurement."""
     enable_prefix_caching: bool = True
     kv_cache_tokens: int | None = None
+    """The capacity of the KV pool, which all slots share, or None for no limit."""
     prefix_cache_gib: float | None = None
+    """The capacity of the prefix cache's RAM tier, or None for no such tier. `dspark serve` chooses it by the machine.
+    """
     piece: int = PIECE
+    """The number of tokens that a KV transfer copies at a time."""
     copy_share: float = 0.5
+    """The time that KV transfers may take between two steps, as a share of a forward pass. One piece is always allowed.
+    """
 
     def __post_init__(self) -> None:
         if self.kv_cache_tokens is not None and self.kv_cache_tokens < self.max_context:
@@ -103,25 +112,52 @@ class EngineSettings:
             )
 
 
-def _saved_bytes(settings: EngineSettings, own: Description) -> int:
-    return int((settings.prefix_cache_gib or 0) * 2**30) if own.saves_prefixes or own.saves_states else 0
+def _configure_cache(settings: EngineSettings, target: Description, drafter_depth: int, max_drafts: int) -> CacheConfig:
+    enabled = settings.enable_prefix_caching and target.copies_prefixes
+    can_offload = enabled and (target.saves_prefixes or target.saves_states)
+    return CacheConfig(
+        slots=settings.slots,
+        slot_tokens=settings.max_context + drafter_depth + 1,  # drafts write KV entries past the committed length
+        enabled=enabled,
+        prefill_chunk=settings.prefill_chunk,
+        ram_bytes=int((settings.prefix_cache_gib or 0) * 2**30) if can_offload else 0,
+        pool_tokens=settings.kv_cache_tokens,
+        max_drafts=max_drafts,
+        piece_tokens=settings.piece,
+    )
 
 
-def _cached_taps(settings: EngineSettings, saved_bytes: int, own: Description, drafter: ResolvedDrafter) -> int:
-    """The most positions that the prefix cache can have taps for: those of the slots, and the saved ones."""
-    of_text = cached_taps(drafter.config, settings.max_context, own.saves_states)
-    in_slots = settings.slots * of_text
-    token_bytes = own.position_bytes + 2 * drafter.config.tap_width
-    saved = min(saved_bytes // max(1, token_bytes), MOST_SAVED * of_text)
-    return min(in_slots, settings.kv_cache_tokens or in_slots) + saved
+def _make_cache(
+    model: Target, config: CacheConfig, tokenizer: EngineTokenizer, contexts: DraftContexts | None
+) -> PrefixCache:
+    if not (config.enabled and model.description.saves_states):
+        return PrefixCache(model, config, contexts.client.taps if contexts else None)
+    if model.description.window:
+        return WindowCache(model, config, tokenizer, contexts)
+    return StateCache(model, config, tokenizer, contexts)
+
+
+def _max_cached_taps(config: CacheConfig, max_context: int, target: Description, drafter: ResolvedDrafter) -> int:
+    """Return the most tokens whose taps the prefix cache can hold, for the slots and the RAM tier together."""
+    if not config.enabled:
+        return 0
+    per_text = cached_taps(drafter.config, max_context, target.saves_states)
+    in_slots = config.slots * per_text
+    if config.pool_tokens:
+        in_slots = min(in_slots, config.pool_tokens)
+    token_bytes = target.position_bytes + 2 * drafter.config.tap_width  # taps are bf16
+    in_ram_tier = min(config.ram_bytes // max(1, token_bytes), MAX_OFFLOADED_TEXTS * per_text)
+    return in_slots + in_ram_tier
 
 
 class Engine:
-    """Owns the target, its KV cache and the draft link. Not thread-safe.
+    """The owner of the target, its KV cache and the link to the workers. It is not thread-safe.
 
-    pass_seconds: how long a pass over so many rows takes, for a caller whose clock is not the machine's.
-    answers: without it nothing is remembered, in workers either. The engine closes it.
-    files: where prefixes outlast the process. The caller closes `stored` after `shut_down`.
+    Args:
+        pass_seconds: gives the time of a pass over a number of tokens, for a caller whose clock is not the machine's.
+        copies: the settings of prompt lookup, or None to turn it off.
+        answers: the memory of earlier answers, which the engine closes. Without it, workers remember none either.
+        files: the folder of the disk tier. The caller closes `disk_tier` after `shut_down`.
     """
 
     def __init__(
@@ -136,64 +172,75 @@ class Engine:
         answers: EarlierAnswers | None = None,
         files: PrefixFiles | None = None,
     ) -> None:
-        slots = settings.slots
-        own = model.description
-        depth = drafter.depth if drafter else 0
+        target = model.description
         self.settings = settings
         self.model = model
         self.drafter = drafter
         self.link = link
         self.tokenizer = tokenizer
-        self._answers = answers
         self.stopwatch = Stopwatch()
-        self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
-        self._copies = copies
-        widest = max(depth, copies.depth if copies else 0)
-        self.planner: DepthPlanner | None = None
-        if settings.adaptive_depth and widest:
-            measure = pass_seconds or forward_timer(model, tokenizer.encode(PROFILED_TEXT))
-            in_passes = bool(drafter and drafter.in_passes)
-            even = model.description.even_passes
-            self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes, even_passes=even)
-        self.contexts: DraftContexts | None = None
-        caching = settings.enable_prefix_caching and own.copies_prefixes
-        saved_bytes = _saved_bytes(settings, own) if caching else 0
-        if drafter and link:
-            cached = _cached_taps(settings, saved_bytes, own, drafter) if caching else 0
-            sizes = slots, settings.max_context, settings.audit_rate, cached
-            pool = settings.kv_cache_tokens and settings.kv_cache_tokens + pool_slack(slots, widest)
-            self.contexts = DraftContexts(drafter, link, *sizes, recurrent=own.saves_states, pool=pool)
-        self.rounds = DraftRounds(
-            self.contexts.client if self.contexts else None, depth, self.groups, self.planner, copies
-        )
-        self.stage = Stage.ADMIT
-        self.turn = Turn(Batch([], []), [])
-        with_states = partial(WindowCache if own.window else StateCache, tokenizer=tokenizer, contexts=self.contexts)
-        # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
-        self.cache: PrefixCache = (with_states if caching and own.saves_states else PrefixCache)(
-            model,
-            slots,
-            settings.max_context + depth + 1,
-            enabled=caching,
-            chunk=settings.prefill_chunk,
-            taps=self.contexts.client.taps if self.contexts else None,
-            saved_bytes=saved_bytes,
-            pool=settings.kv_cache_tokens,
-            drafts=widest,
-            piece=settings.piece,
-        )
-        self.stored = StoredPrefixes(files, model, self.cache, self.contexts) if files else None
-        self.scheduler = Scheduler(self.cache, self._start, self._stop)
-        self._prefill = PrefillPlanner(settings.prefill_chunk, own.cuts_anywhere, own.rollback or 0)
-        self._logprobs = LogprobReader(own.vocab_size)
+        drafter_depth = drafter.depth if drafter else 0
+        max_drafts = max(drafter_depth, copies.depth if copies else 0)
+        cache_config = _configure_cache(settings, target, drafter_depth, max_drafts)
+
+        # Speculation
+        self._answers = answers
+        self._lookup_settings = copies
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
-        self._next_pump_s = self._pass_s = 0.0
-        self._copies_until_s: float | None = None  # between two turns
+        self._next_pump_s = 0.0
+        self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
+        self.planner: DepthPlanner | None = None
+        if settings.adaptive_depth and max_drafts:
+            max_batch_tokens = settings.slots * (max_drafts + 1)
+            self.planner = DepthPlanner(
+                drafter_depth,
+                max_batch_tokens,
+                pass_seconds or forward_timer(model, tokenizer.encode(PROFILED_TEXT)),
+                in_passes=bool(drafter and drafter.in_passes),
+                even_passes=target.even_passes,
+            )
+        self.contexts: DraftContexts | None = None
+        if drafter and link:
+            pool_tokens = settings.kv_cache_tokens
+            self.contexts = DraftContexts(
+                drafter,
+                link,
+                settings.slots,
+                settings.max_context,
+                settings.audit_rate,
+                cached_positions=_max_cached_taps(cache_config, settings.max_context, target, drafter),
+                recurrent=target.saves_states,
+                pool=pool_tokens + pool_slack(settings.slots, max_drafts) if pool_tokens else None,
+            )
+        client = self.contexts.client if self.contexts else None
+        self.rounds = DraftRounds(client, drafter_depth, self.groups, self.planner, copies)
+
+        # Caching and scheduling
+        self.cache = _make_cache(model, cache_config, tokenizer, self.contexts)
+        self.disk_tier = DiskTier(files, model, self.cache, self.contexts) if files else None
+        self.scheduler = Scheduler(self.cache, self._on_start, self._on_stop)
+        self._transfers = TransferScheduler(
+            self.cache.transfers, self.disk_tier, settings.copy_share, self.scheduler.ready
+        )
+        self._prefill = PrefillPlanner(settings.prefill_chunk, target.cuts_anywhere, target.rollback or 0)
+
+        # The state machine
+        self.stage = Stage.ADMIT
+        self.current_step = Step(Batch([], []), [])
+        self._logprobs = LogprobReader(target.vocab_size)
         self._arrived: deque[Event] = deque()
         self._tally = Tally()
-        self._output = StepOutput()
-        stages = self._admit, self._ask, self._wait, self._read, self._verify, self._judge, self._commit, self._record
-        self._stages: dict[Stage, Callable[[], Stage]] = dict(zip(Stage, stages, strict=True))
+        self._output = StageOutput()
+        self._stages: dict[Stage, Callable[[], Stage]] = {
+            Stage.ADMIT: self._admit,
+            Stage.ASK: self._ask,
+            Stage.WAIT: self._wait,
+            Stage.READ: self._read,
+            Stage.VERIFY: self._verify,
+            Stage.JUDGE: self._judge,
+            Stage.COMMIT: self._commit,
+            Stage.RECORD: self._record,
+        }
 
     @property
     def busy(self) -> bool:
@@ -202,29 +249,30 @@ class Engine:
 
     @property
     def has_work(self) -> bool:
-        """Whether it is `busy`, or has copies of prefixes left to make."""
-        return self.busy or bool(self.cache.moves.queue) or (self.stored is not None and self.stored.is_active)
+        """Whether the engine is `busy`, or has KV transfers left."""
+        return self.busy or self._transfers.has_work
 
-    def step(self, events: Iterable[Event], now_ns: int) -> StepOutput:
-        """Take the events and run one stage. The time from this step to the next counts as that stage's."""
+    def step(self, events: Iterable[Event], now_ns: int) -> StageOutput:
+        """Take the events, and run one stage. The time from this call to the next counts as that stage's."""
         self.stopwatch.advance(now_ns / NS)
         self._arrived.extend(events)
-        self.stage = self._output.stage = self._stages[self.stage]()
+        self.stage = self._stages[self.stage]()
+        self._output.stage = self.stage
         output = self._output
-        self._output = StepOutput()
+        self._output = StageOutput()
         return output
 
-    def shut_down(self, end: Delta) -> StepOutput:
-        """End every request with this delta, also after a step has raised. The caller then closes the link."""
+    def shut_down(self, end: Delta) -> StageOutput:
+        """End every request with this delta, also after a stage has raised. The caller then closes the link."""
         output = self._output
         scheduler = self.scheduler
         for sequence in scheduler.sequences():
             self.rounds.leave(sequence, self._tally)
-            if self.stored is not None:
-                self.stored.end(sequence)
-            output.mail.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
-        output.mail += [(sink, end) for _, sink in scheduler.waiting]
-        output.mail += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
+            if self.disk_tier is not None:
+                self.disk_tier.stop_loading(sequence)
+            output.outbox.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
+        output.outbox += [(sink, end) for _, sink in scheduler.waiting]
+        output.outbox += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
         scheduler.waiting.clear()
         self._arrived.clear()
         if self._answers is not None:
@@ -235,7 +283,7 @@ class Engine:
     # The stages. Each returns the next one.
 
     def _admit(self) -> Stage:
-        """Take in requests and cancellations in the order in which they came, and whatever the link has received."""
+        """Handle new requests and cancellations in their order, poll the link, schedule, and advance KV transfers."""
         while self._arrived:
             event = self._arrived[0]  # it stays until it is dealt with, so that `shut_down` can find it
             if isinstance(event, Cancel):
@@ -244,32 +292,27 @@ class Engine:
                 self._submit(event)
             self._arrived.popleft()
         now_s = self.stopwatch.now_s()
-        rests = self.rounds.rest.rests and self.scheduler.running
-        if self.link is not None and not (rests and now_s < self._next_pump_s):
-            self._next_pump_s = now_s + RESTING_PUMP_S
+        is_paused = self.rounds.backoff.is_paused and self.scheduler.running
+        if self.link is not None and not (is_paused and now_s < self._next_pump_s):
+            self._next_pump_s = now_s + PAUSED_PUMP_INTERVAL_S
             self.link.pump()
-        copies = self._copies_until_s is None or now_s < self._copies_until_s or not self.scheduler.ready()
-        if self._copies_until_s is None:
-            self._copies_until_s = now_s + self.settings.copy_share * self._pass_s
-        has_copied = copies and self.stored is not None and self.stored.work()
-        self.scheduler.admit(copies and not has_copied)
+        has_transfer_time = self._transfers.grant_piece(now_s)
+        self.scheduler.admit(has_transfer_time)
         if self._tally.discards:
-            self._report({})  # drafts of cancelled requests: there may be no further turn to count them
-        can_copy = has_copied or bool(self.cache.moves.queue)
-        if self.scheduler.ready():
-            return Stage.ADMIT if can_copy and now_s < self._copies_until_s else Stage.ASK
-        self._output.awaits_disk = not can_copy and self.stored is not None and self.stored.is_active
-        return Stage.ADMIT
+            self._report({})  # there may be no further step to count the drafts of cancelled requests
+        if not self.scheduler.ready():
+            self._output.awaits_disk = self._transfers.awaits_disk
+            return Stage.ADMIT
+        return Stage.ASK if self._transfers.try_end_gap(now_s) else Stage.ADMIT
 
     def _ask(self) -> Stage:
-        """Choose prefill chunks and depths, and send the STEPs."""
+        """Choose prefill chunks and depths, and send the STEP messages that ask workers for drafts."""
         self.stopwatch.lap = "send"
-        self._copies_until_s = None
-        running = with_masks(self.scheduler.ready())
+        running = select_with_ready_masks(self.scheduler.ready())
         decoding = [sequence for sequence in running if sequence.decoding]
         batch = Batch([], self._prefill.chunks(running) if len(decoding) < len(running) else [])
         due = self.rounds.start(decoding, self._tally, batch.completing() if batch.prefilling else [])
-        self.turn = Turn(batch, due, asked=any(round_.asked for round_ in due))
+        self.current_step = Step(batch, due, asked=any(round_.asked for round_ in due))
         if batch.prefilling:
             for sequence, _ in batch.prefilling:
                 if sequence.cached_tokens is None:  # only now is its hit certain
@@ -281,160 +324,157 @@ class Engine:
 
     def _wait(self) -> Stage:
         """Tell the caller which drafts to wait for."""
-        if self.turn.asked:
+        if self.current_step.asked:
             self.stopwatch.lap = "link"
-            self._output.awaited = self.turn.awaited()
+            self._output.awaited = self.current_step.awaited()
         return Stage.READ
 
     def _read(self) -> Stage:
-        """Put the sound proposals into the batch; with adaptive depths, cut to what is worth verifying."""
-        turn = self.turn
+        """Put the valid proposals into the batch. With adaptive depths, cut them to what is worth verifying."""
+        step = self.current_step
         tally = self._tally
-        if turn.awaited():
+        if step.awaited():
             return self._wait()
-        for round_ in turn.due:
+        for round_ in step.due:
             proposals: dict[int, Proposal] = {}
             if round_.replies is not None and self.contexts is not None:
                 self.stopwatch.lap = "validate"
                 answers = self.contexts.client.reader.read(round_.asked, round_.replies.ready)
                 proposals = answers.proposals
-                turn.drafter_s += answers.drafter_s
-                turn.drafted = max(turn.drafted, self.rounds.arrived(round_, proposals, tally))
+                step.drafter_s += answers.drafter_s
+                drafted_depth = self.rounds.arrived(round_, proposals, tally)
+                step.max_drafted_depth = max(step.max_drafted_depth, drafted_depth)
                 tally.audits_passed += answers.audits_passed
                 tally.audits_failed += answers.audits_failed
                 if round_.curve is not None:
                     asked = {slot: request.depth for slot, request in round_.asked.items()}
                     proposals = cut_proposals(round_.curve, round_.batch, proposals, asked)
-            for sequence, copy in round_.batch.decoding:
-                proposal = copy or proposals.get(sequence.slot)
-                turn.batch.decoding.append((sequence, within_grammar(sequence, proposal)))
+            for sequence, lookup_draft in round_.batch.decoding:
+                proposal = lookup_draft or proposals.get(sequence.slot)
+                step.batch.decoding.append((sequence, within_grammar(sequence, proposal)))
             for reason in round_.reasons.values():
                 tally.target_only[reason] += 1
             tally.target_only["discarded"] += len(round_.asked) - len(proposals)
         return Stage.VERIFY
 
     def _verify(self) -> Stage:
-        """One forward pass over anchors, drafts and prefill chunks."""
+        """Run one forward pass over anchors, drafts and prefill chunks. Retry with fewer if memory runs out."""
         self.stopwatch.lap = "verify"
-        batch = self.turn.batch
+        batch = self.current_step.batch
         try:
-            self.turn.result = self.model.forward(
+            self.current_step.result = self.model.forward(
                 self.cache.rows, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
             )
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error):
                 raise
             logger.error("a request ends: %s (%s)", NO_MEMORY, str(error))  # the record must not keep the tensors
-            self._fail(Outcome(*batch.drop_largest(), None, error=MemoryError(NO_MEMORY)))
-            # A pass writes rows only behind what is committed, so the others can have theirs again. But it may have
-            # moved the states of some layers: then they wait, and go on from the last state that was saved.
-            while self.model.description.rollback is not None and (batch.decoding or batch.prefilling):
-                sequence, proposal = batch.drop_largest()
-                self._tally.discards.update(["target_fault"] if proposal else [])
-                sequence.lost_state = True
-                self.scheduler.suspend(sequence)
+            self._shrink_batch(batch)
             return Stage.VERIFY if batch.decoding or batch.prefilling else Stage.RECORD
         return Stage.JUDGE
 
     def _judge(self) -> Stage:
+        """Accept drafts, sample the token after them, and read the logprobs."""
         self.stopwatch.lap = "sample"
-        self.turn.decide(self.drafter.rejection_sample_method if self.drafter else "block")
-        score(self.turn, self._logprobs)
+        self.current_step.decide(self.drafter.rejection_sample_method if self.drafter else "block")
+        score(self.current_step, self._logprobs)
         return Stage.COMMIT
 
     def _commit(self) -> Stage:
         """Make chunks and outcomes part of their requests."""
         self.stopwatch.lap = "sample"
-        turn = self.turn
-        if turn.batch.prefilling:
-            self._commit_chunks(turn)
-        for outcome in turn.outcomes:
+        step = self.current_step
+        if step.batch.prefilling:
+            self._commit_chunks(step)
+        for outcome in step.outcomes:
             if outcome.error is None:
-                self._count(outcome)
+                self._count_outcome(outcome)
                 self._commit_outcome(outcome)
             else:
                 self._fail(outcome)
         return Stage.RECORD
 
     def _record(self) -> Stage:
-        """Give the turn's counts and times to the caller, and to the choices of groups and depths."""
-        turn = self.turn
-        batch = self.turn.batch
-        if turn.asked:
-            before_s = self.stopwatch.split("link", "drafter", turn.drafter_s)
+        """Report the step's counts and times to the caller, and to the choices of groups, depths and drafter."""
+        step = self.current_step
+        batch = self.current_step.batch
+        if step.asked:
+            remaining_s = self.stopwatch.split("link", "drafter", step.drafter_s)
             if not self.rounds.under_way:  # a worker that wakes on this thread's core drafts before the send returns
-                self.stopwatch.split("send", "drafter", before_s)
+                self.stopwatch.split("send", "drafter", remaining_s)
         laps = self.stopwatch.end()
         if not batch.prefilling:
-            self._pass_s = laps.get("verify", 0.0)
-        usual = turn.asked and not batch.prefilling and not self._tally.target_only["discarded"]
+            self._transfers.pass_s = laps.get("verify", 0.0)
+        is_typical = step.asked and not batch.prefilling and not self._tally.target_only["discarded"]
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
-        if self.planner is not None and usual and len(batch.decoding) > 1:
-            waited_s = max(0.0, waited_s - self.planner.halving_s(len(batch.decoding), batch.decode_rows()))
-        self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
-        if self.planner is not None and turn.outcomes and batch.decoding and self.rounds.rest.is_timed:
+        if self.planner is not None and is_typical and len(batch.decoding) > 1:
+            waited_s = max(0.0, waited_s - self.planner.split_overhead_s(len(batch.decoding), batch.decode_rows()))
+        expected_tokens = sum(round_.tokens for round_ in step.due)
+        self.groups.record_step(len(batch.decoding), expected_tokens, waited_s, is_typical=is_typical)
+        if self.planner is not None and step.outcomes and batch.decoding and self.rounds.backoff.is_timed:
             refused = self.link is not None and "draft_failed" in self.link.discards
-            self.planner.timed(turn.times(laps, refused=refused))
+            self.planner.timed(step.make_timing(laps, refused=refused))
         if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
-            turn.tell(self.rounds.choice, laps, self._tally.target_only, rests=self.rounds.rest.rests)
+            step.report_to(self.rounds.choice, laps, self._tally.target_only, is_paused=self.rounds.backoff.is_paused)
         self._report(laps)
         return Stage.ADMIT
 
-    # One request.
+    # Helpers for single requests.
 
     def _submit(self, event: Submit) -> None:
-        own = self.model.description
+        target = self.model.description
         context = self.settings.max_context
         try:
             sequence = new_sequence(
-                event.request, self.tokenizer, own.vocab_size, context, self._copies, own.suppressed_ids
+                event.request, self.tokenizer, target.vocab_size, context, self._lookup_settings, target.suppressed_ids
             )
             self.scheduler.add(sequence, event.sink)
         except ValueError as error:
             end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, PolicyError))
-            self._output.mail.append((event.sink, end))
+            self._output.outbox.append((event.sink, end))
 
-    def _start(self, sequence: Sequence) -> None:
-        """The request has got a slot, for the first time or again."""
+    def _on_start(self, sequence: Sequence) -> None:
+        """Set up drafting and the disk tier for a request that has got a slot, for the first time or again."""
         if self.contexts is not None:
             self.contexts.begin(sequence, sequence.request.cache_salt)
         if self._answers is not None:
             self._answers.begin(sequence)
-        if self.stored is not None:
-            self.stored.begin(sequence)
+        if self.disk_tier is not None:
+            self.disk_tier.add_request(sequence)
 
-    def _stop(self, sequence: Sequence, preempted: bool = False) -> None:
-        """The request is about to lose its slot."""
-        self._tally.preemptions += preempted
-        if self.stored is not None:
-            self.stored.end(sequence)
+    def _on_stop(self, sequence: Sequence, preempted: bool = False) -> None:
+        """End the drafting and loading of a request that is about to lose its slot."""
+        if preempted:
+            self._tally.preemptions += 1
+        if self.disk_tier is not None:
+            self.disk_tier.stop_loading(sequence)
         self.rounds.leave(sequence, self._tally)
         if self.contexts is not None:
             if isinstance(self.cache, StateCache):
                 sequence.last_taps = self.contexts.last_taps(sequence, sequence.computed)
             self.contexts.end(sequence)
 
-    def _commit_chunks(self, turn: Turn) -> None:
-        assert turn.result is not None
-        row = turn.batch.decode_rows()
-        # Taking a prompt in costs the worker time, often on the target's cores: it is sent ahead only to be used. Its
-        # last chunk goes with the first STEP, if the requests that have come meanwhile leave that worth sending.
-        ahead = self.rounds.expected(self.scheduler.sequences())
-        for sequence, chunk in turn.batch.prefilling:
+    def _commit_chunks(self, step: Step) -> None:
+        assert step.result is not None
+        row = step.batch.decode_rows()
+        # A prompt costs the worker time, often on the target's cores, so it is sent ahead only if drafts are likely.
+        # Its last chunk goes with the first STEP message, if drafting still pays at the load of that moment.
+        sends_ahead = self.rounds.expected(self.scheduler.sequences())
+        for sequence, chunk in step.batch.prefilling:
             if self.contexts is not None:
-                taps = turn.result.taps[row : row + chunk]
-                self.contexts.extend(sequence, taps, send=ahead and chunk < sequence.to_prefill)
+                taps = step.result.taps[row : row + chunk]
+                self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.to_prefill)
             sequence.computed += chunk
-            if sequence.marks:
-                self.cache.computed(sequence)
+            if sequence.checkpoints:
+                self.cache.save_checkpoints(sequence)
             row += chunk
 
-    def _count(self, outcome: Outcome) -> None:
+    def _count_outcome(self, outcome: Outcome) -> None:
         sequence = outcome.sequence
         if outcome.proposal is not None:
             depth = len(outcome.proposal.tokens)
             if self.planner is not None and not outcome.proposal.copied:
-                self.planner.judged(sequence.slot, sequence.lane, depth, outcome.accepted)
+                self.planner.record_acceptance(sequence.slot, sequence.lane, depth, outcome.accepted)
         elif len(sequence.tokens) > sequence.prompt_length:
             sequence.counters.target_only_steps += 1
             if outcome.taps is None:
@@ -444,35 +484,38 @@ class Engine:
         sequence = outcome.sequence
         proposal = outcome.proposal
         accepted = outcome.accepted
-        before = len(sequence.tokens)
+        length_before = len(sequence.tokens)
         delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token, outcome.logprobs)
         if proposal is not None:
-            delivered = min(accepted, len(sequence.tokens) - before)  # not those behind the end of the text
+            delivered = min(accepted, len(sequence.tokens) - length_before)  # not those after the end of the text
             sequence.counters.judged(len(proposal.tokens), delivered, copied=proposal.copied)
             self._tally.judged(len(proposal.tokens), delivered, copied=proposal.copied)
             if not proposal.copied and sequence.lease and sequence.lease.worker:
                 sequence.lease.worker.accepted += delivered
         if isinstance(delta, Delta) and delta.finish_reason is not None:
             if outcome.taps is not None and self.model.description.rollback is not None:
-                self._advance(outcome, before, 0)  # the state before its anchor is out of reach
+                # A recurrent state cannot be rolled back to before the anchor.
+                self._keep_computed(outcome, length_before, 0)
             self._finish(sequence, delta)
             return
-        self._advance(outcome, before, accepted)
-        if sequence.marks:
-            self.cache.computed(sequence, len(sequence.tokens) - before)
+        self._keep_computed(outcome, length_before, accepted)
+        if sequence.checkpoints:
+            self.cache.save_checkpoints(sequence, len(sequence.tokens) - length_before)
         sequence.last_accepted = accepted if proposal and not proposal.copied else None
-        self._output.mail.append((self.scheduler.running[sequence.request.request_id][1], delta))
+        _, sink = self.scheduler.running[sequence.request.request_id]
+        self._output.outbox.append((sink, delta))
 
-    def _advance(self, outcome: Outcome, before: int, accepted: int) -> None:
-        """The rows of the anchor and of so many drafts stay. before: the length of the text before the round."""
+    def _keep_computed(self, outcome: Outcome, length_before: int, accepted: int) -> None:
+        """Keep the KV entries and taps of the anchor and `accepted` drafts. The anchor ends at `length_before`."""
         if self.contexts is not None and outcome.taps is not None:
-            keep = self.contexts.put_aside if self.rounds.rest.rests else self.contexts.extend
+            keep = self.contexts.put_aside if self.rounds.backoff.is_paused else self.contexts.extend
             keep(outcome.sequence, outcome.taps[: accepted + 1])
-        outcome.sequence.computed = before + accepted
+        outcome.sequence.computed = length_before + accepted
 
     def _fail(self, outcome: Outcome) -> None:
         error = outcome.error
-        self._tally.identity_failures += isinstance(error, ResidualIdentityError)
+        if isinstance(error, ResidualIdentityError):
+            self._tally.identity_failures += 1
         if outcome.proposal is not None:
             self._tally.discards["target_fault"] += 1
         refused = isinstance(error, NothingLeftError | GrammarError)
@@ -483,20 +526,36 @@ class Engine:
         if request_id in self.scheduler.running:
             self._finish(self.scheduler.running[request_id][0], end)
         elif (waiting := self.scheduler.withdraw(request_id)) is not None:
-            self._output.mail.append((waiting[1], replace(end, stats=waiting[0].stats())))
+            sequence, sink = waiting
+            self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
     def _finish(self, sequence: Sequence, end: Delta) -> None:
         """Free everything that the request holds, and tell its client."""
-        self._stop(sequence)
+        self._on_stop(sequence)
         if sequence.copier is not None and end.finish_reason != FINISH_ERROR:
             sequence.copier.finish()
-        sink = self.scheduler.release(sequence, keep=end.finish_reason != FINISH_ERROR)  # its rows may hold NaN
-        self._output.mail.append((sink, replace(end, stats=sequence.stats())))
+        sink = self.scheduler.release(sequence, keep=end.finish_reason != FINISH_ERROR)  # KV entries may be NaN
+        self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
-    # The whole turn.
+    # Helpers for the whole step.
+
+    def _shrink_batch(self, batch: Batch) -> None:
+        """Fail the largest request of a pass that ran out of memory, and take out all that cannot repeat the pass."""
+        sequence, proposal = batch.drop_largest()
+        self._fail(Outcome(sequence, proposal, None, error=MemoryError(NO_MEMORY)))
+        if self.model.description.rollback is None:
+            return  # a pass writes KV entries only after the committed ones, so it can simply run again
+        # The pass may have advanced the recurrent states of some layers. So all resume from their last saved states.
+        while batch.decoding or batch.prefilling:
+            sequence, proposal = batch.drop_largest()
+            if proposal:
+                self._tally.discards["target_fault"] += 1
+            sequence.lost_state = True
+            self.scheduler.suspend(sequence)
 
     def _report(self, laps: dict[str, float]) -> None:
         if self.link is not None and self.link.discards:
             self._tally.discards += self.link.discards
             self.link.discards.clear()
-        self._output.record, self._tally = self._tally.record(laps), Tally()
+        self._output.record = self._tally.record(laps)
+        self._tally = Tally()

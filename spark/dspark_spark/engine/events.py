@@ -45,7 +45,7 @@ Event: TypeAlias = Submit | Cancel
 
 
 @dataclass(slots=True)
-class StepOutput:
+class StageOutput:
     """What the caller has to do after a step.
 
     stage: what the next step will run. mail: see `deltas`. awaited: rounds whose drafts must have come, or been given
@@ -54,7 +54,7 @@ class StepOutput:
     """
 
     stage: Stage = Stage.ADMIT
-    mail: list[tuple[Sink, Delta | Callable[[], Delta]]] = field(default_factory=list)
+    outbox: list[tuple[Sink, Delta | Callable[[], Delta]]] = field(default_factory=list)
     awaited: Iterable[DraftRound] = ()
     record: RoundRecord | None = None
     awaits_disk: bool = False
@@ -63,6 +63,6 @@ class StepOutput:
     def deltas(self) -> list[tuple[Sink, Delta]]:
         """To be delivered in this order. Most are made only here: read them before the next COMMIT, in the engine's
         thread, and best while a worker drafts."""
-        deltas = [(sink, delta if isinstance(delta, Delta) else delta()) for sink, delta in self.mail]
-        self.mail[:] = deltas
+        deltas = [(sink, delta if isinstance(delta, Delta) else delta()) for sink, delta in self.outbox]
+        self.outbox[:] = deltas
         return deltas

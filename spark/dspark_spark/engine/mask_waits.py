@@ -5,7 +5,7 @@ from __future__ import annotations
 from dspark_spark.engine.sequence import Sequence
 
 
-def with_masks(running: list[Sequence]) -> list[Sequence]:
+def select_with_ready_masks(running: list[Sequence]) -> list[Sequence]:
     """Those that take part in this turn. If all would sit out, the first does not: its wait then holds up nobody."""
     return [one for one in running if one.edits is None or _has_mask(one)] or running[:1]
 

@@ -51,5 +51,5 @@ class PrefillPlanner:
         return sorted(chunks, key=lambda chunk: chunk[0].arrival)
 
     def _to_mark(self, sequence: Sequence, chunk: int) -> int:
-        to_mark = sequence.marks[0] - sequence.computed if sequence.marks else chunk
+        to_mark = sequence.checkpoints[0] - sequence.computed if sequence.checkpoints else chunk
         return to_mark if chunk - to_mark > self._rollback else chunk

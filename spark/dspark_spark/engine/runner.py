@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dspark.errors import DeviceFailedError, GroupBrokenError
 from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.engine.engine import Engine
-from dspark_spark.engine.events import Event, Sink, Stage, StepOutput, Submit
+from dspark_spark.engine.events import Event, Sink, Stage, StageOutput, Submit
 from dspark_spark.engine.request_queue import RequestQueue
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
@@ -47,7 +47,7 @@ class EngineRunner:
         self.trace = RoundTrace()
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
         self._reporter = LinkReporter(metrics)
-        self._unread: deque[StepOutput] = deque()
+        self._unread: deque[StageOutput] = deque()
         self._deltas: deque[tuple[Sink, Delta]] = deque()
         self._records: deque[RoundRecord] = deque()
         self._load = (0, 0)
@@ -114,7 +114,7 @@ class EngineRunner:
                     self._profile_while_idle()
                     any(sounding.take(self._is_idle) for sounding in (self.link.soundings if self.link else ()))
                     self.on_idle()
-                elif self.core.planner is not None and self.core.planner.doubts_profile:
+                elif self.core.planner is not None and self.core.planner.is_profile_check_due:
                     self._publish()
                     self.core.planner.refine()
         except Exception as error:
@@ -144,14 +144,14 @@ class EngineRunner:
         self._publish()
         if self.link is not None:
             self.link.close()
-        if self.core.stored is not None:
-            self.core.stored.close(finish=self.failure is None)
+        if self.core.disk_tier is not None:
+            self.core.disk_tier.close(flush=self.failure is None)
 
-    def _step(self, events: Iterable[Event]) -> StepOutput:
+    def _step(self, events: Iterable[Event]) -> StageOutput:
         return self._keep(self.core.step(events, time.perf_counter_ns()))
 
-    def _keep(self, output: StepOutput) -> StepOutput:
-        if output.mail:
+    def _keep(self, output: StageOutput) -> StageOutput:
+        if output.outbox:
             self._unread.append(output)
         if output.record is not None:
             self._records.append(output.record)

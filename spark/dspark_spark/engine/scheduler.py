@@ -1,8 +1,14 @@
-"""Which requests wait, which run, and which must make room.
+"""Continuous batching: which requests wait, which run, and which are preempted.
 
-Requests are ordered by priority, then by arrival. The last running one is preempted when a request of a better
-priority finds no room, or when the running ones outgrow the memory. It keeps its text, its random numbers and its place
-in the order, and later computes again what the cache has lost. None of this looks at a draft.
+Requests are ordered by priority, lowest number first, and then by arrival. The last running one in that order is
+preempted when a more urgent request does not fit, or when the running ones outgrow the KV pool.
+
+Invariants:
+
+- A preempted request keeps its text, its random numbers and its place in the order. When it resumes, it recomputes
+  whatever the prefix cache has lost.
+- After `admit`, the tokens of all running requests fit into the KV pool.
+- No decision looks at a draft.
 """
 
 from __future__ import annotations
@@ -18,18 +24,21 @@ from dspark_spark.engine.sequence import Sequence
 
 Entry: TypeAlias = tuple[Sequence, Sink]
 
-HEADROOM = 16
-"""Positions that every request must be able to grow by when one is admitted: else it would be preempted at once."""
+HEADROOM_TOKENS = 16
+"""The number of tokens by which every request must be able to grow when one is admitted. Without this headroom, the new
+one would be preempted at once."""
 
 
-def _order(entry: Entry) -> tuple[int, int]:
-    return entry[0].request.priority, entry[0].arrival
+def _scheduling_order(entry: Entry) -> tuple[int, int]:
+    sequence, _ = entry
+    return sequence.request.priority, sequence.arrival
 
 
 class Scheduler:
-    """`running` is by request id, in order of admission.
+    """The waiting queue and the running requests.
 
-    on_start: told when a request has got a slot. on_stop: told before it loses one, and whether it is preempted.
+    `on_start` is called when a request has got a slot. `on_stop` is called before a request is suspended, with whether
+    that is a preemption.
     """
 
     def __init__(
@@ -40,6 +49,7 @@ class Scheduler:
     ) -> None:
         self.waiting: list[Entry] = []
         self.running: dict[str, Entry] = {}
+        """The requests that have a slot, by request id and in their order of admission."""
         self._cache = cache
         self._on_start = on_start
         self._on_stop = on_stop
@@ -47,49 +57,57 @@ class Scheduler:
 
     @property
     def free(self) -> list[int]:
+        """The slots without a request."""
         return list(self._cache.free)
 
     def sequences(self) -> list[Sequence]:
         return [sequence for sequence, _ in self.running.values()]
 
     def place_of(self, session: int) -> tuple[int, int] | None:
-        """Slot and committed rows of the decoding request with this lease, for a drafter that reads the cache."""
-        leased = (one for one, _ in self.running.values() if one.lease is not None and one.lease.session == session)
-        return next(((one.slot, one.computed) for one in leased if one.decoding), None)
+        """Return the slot and the number of committed KV entries of the decoding request with this lease.
+
+        This serves a drafter that reads the target's KV cache.
+        """
+        for sequence, _ in self.running.values():
+            if sequence.lease is not None and sequence.lease.session == session and sequence.decoding:
+                return sequence.slot, sequence.computed
+        return None
 
     def ready(self) -> list[Sequence]:
-        """The running requests that do not wait for the prefix cache."""
-        waits = self._cache.moves.waits
-        return [sequence for sequence, _ in self.running.values() if not (sequence.loading or waits(sequence.slot))]
+        """Return the running requests that do not wait for the prefix cache."""
+        is_blocked = self._cache.transfers.is_blocked
+        return [
+            sequence for sequence, _ in self.running.values() if not (sequence.loading or is_blocked(sequence.slot))
+        ]
 
     def add(self, sequence: Sequence, sink: Sink) -> None:
-        """Let a new request wait. Raises ValueError for an id that is in use."""
+        """Queue a new request. Raises ValueError for an id that is in use."""
         name = sequence.request.request_id
         if name in self.running or any(other.request.request_id == name for other, _ in self.waiting):
             raise ValueError(f"request_id {name!r} is running already: give every request its own")
         sequence.arrival = next(self._arrivals)
-        insort(self.waiting, (sequence, sink), key=_order)
+        insort(self.waiting, (sequence, sink), key=_scheduling_order)
 
-    def admit(self, copies: bool) -> None:
-        """Start waiting requests in their order, as far as there is room, and keep all within the memory.
+    def admit(self, has_transfer_time: bool) -> None:
+        """Start waiting requests in their order for as long as they fit, and keep all within the KV pool.
 
-        copies: there is time for a piece of the prefix cache's copies.
+        `has_transfer_time` says whether the prefix cache may copy a piece of its KV transfers now.
         """
-        deferred: list[Sequence] = []  # room is kept for them while another request computes their prompt
+        deferred: list[Sequence] = []  # capacity is reserved for them while another request computes their prompt
         while len(deferred) < len(self.waiting):
             sequence = self.waiting[len(deferred)][0]
-            if not self._make_room([*deferred, sequence]):
+            if not self._preempt_for([*deferred, sequence]):
                 break
-            if self._cache.is_coming(sequence):
+            if self._cache.should_defer(sequence):
                 deferred.append(sequence)
                 continue
             self._cache.take(sequence)
             self.running[sequence.request.request_id] = self.waiting.pop(len(deferred))
             self._on_start(sequence)
             sequence.lost_hit = False
-        while sum([len(sequence.tokens) for sequence, _ in self.running.values()]) > self._cache.pool.limit:
-            self._preempt()
-        for sequence in self._cache.work(copies):
+        while sum([len(sequence.tokens) for sequence, _ in self.running.values()]) > self._cache.pool.capacity_tokens:
+            self._preempt_last()
+        for sequence in self._cache.advance(has_transfer_time):
             sequence.lost_hit = True
             self.suspend(sequence, preempted=False)
 
@@ -101,32 +119,34 @@ class Scheduler:
         return None
 
     def release(self, sequence: Sequence, keep: bool = True) -> Sink:
-        """Free the slot of a running request. keep: its rows stay cached."""
+        """Free the slot of a running request, and return its sink. With `keep`, its KV entries stay cached."""
         self._cache.release(sequence, keep)
         return self.running.pop(sequence.request.request_id)[1]
 
     def suspend(self, sequence: Sequence, *, preempted: bool = True) -> None:
-        """Let a running request wait again. Unless it is preempted, its slot holds nothing of use."""
+        """Move a running request back to the queue. Unless it is `preempted`, its slot holds nothing of use."""
         self._on_stop(sequence, preempted)
         sink = self.release(sequence, keep=preempted)
         sequence.suspend()
-        insort(self.waiting, (sequence, sink), key=_order)
+        insort(self.waiting, (sequence, sink), key=_scheduling_order)
 
-    def _make_room(self, new: list[Sequence]) -> bool:
-        """Preempt requests of a worse priority, if that is enough to let these run."""
+    def _preempt_for(self, new: list[Sequence]) -> bool:
+        """Preempt less urgent requests, if that is enough to let the `new` ones run. Return whether they fit now."""
         priority = new[-1].request.priority
-        if not self._fits(new, [s for s in self.sequences() if s.request.priority <= priority]):
+        protected = [sequence for sequence in self.sequences() if sequence.request.priority <= priority]
+        if not self._fits(new, protected):
             return False
         while not self._fits(new, self.sequences()):
-            self._preempt()
+            self._preempt_last()
         return True
 
     def _fits(self, new: list[Sequence], staying: list[Sequence]) -> bool:
         requests = len(new) + len(staying)
         if requests > len(self._cache.free) + len(self.running):
             return False
-        needed = sum(len(sequence.tokens) for sequence in (*new, *staying)) + HEADROOM * requests
-        return requests == 1 or needed <= self._cache.pool.limit
+        needed_tokens = sum(len(sequence.tokens) for sequence in (*new, *staying)) + HEADROOM_TOKENS * requests
+        return requests == 1 or needed_tokens <= self._cache.pool.capacity_tokens
 
-    def _preempt(self) -> None:
-        self.suspend(max(self.running.values(), key=_order)[0])
+    def _preempt_last(self) -> None:
+        sequence, _ = max(self.running.values(), key=_scheduling_order)
+        self.suspend(sequence)

@@ -9,10 +9,10 @@ from dspark.sampling.logprobs import LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark_spark.engine.batch import width
 from dspark_spark.engine.device_rows import DeviceRows
-from dspark_spark.engine.step import Outcome, Turn
+from dspark_spark.engine.step import Outcome, Step
 
 
-def score(turn: Turn, reader: LogprobReader) -> None:
+def score(turn: Step, reader: LogprobReader) -> None:
     """Call it once the outcomes are known. A row that is not finite fails its request."""
     assert turn.result is not None
     logits = turn.result.logits

@@ -22,7 +22,7 @@ from dspark_spark.engine.prompt_lookup.copier import Copier, Prediction
 from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
 
 NO_SLOT = -1
-MOST_FORCED = 15
+MAX_FORCED_TOKENS = 15
 """Forced tokens of one step: the next pass, which computes them, must stay about as short as a round's."""
 
 _make_delta = maker(Delta)
@@ -89,7 +89,7 @@ class Sequence:
     catching_up: bool = False
     cached_tokens: int | None = None
     prompt_logprobs: list[TokenLogprob] = field(default_factory=list)
-    marks: list[int] = field(default_factory=list)
+    checkpoints: list[int] = field(default_factory=list)
     last_taps: Taps | None = None
     lost_state: bool = False
     lost_hit: bool = False
@@ -113,7 +113,7 @@ class Sequence:
         return self.request.params.prompt_logprobs is not None and len(self.tokens) == self.prompt_length
 
     @property
-    def longest_hit(self) -> int:
+    def max_hit_tokens(self) -> int:
         """The most positions that it may take from the prefix cache: none whose logits it needs."""
         return 0 if self.scores_prompt or self.lost_hit else len(self.tokens) - 1
 
@@ -213,7 +213,7 @@ class Sequence:
             return []
         for token in run:
             state = state.after(token)
-        return state.forced(min(MOST_FORCED, self.text.remaining - len(run)))
+        return state.forced(min(MAX_FORCED_TOKENS, self.text.remaining - len(run)))
 
 
 def new_sequence(

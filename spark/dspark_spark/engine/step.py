@@ -1,4 +1,7 @@
-"""One turn of the engine: what its stages hand to each other, and the judgement of its rows."""
+"""One engine step: the data that its stages hand to each other, and the decision of what each request commits.
+
+Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes.
+"""
 
 from __future__ import annotations
 
@@ -22,118 +25,134 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import judge, sample
 from dspark_spark.engine.batch import Batch, width
 from dspark_spark.engine.device_rows import DeviceRows
-from dspark_spark.engine.pacing.depth import TurnTimes
+from dspark_spark.engine.pacing.depth import StepTiming
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import Round, SplitLogits
-from dspark_spark.engine.substitutions import with_dictation, with_stand_in
+from dspark_spark.engine.substitutions import apply_forced_tokens, apply_substitution
 
 DRAFTING_LAPS = ("send", "drafter", "link", "validate")
+"""The laps of the stopwatch that together make the wait for drafts."""
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What a turn is about to commit for one request: `accepted` drafts of its proposal, and `token` behind them.
-
-    taps: of its anchor and its drafts; None for the token behind a prompt. error: what ends the request instead.
-    logprobs: of these tokens, if the request asks for them.
-    """
+    """What a step is about to commit for one request: the first `accepted` drafts of its proposal, and then `token`."""
 
     sequence: Sequence
     proposal: Proposal | None
     taps: Taps | None
+    """The taps of the anchor and the drafts, or None for the token that follows a prefill."""
     accepted: int = 0
     token: int = 0
     error: Exception | None = None
+    """The error that ends the request instead."""
     logprobs: tuple[TokenLogprob, ...] = ()
+    """The logprobs of the committed tokens, if the request asks for them."""
 
 
 @dataclass(slots=True)
-class Turn:
-    """due: the rounds to verify. READ fills `batch.decoding` from them, VERIFY sets `result`, JUDGE `outcomes`.
-
-    asked: whether any of these rounds asked for drafts. drafter_s: how long the workers say that they drafted.
-    drafted: their deepest chain.
-    verdicts: those that were found where the logits lie, by slot.
-    """
+class Step:
+    """The state of one engine step, which has one forward pass of the target."""
 
     batch: Batch
     due: list[GroupRound]
+    """The rounds that this step verifies. READ fills `batch.decoding` from them."""
     asked: bool = False
+    """Whether any of these rounds asked a worker for drafts."""
     drafter_s: float = 0.0
-    drafted: int = 0
+    """The drafting time that the workers have reported."""
+    max_drafted_depth: int = 0
+    """The depth of the workers' deepest chain."""
     result: ForwardResult | None = None
+    """The output of the forward pass, which VERIFY sets."""
     outcomes: list[Outcome] = field(default_factory=list)
+    """The outcome of each request that samples, which JUDGE sets."""
     verdicts: dict[int, Verdict | None] = field(default_factory=dict)
+    """The verdicts that were reached on a GPU or on the ranks, by slot."""
 
     def awaited(self) -> list[DraftRound]:
-        """Its rounds that still wait for a worker."""
+        """Return the rounds that still wait for a worker."""
         return [round_.replies for round_ in self.due if round_.replies is not None and round_.replies.waiting]
 
-    def times(self, laps: Mapping[str, float], *, refused: bool) -> TurnTimes:
-        """What the planner learns from it. refused: a worker has said that it cannot draft for some request."""
-        times = TurnTimes(self.batch.decode_rows(), len(self.batch.decoding), laps["verify"], laps["sample"], None)
-        times.prefill = bool(self.batch.prefilling)
-        times.depth = self.drafted
-        times.requests = len(self.batch.decoding)
+    def make_timing(self, laps: Mapping[str, float], *, refused: bool) -> StepTiming:
+        """Summarize the step for the depth planner. `refused` says that a worker could not draft for some request."""
+        decoding = self.batch.decoding
+        timing = StepTiming(
+            batch_tokens=self.batch.decode_rows(),
+            committed_tokens=len(decoding),
+            verify_s=laps["verify"],
+            sample_s=laps["sample"],
+            draft_s=None,
+            has_prefill=bool(self.batch.prefilling),
+            depth=self.max_drafted_depth,
+            requests=len(decoding),
+        )
         for outcome in self.outcomes:
-            times.tokens += outcome.accepted
+            timing.committed_tokens += outcome.accepted
             if outcome.proposal and outcome.proposal.copied:
-                times.copied_rows += len(outcome.proposal.tokens)
-                times.copied_tokens += outcome.accepted
-        # What the attempts for one such request cost says nothing about drafting for the others. Late rounds do.
-        too_long = refused and any(s.lease and s.lease.is_too_long for s, _ in self.batch.decoding)
-        if self.asked and not too_long:
-            times.draft_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
-        return times
+                timing.lookup_drafts += len(outcome.proposal.tokens)
+                timing.lookup_accepted += outcome.accepted
+        # Failed attempts for an overlong request say nothing about drafting for the others. Late rounds do.
+        has_overlong = refused and any(sequence.lease and sequence.lease.is_too_long for sequence, _ in decoding)
+        if self.asked and not has_overlong:
+            timing.draft_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
+        return timing
 
-    def tell(self, choice: DrafterChoice, laps: Mapping[str, float], without: Counter[str], *, rests: bool) -> None:
-        """What the choice of the drafter learns from it. without: the requests that had no drafts, by cause."""
+    def report_to(
+        self, choice: DrafterChoice, laps: Mapping[str, float], target_only: Counter[str], *, is_paused: bool
+    ) -> None:
+        """Report the step to the choice among drafters. `target_only` counts the requests without drafts, by reason."""
         if self.asked:
-            asked = [request.lease for round_ in self.due for request in round_.asked.values()]
+            leases = [request.lease for round_ in self.due for request in round_.asked.values()]
             wait_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
             target_s = laps["verify"] + laps.get("sample", 0.0)
-            choice.timed(asked, wait_s, target_s, self.drafted, is_lost=without["discarded"] > 0)
-        elif rests or without["no_lease"]:
+            choice.timed(leases, wait_s, target_s, self.max_drafted_depth, is_lost=target_only["discarded"] > 0)
+        elif is_paused or target_only["no_lease"]:
             choice.rules.went_without()
 
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""
         assert self.result is not None
         if self.result.best is None:
-            self._judge_elsewhere(self.result, method)
+            self._verify_in_place(self.result, method)
         taps = self.result.taps
         row = 0
         for sequence, proposal in self.batch.decoding:
             rows = slice(row, row + width(proposal))
-            self._decide(Outcome(sequence, proposal, taps[rows]), rows, method)
+            self._decide_request(Outcome(sequence, proposal, taps[rows]), rows, method)
             row = rows.stop
         for sequence in self.batch.completing() if self.batch.prefilling else ():
-            self._decide(Outcome(sequence, None, None), slice(row, row + 1), method)
+            self._decide_request(Outcome(sequence, None, None), slice(row, row + 1), method)
             row += 1
 
-    def _judge_elsewhere(self, result: ForwardResult, method: RejectionMethod) -> None:
-        """Logits on a GPU or on several ranks are judged there, as far as that can be done."""
-        if isinstance(kept := result.logits, DeviceLogits):
-            self.result = result = ForwardResult(cast(Logits, DeviceRows(kept, range(len(kept.best)))), result.taps)
+    def _verify_in_place(self, result: ForwardResult, method: RejectionMethod) -> None:
+        """Verify drafts where the logits are, on a GPU or on several ranks, as far as that can be done."""
+        if isinstance(result.logits, DeviceLogits):
+            on_device = DeviceRows(result.logits, range(len(result.logits.best)))
+            result = ForwardResult(cast(Logits, on_device), result.taps)
+            self.result = result
         if isinstance(result.logits, SplitLogits):
-            self.verdicts = result.logits.judge(self._rounds(), method)
+            self.verdicts = result.logits.judge(self._list_rounds(), method)
 
-    def _rounds(self) -> list[Round]:
+    def _list_rounds(self) -> list[Round]:
         rounds = []
         row = 0
-        for sequence, proposal in [*self.batch.decoding, *((s, None) for s in self.batch.completing())]:
+        completing = [(sequence, None) for sequence in self.batch.completing()]
+        for sequence, proposal in [*self.batch.decoding, *completing]:
             rounds.append((sequence, proposal, row))
             row += width(proposal)
         return rounds
 
-    def _decide(self, outcome: Outcome, rows: slice, method: RejectionMethod) -> None:
+    def _decide_request(self, outcome: Outcome, rows: slice, method: RejectionMethod) -> None:
+        """Fill in one request's outcome from its `rows` of the logits, and append it to `outcomes`."""
         assert self.result is not None
         sequence = outcome.sequence
         proposal = outcome.proposal
         logits = self.result.logits
         best = self.result.best
         drafts = proposal.tokens if proposal else ()
+        # The pass may have found each argmax already. It gives -1 where the maximum is not finite.
         if best is not None and sequence.edits is None and sequence.greedy and -1 not in best[rows]:
             verdict: Verdict | None = verify_greedy(best[rows], drafts)
         else:
@@ -146,10 +165,13 @@ class Turn:
                 outcome.token = sample(sequence, np.asarray(logits[rows]))
             else:
                 outcome.accepted, outcome.token = judge(sequence, np.asarray(logits[rows]), proposal, method)
-            if (dictation := sequence.dictation) is not None:
-                outcome.accepted, outcome.token = with_dictation(dictation, drafts, outcome.accepted, outcome.token)
+            dictation = sequence.dictation
+            if dictation is not None:
+                outcome.accepted, outcome.token = apply_forced_tokens(
+                    dictation, drafts, outcome.accepted, outcome.token
+                )
             if sequence.edits is not None:
-                outcome.accepted, outcome.token = with_stand_in(sequence, drafts, outcome.accepted, outcome.token)
+                outcome.accepted, outcome.token = apply_substitution(sequence, drafts, outcome.accepted, outcome.token)
         except (LogitsError, GrammarError, ResidualIdentityError) as error:
             outcome.error = error
         self.outcomes.append(outcome)

@@ -13,7 +13,7 @@ from dspark_spark.engine.api import Dictation
 from dspark_spark.engine.sequence import Sequence
 
 
-def with_dictation(state: Dictation | None, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
+def apply_forced_tokens(state: Dictation | None, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
     """How many drafts to commit, and the token behind them."""
     for index, chosen in enumerate((*drafts[:accepted], token)):
         if state is None:
@@ -24,7 +24,7 @@ def with_dictation(state: Dictation | None, drafts: Tokens[int], accepted: int, 
     return accepted, token
 
 
-def with_stand_in(sequence: Sequence, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
+def apply_substitution(sequence: Sequence, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
     """How many drafts to commit, and the token behind them. Raises GrammarError for a stand-in that is banned."""
     state = sequence.edit_state()
     grammar = None if state is None else state.grammar

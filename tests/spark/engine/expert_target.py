@@ -97,7 +97,7 @@ class Served:
         while events or self.engine.busy:
             output, events = self.engine.step(events, round(self.target.now_s * 1e9)), []
             written += sum(len(delta.token_ids) for _, delta in output.deltas)
-            if self.engine.planner.doubts_profile:
+            if self.engine.planner.is_profile_check_due:
                 self.engine.planner.refine()
         assert written == sum(len(answer) for _, answer in conversations)
         return self.target.now_s - began

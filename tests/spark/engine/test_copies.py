@@ -15,12 +15,12 @@ from dspark.models.segments import Segment
 from dspark.sampling.stopping_rules import StepCurve
 from dspark.startup.speculative import CopySettings
 from dspark_spark.engine.engine import Engine
-from dspark_spark.engine.pacing.backoff import PLAIN_TURNS
+from dspark_spark.engine.pacing.backoff import PLAIN_STEPS
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.prompt_lookup import copier as copiers
 from dspark_spark.engine.prompt_lookup.choice import Plan, by_gain
-from dspark_spark.engine.prompt_lookup.copier import LOOKS_AFTER_A_COPY, Copier, Offer, Prediction
-from dspark_spark.engine.prompt_lookup.matches import TRUSTED, Substrings
+from dspark_spark.engine.prompt_lookup.copier import RETRY_ROUNDS, Copier, Offer, Prediction
+from dspark_spark.engine.prompt_lookup.matches import TRUSTED_MATCH_TOKENS, SuffixAutomaton
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import CopyCounts, Metrics, RoundRecord
 from tests.rig import LENGTH, Rig, build_rig, plain_settings
@@ -42,7 +42,7 @@ def test_the_match_is_the_longest_and_stands_where_it_is_said_to(letters):
     rng = random.Random(letters)
     for _ in range(8):
         source, other = ([rng.randrange(letters + more) for _ in range(40)] for more in (0, 1))
-        index, state, length = Substrings(), 0, 0
+        index, state, length = SuffixAutomaton(), 0, 0
         for count, token in enumerate(source, start=1):
             end, matched = index.append(token)
             assert matched == longest_earlier(source[:count], source[: count - 1])
@@ -56,7 +56,7 @@ def test_the_match_is_the_longest_and_stands_where_it_is_said_to(letters):
 
 @pytest.mark.parametrize("text", [[7] * 20_000, [1, 2] * 10_000, [n.bit_count() % 2 for n in range(20_000)]])
 def test_memory_grows_no_faster_than_the_text(text):
-    index = Substrings()
+    index = SuffixAutomaton()
     for token in text:
         index.append(token)
     assert len(index._next) <= 2 * len(text)
@@ -126,7 +126,9 @@ def test_the_fields_of_the_config_bound_match_and_depth():
     assert offered(prompt, [0], shortest=5)[0] == [[]]
     assert offered(prompt, [0], drafts_per_token=0.5)[0] == [FILE[14:16]]
     assert offered(prompt, [0], own_text=False)[0] == [[]]
-    chances = [list(Copier(CopySettings(longest=n), prompt, len(prompt), None).offer(32).chances) for n in (4, 32)]
+    chances = [
+        list(Copier(CopySettings(longest=n), prompt, len(prompt), None).offer(32).probabilities) for n in (4, 32)
+    ]
     assert len(set(chances[0])) == 1 < len(set(chances[1]))
 
 
@@ -138,31 +140,31 @@ def test_chances_follow_how_copies_have_fared_in_this_request():
             pair = 100 + 2 * number, 101 + 2 * number
             text += [*pair, 3000 + number, 1000 + number, *pair, following + number, 2000 + number]
         text += [1, 2]
-        return next(copier.offer(1).chances)
+        return next(copier.offer(1).probabilities)
 
     assert chance(3000) > 0.7 > 0.15 > chance(4000)
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_long_match_is_told_without_the_search_and_for_some_rounds_after_it(seed):
-    rng, text, since, seen = random.Random(seed), [0], LOOKS_AFTER_A_COPY + 1, set()
+    rng, text, since, seen = random.Random(seed), [0], RETRY_ROUNDS + 1, set()
     copier = Copier(CopySettings(), text, 1, None)
     for _ in range(40):
         text += rng.choices(range(3), k=rng.randint(1, 6))
-        since = 0 if longest_earlier(text[-TRUSTED:], text[:-1]) == TRUSTED else since + 1
-        assert copier.repeats() == (since <= LOOKS_AFTER_A_COPY)
-        seen.add(since <= LOOKS_AFTER_A_COPY)
+        since = 0 if longest_earlier(text[-TRUSTED_MATCH_TOKENS:], text[:-1]) == TRUSTED_MATCH_TOKENS else since + 1
+        assert copier.may_have_long_match() == (since <= RETRY_ROUNDS)
+        seen.add(since <= RETRY_ROUNDS)
     assert seen == {False, True}
 
 
 def test_a_long_text_is_hashed_by_parts(monkeypatch):
-    monkeypatch.setattr(copiers, "HASHED_AT_ONCE", 90)
+    monkeypatch.setattr(copiers, "MAX_HASHED_TOKENS", 90)
     copier = Copier(CopySettings(), [*FILE, *FILE[-15:-9]], 206, None)
-    assert [copier.repeats() for _ in range(3)] == [False, False, True]
+    assert [copier.may_have_long_match() for _ in range(3)] == [False, False, True]
 
 
 def test_a_long_text_is_taken_in_by_parts(monkeypatch):
-    monkeypatch.setattr(copiers, "INDEXED_AT_ONCE", 90)
+    monkeypatch.setattr(copiers, "MAX_INDEXED_TOKENS", 90)
     copier = Copier(CopySettings(), [*FILE, *FILE[:9]], 209, None)
     assert [bool(copier.offer(4)) for _ in range(3)] == [False, False, True]
 
@@ -193,7 +195,7 @@ def test_the_worker_keeps_the_rounds_in_which_it_promises_more():
     ("requests", "offers", "chance", "taken"), [(1, 1, 0.2, 1), (4, 1, 0.4, 0), (4, 4, 0.4, 4), (4, 1, 0.9, 1)]
 )
 def test_copies_for_several_requests_must_gain_more_than_a_trace(requests, offers, chance, taken):
-    planned = DepthPlanner(4, 64, lambda rows: 1 + rows / 14).without_copies({}, requests)
+    planned = DepthPlanner(4, 64, lambda rows: 1 + rows / 14).estimate_without_lookup({}, requests)
     assert len(by_gain({slot: Offer([1], iter([chance])) for slot in range(offers)}, planned)) == taken
 
 
@@ -267,17 +269,17 @@ def test_accepted_copies_do_not_hide_a_drafter_that_is_never_right():
     assert "zero_acceptance" in metrics.alarms.raised
 
 
-def resting(packed, monkeypatch, row_s=0.0):
+def paused_rig(packed, monkeypatch, row_s=0.0):
     """A rig with adaptive depth, a switch for its worker's drafts, and a count of the looks for copies."""
     drafts, looks = Mock(return_value=False), []
-    begin, offer = DepthPlanner.begin, Copier.offer
+    begin, offer = DepthPlanner.begin_step, Copier.offer
 
     def begin_or_rest(self, decoding, lanes):
         begin(self, decoding, lanes)
-        self._kind.account.rest_left = int(not drafts())
+        self._load.account.pause_steps_left = int(not drafts())
         return drafts()
 
-    monkeypatch.setattr(DepthPlanner, "begin", begin_or_rest)
+    monkeypatch.setattr(DepthPlanner, "begin_step", begin_or_rest)
     monkeypatch.setattr(DepthPlanner, "timed", lambda _self, _turn: None)  # this machine's times decide nothing
     monkeypatch.setattr(Copier, "offer", lambda self, limit: looks.append(1) or offer(self, limit))
     settings = plain_settings(4, LENGTH, 32, adaptive_depth=True)
@@ -291,19 +293,19 @@ def resting(packed, monkeypatch, row_s=0.0):
 
 @pytest.mark.parametrize(("row_s", "wanted_looks"), [(0.001, 60), (0.004, 10)])
 def test_a_rest_looks_for_copies_rarely_where_rows_are_dear(packed, monkeypatch, row_s, wanted_looks):
-    rig, _, looks = resting(packed, monkeypatch, row_s)
+    rig, _, looks = paused_rig(packed, monkeypatch, row_s)
     alone = rig.answer(PROMPT, speculate=False, max_tokens=61)
     unused = next(token for token in range(100, 200) if token not in alone.ids)
     assert rig.answer(PROMPT, max_tokens=61, prediction=(unused,)).ids == alone.ids
     assert len(looks) == pytest.approx(wanted_looks, abs=2)
     reader = rig.answer(PROMPT, max_tokens=61, prediction=tuple(alone.ids))
     assert reader.ids == alone.ids
-    assert reader.last.stats.target_only_steps <= PLAIN_TURNS + 1
+    assert reader.last.stats.target_only_steps <= PLAIN_STEPS + 1
 
 
-@pytest.mark.parametrize("rest", range(2, 2 * PLAIN_TURNS + 4))
+@pytest.mark.parametrize("rest", range(2, 2 * PLAIN_STEPS + 4))
 def test_a_rest_of_any_length_loses_no_taps(packed, monkeypatch, rest):
-    rig, drafts, _ = resting(packed, monkeypatch)
+    rig, drafts, _ = paused_rig(packed, monkeypatch)
     rig.ask(PROMPT, max_tokens=rest + 1)  # ends with taps put aside, which the next request in its slot must not get
     rig.turns(rest + 2)
     rig.ask(PROMPT[::-1], max_tokens=60)
@@ -331,7 +333,9 @@ def test_a_short_copy_from_earlier_answers_is_worth_dear_rows_and_a_long_one_a_w
     for ending in range(8):
         copier(1, 2, 3, 4, 100 + ending, *range(10, 30)).finish()
     short, long, unknown = copier(1, 2), copier(1, 2, 3, 4, 5, *range(10, 16)), copier(1, 2, 500)
-    assert [(one.repeats(), one.repeats(beside_worker=True)) for one in (short, long, unknown)] == [
+    assert [
+        (one.may_have_long_match(), one.may_have_long_match(beside_worker=True)) for one in (short, long, unknown)
+    ] == [
         (True, False),
         (True, True),
         (False, False),

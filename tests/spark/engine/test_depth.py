@@ -11,17 +11,17 @@ import pytest
 from dspark_proto import Lane
 from dspark_spark.engine.pacing.account import DraftAccount
 from dspark_spark.engine.pacing.depth import (
-    KEEP,
+    DECAY_PER_STEP,
     LANE_WEIGHT,
-    LONGEST_STANDING,
+    MAX_PLAN_AGE_STEPS,
     PRIOR_RATE,
     PRIOR_WEIGHT,
     AcceptanceHistory,
     DepthPlanner,
-    TurnTimes,
+    StepTiming,
 )
 from dspark_spark.engine.pacing.draft_times import DraftTimes
-from dspark_spark.engine.pacing.step_times import StepTimes
+from dspark_spark.engine.pacing.step_times import PassTimes
 from tests.spark.engine.pass_times import DEPTH, flat, steep
 
 
@@ -33,7 +33,7 @@ def after(measure: Callable[[int], float], accepted: int, rounds: int = 60, lane
     made = planner(measure)
     for _ in range(rounds):
         made.plan({0: (lane, DEPTH)}, 1)
-        made.judged(0, lane, DEPTH, accepted)
+        made.record_acceptance(0, lane, DEPTH, accepted)
     return made
 
 
@@ -57,22 +57,22 @@ def test_estimates_start_at_the_prior_and_fade_back_to_it() -> None:
     low = history.rates([0.8, 0.8], 4.0)[0]
     assert low == pytest.approx(4 * 0.8 / 54)
     for _ in range(400):
-        history.fade()
-    assert history.rates([0.8, 0.8], 4.0)[0] == pytest.approx((4 * 0.8) / (50 * KEEP**400 + 4))
+        history.decay()
+    assert history.rates([0.8, 0.8], 4.0)[0] == pytest.approx((4 * 0.8) / (50 * DECAY_PER_STEP**400 + 4))
     assert history.rates([0.8, 0.8], 4.0)[0] > 0.79
 
 
 def test_a_request_starts_with_what_its_lane_has_seen() -> None:
     made = after(flat, accepted=1)
-    rates = made._rates(5, Lane.RATIO)
+    rates = made._estimate_rates(5, Lane.RATIO)
     assert rates[0] > 0.95
     assert rates[1] < 0.1
     assert rates[3] == pytest.approx(PRIOR_RATE)  # never reached
-    assert made._rates(5, Lane.GREEDY) == pytest.approx([PRIOR_RATE] * DEPTH)
-    made.judged(5, Lane.RATIO, 1, 0)
-    assert made._rates(5, Lane.RATIO)[0] < rates[0] * LANE_WEIGHT / (LANE_WEIGHT + 0.5)
+    assert made._estimate_rates(5, Lane.GREEDY) == pytest.approx([PRIOR_RATE] * DEPTH)
+    made.record_acceptance(5, Lane.RATIO, 1, 0)
+    assert made._estimate_rates(5, Lane.RATIO)[0] < rates[0] * LANE_WEIGHT / (LANE_WEIGHT + 0.5)
     made.forget(5)
-    assert made._rates(5, Lane.RATIO)[0] > made._rates(0, Lane.RATIO)[0] * 0.9
+    assert made._estimate_rates(5, Lane.RATIO)[0] > made._estimate_rates(0, Lane.RATIO)[0] * 0.9
     assert PRIOR_WEIGHT > 0
 
 
@@ -99,7 +99,7 @@ def test_depth_follows_the_acceptance_of_past_rounds() -> None:
 def test_a_block_drafter_is_asked_for_more_than_pays_on_average(lane, in_passes, asked) -> None:
     made = DepthPlanner(8, 9, lambda rows: 0.010 + 0.002 * rows, in_passes=in_passes)
     for _ in range(200):
-        made.judged(0, lane, 8, 2)
+        made.record_acceptance(0, lane, 8, 2)
     assert made.plan({0: (lane, 8)}, 1) == {0: asked}
 
 
@@ -109,9 +109,9 @@ def test_a_block_drafter_is_asked_for_more_than_pays_on_average(lane, in_passes,
 def test_so_is_a_draft_model_whose_greedy_drafts_are_cheap_beside_rows(lane, draft_s, asked) -> None:
     made = DepthPlanner(8, 9, lambda rows: 0.010 + 0.002 * rows, in_passes=True)
     for _ in range(200):
-        made.judged(0, lane, 8, 2)
+        made.record_acceptance(0, lane, 8, 2)
     for _ in range(40):
-        made.timed(TurnTimes(3, 3, 0.016, 0.0, draft_s, depth=2))
+        made.timed(StepTiming(3, 3, 0.016, 0.0, draft_s, depth=2))
     assert made.plan({0: (lane, 8)}, 1) == {0: asked}
 
 
@@ -122,8 +122,8 @@ def test_the_budget_goes_to_the_requests_whose_drafts_survive() -> None:
     made = planner(measure)
     for _ in range(60):
         made.plan({0: (Lane.RATIO, DEPTH), 1: (Lane.RATIO, DEPTH)}, 2)
-        made.judged(0, Lane.RATIO, DEPTH, DEPTH)
-        made.judged(1, Lane.RATIO, DEPTH, 0)
+        made.record_acceptance(0, Lane.RATIO, DEPTH, DEPTH)
+        made.record_acceptance(1, Lane.RATIO, DEPTH, 0)
     planned = made.plan({0: (Lane.RATIO, DEPTH), 1: (Lane.RATIO, DEPTH)}, 2)
     assert planned[0] > planned[1]
 
@@ -136,13 +136,13 @@ def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, reques
     """Depths of so many turns on a machine whose steps are `dear`, and their speed against the target alone."""
     depths, tokens, seconds = [], 0, 0.0
     for _ in range(count):
-        made.begin(requests, frozenset({lane}))
+        made.begin_step(requests, frozenset({lane}))
         planned = made.plan(dict.fromkeys(range(requests), (lane, DEPTH)), requests)
         for slot, depth in planned.items():
-            made.judged(slot, lane, depth, min(depth, accepted))
+            made.record_acceptance(slot, lane, depth, min(depth, accepted))
         rows, got = requests + sum(planned.values()), sum(1 + min(depth, accepted) for depth in planned.values())
         asked_s = draft_s if rows > requests else None
-        made.timed(TurnTimes(rows, got, dear(rows) + prefill_s, 0.0, asked_s, prefill_s > 0))
+        made.timed(StepTiming(rows, got, dear(rows) + prefill_s, 0.0, asked_s, prefill_s > 0))
         depths.append(planned[0])
         tokens, seconds = tokens + got, seconds + dear(rows) + draft_s * (rows > requests)
     return depths, tokens / seconds * dear(requests) / requests
@@ -169,7 +169,7 @@ def test_turns_with_a_prompt_are_booked_without_its_time() -> None:
 def test_an_empty_plan_stands_ever_longer(requests) -> None:
     made, planned = planner(steep, 16), []
     for turn in range(200):
-        planned += [turn] * made.begin(requests, frozenset({Lane.RATIO}))
+        planned += [turn] * made.begin_step(requests, frozenset({Lane.RATIO}))
         made.plan(dict.fromkeys(range(requests), (Lane.RATIO, DEPTH)), requests)
     assert planned == [0, 8, 24, 56, 120, 184]
 
@@ -177,49 +177,49 @@ def test_an_empty_plan_stands_ever_longer(requests) -> None:
 def test_a_plan_stands_for_some_turns_while_the_same_requests_decode(monkeypatch) -> None:
     made = planner(dear)
     turns(made, 20)
-    monkeypatch.setattr(made, "_depths", Mock(wraps=made._depths))
-    assert set(turns(made, 5 * LONGEST_STANDING)[0]) == {DEPTH}
-    assert made._depths.call_count == 5
+    monkeypatch.setattr(made, "_choose_depths", Mock(wraps=made._choose_depths))
+    assert set(turns(made, 5 * MAX_PLAN_AGE_STEPS)[0]) == {DEPTH}
+    assert made._choose_depths.call_count == 5
     assert made.plan({0: (Lane.RATIO, 2)}, 1) == {0: 2}
     assert made.expected_tokens(0, 2) == pytest.approx(3, abs=0.1)
     made.forget(0)  # the slot's next request gets a plan of its own
     made.plan({0: (Lane.RATIO, 2)}, 1)
-    assert made._depths.call_count == 7
+    assert made._choose_depths.call_count == 7
 
 
 def test_two_groups_that_take_turns_keep_a_plan_each(monkeypatch) -> None:
     made, groups = planner(dear), [{0: (Lane.RATIO, DEPTH)}, {1: (Lane.RATIO, 2)}]
     turns(made, 20)
     made.forget(0)
-    monkeypatch.setattr(made, "_depths", Mock(wraps=made._depths))
-    for limits in groups * 2 * LONGEST_STANDING:
+    monkeypatch.setattr(made, "_choose_depths", Mock(wraps=made._choose_depths))
+    for limits in groups * 2 * MAX_PLAN_AGE_STEPS:
         ((slot, (_, depth)),) = limits.items()
         assert made.plan(limits, 1) == {slot: depth}
         assert 2 < made.expected_tokens(slot, depth) <= 1 + depth
-    assert made._depths.call_count == 4
+    assert made._choose_depths.call_count == 4
 
 
 def test_a_plan_for_other_requests_ends_that_of_those_among_them(monkeypatch) -> None:
     made, alone = planner(dear), {0: (Lane.RATIO, DEPTH)}
     turns(made, 20)
     made.forget(0)
-    monkeypatch.setattr(made, "_depths", Mock(wraps=made._depths))
+    monkeypatch.setattr(made, "_choose_depths", Mock(wraps=made._choose_depths))
     for limits in (alone, {**alone, 1: (Lane.RATIO, DEPTH)}, alone):
         made.plan(limits, len(limits))
-    assert made._depths.call_count == 3
+    assert made._choose_depths.call_count == 3
 
 
 def test_plans_that_are_made_ahead_follow_acceptance_and_hold_no_step_up(monkeypatch) -> None:
     made, depths = planner(dear), []
     turns(made, 20)
-    monkeypatch.setattr(made, "_depths", Mock(wraps=made._depths))
-    for _ in range(3 * LONGEST_STANDING):
+    monkeypatch.setattr(made, "_choose_depths", Mock(wraps=made._choose_depths))
+    for _ in range(3 * MAX_PLAN_AGE_STEPS):
         made.plan_ahead()
-        ahead = made._depths.call_count
+        ahead = made._choose_depths.call_count
         depths.append(made.plan({0: (Lane.RATIO, DEPTH)}, 1)[0])
-        assert made._depths.call_count == ahead
-        made.judged(0, Lane.RATIO, depths[-1], 1)
-    assert made._depths.call_count == 3
+        assert made._choose_depths.call_count == ahead
+        made.record_acceptance(0, Lane.RATIO, depths[-1], 1)
+    assert made._choose_depths.call_count == 3
     assert made.expected_tokens(0, 2) < 2.7
 
 
@@ -227,10 +227,10 @@ def test_each_trial_that_fails_leaves_less_at_stake() -> None:
     account, lengths = DraftAccount(1), []
     for _ in range(4):
         lengths.append(0)
-        while not account.resting:
-            account.book(-0.25)
+        while not account.is_paused:
+            account.record_gain(-0.25)
             lengths[-1] += 1
-        while not account.pass_turn():
+        while not account.count_paused_step():
             pass
     assert lengths == [34, 18, 10, 10]
 
@@ -239,8 +239,8 @@ def test_each_trial_that_fails_leaves_less_at_stake() -> None:
 def test_drafts_for_several_requests_must_gain_more_than_a_trace(requests, gain, rests) -> None:
     account = DraftAccount(requests)
     for _ in range(48):
-        account.book(gain)
-    assert account.resting == rests
+        account.record_gain(gain)
+    assert account.is_paused == rests
 
 
 @pytest.mark.parametrize(("requests", "row_share", "tried"), [(1, 0.75, True), (4, 0.75, False), (4, 0.6, True)])
@@ -265,7 +265,7 @@ def test_stalls_that_come_again_and_again_do() -> None:
 def test_a_stall_in_sampling_is_forgotten() -> None:
     made = planner(dear)
     turns(made, 50)
-    made.timed(TurnTimes(5, 5, dear(5), 2.0, 0.001))
+    made.timed(StepTiming(5, 5, dear(5), 2.0, 0.001))
     assert turns(made, 20)[0][-1] == DEPTH
 
 
@@ -313,15 +313,15 @@ def test_the_log_says_why_drafting_rests(caplog: pytest.LogCaptureFixture) -> No
     with caplog.at_level("INFO", "dspark_spark.engine.pacing.depth"):
         turns(planner(dear), 200, accepted=0, draft_s=0.007)
     assert len(caplog.records) == 1
-    assert "the target is quicker alone: its step takes 14.0 ms, a round with one draft each 25.0" in caplog.text
+    assert "a step takes 14.0 ms without drafts, and 25.0 ms with one draft each" in caplog.text
 
 
 def test_a_lane_that_nobody_uses_remembers() -> None:
     made = after(flat, accepted=0)
-    known = made._rates(9, Lane.RATIO)[0]
+    known = made._estimate_rates(9, Lane.RATIO)[0]
     for _ in range(300):
         made.plan({1: (Lane.GREEDY, DEPTH)}, 1)
-    assert made._rates(9, Lane.RATIO)[0] == known < 0.1
+    assert made._estimate_rates(9, Lane.RATIO)[0] == known < 0.1
 
 
 def test_requests_that_cannot_draft_get_nothing() -> None:
@@ -346,7 +346,7 @@ def test_chains_are_shorter_where_each_draft_takes_time() -> None:
         made = DepthPlanner(16, 17, flat, in_passes=True)
         for turn in range(16):
             depth = 2 + turn % 5
-            made.timed(TurnTimes(1 + depth, 1 + depth, 0.010, 0.0, base_s + each_s * depth, depth=depth))
+            made.timed(StepTiming(1 + depth, 1 + depth, 0.010, 0.0, base_s + each_s * depth, depth=depth))
         return made.plan({0: (Lane.GREEDY, 16)}, 1)[0]
 
     assert planned(0.004, 0.0) == 16 > planned(0.0, 0.001) > planned(0.0, 0.004) > 0
@@ -355,14 +355,14 @@ def test_chains_are_shorter_where_each_draft_takes_time() -> None:
 def test_what_copies_gain_does_not_keep_a_useless_drafter_at_work() -> None:
     made = planner(flat, 8)
     for _ in range(40):
-        made.begin(2, frozenset({Lane.GREEDY}))
-        made.timed(TurnTimes(14, 10, 0.010, 0.0, 0.005, depth=4, copied_rows=8, copied_tokens=8))
-    assert not made.begin(2, frozenset({Lane.GREEDY}))
+        made.begin_step(2, frozenset({Lane.GREEDY}))
+        made.timed(StepTiming(14, 10, 0.010, 0.0, 0.005, depth=4, lookup_drafts=8, lookup_accepted=8))
+    assert not made.begin_step(2, frozenset({Lane.GREEDY}))
 
 
 def test_wide_passes_that_were_profiled_on_a_busy_machine_are_timed_again() -> None:
     busy, passes = [True], []
-    times = StepTimes(33, lambda rows: passes.append(rows) or (0.2 if busy and rows > 3 else 0.01))
+    times = PassTimes(33, lambda rows: passes.append(rows) or (0.2 if busy and rows > 3 else 0.01))
     while times.refine():
         pass
     busy.clear()
@@ -371,7 +371,7 @@ def test_wide_passes_that_were_profiled_on_a_busy_machine_are_timed_again() -> N
         passes.clear()
         for _ in range(steps):
             times.observe(1, 3, 0.01)
-            if times.doubted:
+            if times.is_check_due:
                 times.refine()
         return len(passes)
 

@@ -15,7 +15,7 @@ from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.pacing.depth import (
     DepthPlanner,
 )
-from dspark_spark.engine.pacing.step_times import _profile_points
+from dspark_spark.engine.pacing.step_times import _profile_sizes
 from tests.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
 from tests.spark.engine.pass_times import DEPTH, flat, steep
 
@@ -71,7 +71,7 @@ def test_prompts_are_held_back_while_nothing_is_drafted_and_draft_as_well_later(
         return reader
 
     sent_ahead = answer(fed_during_the_prompt=True)
-    rig.engine.core.planner._kind.account.rest_left = 1
+    rig.engine.core.planner._load.account.pause_steps_left = 1
     held_back = answer(fed_during_the_prompt=False)
     assert held_back.ids == sent_ahead.ids
     assert held_back.last.stats.accepted == sent_ahead.last.stats.accepted > 0
@@ -101,8 +101,8 @@ def test_cached_taps_leave_before_the_rest_of_the_prompt_is_computed(parts, monk
 def test_drafting_does_not_begin_beside_prompts_that_will_make_it_rest(parts, monkeypatch, rest, drafts) -> None:
     rig = adaptive(parts, flat, monkeypatch)
     planner = rig.engine.core.planner
-    planner.begin(2, frozenset({Lane.GREEDY}))
-    planner._kind.account.rest_left = rest
+    planner.begin_step(2, frozenset({Lane.GREEDY}))
+    planner._load.account.pause_steps_left = rest
     first = rig.ask(PROMPT)
     rig.turns(1)
     rig.finish(first, rig.ask(PROMPT[::-1], max_tokens=40))
@@ -113,8 +113,8 @@ def test_drafting_does_not_begin_beside_prompts_that_will_make_it_rest(parts, mo
 def test_a_rest_that_ends_just_before_a_request_does_goes_on_for_it(parts, monkeypatch, max_tokens, drafts) -> None:
     rig = adaptive(parts, flat, monkeypatch)
     planner = rig.engine.core.planner
-    planner.begin(1, frozenset({Lane.GREEDY}))
-    planner._kind.account.rest_left = 10
+    planner.begin_step(1, frozenset({Lane.GREEDY}))
+    planner._load.account.pause_steps_left = 10
     assert (rig.answer(PROMPT, max_tokens=max_tokens).last.stats.drafted > 0) is drafts
 
 
@@ -123,8 +123,8 @@ def resting_for_two(parts, monkeypatch):
     """An engine that drafts for one request, but not for two."""
     rig = adaptive(parts, flat, monkeypatch)
     planner = rig.engine.core.planner
-    planner.begin(2, frozenset({Lane.GREEDY}))
-    planner._kind.account.rest_left = 500
+    planner.begin_step(2, frozenset({Lane.GREEDY}))
+    planner._load.account.pause_steps_left = 500
     return rig
 
 
@@ -153,7 +153,7 @@ def test_while_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypa
     reader = rig.ask(PROMPT, max_tokens=100)
     rig.turns(4)
     assert rig.link.pump.call_count == 4
-    core.planner._kind.account.rest_left = 22
+    core.planner._load.account.pause_steps_left = 22
     rig.turns(21)
     assert rig.link.pump.call_count == 4 + 1 + 4
     drafted = core.scheduler.sequences()[0].counters.drafted
@@ -166,7 +166,7 @@ def test_depth_falls_with_acceptance_in_the_middle_of_a_request(parts: Parts, mo
         return 0.010 + 0.003 * rows
 
     rig = adaptive(parts, measure, monkeypatch)
-    monkeypatch.setattr(DepthPlanner, "_with_spares", lambda _self, _lane, paid, _cheap: paid)
+    monkeypatch.setattr(DepthPlanner, "_add_spare_drafts", lambda _self, _lane, paid, _cheap: paid)
     asked: list[int] = []
     step = rig.link.step
 
@@ -179,7 +179,7 @@ def test_depth_falls_with_acceptance_in_the_middle_of_a_request(parts: Parts, mo
     assert asked[0] == max(asked) > 1
     assert sum(asked[-20:]) / 20 < asked[0] / 2
     assert reader.last.stats.accepted < 0.6 * reader.last.stats.verified
-    assert not rig.engine.core.planner._requests  # type: ignore[union-attr]
+    assert not rig.engine.core.planner._request_history  # type: ignore[union-attr]
     rig.check_books()
     rig.check_idle()
 
@@ -192,9 +192,9 @@ def test_the_engine_measures_itself(parts: Parts) -> None:
     made = rig.engine.core.planner
     assert made is not None
     assert made._times is not None
-    assert any(kind.draft_times for kind in made._kinds.values())
-    assert set(made._times._of(1)._shape) >= set(_profile_points(4 * (DEPTH + 1)))
-    assert made._times._of(1)._scale > 0
+    assert any(kind.draft_times for kind in made._loads.values())
+    assert set(made._times._calibration_for(1)._shape) >= set(_profile_sizes(4 * (DEPTH + 1)))
+    assert made._times._calibration_for(1)._scale > 0
     rig.check_idle()
 
 
@@ -202,7 +202,7 @@ def test_the_plan_is_made_before_anything_is_drawn(parts: Parts, monkeypatch: py
     """In every turn: plan, then STEP; and no outcome of a round is recorded between the two."""
     rig = adaptive(parts, flat, monkeypatch)
     events: list[str] = []
-    for owner, name in ((DepthPlanner, "plan"), (DepthPlanner, "judged"), (type(rig.link), "step")):
+    for owner, name in ((DepthPlanner, "plan"), (DepthPlanner, "record_acceptance"), (type(rig.link), "step")):
         original = getattr(owner, name)
 
         def note(self: Any, *arguments: Any, original: Any = original, name: str = name) -> Any:
@@ -216,7 +216,7 @@ def test_the_plan_is_made_before_anything_is_drawn(parts: Parts, monkeypatch: py
         turns += rig.engine.turn()
     rounds = [i for i, event in enumerate(events) if event == "step"]
     assert len(rounds) > 3
-    assert all(events[i - 1] == "plan" and events[i + 1] == "judged" for i in rounds)
+    assert all(events[i - 1] == "plan" and events[i + 1] == "record_acceptance" for i in rounds)
     assert events.count("plan") == turns - 1  # one for all requests in each turn but that of the prompts
 
 
@@ -238,7 +238,7 @@ def test_a_slow_model_starts_after_one_sweep_and_is_profiled_further_when_idle(p
 
 
 def test_a_server_that_is_never_idle_makes_the_pass_that_is_due(parts, monkeypatch) -> None:
-    monkeypatch.setattr("dspark_spark.engine.pacing.step_times.FIRST_CHECK", 5)
+    monkeypatch.setattr("dspark_spark.engine.pacing.step_times.MIN_CHECK_INTERVAL_STEPS", 5)
     rig = build_rig(parts, settings=plain_settings(4, 256, adaptive_depth=True), pass_seconds=flat)
     running, ended = [], threading.Event()
     planner, scheduler = rig.engine.core.planner, rig.engine.core.scheduler

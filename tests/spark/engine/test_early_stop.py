@@ -219,13 +219,13 @@ def test_rounds_are_cut_and_everything_goes_on(
     rig = adaptive(parts, sloped, monkeypatch)
     confident(rig, monkeypatch, *values)
     judged: list[int] = []
-    original = DepthPlanner.judged
+    original = DepthPlanner.record_acceptance
 
     def note(self: DepthPlanner, slot: int, lane: Lane, depth: int, accepted: int) -> None:
         judged.append(depth)
         original(self, slot, lane, depth, accepted)
 
-    monkeypatch.setattr(DepthPlanner, "judged", note)
+    monkeypatch.setattr(DepthPlanner, "record_acceptance", note)
     reader = rig.answer(PROMPT, temperature=temperature, seed=3, max_tokens=60)
     assert len(reader.ids) == 60
     stats = reader.last.stats

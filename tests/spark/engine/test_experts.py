@@ -46,7 +46,7 @@ def test_the_profile_finds_what_rows_of_real_text_cost(served):
     for rows in (1, 2, 4, 8, PROFILED_ROWS):
         passes = [served.target.seconds([(0, token) for token in text[at : at + rows]]) for at in range(50)]
         assert curve.seconds(rows) == pytest.approx(sum(passes) / len(passes), rel=0.15)
-    assert served.engine.planner.rows_are_dear(1)
+    assert served.engine.planner.is_verification_expensive(1)
 
 
 def test_a_slow_target_starts_after_one_pass_of_each_size(served):

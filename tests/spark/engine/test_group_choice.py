@@ -8,12 +8,12 @@ from itertools import pairwise
 import pytest
 
 from dspark_spark.engine.pacing.group_choice import (
-    FEWEST,
-    FIRST_PAUSE,
-    LONGEST_PAUSE,
     MARGIN,
-    TRIAL_CYCLES,
-    WINDOW,
+    MAX_INTERVAL_CYCLES,
+    MAX_TRIAL_CYCLES,
+    MIN_CYCLES,
+    MIN_INTERVAL_CYCLES,
+    WINDOW_CYCLES,
     GroupChoice,
     Trials,
 )
@@ -31,7 +31,7 @@ class Machine:
         groups = self.choice.choose(requests)
         seconds = self.cost(groups, requests) / groups + extra
         self.now += seconds
-        self.choice.turned(requests // groups, requests / groups, self.wait * seconds, usual=usual)
+        self.choice.record_step(requests // groups, requests / groups, self.wait * seconds, is_typical=usual)
         return groups
 
     def turns(self, count: int, requests: int = 8) -> list[int]:
@@ -45,11 +45,11 @@ def faster(share: float) -> Callable[[int, int], float]:
 
 def test_two_groups_are_tried_and_kept_where_they_are_faster() -> None:
     machine = Machine(faster(0.8))
-    used = machine.turns(WINDOW + 2 * (WINDOW + 1))
-    assert used[:WINDOW] == [1] * WINDOW
-    assert set(used[WINDOW:]) == {2}
+    used = machine.turns(WINDOW_CYCLES + 2 * (WINDOW_CYCLES + 1))
+    assert used[:WINDOW_CYCLES] == [1] * WINDOW_CYCLES
+    assert set(used[WINDOW_CYCLES:]) == {2}
     assert machine.choice.settled(8) == 2
-    assert machine.turns(FIRST_PAUSE) == [2] * FIRST_PAUSE
+    assert machine.turns(MIN_INTERVAL_CYCLES) == [2] * MIN_INTERVAL_CYCLES
 
 
 @pytest.mark.parametrize("share", [1.5, 1.0, 1 - MARGIN / 2])
@@ -64,11 +64,11 @@ def test_a_clear_loss_ends_a_trial_at_once_and_pauses_double() -> None:
     machine = Machine(faster(1.3))
     used = machine.turns(3000)
     trials = [i for i in range(1, len(used)) if (used[i - 1], used[i]) == (1, 2)]
-    assert all(used[i : i + 2 * (1 + FEWEST) + 1].count(2) == 2 * (1 + FEWEST) for i in trials)
+    assert all(used[i : i + 2 * (1 + MIN_CYCLES) + 1].count(2) == 2 * (1 + MIN_CYCLES) for i in trials)
     gaps = [b - a for a, b in pairwise(trials)]
     assert gaps[0] < gaps[1] < gaps[2] < gaps[3]
     assert abs(gaps[-1] - gaps[-2]) <= 2
-    assert LONGEST_PAUSE <= gaps[-1] < LONGEST_PAUSE + 20
+    assert MAX_INTERVAL_CYCLES <= gaps[-1] < MAX_INTERVAL_CYCLES + 20
     assert used.count(2) / len(used) < 0.03
 
 
@@ -77,10 +77,10 @@ def test_the_choice_follows_the_link() -> None:
     machine.turns(100)
     assert machine.choice.settled(8) == 2
     machine.cost = faster(0.99)  # hardly better any more, but not worse
-    machine.turns(60 + 4 * LONGEST_PAUSE)
+    machine.turns(60 + 4 * MAX_INTERVAL_CYCLES)
     assert machine.choice.settled(8) == 2
     machine.cost = faster(1.05)
-    machine.turns(4 * LONGEST_PAUSE)
+    machine.turns(4 * MAX_INTERVAL_CYCLES)
     assert machine.choice.settled(8) == 1
 
 
@@ -114,13 +114,13 @@ def test_ranges_of_sizes_choose_for_themselves() -> None:
 
 def test_a_trial_among_sizes_that_nobody_knows_ends() -> None:
     trials = Trials()
-    for _ in range(WINDOW):
+    for _ in range(WINDOW_CYCLES):
         trials.observe(8, 1.0, 0.5)
-    assert trials.trying
-    for i in range(TRIAL_CYCLES):
-        assert trials.trying
+    assert trials.is_in_trial
+    for i in range(MAX_TRIAL_CYCLES):
+        assert trials.is_in_trial
         trials.observe(9 + i % 4, 0.1, 0.5)
-    assert not trials.trying
+    assert not trials.is_in_trial
     assert trials.groups == 1
 
 
@@ -149,4 +149,4 @@ def test_forgetting_starts_over() -> None:
     assert machine.choice.settled(8) == 2
     machine.choice.forget()
     assert machine.choice.settled(8) == 1
-    assert machine.turns(WINDOW) == [1] * WINDOW
+    assert machine.turns(WINDOW_CYCLES) == [1] * WINDOW_CYCLES

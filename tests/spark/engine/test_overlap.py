@@ -14,7 +14,7 @@ from dspark_spark.drafting.leases import DraftRequest, DraftRound
 from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.events import Stage
 from dspark_spark.engine.pacing.depth import DepthPlanner
-from dspark_spark.engine.pacing.group_choice import WINDOW
+from dspark_spark.engine.pacing.group_choice import WINDOW_CYCLES
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
 from dspark_spark.engine.sequence import Sequence as Request
 from tests.conftest import TinyPair
@@ -356,7 +356,7 @@ def test_adaptive_depths_and_early_stops_in_two_groups(parts: Parts, monkeypatch
     rig.finish(*readers)
     assert texts(readers) == expected(parts, temperature=0.0)
     assert 0 < rig.total("spec_decode_num_verified_tokens_total") < rig.total("spec_decode_num_draft_tokens_total")
-    assert not rig.engine.core.planner._requests  # type: ignore[union-attr]
+    assert not rig.engine.core.planner._request_history  # type: ignore[union-attr]
     rig.check_books()
     rig.check_idle()
 
@@ -367,7 +367,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     """Step times that were measured since then would tell how many drafts of the other group survived."""
     monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
-    monkeypatch.setattr("dspark_spark.engine.pacing.step_times.REDRAWN_AFTER", 1)
+    monkeypatch.setattr("dspark_spark.engine.pacing.step_times.STEPS_PER_REBUILD", 1)
     planner = rig.engine.core.planner
     assert planner is not None
     known: list[object] = []  # curves at STEPs, in order
@@ -473,6 +473,6 @@ def test_the_engine_measures_its_turns(parts: Parts) -> None:
     rig.finish(*readers)
     (trials,) = [t for n, t in rig.engine.groups._trials.items() if n == 3]
     assert list(trials._costs) == [4]
-    assert len(trials._costs[4]) == WINDOW
+    assert len(trials._costs[4]) == WINDOW_CYCLES
     assert all(cost > 0 for cost in trials._costs[4])
     rig.check_idle()

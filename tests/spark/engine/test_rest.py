@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark_spark.engine.pacing.backoff import Rest, State
+from dspark_spark.engine.pacing.backoff import Backoff, State
 
 PAGE = Path(__file__).parents[3] / "docs" / "concepts" / "rounds-and-rows.md"
 LETTERS = {State.DRAFTING: "D", State.WATCHING: "W", State.PLAIN: "p", State.BARE: "b", State.DIP: "v"}
@@ -13,11 +13,11 @@ LETTERS = {State.DRAFTING: "D", State.WATCHING: "W", State.PLAIN: "p", State.BAR
 
 def states(turns, *, dear=False):
     """turns: a digit is a load at which drafts do not pay, `+` before it one at which they do, `c` behind it a copy."""
-    rest, seen = Rest(lambda requests: dear), ""
+    rest, seen = Backoff(lambda requests: dear), ""
     for pay, requests, copied in re.findall(r"(\+?)(\d)(c?)", turns):
-        rest.begin(int(requests), drafts_pay=bool(pay))
+        rest.begin_step(int(requests), drafts_pay=bool(pay))
         if copied:
-            rest.copied()
+            rest.record_lookup_draft()
         seen += LETTERS[rest.state]
     return seen
 
@@ -42,11 +42,11 @@ def test_transitions(turns, dear, wanted):
 
 
 def test_a_turn_in_which_nobody_can_draft_ends_a_rest():
-    rest = Rest(lambda requests: False)
-    rest.begin(2, drafts_pay=False)
-    rest.end(0)
-    rest.begin(1, drafts_pay=True)
-    assert not rest.rests
+    rest = Backoff(lambda requests: False)
+    rest.begin_step(2, drafts_pay=False)
+    rest.reset(0)
+    rest.begin_step(1, drafts_pay=True)
+    assert not rest.is_paused
 
 
 def test_the_manual_has_a_row_for_each_state():

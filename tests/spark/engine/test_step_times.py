@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dspark.models.segments import Segment
-from dspark_spark.engine.pacing.step_times import StepTimes, _profile_points, forward_timer
+from dspark_spark.engine.pacing.step_times import PassTimes, _profile_sizes, forward_timer
 from tests.conftest import TinyPair
 from tests.rig import load_parts
 
@@ -14,11 +14,11 @@ from tests.rig import load_parts
     ("most", "points"), [(1, [1]), (2, [1, 2]), (6, [1, 2, 3, 4, 6]), (20, [1, 2, 3, 4, 6, 8, 12, 16, 20])]
 )
 def test_profiled_points(most: int, points: list[int]) -> None:
-    assert _profile_points(most) == points
+    assert _profile_sizes(most) == points
 
 
 def test_times_follow_what_steps_took() -> None:
-    times = StepTimes(12, lambda rows: 0.010 + 0.001 * rows)
+    times = PassTimes(12, lambda rows: 0.010 + 0.001 * rows)
     for _ in range(100):
         times.observe(1, 5, 0.045)  # three times what the profile says, as in a long context
     assert times.curve(1).seconds(5) == pytest.approx(0.045, rel=0.01)
@@ -37,14 +37,14 @@ def test_times_follow_what_steps_took() -> None:
 
 
 def test_a_size_that_was_profiled_in_a_bad_moment_finds_its_place_within_an_answer() -> None:
-    times = StepTimes(6, lambda rows: 0.011 if rows > 2 else 0.010)
+    times = PassTimes(6, lambda rows: 0.011 if rows > 2 else 0.010)
     for rows in (2, 3, 4) * 24:
         times.observe(1, rows, 0.010)
     assert times.curve(1).seconds(3) / times.curve(1).seconds(2) < 1.03
 
 
 def test_a_stall_in_the_first_step_of_a_size_hardly_moves_it() -> None:
-    times = StepTimes(6, lambda rows: 0.010)
+    times = PassTimes(6, lambda rows: 0.010)
     for rows, seconds in [*[(2, 0.010)] * 8, (6, 0.1), *[(2, 0.010)] * 8]:
         times.observe(1, rows, seconds)
     assert times.curve(1).seconds(6) / times.curve(1).seconds(4) < 1.04

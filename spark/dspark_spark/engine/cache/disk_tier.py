@@ -1,10 +1,18 @@
-"""Prefixes on disk: which files a text has, and the engine's part in writing and reading them.
+"""The disk tier of the prefix cache, which keeps prefixes across restarts (`--prefix-cache-dir`).
 
-Rows and taps lie in files of one piece each, so a chat that grows adds only its new pieces. Each block of a file has a
-*key*, a digest of the folder's secret, the format, the weights, the arithmetic, the scope and all tokens so far. The
-file's name begins each of its keys, so the names alone tell how much of a prompt is there.
+KV entries and taps are stored in files of one piece (`PIECE` tokens) each, so a growing chat adds only its new pieces.
+A recurrent state has a file of its own. Each block of a file has a *key*: a hash of the folder's secret, the format,
+the weights, the arithmetic, the cache salt and all tokens so far. A file is named `KIND-START-HEX`, where HEX holds the
+first bytes of each of its keys. So the names alone tell how much of a prompt is stored.
 
-A request first gets what memory has. What the disk has beyond that comes in place of its prefill, a piece at a time.
+A request first gets what the slots and the RAM tier have. What the disk has beyond that is loaded in place of its
+prefill, one piece at a time. A prompt is stored while it is computed, and an answer once it has ended.
+
+Invariants:
+
+- Keys and names are a stored format. Any change to them turns existing files into misses.
+- Everything here runs in the engine's thread, and only `close` waits for the disk. `prefix_files` does the I/O, and
+  evicts files.
 """
 
 from __future__ import annotations
@@ -25,29 +33,32 @@ from dspark.models.saved import PIECE, Saved
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.index import Text
+from dspark_spark.engine.cache.index import CachedText, round_down
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.prefix_files import MAGIC, PrefixFiles
-from dspark_spark.engine.cache.transfers import Copy, Place
+from dspark_spark.engine.cache.transfers import HostBuffer, Location
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.sequence import Sequence
 
-ROWS = "rows"
+# The kinds of files. These strings are part of their names and keys.
+KV = "rows"
 TAPS = "taps"
 STATE = "state"
-LEAST = 64
-"""Tokens. Fewer are quicker computed than stored or read."""
-UNDER_WAY = 4
-"""Files that are being read for a request, or written: each is in memory meanwhile."""
-LAST_WRITES_S = 10.0
+
+MIN_TOKENS = 64
+"""The minimum number of tokens to store or load. Fewer are faster to compute."""
+MAX_FILES_IN_FLIGHT = 4
+"""The limit on pending writes, and on the pending reads of a request. Each such file occupies memory."""
+FLUSH_TIMEOUT_S = 10.0
+"""The time that a shutdown may spend on storing what is left."""
 _KEY_BYTES = 16
-_NAMED_BYTES = 4
-_Source: TypeAlias = Place | list[int]
-"""Where the rows or the state are, or the blocks of the tap store."""
+_KEY_BYTES_IN_NAME = 4
+_Source: TypeAlias = Location | list[int]
+"""The place of a file's content in memory: the location of KV entries or a state, or blocks of the tap store."""
 
 
 class _File(NamedTuple):
-    """Of the positions [start, end). A state stands behind its one block."""
+    """A file that covers the positions [start, end). A state's file covers the one block that ends at the state."""
 
     kind: str
     start: int
@@ -58,311 +69,404 @@ class _File(NamedTuple):
 
 @dataclass(slots=True)
 class _Load:
-    """names: of all its files. files: those left, in order. reads: of the first of them. state: read first."""
+    """A hit that is being loaded into a request's slot."""
 
     sequence: Sequence
-    names: list[str]
-    files: deque[_File]
+    all_names: list[str]
+    remaining: deque[_File]
+    """The files that are left to restore, in order."""
     reads: deque[Future[Saved | None]] = field(default_factory=deque)
+    """The reads that have been started, which are those of the first remaining files."""
     state: Saved | None = None
+    """The recurrent state. It is read first, since the rest is useless without it, and restored last."""
 
 
 @dataclass(slots=True)
-class _Progress:
-    """Of a text that is being stored. done: by kind, up to where. used_ns: when its request began.
-
-    rests: nothing more is to be stored while its request runs.
-    """
+class _StoreProgress:
+    """The progress of a text that is being stored."""
 
     used_ns: int
-    rests: bool = False
-    done: dict[str, int] = field(default_factory=lambda: dict.fromkeys((ROWS, TAPS, STATE), 0))
+    """The time at which the request started, which its files get as their time of last use."""
+    is_paused: bool = False
+    """Whether nothing more is to be stored until the request ends."""
+    stored_until: dict[str, int] = field(default_factory=lambda: dict.fromkeys((KV, TAPS, STATE), 0))
+    """The position up to which each kind of file has been dealt with."""
 
 
-class StoredPrefixes:
-    """All its methods are for the engine's thread. is_active: its last `work` has left something to do."""
+class DiskTier:
+    """Matches requests against the stored files, loads their hits, and stores what they compute.
+
+    The constructor raises UserError if this target's prefixes cannot be stored.
+    """
 
     def __init__(self, files: PrefixFiles, model: Target, cache: PrefixCache, contexts: DraftContexts | None) -> None:
-        own = model.description
-        if not (own.copies_prefixes and own.saves_prefixes and own.layout):
+        target = model.description
+        if not (target.copies_prefixes and target.saves_prefixes and target.layout):
             raise UserError("--prefix-cache-dir: this engine cannot save the prefixes of this target: leave it out")
-        if own.saves_states and not cache.saved.holds_states:
+        if target.saves_states and not cache.ram_tier.can_hold_states:
             raise UserError(
                 "--prefix-cache-dir: this target's states pass through memory: give more --prefix-cache-gib"
             )
-        self.is_active = False
+        self.has_work = False
+        """Whether the last `advance` has left something to do."""
         self._files = files
         self._model = model
         self._cache = cache
-        self._recurrent = own.saves_states
+        self._recurrent = target.saves_states
         self._contexts = contexts
         self._taps = contexts.client.taps if contexts else None
-        bound = f"{MAGIC.hex()} {files.weights} {own.layout} {cache.grain}"
-        layers = " ".join(map(str, contexts.client.drafter.config.target_layer_ids)) if contexts else ""
-        kinds = {ROWS: "", STATE: "", TAPS: layers}
+        fingerprint = f"{MAGIC.hex()} {files.weights} {target.layout} {cache.hit_alignment}"
+        tap_layers = " ".join(map(str, contexts.client.drafter.config.target_layer_ids)) if contexts else ""
         self._secrets = {
-            kind: blake2b(f"{kind} {more} {bound}".encode(), key=files.secret).digest() for kind, more in kinds.items()
+            kind: blake2b(f"{kind} {layers} {fingerprint}".encode(), key=files.secret).digest()
+            for kind, layers in {KV: "", STATE: "", TAPS: tap_layers}.items()
         }
         self._loads: deque[_Load] = deque()
-        self._storing: dict[Text, _Progress] = {}
-        self._writes: dict[Future[bool], tuple[Text, str]] = {}
-        self._rests = False
+        self._storing: dict[CachedText, _StoreProgress] = {}
+        self._writes: dict[Future[bool], tuple[CachedText, str]] = {}
+        """The pending writes, each with its text and the name of its file."""
+        self._just_copied = False
 
-    def begin(self, sequence: Sequence) -> None:
-        """The request has got its slot, and its lease."""
-        text = self._cache.running[sequence.slot][1]
-        self._storing[text] = _Progress(time.time_ns())
-        if files := self._hit(sequence, text):
-            self._loads.append(load := _Load(sequence, [file.name for file in files], deque(files)))
+    def add_request(self, sequence: Sequence) -> None:
+        """Start to load the request's hit, if any, and to store its text. It must have its slot and its lease."""
+        _, text = self._cache.running[sequence.slot]
+        self._storing[text] = _StoreProgress(time.time_ns())
+        files = self._match(sequence, text)
+        if files:
+            load = _Load(sequence, [file.name for file in files], deque(files))
+            self._loads.append(load)
             self._read_ahead(load)
-            sequence.loading = self.is_active = True
+            sequence.loading = True
+            self.has_work = True
 
-    def end(self, sequence: Sequence) -> None:
-        """It needs nothing more from the disk."""
-        for load in [load for load in self._loads if load.sequence is sequence]:
-            self._loads.remove(load)
-            for read in load.reads:
-                read.cancel()
+    def stop_loading(self, sequence: Sequence) -> None:
+        """Load nothing more for the request. Its text is still stored."""
+        for load in list(self._loads):
+            if load.sequence is sequence:
+                self._loads.remove(load)
+                for read in load.reads:
+                    read.cancel()
         sequence.loading = False
 
-    def work(self) -> bool:
-        """Copy one piece into a slot, or else out of one. False if there is none, or if it is the turn of the moves."""
-        self.is_active = bool(self._loads)
-        if self._rests and self._cache.moves.queue:
-            self._rests = False
-            self.is_active = True
-            return False
-        self._rests = self._load() or self._store()
-        self.is_active |= self._rests
-        return self._rests
+    def advance(self) -> bool:
+        """Load one piece, or else store one. Return whether anything was copied.
 
-    def close(self, finish: bool) -> None:
-        """No request runs any more. finish: first store what is left, for a few seconds at most."""
-        deadline = time.monotonic() + LAST_WRITES_S
-        while finish and time.monotonic() < deadline:
-            if not self.work():
-                self._cache.work(copies=True)
+        While the transfer queue has work too, every other call copies nothing and leaves the time to the queue.
+        """
+        if self._just_copied and self._cache.transfers.pending:
+            self._just_copied = False
+            self.has_work = True
+            return False
+        self.has_work = bool(self._loads)
+        self._just_copied = self._load_piece() or self._store_piece()
+        if self._just_copied:
+            self.has_work = True
+        return self._just_copied
+
+    def close(self, flush: bool) -> None:
+        """Close the folder, once no request runs. With `flush`, first store what is left, within `FLUSH_TIMEOUT_S`."""
+        deadline = time.monotonic() + FLUSH_TIMEOUT_S
+        while flush and time.monotonic() < deadline:
+            if not self.advance():
+                self._cache.advance(has_time=True)
                 time.sleep(0.001)
-            finish = self.is_active
+            if not self.has_work:
+                break
         self._files.close()
 
-    # Names
+    # Matching
 
-    def _file(self, kind: str, text: Text, start: int, end: int) -> _File:
-        blocks = text.names[start // BLOCK : end // BLOCK]
-        keys = [blake2b(block, key=self._secrets[kind], digest_size=_KEY_BYTES).digest() for block in blocks]
-        name = f"{kind}-{start}-" + "".join(key[:_NAMED_BYTES].hex() for key in keys)
+    def _name_file(self, kind: str, text: CachedText, start: int, end: int) -> _File:
+        """Return the name and the keys that a file with these positions of the text would have."""
+        block_hashes = text.block_hashes[start // BLOCK : end // BLOCK]
+        keys = [blake2b(block, key=self._secrets[kind], digest_size=_KEY_BYTES).digest() for block in block_hashes]
+        name = f"{kind}-{start}-" + "".join(key[:_KEY_BYTES_IN_NAME].hex() for key in keys)
         return _File(kind, start, end, name, b"".join(keys))
 
-    def _find(self, kind: str, text: Text, start: int, end: int) -> _File:
-        """The file that has most of these positions, cut to those; with none of them if there is no such file."""
-        wanted = self._file(kind, text, start, end)
-        name, shared = self._files.nearest(wanted.name)
-        blocks = max(0, shared - wanted.name.rindex("-") - 1) // (2 * _NAMED_BYTES)
+    def _find_file(self, kind: str, text: CachedText, start: int, end: int) -> _File:
+        """Return the stored file that matches most of these positions, cut to the match. On a miss it covers none."""
+        wanted = self._name_file(kind, text, start, end)
+        name, common_characters = self._files.match(wanted.name)
+        hex_start = wanted.name.rindex("-") + 1
+        blocks = max(0, common_characters - hex_start) // (2 * _KEY_BYTES_IN_NAME)
         return _File(kind, start, start + BLOCK * blocks, name, wanted.keys[: _KEY_BYTES * blocks])
 
-    def _chain(self, kind: str, text: Text, at: int, end: int) -> list[_File]:
-        """Files without a gap, from the position `at` as far towards `end` as they go."""
+    def _find_chain(self, kind: str, text: CachedText, position: int, end: int) -> list[_File]:
+        """Return stored files that cover the text without a gap, from `position` as far towards `end` as they go."""
         chain: list[_File] = []
-        while at < end:
-            first = at - at % PIECE
-            starts = (
-                range(first, at + 1, BLOCK) if kind == TAPS else [first]
-            )  # taps begin where a drafter's context did
-            found = max((self._find(kind, text, start, min(end, first + PIECE)) for start in starts), key=_reach)
-            if found.end <= at:
+        while position < end:
+            piece_start = round_down(position, PIECE)
+            piece_end = min(end, piece_start + PIECE)
+            # A file of taps starts where a drafter's context did, which may be at any block.
+            starts = range(piece_start, position + 1, BLOCK) if kind == TAPS else [piece_start]
+            candidates = (self._find_file(kind, text, start, piece_end) for start in starts)
+            best = max(candidates, key=lambda file: file.end if file.keys else 0)
+            if best.end <= position:
                 break
-            chain.append(found)
-            at = end if found.end % PIECE else found.end
+            chain.append(best)
+            if best.end % PIECE:
+                break
+            position = best.end
         return chain
 
-    def _hit(self, sequence: Sequence, text: Text) -> list[_File]:
-        """The files of its longest hit, in the order of use; none unless that is well beyond what it has."""
-        have = sequence.computed
-        grain = self._cache.grain
-        rows = self._chain(ROWS, text, have, sequence.longest_hit // grain * grain)
-        end = rows[-1].end if rows else 0
-        taps = []
-        if rows and self._taps is not None and sequence.lease is not None:
-            first = max(have, self._taps.floor(sequence.lease))
-            taps = self._chain(TAPS, text, first, end)
-            end = taps[-1].end if taps else min(end, first)
-            if have < (opening := self._taps.opening) <= (taps[0].start if taps else first):
-                taps[:0] = [one for one in [self._find(TAPS, text, 0, opening)] if one.end == opening]
-        for hit in range(end - end % grain, have + LEAST - 1, -grain):
-            state = [self._find(STATE, text, hit - BLOCK, hit)] if self._recurrent else []
-            if not state or state[0].end == hit:
-                used = (one._replace(end=min(one.end, hit)) for one in (*taps, *rows) if one.start < hit)
-                return [*state, *sorted(used, key=lambda one: one.start // PIECE)]
+    def _match(self, sequence: Sequence, text: CachedText) -> list[_File]:
+        """Return the files of the longest hit in loading order, or none if it adds fewer than `MIN_TOKENS`."""
+        alignment = self._cache.hit_alignment
+        kv_files = self._find_chain(KV, text, sequence.computed, round_down(sequence.max_hit_tokens, alignment))
+        if not kv_files:
+            return []
+        tap_files, end = self._match_taps(sequence, text, kv_files[-1].end)
+        for hit in range(round_down(end, alignment), sequence.computed + MIN_TOKENS - 1, -alignment):
+            state_files = [self._find_file(STATE, text, hit - BLOCK, hit)] if self._recurrent else []
+            if state_files and state_files[0].end != hit:
+                continue
+            used = [file._replace(end=min(file.end, hit)) for file in (*tap_files, *kv_files) if file.start < hit]
+            used.sort(key=lambda file: file.start // PIECE)  # within a piece, the taps stay before the KV entries
+            return state_files + used
         return []
 
-    # Reading
+    def _match_taps(self, sequence: Sequence, text: CachedText, end: int) -> tuple[list[_File], int]:
+        """Return the files with the taps that the drafter needs before `end`, and the longest hit that they allow."""
+        if self._taps is None or sequence.lease is None:
+            return [], end
+        first_needed = max(sequence.computed, self._taps.floor(sequence.lease))
+        files = self._find_chain(TAPS, text, first_needed, end)
+        max_hit = files[-1].end if files else min(end, first_needed)
+        # A drafter with a context window also reads the first tokens of the text, but can do without them.
+        opening_end = self._taps.opening
+        window_start = files[0].start if files else first_needed
+        if sequence.computed < opening_end <= window_start:
+            opening = self._find_file(TAPS, text, 0, opening_end)
+            if opening.end == opening_end:
+                files.insert(0, opening)
+        return files, max_hit
+
+    # Loading
 
     def _read_ahead(self, load: _Load) -> None:
-        while len(load.reads) < min(UNDER_WAY, len(load.files)):
-            file = load.files[len(load.reads)]
-            left = len(load.files) - len(load.reads)
-            load.reads.append(self._files.read(file.name, file.keys, load.names[-left:]))
+        while len(load.reads) < min(MAX_FILES_IN_FLIGHT, len(load.remaining)):
+            file = load.remaining[len(load.reads)]
+            unread_count = len(load.remaining) - len(load.reads)
+            load.reads.append(self._files.read(file.name, file.keys, load.all_names[-unread_count:]))
 
-    def _load(self) -> bool:
-        """The requests take turns. A piece's taps come before its rows, and both are used in one go."""
+    def _load_piece(self) -> bool:
+        """Restore one piece that has been read, taking the requests by round robin. Return whether there was one."""
         for _ in range(len(self._loads)):
             self._loads.rotate(-1)
             load = self._loads[-1]
-            count = 1 + len(list(takewhile(lambda file: file.kind == TAPS, load.files)))
-            if not self._cache.moves.waits(load.sequence.slot) and all(
-                read.done() for read in list(load.reads)[:count]
-            ):
-                self._use(load, count)
+            if self._cache.transfers.is_blocked(load.sequence.slot):
+                continue
+            # A piece's taps come before its KV entries, and both are restored in one go.
+            tap_files = list(takewhile(lambda file: file.kind == TAPS, load.remaining))
+            file_count = min(len(tap_files) + 1, len(load.remaining))
+            if all(read.done() for read in list(load.reads)[:file_count]):
+                self._consume_reads(load, file_count)
                 return True
         return False
 
-    def _use(self, load: _Load, count: int) -> None:
+    def _consume_reads(self, load: _Load, file_count: int) -> None:
+        """Restore the next files of a load. End the load if it is complete or has failed."""
         sequence = load.sequence
-        found = {load.files.popleft(): load.reads.popleft().result() for _ in range(min(count, len(load.files)))}
-        try:
-            is_sound = None not in found.values() and if_memory_allows(self._put, load, found)
-        except ValueError:  # the checksum is right, so some other program has written it
-            self._files.remove(load.names)
-            is_sound = None
-        if is_sound is None or (not is_sound and (sequence.lost_state or self._is_between_cuts(sequence))):
-            self._cache.moves.spoil(sequence.slot)
-        if not is_sound or not (load.files or load.state):
-            self.end(sequence)
-        else:
-            self._read_ahead(load)
-
-    def _is_between_cuts(self, sequence: Sequence) -> bool:
-        return not self._model.description.cuts_anywhere and sequence.computed % self._cache.grain > 0
-
-    def _put(self, load: _Load, found: dict[_File, Saved]) -> None:
-        sequence = load.sequence
-        cache = self._cache
-        if not found:
-            cast(RecurrentTarget, self._model).restore_state(cache.rows, load.state, sequence.slot)
-            load.state = None
-            sequence.lost_state = False
-            sequence.marks = [sequence.computed, *(mark for mark in sequence.marks if mark > sequence.computed)]
-            cache.computed(sequence)  # so the next requests find it in memory
+        contents = {load.remaining.popleft(): load.reads.popleft().result() for _ in range(file_count)}
+        if None in contents.values():
+            # A file was unreadable. The request prefills from where it is, if that is possible.
+            if sequence.lost_state or self._is_inside_chunk(sequence):
+                self._cache.transfers.invalidate(sequence.slot)
+            self.stop_loading(sequence)
             return
-        *taps, (file, arrays) = found.items()
+        try:
+            is_restored = bool(if_memory_allows(self._restore, load, contents))
+        except ValueError:  # the checksum is right, so some other program has written the file
+            self._files.remove(load.all_names)
+            is_restored = False
+        if not is_restored:
+            self._cache.transfers.invalidate(sequence.slot)
+        if is_restored and (load.remaining or load.state):
+            self._read_ahead(load)
+        else:
+            self.stop_loading(sequence)
+
+    def _is_inside_chunk(self, sequence: Sequence) -> bool:
+        """Return whether the request stands at a position from which this target cannot resume a prefill."""
+        return not self._model.description.cuts_anywhere and sequence.computed % self._cache.hit_alignment > 0
+
+    def _restore(self, load: _Load, contents: dict[_File, Saved]) -> None:
+        """Put one piece into the slot. Empty `contents` mean that only the recurrent state is left."""
+        if not contents:
+            self._restore_state(load)
+            return
+        *taps, (file, arrays) = contents.items()
         if file.kind == STATE:
             load.state = arrays
             return
-        sequence.lost_state = self._recurrent
-        cast(SavingTarget, self._model).restore_rows(cache.rows, arrays, sequence.slot, file.end, file.start)
-        if self._contexts is not None and self._taps is not None and sequence.lease is not None:
-            at = sequence.computed
-            like = self._taps.store.rows
-            for own, (data,) in taps:
-                if own.start > at:
-                    self._taps.skip(sequence.lease, own.start - at)
-                first = max(own.start, at)
-                at = min(own.end, file.end)
-                rows = data.view(like.dtype).reshape(-1, like.shape[1])
-                self._contexts.extend(sequence, rows[first - own.start : at - own.start])
-            if file.end > at:
-                self._taps.skip(sequence.lease, file.end - at)
-        cache.moves.restored += file.end - sequence.computed
+        sequence = load.sequence
+        sequence.lost_state = self._recurrent  # until `_restore_state`, the slot's state does not fit its KV entries
+        cast(SavingTarget, self._model).restore_rows(self._cache.rows, arrays, sequence.slot, file.end, file.start)
+        self._restore_taps(sequence, taps, file.end)
+        self._cache.transfers.restored_tokens += file.end - sequence.computed
         sequence.computed = file.end
 
-    # Writing
+    def _restore_state(self, load: _Load) -> None:
+        sequence = load.sequence
+        cast(RecurrentTarget, self._model).restore_state(self._cache.rows, load.state, sequence.slot)
+        load.state = None
+        sequence.lost_state = False
+        # A checkpoint here lets the next requests find the state in RAM.
+        upcoming = [position for position in sequence.checkpoints if position > sequence.computed]
+        sequence.checkpoints = [sequence.computed, *upcoming]
+        self._cache.save_checkpoints(sequence)
 
-    def _store(self) -> bool:
+    def _restore_taps(self, sequence: Sequence, contents: list[tuple[_File, Saved]], end: int) -> None:
+        """Extend the request's draft context up to `end`, skipping the positions that the files do not cover."""
+        if self._contexts is None or self._taps is None or sequence.lease is None:
+            return
+        position = sequence.computed
+        store = self._taps.store.rows
+        for file, (data,) in contents:
+            if file.start > position:
+                self._taps.skip(sequence.lease, file.start - position)
+            start = max(file.start, position)
+            position = min(file.end, end)
+            taps = data.view(store.dtype).reshape(-1, store.shape[1])
+            self._contexts.extend(sequence, taps[start - file.start : position - file.start])
+        if end > position:
+            self._taps.skip(sequence.lease, end - position)
+
+    # Storing
+
+    def _store_piece(self) -> bool:
+        """Start to write the next piece or state of some text. Return whether there was one."""
         for write in [write for write in self._writes if write.done()]:
             text, _ = self._writes.pop(write)
-            if not write.result():  # what lies behind that piece would be of no use
+            if not write.result():  # the pieces after a missing one would be useless
                 self._storing.pop(text, None)
         running = {text: sequence for sequence, text in self._cache.running.values()}
-        storing = [(text, one) for text, one in self._storing.items() if not (one.rests and text in running)]
-        places = self._cache.places() if storing else {}
-        for text, progress in storing:
-            goals = self._goals(text, running.get(text)) if text in places else {}
-            if any(progress.done[kind] < goal for kind, goal in goals.items()):
-                self.is_active = True
-                if len(self._writes) < UNDER_WAY and self._write_next(text, places[text], progress, goals):
+        active = [text for text, progress in self._storing.items() if not (progress.is_paused and text in running)]
+        locations = self._cache.locate_texts() if active else {}
+        for text in active:
+            progress = self._storing[text]
+            goals = self._choose_goals(text, running.get(text)) if text in locations else {}
+            if any(progress.stored_until[kind] < goal for kind, goal in goals.items()):
+                self.has_work = True
+                if len(self._writes) < MAX_FILES_IN_FLIGHT and self._write_next(text, locations[text], progress, goals):
                     return True
             elif text in running:
-                progress.rests = running[text].decoding
+                progress.is_paused = running[text].decoding
             else:
                 del self._storing[text]
         return False
 
-    def _goals(self, text: Text, sequence: Sequence | None) -> dict[str, int]:
-        """How far each kind is to be stored: a prompt as it is computed, and its answer when that has ended."""
-        end = text.count if sequence is None else min(text.count, text.prompt_length // BLOCK * BLOCK)
+    def _choose_goals(self, text: CachedText, sequence: Sequence | None) -> dict[str, int]:
+        """Return the position up to which each kind of file is due. `sequence` is None once the request has ended."""
+        end = text.cached_tokens
+        if sequence is not None:
+            end = min(end, round_down(text.prompt_length, BLOCK))
         if self._recurrent:
-            end = max((at for at in self._states(text) if at <= end), default=0)
+            end = max((position for position in self._find_storable_states(text) if position <= end), default=0)
         elif sequence is not None and sequence.computed < sequence.prompt_length:
-            end -= end % PIECE
-        kinds = [ROWS, *[TAPS] * (self._taps is not None), *[STATE] * self._recurrent]
-        return dict.fromkeys(kinds, end if end >= LEAST and not (sequence and sequence.loading) else 0)
+            end = round_down(end, PIECE)
+        if end < MIN_TOKENS or (sequence is not None and sequence.loading):
+            end = 0
+        goals = {KV: end}
+        if self._taps is not None:
+            goals[TAPS] = end
+        if self._recurrent:
+            goals[STATE] = end
+        return goals
 
-    def _states(self, text: Text) -> dict[int, Copy]:
-        """Those at which a hit is expected. The spare ones are too many for their size."""
-        states = ((at, state.copy) for at, state in text.states.items() if state.holders[text])
-        return {at: copy for at, copy in states if copy is not None and at >= LEAST and not at % BLOCK}
+    def _find_storable_states(self, text: CachedText) -> dict[int, HostBuffer]:
+        """Return the states at which a hit is expected, by position. The spare ones are too many for their size."""
+        return {
+            position: state.buffer
+            for position, state in text.states.items()
+            if state.holders[text] and state.buffer is not None and position >= MIN_TOKENS and position % BLOCK == 0
+        }
 
-    def _write_next(self, text: Text, place: Place, progress: _Progress, goals: dict[str, int]) -> bool:
-        """Pass over what is there already, and hand the writer the next piece with its taps, or a state."""
-        done = progress.done
-        there = []
-        writes = len(self._writes)
+    def _write_next(
+        self, text: CachedText, location: Location, progress: _StoreProgress, goals: dict[str, int]
+    ) -> bool:
+        """Start to write the text's next missing piece with its taps, or else a state. Return whether a write began."""
+        stored_until = progress.stored_until
+        existing_names = []
+        has_written = False
         for kind, goal in goals.items():
-            if kind == STATE and (len(self._writes) > writes or done[ROWS] < goal):
+            if kind == STATE and (has_written or stored_until[KV] < goal):
                 break
-            for file, source in self._wanted(kind, text, place, done[kind], goal):
-                if (found := self._find(kind, text, file.start, file.end)).end == file.end:
-                    there.append(found.name)
-                elif not any(name.startswith(file.name) for _, name in self._writes.values()):
-                    if not isinstance(source, list) and self._cache.moves.ahead(source, writing=False):
-                        break
-                    if (arrays := self._arrays(file, source)) is not None:
-                        self._writes[self._files.write(file.name, file.keys, arrays, progress.used_ns)] = (
-                            text,
-                            file.name,
-                        )
-                    done[kind] = file.end
+            for file, source in self._list_files(kind, text, location, stored_until[kind], goal):
+                existing = self._find_file(kind, text, file.start, file.end)
+                if existing.end == file.end:
+                    existing_names.append(existing.name)
+                elif not self._is_being_written(file):
+                    if self._is_readable(source):
+                        has_written |= self._start_write(text, file, source, progress.used_ns)
+                        stored_until[kind] = file.end
                     break
             else:
-                done[kind] = goal
-        if there:
-            self._files.touch(there, progress.used_ns)
-        return len(self._writes) > writes
+                stored_until[kind] = goal
+        if existing_names:
+            self._files.touch(existing_names, progress.used_ns)
+        return has_written
 
-    def _wanted(self, kind: str, text: Text, place: Place, done: int, goal: int) -> Iterator[tuple[_File, _Source]]:
-        """The files between these positions, each with where its content is."""
-        if kind == STATE:
-            for at, copy in sorted(self._states(text).items()):
-                if done < at <= goal:
-                    yield self._file(kind, text, at - BLOCK, at), copy
+    def _is_being_written(self, file: _File) -> bool:
+        return any(name.startswith(file.name) for _, name in self._writes.values())
+
+    def _is_readable(self, source: _Source) -> bool:
+        """Return whether no transfer is still filling the source."""
+        return isinstance(source, list) or not self._cache.transfers.count_backlog(source, writing=False)
+
+    def _start_write(self, text: CachedText, file: _File, source: _Source, used_ns: int) -> bool:
+        """Hand a file to the writing thread. Return False if there is no memory for its content."""
+        arrays = self._gather_content(file, source)
+        if arrays is None:
+            return False
+        write = self._files.write(file.name, file.keys, arrays, used_ns)
+        self._writes[write] = (text, file.name)
+        return True
+
+    def _list_files(
+        self, kind: str, text: CachedText, location: Location, stored_until: int, goal: int
+    ) -> Iterator[tuple[_File, _Source]]:
+        """Yield the files of one kind between `stored_until` and `goal`, each with the source of its content."""
+        if stored_until >= goal:
             return
-        blocks = (
-            self._taps.blocks_of(text.tokens[:goal], text.salt) if self._taps and kind == TAPS and done < goal else []
-        )
-        for start in range(done - done % PIECE, goal if done < goal else 0, PIECE):
-            end = min(goal, start + PIECE)
-            if kind == ROWS:
-                yield self._file(kind, text, start, end), place
-                continue
-            last = list(takewhile(lambda block: block is not None, reversed(blocks[start // BLOCK : end // BLOCK])))
-            opening = blocks[: self._taps.opening // BLOCK] if self._taps and not start else []
-            if opening and None not in opening and BLOCK * len(last) < end:
-                yield self._file(kind, text, 0, BLOCK * len(opening)), cast(list[int], opening)
-            if last:
-                yield self._file(kind, text, end - BLOCK * len(last), end), cast(list[int], last[::-1])
+        piece_starts = range(round_down(stored_until, PIECE), goal, PIECE)
+        if kind == KV:
+            for start in piece_starts:
+                yield self._name_file(KV, text, start, min(goal, start + PIECE)), location
+        elif kind == TAPS:
+            yield from self._list_tap_files(text, piece_starts, goal)
+        else:
+            for position, buffer in sorted(self._find_storable_states(text).items()):
+                if stored_until < position <= goal:
+                    yield self._name_file(STATE, text, position - BLOCK, position), buffer
 
-    def _arrays(self, file: _File, source: _Source) -> Saved | None:
-        """None without the memory for them."""
-        if isinstance(source, Copy):
-            return cast(Saved, source.pieces[file.start if file.kind == ROWS else 0])
+    def _list_tap_files(self, text: CachedText, piece_starts: range, goal: int) -> Iterator[tuple[_File, _Source]]:
+        """Yield a file for the taps that are cached without a gap at the end of each piece.
+
+        If those of the first piece do not go back to the start, the text's opening gets a file of its own.
+        """
+        assert self._taps is not None
+        blocks = self._taps.blocks_of(text.tokens[:goal], text.salt)
+        for start in piece_starts:
+            end = min(goal, start + PIECE)
+            tail = list(takewhile(lambda block: block is not None, reversed(blocks[start // BLOCK : end // BLOCK])))
+            tail.reverse()
+            tail_start = end - BLOCK * len(tail)
+            if start == 0 and tail_start > 0:
+                opening = blocks[: self._taps.opening // BLOCK]
+                if opening and None not in opening:
+                    yield self._name_file(TAPS, text, 0, BLOCK * len(opening)), cast(list[int], opening)
+            if tail:
+                yield self._name_file(TAPS, text, tail_start, end), cast(list[int], tail)
+
+    def _gather_content(self, file: _File, source: _Source) -> Saved | None:
+        """Return the arrays of a file, or None if there is no memory for them."""
+        if isinstance(source, HostBuffer):
+            return cast(Saved, source.pieces[file.start if file.kind == KV else 0])
         if isinstance(source, int):
             save = cast(SavingTarget, self._model).save_rows
             return cast(Saved | None, if_memory_allows(save, self._cache.rows, source, file.end, file.start))
         assert self._taps is not None
-        rows = self._taps.store.rows
-        return [rows.reshape(-1, BLOCK * rows.shape[1])[source].reshape(-1).view(np.uint8)]
-
-
-def _reach(file: _File) -> int:
-    return file.end if file.keys else 0
+        store = self._taps.store.rows
+        blocks = store.reshape(-1, BLOCK * store.shape[1])
+        return [blocks[source].reshape(-1).view(np.uint8)]

@@ -1,4 +1,15 @@
-"""The texts whose rows the prefix cache holds, in a slot or saved, and what it would cost to lose each of them."""
+"""The lookup index of the prefix cache: which texts are cached, and what evicting each of them would cost.
+
+A text is cut into blocks of `BLOCK` tokens. As in vLLM, the hash of a block covers the cache salt and every token up to
+the block's end. So a binary search over the hashes of two texts finds their common prefix.
+
+Invariants:
+
+- A block's reference count is the number of texts, in slots or in the RAM tier, that have KV entries for it.
+- A state is in a text's `states` exactly if the text is in the state's `holders`.
+
+The index only does bookkeeping. It never touches the KV cache.
+"""
 
 from __future__ import annotations
 
@@ -12,154 +23,193 @@ from hashlib import blake2b
 from dspark.models.segments import Taps
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.transfers import Copy
+from dspark_spark.engine.cache.transfers import HostBuffer
+
+
+def round_down(count: int, multiple: int) -> int:
+    return count - count % multiple
+
+
+def round_up(count: int, multiple: int) -> int:
+    return count + -count % multiple
 
 
 @dataclass(eq=False, slots=True)
-class State:
-    """A recurrent state behind the first `position` tokens of its holders. Without a `copy` only `slot` has it.
-
-    taps: of the positions behind the last whole block. holders: each with whether it expects a hit there.
-    """
+class CachedState:
+    """The recurrent state of the target after the first `position` tokens of a text."""
 
     position: int
     slot: int
-    copy: Copy | None = None
+    """The slot in which the state was computed."""
+    buffer: HostBuffer | None = None
+    """The state's copy in RAM. Without one, the state exists only in `slot`."""
     taps: Taps | None = None
-    holders: dict[Text, bool] = field(default_factory=dict)
+    """The taps between the last whole block and `position`. The tap store caches only whole blocks."""
+    holders: dict[CachedText, bool] = field(default_factory=dict)
+    """The texts that have this state, each with whether it expects a hit here. If none does, the state is *spare*."""
 
-    def has_taps(self, cached: int) -> bool:
-        """Whether all positions before it have their taps, if the store has those of the first `cached`."""
-        return self.position <= cached + BLOCK - 1 and (self.taps is not None or not self.position % BLOCK)
+    def has_taps(self, tokens_with_taps: int) -> bool:
+        """Return whether every earlier position has its taps, given how many leading tokens the tap store covers."""
+        has_whole_blocks = self.position < tokens_with_taps + BLOCK
+        has_partial_block = self.taps is not None or self.position % BLOCK == 0
+        return has_whole_blocks and has_partial_block
 
 
 @dataclass(eq=False, slots=True)
-class Text:
-    """A request's tokens. Valid rows are held for the first `count`, a multiple of `BLOCK`.
-
-    known: how much of it earlier texts had when it came. ended: how many requests had started when its own ended.
-    names: of each whole block, a digest of the salt and of all tokens up to the block's end.
-    states: by position, of a recurrent target. The last may lie in the block behind `count`, with rows up to there.
-    along: those of its request's marks that get a state only while memory is free.
-    """
+class CachedText:
+    """The prompt and the answer of one request, as the prefix cache knows them. The default is an empty slot's."""
 
     tokens: list[int] = field(default_factory=list)
+    """The request's own list, which grows while the request runs."""
     prompt_length: int = 0
     salt: str = ""
-    count: int = 0
-    known: int = 0
-    ended: int = 0
-    names: list[bytes] = field(default_factory=list)
-    states: dict[int, State] = field(default_factory=dict)
-    along: set[int] = field(default_factory=set)
+    cached_tokens: int = 0
+    """The number of leading tokens that have valid KV entries. It is a multiple of `BLOCK`."""
+    branch_position: int = 0
+    """The length of the longest prefix that the text shared with a cached one when its request started."""
+    last_used: int = 0
+    """The value of `PrefixIndex.clock` when the text was last in use."""
+    block_hashes: list[bytes] = field(default_factory=list)
+    """The hash of each whole block. The names of prefix files derive from these, so they must never change."""
+    states: dict[int, CachedState] = field(default_factory=dict)
+    """The recurrent states by position. The last may lie in the block after `cached_tokens`, in which case the KV
+    entries are valid up to it."""
+    spare_checkpoints: set[int] = field(default_factory=set)
+    """The checkpoints of the request at which a state is saved only if the RAM tier has free memory."""
 
     def __post_init__(self) -> None:
-        self.name_blocks()
+        self.hash_new_blocks()
 
     @property
-    def last_state(self) -> int:
+    def last_state_position(self) -> int:
         return max(self.states, default=0)
 
     @property
-    def positions(self) -> int:
-        """Those of its slot that it needs."""
-        return max(self.count, self.last_state)
+    def kv_tokens(self) -> int:
+        """The number of KV entries that the text needs in its slot."""
+        return max(self.cached_tokens, self.last_state_position)
 
-    def name_blocks(self) -> None:
-        """Catch up with `tokens`, to which a running request appends."""
-        name = self.names[-1] if self.names else self._scope()
-        for end in range((len(self.names) + 1) * BLOCK, len(self.tokens) + 1, BLOCK):
-            name = blake2b(name + array("I", self.tokens[end - BLOCK : end]).tobytes(), digest_size=16).digest()
-            self.names.append(name)
+    def hash_new_blocks(self) -> None:
+        """Hash the blocks that the running request has completed since the last call."""
+        block_hash = self.block_hashes[-1] if self.block_hashes else self._hash_salt()
+        for end in range((len(self.block_hashes) + 1) * BLOCK, len(self.tokens) + 1, BLOCK):
+            block = array("I", self.tokens[end - BLOCK : end]).tobytes()
+            block_hash = blake2b(block_hash + block, digest_size=16).digest()
+            self.block_hashes.append(block_hash)
 
-    def shared(self, other: Text) -> int:
-        """How many tokens both begin with, in whole blocks and whether or not their rows are held."""
-        blocks = range(min(len(self.names), len(other.names)))
-        return BLOCK * bisect_left(blocks, True, key=lambda block: self.names[block] != other.names[block])
+    def match(self, other: CachedText) -> int:
+        """Return the tokens of the common prefix, in whole blocks, whether or not their KV entries are cached."""
+        blocks = range(min(len(self.block_hashes), len(other.block_hashes)))
+        return BLOCK * bisect_left(blocks, True, key=lambda i: self.block_hashes[i] != other.block_hashes[i])
 
-    def _scope(self) -> bytes:
+    def find_state_position(self, limit: float) -> int:
+        """Return the position of the last state at or before `limit`, or 0 if there is none."""
+        return max((position for position in self.states if position <= limit), default=0)
+
+    def _hash_salt(self) -> bytes:
         return blake2b(repr(self.salt).encode(), digest_size=16, person=b"salt").digest()
 
 
-class HeldTexts:
-    """Counts the holders of each block. A block's taps go with its last holder: they would crowd out useful ones.
+class PrefixIndex:
+    """The reference counts of cached blocks, and the eviction costs that follow from them.
 
-    started: requests so far, the clock by which texts age. evicted: tokens that were given up for lack of room.
-    recurrent: rows are of use only up to a state. copied: the states that have a copy and a holder, oldest first.
+    When a block loses its last reference, its taps are discarded from `taps`, where they would crowd out useful ones.
+    If the target is `recurrent`, KV entries are of use only up to a position that also has a state.
     """
 
     def __init__(self, taps: KeptContexts | None, recurrent: bool) -> None:
-        self.started = self.evicted = 0
-        self.copied: dict[State, None] = {}
+        self.clock = 0
+        """The number of requests that have started. Texts age by it."""
+        self.evicted_tokens = 0
+        """The number of tokens that were lost for lack of memory."""
+        self.offloaded_states: dict[CachedState, None] = {}
+        """The ordered set of states that have both a buffer in RAM and a holder, oldest first."""
         self._taps = taps
         self._recurrent = recurrent
-        self._holders: Counter[bytes] = Counter()
+        self._ref_counts: Counter[bytes] = Counter()
 
-    def hold(self, text: Text, count: int) -> None:
-        """It has rows for so many tokens now, no fewer than before."""
-        text.name_blocks()
-        self._holders.update(text.names[text.count // BLOCK : count // BLOCK])
-        text.count = count
+    def insert(self, text: CachedText, length: int) -> None:
+        """Record that the first `length` tokens of the text have KV entries. It must be no fewer than before."""
+        text.hash_new_blocks()
+        self._ref_counts.update(text.block_hashes[text.cached_tokens // BLOCK : length // BLOCK])
+        text.cached_tokens = length
 
-    def cut(self, text: Text, count: int = 0) -> None:
-        """It has rows for only so many tokens now."""
-        for name in text.names[count // BLOCK : text.count // BLOCK]:
-            self._holders[name] -= 1
-            if not self._holders[name]:
-                del self._holders[name]
-        text.count = count
-        for state in [state for at, state in text.states.items() if not count or at >= count + BLOCK]:
-            self.take_away(text, state)
+    def truncate(self, text: CachedText, length: int) -> None:
+        """Record that only the first `length` tokens still have KV entries. A state within the next block stays."""
+        for block_hash in text.block_hashes[length // BLOCK : text.cached_tokens // BLOCK]:
+            self._ref_counts[block_hash] -= 1
+            if not self._ref_counts[block_hash]:
+                del self._ref_counts[block_hash]
+        text.cached_tokens = length
+        for state in list(text.states.values()):
+            if length == 0 or state.position >= length + BLOCK:
+                self.detach_state(text, state)
         if self._taps is not None:
-            self._taps.discard(text.tokens, self._held_by(text, 1), text.salt)
+            self._taps.discard(text.tokens, self._count_referenced_tokens(text, min_references=1), text.salt)
 
-    def evict(self, text: Text, count: int = 0) -> None:
-        """`cut`, for lack of room. No state stays behind `count`."""
-        self.evicted += min(self.own(text), text.count - count)
-        for state in [state for at, state in text.states.items() if at > count]:
-            self.take_away(text, state)
-        self.cut(text, count)
+    def remove(self, text: CachedText) -> None:
+        """Remove the whole text, without counting it as evicted."""
+        self.truncate(text, 0)
 
-    def give(self, text: Text, state: State, *, needed: bool) -> None:
-        if (other := text.states.get(state.position, state)) is not state:
-            self.take_away(text, other)
+    def evict(self, text: CachedText, keep_tokens: int) -> None:
+        """Evict all KV entries and states after the first `keep_tokens`, and count the loss."""
+        self.evicted_tokens += min(self.count_unique_tokens(text), text.cached_tokens - keep_tokens)
+        for state in list(text.states.values()):
+            if state.position > keep_tokens:
+                self.detach_state(text, state)
+        self.truncate(text, keep_tokens)
+
+    def attach_state(self, text: CachedText, state: CachedState, *, expects_hit: bool) -> None:
+        """Make the text a holder of the state, in place of any other state at that position."""
+        previous = text.states.get(state.position)
+        if previous is not None and previous is not state:
+            self.detach_state(text, previous)
         text.states[state.position] = state
-        state.holders[text] = needed
+        state.holders[text] = expects_hit
 
-    def take_away(self, text: Text, state: State) -> None:
-        del text.states[state.position], state.holders[text]
+    def detach_state(self, text: CachedText, state: CachedState) -> None:
+        del text.states[state.position]
+        del state.holders[text]
         if not state.holders:
-            self.copied.pop(state, None)
+            self.offloaded_states.pop(state, None)
 
-    def lose(self, state: State) -> None:
+    def remove_state(self, state: CachedState) -> None:
+        """Detach the state from all its holders."""
         for text in list(state.holders):
-            self.take_away(text, state)
+            self.detach_state(text, state)
 
-    def reach(self, text: Text, most: float = math.inf) -> int:
-        """Its longest hit, of at most so many positions."""
-        return (
-            max((at for at in text.states if at <= most), default=0) if self._recurrent else int(min(text.count, most))
-        )
+    def longest_hit(self, text: CachedText, max_tokens: float = math.inf) -> int:
+        """Return the length of the longest hit that the text can give, up to `max_tokens`."""
+        if self._recurrent:
+            return text.find_state_position(max_tokens)
+        return int(min(text.cached_tokens, max_tokens))
 
-    def own(self, text: Text) -> int:
-        """Its last tokens, whose rows no other text has: without it they would be computed again."""
-        return max(0, min(text.count, self.reach(text)) - self._held_by(text, 2))
+    def count_unique_tokens(self, text: CachedText) -> int:
+        """Count the usable tokens that no other text has cached. Without this text they would be recomputed."""
+        usable_tokens = min(text.cached_tokens, self.longest_hit(text))
+        return max(0, usable_tokens - self._count_referenced_tokens(text, min_references=2))
 
-    def worth(self, text: Text) -> float:
-        """What losing it would cost, times a guess at how likely it is to be asked for. Of equals the oldest is worth
-        least, and a text that nobody comes back to is in the end worth less than any new one."""
-        return self.own(text) / (1 + self.started - text.ended)
+    def eviction_cost(self, text: CachedText) -> float:
+        """Return the tokens that evicting the text would lose, times a guess at the probability of a hit.
 
-    def state_worth(self, state: State) -> float:
-        """`worth` to the holder that would miss it most; nothing if none expects a hit there."""
-        worth = 0.0
-        for text in (text for text, needed in state.holders.items() if needed):
-            before = max(
-                (at for at, one in text.states.items() if at < state.position and one.holders[text]), default=0
-            )
-            worth = max(worth, (state.position - before) / (1 + self.started - text.ended))
-        return worth
+        The guess is one over the text's age. So the oldest of equal texts goes first, and a text that nobody returns
+        to eventually costs less than any new one.
+        """
+        return self.count_unique_tokens(text) / self._age(text)
 
-    def _held_by(self, text: Text, holders: int) -> int:
-        """How many of its first tokens so many texts hold."""
-        return BLOCK * bisect_left(text.names, True, key=lambda name: self._holders[name] < holders)
+    def state_eviction_cost(self, state: CachedState) -> float:
+        """Return the eviction cost of a state for the holder that would miss it most. A spare state costs nothing."""
+        cost = 0.0
+        for text, expects_hit in state.holders.items():
+            if expects_hit:
+                expected = (other.position for other in text.states.values() if other.holders[text])
+                fallback = max((position for position in expected if position < state.position), default=0)
+                cost = max(cost, (state.position - fallback) / self._age(text))
+        return cost
+
+    def _age(self, text: CachedText) -> int:
+        return 1 + self.clock - text.last_used
+
+    def _count_referenced_tokens(self, text: CachedText, min_references: int) -> int:
+        """Count the leading tokens of the text whose blocks have at least `min_references`."""
+        return BLOCK * bisect_left(text.block_hashes, True, key=lambda block: self._ref_counts[block] < min_references)

@@ -1,275 +1,363 @@
-"""The target's KV cache by slot: whose rows each slot holds, also after their request has ended.
+"""Assigns the slots of the KV cache to requests, so that each starts from its longest cached prefix.
 
-A new request starts from the longest prefix that any slot or saved text holds. It takes over a free slot whose text it
-continues. Otherwise the prefix is copied into the free slot whose text is worth least, and that text is saved.
-These are the books: the copies are made afterwards, by `moves`.
+A slot keeps its text after the request has ended. A new request is matched against the texts of all slots and of the
+RAM tier, and the text with the longest hit is its *source*. If the request supersedes a source in a free slot, as the
+next turn of a chat does, it takes that slot over. Otherwise it gets the free slot that is cheapest to evict. The text
+of that slot goes to the RAM tier, and the hit is copied in.
+
+Invariants:
+
+- Every slot is either in `free` or in `running`.
+- A request is matched only against texts with the same cache salt.
+- The index changes at once, and the KV entries follow through `transfers`. The request is blocked until they have.
+
+docs/internals/prefix-cache.md describes the heuristics.
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
+from typing import TypeAlias
 
 from dspark.models.message_ends import OPENING
 from dspark.models.saved import PIECE, pool_slack
 from dspark.models.segments import Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.index import HeldTexts, Text
-from dspark_spark.engine.cache.pool import Pool
-from dspark_spark.engine.cache.ram_tier import SavedPrefixes
-from dspark_spark.engine.cache.transfers import Copy, Moves, Place
+from dspark_spark.engine.cache.index import CachedText, PrefixIndex, round_down
+from dspark_spark.engine.cache.pool import KVPool
+from dspark_spark.engine.cache.ram_tier import RamTier
+from dspark_spark.engine.cache.transfers import HostBuffer, Location, TransferQueue
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import PrefixCounts
 
 COPIED_PER_COMPUTED = 16
-"""Waiting for the copy of so many positions takes about as long as computing one."""
+"""The number of tokens whose KV entries can be copied in about the time that computing one takes."""
+
+Matches: TypeAlias = dict[CachedText, int]
+"""The number of leading tokens, in whole blocks, that each cached text has in common with a request."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CacheConfig:
+    """The sizes of the KV cache and of the prefix cache."""
+
+    slots: int
+    slot_tokens: int
+    """The maximum number of KV entries in one slot."""
+    enabled: bool
+    """Whether prefixes are reused. If not, the cache only assigns slots."""
+    prefill_chunk: int
+    ram_bytes: int = 0
+    """The capacity of the RAM tier."""
+    pool_tokens: int | None = None
+    """The maximum number of KV entries in all slots together, or None for no limit."""
+    max_drafts: int = 0
+    """The maximum number of drafts in one round."""
+    piece_tokens: int = PIECE
+    """The number of KV entries that a transfer copies at a time."""
+
+    @property
+    def min_gain_tokens(self) -> int:
+        """The number of tokens that a text or a state must save in order to be worth offloading."""
+        return self.prefill_chunk // 4
 
 
 class PrefixCache:
-    """Owns `rows`, the target's cache. `free` has the slots without a request: empty ones first, then the oldest.
+    """The owner of the target's KV cache, which knows the text that each slot holds.
 
-    grain: hits are multiples of it. chunk: where prompts are cut. taps: where the taps of the same positions are
-    cached; None without a drafter. saved_bytes: the memory for prefixes beyond the slots. pool: the most positions of
-    all slots together, None for no limit. drafts: the most of a round. piece: see `Moves`.
+    `taps` caches the taps of the same tokens. It is None unless a drafter reads taps.
     """
 
-    def __init__(
-        self,
-        model: Target,
-        slots: int,
-        length: int,
-        *,
-        enabled: bool,
-        chunk: int,
-        taps: KeptContexts | None,
-        saved_bytes: int = 0,
-        pool: int | None = None,
-        drafts: int = 0,
-        piece: int = PIECE,
-    ) -> None:
-        self.rows = model.new_cache(slots, length, pool and pool + pool_slack(slots, drafts, piece))
-        self.pool = Pool(model, self.rows, slots, pool)
-        self.moves = Moves(model, self.rows, self.pool, piece)
-        self.free = {slot: Text() for slot in range(slots)}
+    def __init__(self, model: Target, config: CacheConfig, taps: KeptContexts | None) -> None:
         self._model = model
-        self._enabled = enabled
-        self._chunk = chunk
+        self._config = config
         self._taps = taps
-        self.running: dict[int, tuple[Sequence, Text]] = {}
         self._cuts_anywhere = model.description.cuts_anywhere
-        # Where the last bits of a row depend on its chunk, a hit must end where a fresh prompt is cut too.
-        self.grain = BLOCK if self._cuts_anywhere else math.lcm(BLOCK, chunk)
-        self._texts = HeldTexts(taps if enabled else None, model.description.saves_states)
-        self._least = chunk // 4
-        self.saved = SavedPrefixes(
+        self._index = PrefixIndex(taps if config.enabled else None, model.description.saves_states)
+        pool_with_slack = config.pool_tokens
+        if pool_with_slack:
+            pool_with_slack += pool_slack(config.slots, config.max_drafts, config.piece_tokens)
+        self.rows = model.new_cache(config.slots, config.slot_tokens, pool_with_slack)
+        """The target's KV cache."""
+        self.pool = KVPool(model, self.rows, config.slots, config.pool_tokens)
+        self.transfers = TransferQueue(model, self.rows, self.pool, config.piece_tokens)
+        self.free = {slot: CachedText() for slot in range(config.slots)}
+        """The slots without a request, and their texts. Empty slots come first, and then the oldest."""
+        self.running: dict[int, tuple[Sequence, CachedText]] = {}
+        self.hit_alignment = BLOCK if self._cuts_anywhere else math.lcm(BLOCK, config.prefill_chunk)
+        """The number that hits are multiples of. If the last bits of a KV entry depend on its prefill chunk, a hit must
+        end where an uncached prompt would be cut too."""
+        self.ram_tier = RamTier(
             model,
             self.rows,
-            self._texts,
-            self.moves,
-            limit=saved_bytes,
-            tap_bytes=taps.store.rows[:1].nbytes if taps else 0,
-            grain=self.grain,
-            least=self._least,
+            self._index,
+            self.transfers,
+            capacity_bytes=config.ram_bytes,
+            tap_bytes_per_token=taps.store.rows[:1].nbytes if taps else 0,
+            hit_alignment=self.hit_alignment,
+            min_unique_tokens=config.min_gain_tokens,
         )
 
     def counts(self) -> PrefixCounts:
-        return PrefixCounts(self.moves.restored, self._texts.evicted, len(self.saved.copies), self.saved.size)
+        """Return the figures that the metrics report."""
+        return PrefixCounts(
+            self.transfers.restored_tokens,
+            self._index.evicted_tokens,
+            len(self.ram_tier.buffers),
+            self.ram_tier.used_bytes,
+        )
 
-    def places(self) -> dict[Text, Place]:
-        """Where the rows of each text are, or will be."""
-        self._hold_computed()
-        return {**self._slots(), **self.saved.copies}
+    def locate_texts(self) -> dict[CachedText, Location]:
+        """Return where the KV entries of each text are, or will be once its transfers are complete."""
+        self._index_running()
+        return {**self._slots_by_text(), **self.ram_tier.buffers}
 
     def take(self, sequence: Sequence) -> None:
-        """Give the request a free slot, and count what is cached of its tokens as computed."""
-        self._texts.started += 1
-        self._hold_computed()
-        text = self._text_of(sequence)
-        shared = self._compare(text)
-        text.known = max(shared.values(), default=0)
-        text.ended = self._texts.started
-        source, hit = self._longest_hit(sequence, text, self._in_time(shared))
-        self._texts.hold(text, hit - hit % BLOCK)  # from here on, losing the source costs only what lies behind it
-        continues = bool(hit) and self._continues(text, source)
-        if hit and not continues:
-            self._drop_earlier_turns(text, source)
-        origin = self._slots().get(source)
-        beside = len(sequence.tokens) + sum(len(other.tokens) for other, _ in self.running.values())
-        stays = origin in self.free and (continues or beside + source.positions > self.pool.limit)
-        slot = origin if stays and origin is not None else self._cheapest(list(self.free))
-        if continues and slot == origin:
-            self._texts.cut(self.free.pop(slot))
+        """Give the request a free slot, and count its longest cached prefix as computed."""
+        self._index.clock += 1
+        self._index_running()
+
+        # 1. Find the hit. Index it at once, so that the source's eviction cost covers only what comes after it.
+        text = self._make_text(sequence)
+        matches = self._match(text)
+        text.branch_position = max(matches.values(), default=0)
+        text.last_used = self._index.clock
+        source, hit = self._find_longest_hit(sequence, text, self._drop_slow_matches(matches))
+        self._index.insert(text, round_down(hit, BLOCK))
+        supersedes_source = hit > 0 and self._supersedes(text, source)
+        if hit and not supersedes_source:
+            self._remove_earlier_turns(text, source)
+
+        # 2. Choose a slot, and move its old text out.
+        source_slot = self._slots_by_text().get(source)
+        is_ram_hit = hit > 0 and source_slot is None
+        if source_slot in self.free and (supersedes_source or not self._fits_beside(sequence, source)):
+            slot = source_slot
         else:
-            self.saved.offer(self.free.pop(slot), slot, needed=source if hit and origin is None else None)
-        if hit and slot != origin:
-            self.moves.add_rows(self.saved.copies[source] if origin is None else origin, slot, hit)
-        if origin is None and continues:
-            self.saved.drop(source)
-        elif origin is None and source.count <= 2 * hit:  # such as a system prompt, which would else age while in use
-            source.ended = self._texts.started
+            slot = self._find_cheapest_slot(list(self.free))
+        old_text = self.free.pop(slot)
+        if supersedes_source and slot == source_slot:
+            self._index.remove(old_text)
+        else:
+            self.ram_tier.insert(old_text, slot, pinned=source if is_ram_hit else None)
+
+        # 3. Bring the hit into the slot.
+        if is_ram_hit:
+            self.transfers.add_kv(self.ram_tier.buffers[source], slot, hit)
+            if supersedes_source:
+                self.ram_tier.remove(source)
+            elif 2 * hit >= source.cached_tokens:
+                source.last_used = self._index.clock  # a system prompt, for example, must not age while it is in use
+        elif hit and source_slot is not None and source_slot != slot:
+            self.transfers.add_kv(source_slot, slot, hit)
         self.running[slot] = sequence, text
         sequence.slot = slot
         sequence.computed = hit
-        self.moves.wait(slot)
+        self.transfers.block(slot)
 
-    def computed(self, sequence: Sequence, new: int = 0) -> None:
-        """A request with `marks` has got further. new: how many tokens it has just committed."""
+    def save_checkpoints(self, sequence: Sequence, new_tokens: int = 0) -> None:
+        """Save the states at the checkpoints that the request has passed. Only a `StateCache` sets checkpoints.
+
+        `new_tokens` is the number of tokens that the request has just committed.
+        """
 
     def release(self, sequence: Sequence, keep: bool) -> None:
-        """Free the request's slot. keep: later requests may use its rows."""
-        self._hold_computed()
+        """Free the request's slot. With `keep`, its KV entries stay cached for later requests."""
+        self._index_running()
         slot = sequence.slot
-        if not self.moves.waits(slot):
+        if not self.transfers.is_blocked(slot):
             self.pool.grow(slot, len(sequence.tokens))
-        self.moves.leave(slot)
-        text = self.free[slot] = self.running.pop(slot)[1]
-        text.ended = self._texts.started
-        self._texts.cut(text, text.count if keep else 0)  # it may have taps of positions that no hit can reach
-        if not text.count:
-            self._empty(slot)
+        self.transfers.unblock(slot)
+        _, text = self.running.pop(slot)
+        self.free[slot] = text
+        text.last_used = self._index.clock
+        # A text that is kept whole is truncated too, which discards its taps beyond the longest possible hit.
+        self._index.truncate(text, text.cached_tokens if keep else 0)
+        if not text.cached_tokens:
+            self._mark_empty(slot)
 
-    def work(self, copies: bool) -> list[Sequence]:
-        """Make room for the next pass, and go on with the moves. Returns the requests that have lost their hit.
+    def advance(self, has_time: bool) -> list[Sequence]:
+        """Free memory for the next forward pass, and advance the transfers. Return the requests that lost their hit.
 
-        The running requests must fit into the pool. copies: see `Moves.work`.
+        The running requests must fit into the KV pool. Without `has_time`, only urgent transfers advance.
         """
         for slot, (sequence, _) in self.running.items():
-            if not self.moves.waits(slot):
+            if not self.transfers.is_blocked(slot):
                 self.pool.grow(slot, len(sequence.tokens))
-        if not self.moves.busy and sum(self.pool.taken) <= self.pool.limit:
+        if not self.transfers.busy and sum(self.pool.allocated) <= self.pool.capacity_tokens:
             return []
-        needs = {slot: len(sequence.tokens) for slot, (sequence, _) in self.running.items()}
-        self._shrink(self.pool.limit - sum(needs.values()))
-        needs |= {slot: text.positions for slot, text in self.free.items()}
-        lost = self.moves.work([needs[slot] for slot in sorted(needs)], copies)
-        for place in lost:
-            if isinstance(place, Copy):
-                self.saved.lose(place)
-        for slot in [slot for slot in self.free if slot in lost]:
-            self._texts.cut(self.free[slot])
-            self._empty(slot)
+        needed_tokens = {slot: len(sequence.tokens) for slot, (sequence, _) in self.running.items()}
+        self._evict_from_free_slots(self.pool.capacity_tokens - sum(needed_tokens.values()))
+        needed_tokens |= {slot: text.kv_tokens for slot, text in self.free.items()}
+        lost = self.transfers.advance([needed_tokens[slot] for slot in sorted(needed_tokens)], has_time)
+        for location in lost:
+            if isinstance(location, HostBuffer):
+                self.ram_tier.evict_failed(location)
+        for slot in list(self.free):
+            if slot in lost:
+                self._index.remove(self.free[slot])
+                self._mark_empty(slot)
         return [sequence for slot, (sequence, _) in self.running.items() if slot in lost]
 
-    def is_coming(self, sequence: Sequence) -> bool:
-        """Whether a request that is as urgent is about to compute more of this one's prompt, as for `n` choices."""
-        ahead = [
-            (other, text)
-            for other, text in self.running.values()
-            if other.computed < other.prompt_length
-            and other.request.priority <= sequence.request.priority
-            and other.request.speculate >= sequence.request.speculate
+    def should_defer(self, sequence: Sequence) -> bool:
+        """Return whether the request should wait for a running one that is about to compute more of its prompt.
+
+        This is how the `n` choices of a call share one prefill. The running request must be at least as urgent, and
+        must keep taps if this one needs them.
+        """
+        leaders = [
+            (leader, leader_text)
+            for leader, leader_text in self.running.values()
+            if leader.computed < leader.prompt_length
+            and leader.request.priority <= sequence.request.priority
+            and (leader.request.speculate or not sequence.request.speculate)
         ]
-        if not ahead:
+        if not leaders:
             return False
-        own = self._text_of(sequence)
-        return any(
-            self._will_hold(other, text, self._usable(sequence, min(own.shared(text), other.prompt_length)))
-            for other, text in ahead
-        )
+        text = self._make_text(sequence)
+        for leader, leader_text in leaders:
+            hit = self._align_hit(sequence, min(text.match(leader_text), leader.prompt_length))
+            if self._arrange_future_hit(leader, leader_text, hit):
+                return True
+        return False
 
-    def _shrink(self, room: float) -> None:
-        """Until the free slots need no more: save a text, or else give up its end, in chunks that last a while."""
-        while (excess := sum(text.positions for text in self.free.values()) - room) > 0:
-            self._hold_computed()
-            slots = [slot for slot, text in self.free.items() if text.positions]
-            slot = self._cheapest([slot for slot in slots if not self.moves.ahead(slot, writing=True)] or slots)
-            text = self.free[slot]
-            keep = max(0, text.positions - int(excess))
-            if self.saved.offer(text, slot, keep=keep - keep % math.lcm(BLOCK, self._chunk)) or not text.count:
-                self._empty(slot)
+    # Matching
 
-    def _in_time(self, shared: dict[Text, int]) -> dict[Text, int]:
-        """Without the texts whose rows are still on their way, where computing them is quicker."""
-        if not self.moves.queue:
-            return shared
-        places = self.places()
-        ahead = {other: self.moves.ahead(places[other], writing=False) for other in shared}
-        hits = {other: self._texts.reach(other, count + BLOCK - 1) for other, count in shared.items()}
-        ready = max((hits[other] for other in shared if not ahead[other]), default=0)
+    def _make_text(self, sequence: Sequence) -> CachedText:
+        if not self._config.enabled:
+            return CachedText()
+        return CachedText(sequence.tokens, sequence.prompt_length, sequence.request.cache_salt)
+
+    def _slots_by_text(self) -> dict[CachedText, int]:
+        """Return the slot of each text that has one, with the free slots first."""
+        free = {text: slot for slot, text in self.free.items()}
+        running = {text: slot for slot, (_, text) in self.running.items()}
+        return free | running
+
+    def _index_running(self) -> None:
+        """Index what the running requests have computed. This is done on demand, so that it costs a round nothing."""
+        if not self._config.enabled:
+            return
+        for sequence, text in self.running.values():
+            text.last_used = self._index.clock
+            reusable = sequence.computed if self._cuts_anywhere else min(sequence.computed, sequence.prompt_length)
+            length = round_down(reusable, self.hit_alignment)
+            if length > text.cached_tokens:
+                self._index.insert(text, length)
+
+    def _match(self, text: CachedText) -> Matches:
+        """Match the text against every cached text with the same salt, those of free slots first.
+
+        Code that reads another text's tokens must get that text from here. Otherwise a hit could reveal what a client
+        with another salt has sent.
+        """
+        cached = (*self._slots_by_text(), *self.ram_tier.buffers)
+        return {other: text.match(other) for other in cached if other.salt == text.salt}
+
+    def _drop_slow_matches(self, matches: Matches) -> Matches:
+        """Leave out the texts whose KV entries are still in transfer, where recomputing is faster than waiting."""
+        if not self.transfers.pending:
+            return matches
+        locations = self.locate_texts()
+        backlog = {other: self.transfers.count_backlog(locations[other], writing=False) for other in matches}
+        hits = {other: self._index.longest_hit(other, common + BLOCK - 1) for other, common in matches.items()}
+        immediate_hit = max((hits[other] for other in matches if not backlog[other]), default=0)
         return {
-            other: count
-            for other, count in shared.items()
-            if ahead[other] <= max(self.moves.piece, COPIED_PER_COMPUTED * (hits[other] - ready))
+            other: common
+            for other, common in matches.items()
+            if backlog[other] <= max(self.transfers.piece_tokens, COPIED_PER_COMPUTED * (hits[other] - immediate_hit))
         }
 
-    def _will_hold(self, other: Sequence, text: Text, count: int) -> bool:
-        """Whether it pays to wait for a running request that begins with the same `count` tokens."""
-        return count > other.computed + BLOCK
+    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> tuple[CachedText, int]:
+        """Return the source and the length of the longest hit, or an empty text and 0. A free slot wins a tie."""
+        hits = {other: self._align_hit(sequence, min(common, other.cached_tokens)) for other, common in matches.items()}
+        hit = self._limit_to_cached_taps(sequence, text, max(hits.values(), default=0))
+        if not hit:
+            return CachedText(), 0
+        return next(other for other in hits if hits[other] >= hit), hit
 
-    def _text_of(self, sequence: Sequence) -> Text:
-        return Text(sequence.tokens, sequence.prompt_length, sequence.request.cache_salt) if self._enabled else Text()
+    def _align_hit(self, sequence: Sequence, cached_tokens: int) -> int:
+        """Return how many of the `cached_tokens` the request can start from."""
+        return round_down(min(cached_tokens, sequence.max_hit_tokens), self.hit_alignment)
 
-    def _slots(self) -> dict[Text, int]:
-        """Free ones first."""
-        running = {text: slot for slot, (_, text) in self.running.items()}
-        return {text: slot for slot, text in self.free.items()} | running
+    def _limit_to_cached_taps(self, sequence: Sequence, text: CachedText, hit: int) -> int:
+        """Shorten a hit to the tokens whose taps are cached. The others would be missing from the drafter's context."""
+        if not hit or not sequence.request.speculate or self._taps is None:
+            return hit
+        return self._align_hit(sequence, self._taps.cached(sequence.tokens[:hit], text.salt, len(sequence.tokens)))
 
-    def _hold_computed(self) -> None:
-        """Catch up with the running requests, whose rounds do nothing for this cache."""
-        for sequence, text in self.running.values() if self._enabled else ():
-            text.ended = self._texts.started
-            count = sequence.computed if self._cuts_anywhere else min(sequence.computed, sequence.prompt_length)
-            if (count := count - count % self.grain) > text.count:
-                self._texts.hold(text, count)
+    def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
+        """Return whether it pays to wait until the running `leader` has computed its first `hit` tokens.
 
-    def _compare(self, text: Text) -> dict[Text, int]:
-        """How many tokens it shares with each text of its scope, those of free slots first.
-
-        Whatever looks at another text's tokens must get it from here: else a hit would tell what another has sent.
+        A subclass also makes sure here that the leader saves what such a hit needs.
         """
-        return {other: text.shared(other) for other in (*self._slots(), *self.saved.copies) if other.salt == text.salt}
+        return hit > leader.computed + BLOCK
 
-    def _longest_hit(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> tuple[Text, int]:
-        """Where it is, on ties in a free slot, and how many positions. shared: see `_compare`."""
-        hits = {other: self._usable(sequence, min(count, other.count)) for other, count in shared.items()}
-        hit = max(hits.values(), default=0)
-        if hit and sequence.request.speculate and self._taps is not None:
-            # Without their taps, cached positions would be missing from the drafter's context.
-            hit = self._usable(sequence, self._taps.cached(sequence.tokens[:hit], text.salt, len(sequence.tokens)))
-        return (next(other for other in hits if hits[other] >= hit), hit) if hit else (Text(), 0)
+    # Eviction
 
-    def _usable(self, sequence: Sequence, count: int) -> int:
-        """How many of so many cached positions the request can start from."""
-        count = min(count, sequence.longest_hit)
-        return count - count % self.grain
-
-    def _continues(self, text: Text, source: Text) -> bool:
-        """Whether the source is of no further use once `text`, which holds its hit, has been computed."""
-        common = self._in_common(text, source)
-        if min(source.prompt_length, source.count) - common > self.grain:
+    def _supersedes(self, text: CachedText, source: CachedText) -> bool:
+        """Return whether the source is of no further use once `text`, whose hit is indexed, has been computed."""
+        covered_tokens = self._count_covered_tokens(text, source)
+        if min(source.prompt_length, source.cached_tokens) - covered_tokens > self.hit_alignment:
             return False
-        # Short prompts differ in their last block only. So a long answer gives way only to its own next turn.
-        asked = source.tokens[: max(0, source.prompt_length - OPENING)]
-        is_next_turn = len(text.tokens) > source.prompt_length and text.tokens[: len(asked)] == asked
-        return is_next_turn or source.count <= 3 * common
+        # Unrelated short prompts also differ in only one block. So a long answer gives way only to its own next turn.
+        old_messages = source.tokens[: max(0, source.prompt_length - OPENING)]
+        is_next_turn = len(text.tokens) > source.prompt_length and text.tokens[: len(old_messages)] == old_messages
+        return is_next_turn or source.cached_tokens <= 3 * covered_tokens
 
-    def _in_common(self, text: Text, source: Text) -> int:
-        """The rows of the source that the text stands in for."""
-        return text.count
+    def _count_covered_tokens(self, text: CachedText, source: CachedText) -> int:
+        """Count the KV entries of the source that the new text makes redundant."""
+        return text.cached_tokens
 
-    def _drop_earlier_turns(self, text: Text, source: Text) -> None:
-        """A client that puts something behind its newest message only, such as a reminder, never continues a text.
+    def _remove_earlier_turns(self, text: CachedText, source: CachedText) -> None:
+        """Remove the outdated turns of a chat in which no turn supersedes the one before.
 
-        Each of its turns branches off near the end of the last one. A turn is over once two have passed it by.
-        Another conversation with the same beginning differs: it branches off where the text was known already.
+        Some clients append something, such as a reminder, to their newest message only. Each of their turns then
+        branches off near the end of the last one. A turn is outdated once two later ones have passed it by. Another
+        conversation with the same beginning is different: it branches off where the text was cached already.
         """
-        for other in (*self.free.values(), *self.saved.copies):
-            shared = text.shared(other)
-            near_end = other.prompt_length - shared <= max(self._chunk, shared // 16) and other.count <= 3 * shared
-            if other is not source and near_end and other.known < shared < text.known:
-                if other in self.saved.copies:
-                    self.saved.drop(other)
+        for other in (*self.free.values(), *self.ram_tier.buffers):
+            common = text.match(other)
+            branches_near_end = other.prompt_length - common <= max(self._config.prefill_chunk, common // 16)
+            shares_a_third = other.cached_tokens <= 3 * common
+            is_passed_twice = other.branch_position < common < text.branch_position
+            if other is not source and branches_near_end and shares_a_third and is_passed_twice:
+                if other in self.ram_tier.buffers:
+                    self.ram_tier.remove(other)
                 else:
-                    self._texts.cut(other)
-                    self._empty(self._slots()[other])
+                    self._index.remove(other)
+                    self._mark_empty(self._slots_by_text()[other])
 
-    def _cheapest(self, slots: list[int]) -> int:
-        """Of these free slots, the first whose text is worth least, with the wait for its moves."""
-        if not self.free[slots[0]].count and not self.moves.queue:
+    def _fits_beside(self, sequence: Sequence, source: CachedText) -> bool:
+        """Return whether the KV pool can hold the new request, its source and the running requests all at once."""
+        running_tokens = sum(len(other.tokens) for other, _ in self.running.values())
+        return len(sequence.tokens) + source.kv_tokens + running_tokens <= self.pool.capacity_tokens
+
+    def _evict_from_free_slots(self, budget_tokens: float) -> None:
+        """Offload the texts of free slots, or else evict their ends, until they need no more than `budget_tokens`."""
+        while (excess := sum(text.kv_tokens for text in self.free.values()) - budget_tokens) > 0:
+            self._index_running()
+            occupied = [slot for slot, text in self.free.items() if text.kv_tokens]
+            idle = [slot for slot in occupied if not self.transfers.count_backlog(slot, writing=True)]
+            slot = self._find_cheapest_slot(idle or occupied)
+            text = self.free[slot]
+            keep_tokens = max(0, text.kv_tokens - int(excess))
+            # Evicting whole chunks frees enough memory to last for a while.
+            keep_tokens = round_down(keep_tokens, math.lcm(BLOCK, self._config.prefill_chunk))
+            is_offloaded = self.ram_tier.insert(text, slot, keep_tokens=keep_tokens)
+            if is_offloaded or not text.cached_tokens:
+                self._mark_empty(slot)
+
+    def _find_cheapest_slot(self, slots: list[int]) -> int:
+        """Return the first of these free slots with the lowest eviction cost, including the wait for its transfers."""
+        if not self.free[slots[0]].cached_tokens and not self.transfers.pending:
             return slots[0]
-        waits = {slot: self.moves.ahead(slot, writing=True) / COPIED_PER_COMPUTED for slot in slots}
-        return min(slots, key=lambda slot: self._texts.worth(self.free[slot]) + waits[slot])
+        wait_costs = {slot: self.transfers.count_backlog(slot, writing=True) / COPIED_PER_COMPUTED for slot in slots}
+        return min(slots, key=lambda slot: self._index.eviction_cost(self.free[slot]) + wait_costs[slot])
 
-    def _empty(self, slot: int) -> None:
+    def _mark_empty(self, slot: int) -> None:
+        """Give a free slot an empty text, and move it to the front of `free`."""
         del self.free[slot]
-        self.free = {slot: Text(), **self.free}
+        self.free = {slot: CachedText(), **self.free}

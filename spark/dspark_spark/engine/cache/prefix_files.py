@@ -1,10 +1,18 @@
-"""The folder of `--prefix-cache-dir`: files of byte arrays, which only threads of its own read and write.
+"""The folder of `--prefix-cache-dir`: the file format, background I/O and LRU eviction.
 
-A file is `MAGIC`, the number of arrays and the size of each (little-endian, 8 bytes each), the arrays, and the XXH3-128
-of all that. The sizes and each array are padded with zeros to 64 bytes. The first array has the keys that say whose the
-others are. A file appears whole, by a rename. It is not synced, since the checksum finds what a power cut leaves.
+A file consists of:
 
-Servers that share the folder write in turn, under a lock on it, and read without one.
+1. `MAGIC`, the number of arrays, and the size of each array. Each number has 8 bytes, and is little-endian.
+2. The arrays. The first holds the keys that say which text the others belong to (see `disk_tier`).
+3. The XXH3-128 checksum of all that.
+
+The header and each array are padded with zeros to a multiple of 64 bytes.
+
+Invariants:
+
+- A file appears whole, by a rename. It is not synced, since the checksum detects what a power cut leaves.
+- Servers that share the folder write under a lock on it, and read without one.
+- Files with other names than ours are left alone.
 """
 
 from __future__ import annotations
@@ -24,6 +32,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import xxhash
@@ -35,50 +44,57 @@ from dspark.models.saved import Saved, fresh
 logger = logging.getLogger(__name__)
 
 MAGIC = b"dspfx\0\0\1"
-"""Its last byte is the version of the format."""
-SECRET = "secret"
+"""The first bytes of every file. The last of them is the version of the format."""
+SECRET_FILE = "secret"
 SECRET_BYTES = 32
-UNFINISHED = "unfinished"
-MOST_FILES = 16_384
-MOST_ARRAYS = 4096
-LOOK_EVERY_S = 0.2
-"""For the files of other servers."""
-LOCK_WAIT_S = 10.0
+TEMPORARY_FILE = "unfinished"
+MAX_FILES = 16_384
+MAX_ARRAYS = 4096
+SCAN_INTERVAL_S = 0.2
+"""The interval at which the folder is checked for the files of other servers."""
+LOCK_TIMEOUT_S = 10.0
 _NAME = re.compile(r"(?:rows|taps|state)-([0-9]+)-[0-9a-f]+")
 _ALIGN = 64
 _PAGE = 4096
-_SUM_BYTES = 16
+_CHECKSUM_BYTES = 16
+
+
+class _Entry(NamedTuple):
+    """A file's time of last use, which is stored as its mtime, and its size in whole pages."""
+
+    used_ns: int
+    size_bytes: int
 
 
 def encode(arrays: Saved) -> Iterator[memoryview]:
-    """The parts of a file."""
+    """Yield the consecutive parts of a file that holds these arrays."""
     checksum = xxhash.xxh3_128()
-    head = MAGIC + struct.pack(f"<{1 + len(arrays)}Q", len(arrays), *(array.nbytes for array in arrays))
-    for part in (memoryview(head), *(array.data for array in arrays)):
+    header = MAGIC + struct.pack(f"<{1 + len(arrays)}Q", len(arrays), *(array.nbytes for array in arrays))
+    for part in (memoryview(header), *(array.data for array in arrays)):
         for padded in (part, memoryview(bytes(-part.nbytes % _ALIGN))):
             checksum.update(padded)
             yield padded
     yield memoryview(checksum.digest())
 
 
-def decode(file: FileIO, most: int) -> Saved:
-    """The arrays of an open file of at most so many bytes. Raises ValueError, OSError and MemoryError."""
-    head = file.read(16 + 8 * MOST_ARRAYS) or b""
+def decode(file: FileIO, max_bytes: int) -> Saved:
+    """Read and check an open file, and return its arrays. Raises ValueError, OSError and MemoryError."""
+    header = file.read(16 + 8 * MAX_ARRAYS) or b""
     size = os.fstat(file.fileno()).st_size
-    count = int.from_bytes(head[8:16], "little")
-    if not head.startswith(MAGIC) or not 0 < count <= (len(head) - 16) // 8:
+    array_count = int.from_bytes(header[8:16], "little")
+    if not header.startswith(MAGIC) or not 0 < array_count <= (len(header) - 16) // 8:
         raise ValueError("it is of another format")
-    sizes = struct.unpack_from(f"<{count}Q", head, 16)
-    if not size == _file_bytes(sizes) <= most:
+    sizes = struct.unpack_from(f"<{array_count}Q", header, 16)
+    if size != _file_bytes(sizes) or size > max_bytes:
         raise ValueError("it has the wrong size")
     data = fresh(size)
-    done = file.seek(0)
-    while done < size and (more := file.readinto(data[done:].data)):
-        done += more
-    if xxhash.xxh3_128_digest(data[:-_SUM_BYTES].data) != data[-_SUM_BYTES:].tobytes():
+    filled = file.seek(0)
+    while filled < size and (received := file.readinto(data[filled:].data)):
+        filled += received
+    if xxhash.xxh3_128_digest(data[:-_CHECKSUM_BYTES].data) != data[-_CHECKSUM_BYTES:].tobytes():
         raise ValueError("its checksum is wrong")
     arrays = []
-    offset = _padded(16 + 8 * count)
+    offset = _padded(16 + 8 * array_count)
     for length in sizes:
         arrays.append(data[offset : offset + length])
         offset += _padded(length)
@@ -91,31 +107,34 @@ def _padded(size: int, unit: int = _ALIGN) -> int:
 
 def _file_bytes(sizes: Iterable[int]) -> int:
     padded = [_padded(size) for size in sizes]
-    return _padded(16 + 8 * len(padded)) + sum(padded) + _SUM_BYTES
+    return _padded(16 + 8 * len(padded)) + sum(padded) + _CHECKSUM_BYTES
 
 
 class PrefixFiles:
-    """Raises UserError for a folder that cannot be used. No method but `close` waits for the disk.
+    """A folder of prefix files, which background threads read and write. No method but `close` waits for the disk.
 
-    limit: the most bytes of all its files, whoever wrote them. weights: a digest of the target's.
-    secret: of the folder. Keys are made with it, so that a file by itself confirms no guess at a text or a salt.
+    `capacity_bytes` limits the size of all files, whichever server wrote them. `weights` is a digest of the target's
+    weights. The constructor raises UserError for a folder that cannot be used.
     """
 
-    def __init__(self, path: Path, limit: int, weights: str) -> None:
+    def __init__(self, path: Path, capacity_bytes: int, weights: str) -> None:
         self.path = path
-        self.limit = limit
+        self.capacity_bytes = capacity_bytes
         self.weights = weights
         self.secret = secrets.token_bytes(SECRET_BYTES)
-        self._names: list[str] = []  # sorted, and replaced as a whole
-        self._known: dict[str, tuple[int, int]] = {}  # the time of last use, and the size
-        self._going: set[str] = set()
-        self._guard = threading.Lock()
+        """The folder's secret. Keys are made with it, so that a file alone confirms no guess at a text or a salt."""
+        self._names: list[str] = []
+        """The sorted names of the files. The list is replaced as a whole, so it can be read without a lock."""
+        self._entries: dict[str, _Entry] = {}
+        self._being_removed: set[str] = set()
+        self._scan_lock = threading.Lock()
         self._closing = threading.Event()
         self._warned = False
         try:
             self._folder = system.PrivateFolder(path)
-            self._at, self._within = self._folder.at, self._folder.descriptor
-            self._begin()
+            self._path_of = self._folder.at
+            self._dir_fd = self._folder.descriptor
+            self._prepare_folder()
         except OSError as error:
             raise UserError(f"--prefix-cache-dir {path}: {error.strerror}: name a folder of your own") from None
         self._writer = ThreadPoolExecutor(1, "dspark-prefix-writer")
@@ -123,88 +142,98 @@ class PrefixFiles:
         self._watcher = threading.Thread(target=self._watch, name="dspark-prefix-watcher", daemon=True)
         self._watcher.start()
 
-    def nearest(self, name: str) -> tuple[str, int]:
-        """The file whose name begins most like this one, and with how many of its characters."""
+    def match(self, name: str) -> tuple[str, int]:
+        """Return the stored name that has the longest common prefix with `name`, and the length of that prefix."""
         names = self._names
-        at = bisect_left(names, name)
-        shared = {other: _shared(name, other) for other in names[max(0, at - 1) : at + 1] if other not in self._going}
-        return max(shared.items(), key=lambda one: one[1], default=("", 0))
+        index = bisect_left(names, name)
+        neighbours = [other for other in names[max(0, index - 1) : index + 1] if other not in self._being_removed]
+        matches = [(other, _common_prefix_length(name, other)) for other in neighbours]
+        return max(matches, key=lambda match: match[1], default=("", 0))
 
     def read(self, name: str, keys: bytes, dependents: Iterable[str] = ()) -> Future[Saved | None]:
-        """The arrays behind the first, which must begin with these keys. If the file is damaged, it is removed.
+        """Start to read a file whose keys must begin with `keys`. The result is its other arrays, or None on failure.
 
-        dependents: go with it. They are computed again anyway, and what has hit one file has often hit more.
+        A damaged file is removed together with its `dependents`. Those are recomputed anyway, and whatever has damaged
+        one file has often damaged more.
         """
         return self._readers.submit(self._read, name, keys, dependents)
 
     def write(self, name: str, keys: bytes, arrays: Saved, used_ns: int) -> Future[bool]:
-        """Whether it was written. It replaces the files whose names its own begins with."""
+        """Start to write a file. The result says whether it was written.
+
+        The file replaces the shorter versions of its piece, whose names are prefixes of its own.
+        """
         return self._writer.submit(self._write, name, [np.frombuffer(keys, np.uint8), *arrays], used_ns)
 
     def touch(self, names: list[str], used_ns: int) -> None:
-        """Files go in the order of their last use, and of one text its end goes first."""
+        """Advance the time of last use of these files, which postpones their eviction."""
         self._writer.submit(self._touch, names, used_ns)
 
     def remove(self, names: list[str]) -> None:
-        self._going.update(names)
-        self._writer.submit(self._remove, names).add_done_callback(lambda _: self._going.difference_update(names))
+        """Remove these files in the background. They stop matching at once."""
+        self._being_removed.update(names)
+        self._writer.submit(self._remove, names).add_done_callback(
+            lambda _: self._being_removed.difference_update(names)
+        )
 
     def close(self) -> None:
-        """Once all that it was given is written."""
+        """Wait for the pending writes, and stop the threads."""
         self._closing.set()
         self._readers.shutdown(cancel_futures=True)
         self._writer.shutdown()
         self._watcher.join()
         self._folder.close()
 
-    def _begin(self) -> None:
+    def _prepare_folder(self) -> None:
+        """Load or create the secret, and evict down to the capacity. A full or locked folder causes only a warning."""
         try:
             with self._locked():
-                self._keep_secret(adopt=True)
-                self._make_room(0, time.time_ns(), 0)
+                if not self._load_secret():
+                    self._write_secret()
+                self._evict_for(size_bytes=0, used_ns=time.time_ns(), start=0)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EAGAIN):
                 raise
-            self._adopt_secret()
-            self._warn(error)
+            self._load_secret()
+            self._warn_once(error)
 
-    def _adopt_secret(self) -> bool:
-        with suppress(OSError), open(self._folder.open(SECRET, os.O_RDONLY), "rb") as file:
-            if len(secret := file.read(SECRET_BYTES + 1) or b"") == SECRET_BYTES:
+    def _load_secret(self) -> bool:
+        """Adopt the secret that the folder has. Return whether there is a valid one."""
+        with suppress(OSError), open(self._folder.open(SECRET_FILE, os.O_RDONLY), "rb") as file:
+            secret = file.read(SECRET_BYTES + 1) or b""
+            if len(secret) == SECRET_BYTES:
                 self.secret = secret
                 return True
         return False
 
-    def _keep_secret(self, *, adopt: bool) -> None:
-        """Somebody may empty the folder at any time."""
-        if not (self._adopt_secret() if adopt else os.access(self._at(SECRET), os.F_OK, dir_fd=self._within)):
-            self._put(SECRET, [memoryview(self.secret)], time.time_ns())
+    def _write_secret(self) -> None:
+        self._write_atomically(SECRET_FILE, [memoryview(self.secret)], time.time_ns())
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Whatever is unfinished then was left by a process that has died."""
-        deadline = time.monotonic() + LOCK_WAIT_S
+        """Hold the folder's write lock. A temporary file that exists by then was left by a process that has died."""
+        deadline = time.monotonic() + LOCK_TIMEOUT_S
         while not system.try_lock(self._folder.lock):
             if time.monotonic() > deadline or (self._closing.is_set() and self._warned):
                 raise OSError(errno.EAGAIN, "another server keeps it locked")
             time.sleep(0.005)
         try:
-            self._unlink(UNFINISHED)
+            self._unlink(TEMPORARY_FILE)
             yield
         finally:
-            self._unlink(UNFINISHED)
+            self._unlink(TEMPORARY_FILE)
             self._folder.unlock()
 
     def _read(self, name: str, keys: bytes, dependents: Iterable[str]) -> Saved | None:
         try:
             with open(self._folder.open(name, os.O_RDONLY), "rb", 0) as file:
-                own, *arrays = decode(file, self.limit)
-            if own.tobytes().startswith(keys):
+                stored_keys, *arrays = decode(file, self.capacity_bytes)
+            if stored_keys.tobytes().startswith(keys):
                 return arrays
             raise ValueError("it belongs to another text or folder")
         except MemoryError:
             logger.warning("no memory is left to read a stored prefix, so it is computed again")
-        except FileNotFoundError:  # it has had to make room
+        except FileNotFoundError:  # it has been evicted
             self._remove([name])
         except (OSError, ValueError) as error:
             logger.warning("a prefix is computed again, since %s cannot be used: %s", self.path / name[:32], error)
@@ -214,95 +243,107 @@ class PrefixFiles:
     def _write(self, name: str, arrays: Saved, used_ns: int) -> bool:
         try:
             with self._locked():
-                self._keep_secret(adopt=False)
+                if not os.access(self._path_of(SECRET_FILE), os.F_OK, dir_fd=self._dir_fd):
+                    self._write_secret()  # somebody may empty the folder at any time
                 size = _padded(_file_bytes(array.nbytes for array in arrays), _PAGE)
-                if not self._make_room(size, used_ns, _start(name)):
+                if not self._evict_for(size, used_ns, _start_position(name)):
                     return False
-                self._put(name, encode(arrays), used_ns)
+                self._write_atomically(name, encode(arrays), used_ns)
                 self._remove([other for other in self._names if name.startswith(other) and other != name])
         except OSError as error:
-            self._warn(error)
+            self._warn_once(error)
             return False
         self._warned = False
         return True
 
-    def _put(self, name: str, parts: Iterable[memoryview], used_ns: int) -> None:
-        with open(self._folder.open(UNFINISHED, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
+    def _write_atomically(self, name: str, parts: Iterable[memoryview], used_ns: int) -> None:
+        with open(self._folder.open(TEMPORARY_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
             file.writelines(parts)
-        os.utime(self._at(UNFINISHED), ns=(used_ns, used_ns), dir_fd=self._within)
-        os.replace(self._at(UNFINISHED), self._at(name), src_dir_fd=self._within, dst_dir_fd=self._within)
+        os.utime(self._path_of(TEMPORARY_FILE), ns=(used_ns, used_ns), dir_fd=self._dir_fd)
+        os.replace(self._path_of(TEMPORARY_FILE), self._path_of(name), src_dir_fd=self._dir_fd, dst_dir_fd=self._dir_fd)
 
-    def _make_room(self, size: int, used_ns: int, start: int) -> bool:
-        """For a file of this size, last use and first position. False if it would be the first to go itself."""
-        known = self._look()
-        excess = sum(size for _, size in known.values()) + size + _PAGE - self.limit, len(known) + 1 - MOST_FILES
-        if max(excess) <= 0:
+    def _evict_for(self, size_bytes: int, used_ns: int, start: int) -> bool:
+        """Evict files until a new one with this size, time of last use and first position fits. Return whether it does.
+
+        The least recently used files go first, and the end of a text goes before its beginning. If the new file would
+        itself be next in that order, nothing is evicted. A size of 0 only enforces the limits.
+        """
+        entries = self._scan()
+        used_bytes = sum(entry.size_bytes for entry in entries.values()) + _PAGE  # the secret takes a page
+        excess_bytes = used_bytes + size_bytes - self.capacity_bytes
+        excess_files = len(entries) + 1 - MAX_FILES
+        if excess_bytes <= 0 and excess_files <= 0:
             return True
-        known = self._look(afresh=True)
-        size_over, files_over = excess
-        going = []
-        for order, name in sorted(((used, -_start(name)), name) for name, (used, _) in known.items()):
-            if max(size_over, files_over) <= 0 or (
-                size and used_ns <= order[0] <= time.time_ns() and (used_ns, -start) < order
-            ):
+        entries = self._scan(refresh=True)
+        ranked = sorted(((entry.used_ns, -_start_position(name)), name) for name, entry in entries.items())
+        victims = []
+        fits = False
+        for rank, name in ranked:
+            # A time in the future comes from a wrong clock, and protects no file.
+            outranks_new_file = rank > (used_ns, -start) and entries[name].used_ns <= time.time_ns()
+            if fits or (size_bytes and outranks_new_file):
                 break
-            going.append(name)
-            size_over = size_over - known[name][1]
-            files_over = files_over - 1
-        fits = max(size_over, files_over) <= 0
-        self._remove(going if fits or not size else [])
+            victims.append(name)
+            excess_bytes -= entries[name].size_bytes
+            excess_files -= 1
+            fits = excess_bytes <= 0 and excess_files <= 0
+        self._remove(victims if fits or not size_bytes else [])
         return fits
 
     def _touch(self, names: list[str], used_ns: int) -> None:
         for name in names:
             with suppress(OSError):
-                if os.stat(self._at(name), dir_fd=self._within).st_mtime_ns < used_ns:
-                    os.utime(self._at(name), ns=(used_ns, used_ns), dir_fd=self._within)
+                if os.stat(self._path_of(name), dir_fd=self._dir_fd).st_mtime_ns < used_ns:
+                    os.utime(self._path_of(name), ns=(used_ns, used_ns), dir_fd=self._dir_fd)
 
     def _remove(self, names: list[str]) -> None:
         for name in names:
             self._unlink(name)
         with suppress(OSError):
-            self._look()
+            self._scan()
 
     def _unlink(self, name: str) -> None:
         with suppress(OSError):
-            os.unlink(self._at(name), dir_fd=self._within)
+            os.unlink(self._path_of(name), dir_fd=self._dir_fd)
 
-    def _look(self, *, afresh: bool = False) -> dict[str, tuple[int, int]]:
-        """Catch up with the folder. Files of other names are not ours."""
-        with self._guard:
-            before = {} if afresh else self._known
-            known = {}
+    def _scan(self, *, refresh: bool = False) -> dict[str, _Entry]:
+        """List the folder, and return its prefix files. With `refresh`, read the times of known files again too."""
+        with self._scan_lock:
+            cached = {} if refresh else self._entries
+            entries = {}
             for name in self._folder.names():
-                if name in before:
-                    known[name] = before[name]
+                if name in cached:
+                    entries[name] = cached[name]
                 elif _NAME.fullmatch(name):
                     with suppress(FileNotFoundError):
-                        found = os.stat(self._at(name), dir_fd=self._within, follow_symlinks=False)
-                        if stat.S_ISREG(found.st_mode):
-                            known[name] = found.st_mtime_ns, _padded(found.st_size, _PAGE)
-            self._known, self._names = known, sorted(known)
-            return known
+                        status = os.stat(self._path_of(name), dir_fd=self._dir_fd, follow_symlinks=False)
+                        if stat.S_ISREG(status.st_mode):
+                            entries[name] = _Entry(status.st_mtime_ns, _padded(status.st_size, _PAGE))
+            self._entries = entries
+            self._names = sorted(entries)
+            return entries
 
     def _watch(self) -> None:
-        """It looks once more after a change, since the next may come within the same tick of the folder's time."""
-        seen = [0, 0]
-        while not self._closing.wait(LOOK_EVERY_S):
+        """Scan the folder twice after each change, since another may follow within the same tick of its timestamp."""
+        last_ns = 0
+        second_last_ns = 0
+        while not self._closing.wait(SCAN_INTERVAL_S):
             with suppress(OSError):
-                if (changed := self._folder.changed_ns()) != seen[0]:
-                    self._look()
-                seen = [seen[1], changed]
+                changed_ns = self._folder.changed_ns()
+                if changed_ns != second_last_ns:
+                    self._scan()
+                second_last_ns = last_ns
+                last_ns = changed_ns
 
-    def _warn(self, error: OSError) -> None:
+    def _warn_once(self, error: OSError) -> None:
         if not self._warned:
             logger.warning("--prefix-cache-dir %s: %s: no prefix is stored until that ends", self.path, error.strerror)
         self._warned = True
 
 
-def _shared(name: str, other: str) -> int:
+def _common_prefix_length(name: str, other: str) -> int:
     return bisect_left(range(1, len(name) + 1), True, key=lambda count: not other.startswith(name[:count]))
 
 
-def _start(name: str) -> int:
+def _start_position(name: str) -> int:
     return int(name.split("-")[1])

@@ -1,7 +1,12 @@
-"""Prefixes beyond the slots: copies of their rows in the host's memory, up to a stated size.
+"""The RAM tier of the prefix cache, to which texts are offloaded when they lose their slots (`--prefix-cache-gib`).
 
-Only its target knows what is in a copy. So it can as well be the state of another runtime. The copies
-of recurrent states share that memory, also those of texts that have a slot.
+Offloaded recurrent states share the same capacity, including those of texts that still have a slot. Only the target
+knows what a buffer holds, so it can as well be the serialized state of another runtime.
+
+Invariants:
+
+- `used_bytes` never exceeds the capacity. A buffer counts from the moment at which its transfer is queued.
+- Nothing is evicted for the sake of something whose own eviction cost is lower.
 """
 
 from __future__ import annotations
@@ -11,154 +16,188 @@ from typing import Any, cast
 
 from dspark.models.segments import SavingTarget, Target
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.index import HeldTexts, State, Text
-from dspark_spark.engine.cache.transfers import Copy, Moves
+from dspark_spark.engine.cache.index import CachedState, CachedText, PrefixIndex, round_down, round_up
+from dspark_spark.engine.cache.transfers import HostBuffer, TransferQueue
 
-MOST_SAVED = 256
-"""Texts. Every new request looks at each of them."""
-COPIES_PER_TOKEN = 64
-"""A text is saved only if at least one in so many of its tokens is its own: else computing those costs less."""
+MAX_OFFLOADED_TEXTS = 256
+"""The limit on the number of texts, which exists because every new request is compared with each of them."""
+MAX_COPIED_PER_UNIQUE_TOKEN = 64
+"""A text is offloaded only if at least one in this many of its tokens is unique. Otherwise recomputing is cheaper."""
 
 
-class SavedPrefixes:
-    """`copies` has the saved texts. holds_states: there is room for a recurrent state.
+class RamTier:
+    """The offloaded texts and states, and the policy that inserts and evicts them.
 
-    limit: the most bytes. tap_bytes: of a position. grain: hits are multiples of it.
-    least: a text with fewer tokens of its own is not saved.
+    Hits are multiples of `hit_alignment`. A text with fewer than `min_unique_tokens` is not offloaded. A text's taps
+    stay in the tap store, but count towards `capacity_bytes`.
     """
 
     def __init__(
         self,
         model: Target,
-        rows: Any,
-        texts: HeldTexts,
-        moves: Moves,
+        kv_cache: Any,
+        index: PrefixIndex,
+        transfers: TransferQueue,
         *,
-        limit: int,
-        tap_bytes: int,
-        grain: int,
-        least: int,
+        capacity_bytes: int,
+        tap_bytes_per_token: int,
+        hit_alignment: int,
+        min_unique_tokens: int,
     ) -> None:
-        self.copies: dict[Text, Copy] = {}
-        self.holds_states = 0 < limit >= model.description.state_bytes(BLOCK)
+        self.buffers: dict[CachedText, HostBuffer] = {}
+        self.can_hold_states = capacity_bytes > 0 and capacity_bytes >= model.description.state_bytes(BLOCK)
         self._model = cast(SavingTarget, model)
-        self._rows = rows
-        self._texts = texts
-        self._moves = moves
-        self._limit = limit
-        self._tap_bytes = tap_bytes
-        self._grain = grain
-        self._least = least
+        self._kv_cache = kv_cache
+        self._index = index
+        self._transfers = transfers
+        self._capacity_bytes = capacity_bytes
+        self._tap_bytes_per_token = tap_bytes_per_token
+        self._hit_alignment = hit_alignment
+        self._min_unique_tokens = min_unique_tokens
 
     @property
-    def size(self) -> int:
-        """The bytes of the texts with their taps, and of the states."""
-        rows = sum(copy.size for copy in self.copies.values())
-        return rows + sum(self._model.description.state_bytes(state.position) for state in self._texts.copied)
+    def used_bytes(self) -> int:
+        """The size of all texts with their taps, and of all states."""
+        text_bytes = sum(buffer.size_bytes for buffer in self.buffers.values())
+        state_bytes = sum(self._model.description.state_bytes(state.position) for state in self._index.offloaded_states)
+        return text_bytes + state_bytes
 
-    def is_full(self, position: int) -> bool:
-        """Whether a further state, at this position, would take the place of something else."""
-        return self.size + self._model.description.state_bytes(position) > self._limit
+    def state_fits(self, position: int) -> bool:
+        """Return whether a further state, at this position, fits without evicting anything."""
+        return self.used_bytes + self._model.description.state_bytes(position) <= self._capacity_bytes
 
-    def offer(self, text: Text, slot: int, needed: Text | None = None, keep: int = 0) -> bool:
-        """The text loses its slot. Save as much of it as is worth the room, give up the rest, and say whether any is.
+    def insert(self, text: CachedText, slot: int, pinned: CachedText | None = None, keep_tokens: int = 0) -> bool:
+        """Offload as much of a text as is worth the memory, and evict the rest. Return whether any was offloaded.
 
-        needed: a saved text that is about to be restored, and must stay. keep: so many positions may stay in the slot
-        instead, and do unless more can be saved.
+        Args:
+            slot: the slot that the text is losing.
+            pinned: a text of this tier that is about to be restored, and must not be evicted.
+            keep_tokens: how many tokens may stay in the slot instead. They do, unless more can be offloaded.
         """
-        if self._limit and text.count and self._model.description.saves_prefixes:
-            room = self._limit - (self.copies[needed].size if needed else 0)
-            room -= self._model.description.state_bytes(text.last_state) if text.states else 0
-            counts = range(self._grain, text.count + 1, self._grain)
-            if (fitting := self._grain * bisect_right(counts, room, key=self._bytes)) < text.count:
-                self._texts.evict(text, max(fitting, keep))
-            if fitting > keep and self._pays(text):
-                self._save_last_state(text, needed)
-            if fitting > keep and self._make_room(text, needed):
-                self._save(text, slot)
-                return True
-        keep = self._texts.reach(text, keep - keep % BLOCK)
-        self._texts.evict(text, keep + -keep % BLOCK)
+        if self._capacity_bytes and text.cached_tokens and self._model.description.saves_prefixes:
+            fitting_tokens = self._count_fitting_tokens(text, pinned)
+            if fitting_tokens < text.cached_tokens:
+                self._index.evict(text, max(fitting_tokens, keep_tokens))
+            if fitting_tokens > keep_tokens and self._is_worth_offloading(text):
+                self._offload_last_state(text, pinned)
+                if self._evict_until_fits(text, pinned):
+                    self._offload(text, slot)
+                    return True
+        usable_tokens = self._index.longest_hit(text, round_down(keep_tokens, BLOCK))
+        self._index.evict(text, round_up(usable_tokens, BLOCK))
         return False
 
-    def drop(self, text: Text) -> None:
-        self._moves.drop(self.copies.pop(text))
-        self._texts.cut(text)
-
-    def lose(self, copy: Copy) -> None:
-        """It could not be made."""
-        for state in [state for state in self._texts.copied if state.copy is copy]:
-            self._evict_state(state)
-        for text in [text for text, own in self.copies.items() if own is copy]:
-            self._texts.evicted += self._texts.own(text)
-            self.drop(text)
-
-    def save_state(self, state: State, needed: Text | None = None) -> bool:
-        """Give a state that only its slot has a copy, if it is worth the room."""
-        while self.is_full(state.position):
-            if not self._evict_below(self._texts.state_worth(state), needed):
+    def insert_state(self, state: CachedState, pinned: CachedText | None = None) -> bool:
+        """Offload a state that exists only in its slot, if it is worth the memory. Return whether it was."""
+        while not self.state_fits(state.position):
+            if not self._evict_cheapest(self._index.state_eviction_cost(state), pinned):
                 return False
-        state.copy = self.copy_of(state)
-        self._texts.copied[state] = None
+        state.buffer = self.copy_state_to_host(state)
+        self._index.offloaded_states[state] = None
         return True
 
-    def copy_of(self, state: State) -> Copy:
-        """From its slot."""
-        self._moves.add_state(state.slot, copy := Copy(), state.position)
-        return copy
+    def copy_state_to_host(self, state: CachedState) -> HostBuffer:
+        """Queue a transfer of the state from its slot into a new buffer, without inserting that into the tier."""
+        buffer = HostBuffer()
+        self._transfers.add_state(state.slot, buffer, state.position)
+        return buffer
 
-    def _pays(self, text: Text) -> bool:
-        return self._texts.own(text) >= max(1, self._least, text.count // COPIES_PER_TOKEN)
+    def remove(self, text: CachedText) -> None:
+        """Remove a text, without counting it as evicted."""
+        self._transfers.evict_buffer(self.buffers.pop(text))
+        self._index.remove(text)
 
-    def _save_last_state(self, text: Text, needed: Text | None) -> None:
-        """The one behind an answer goes with the slot, unless it is copied now."""
-        if (state := text.states.get(text.last_state)) is None or state.copy is not None:
+    def evict_failed(self, buffer: HostBuffer) -> None:
+        """Evict the text or state whose buffer could not be filled."""
+        for state in list(self._index.offloaded_states):
+            if state.buffer is buffer:
+                self._evict_state(state)
+        for text in list(self.buffers):
+            if self.buffers[text] is buffer:
+                self._evict_text(text)
+
+    def _count_fitting_tokens(self, text: CachedText, pinned: CachedText | None) -> int:
+        """Count the leading tokens that would fit beside the text's last state if all but `pinned` were evicted."""
+        budget_bytes = self._capacity_bytes
+        if pinned is not None:
+            budget_bytes -= self.buffers[pinned].size_bytes
+        if text.states:
+            budget_bytes -= self._model.description.state_bytes(text.last_state_position)
+        lengths = range(self._hit_alignment, text.cached_tokens + 1, self._hit_alignment)
+        return self._hit_alignment * bisect_right(lengths, budget_bytes, key=self._text_bytes)
+
+    def _is_worth_offloading(self, text: CachedText) -> bool:
+        threshold = max(1, self._min_unique_tokens, text.cached_tokens // MAX_COPIED_PER_UNIQUE_TOKEN)
+        return self._index.count_unique_tokens(text) >= threshold
+
+    def _offload_last_state(self, text: CachedText, pinned: CachedText | None) -> None:
+        """Offload or evict the state at the end of the answer, which so far exists only in the slot."""
+        state = text.states.get(text.last_state_position)
+        if state is None or state.buffer is not None:
             return
-        before = max((at for at in text.states if at < state.position), default=0)
-        if state.position - before < self._grain or not self.save_state(state, needed):
+        gained_tokens = state.position - text.find_state_position(state.position - 1)
+        if gained_tokens < self._hit_alignment or not self.insert_state(state, pinned):
             self._evict_state(state)
 
-    def _make_room(self, text: Text, needed: Text | None) -> bool:
-        """False if all that could still go is worth more than the text."""
-        while self._pays(text):
-            is_full = self.size + self._bytes(self._texts.reach(text)) > self._limit
-            if not is_full and len(self.copies) < MOST_SAVED:
+    def _offload(self, text: CachedText, slot: int) -> None:
+        length = self._index.longest_hit(text)
+        if round_down(length, BLOCK) < text.cached_tokens:
+            self._index.truncate(text, round_down(length, BLOCK))
+        buffer = HostBuffer(self._text_bytes(length))
+        self.buffers[text] = buffer
+        # An evicted buffer keeps its memory while it is being restored. The new one may have to wait for that memory.
+        draining = {
+            transfer: transfer.source.size_bytes
+            for transfer in self._transfers.pending
+            if isinstance(transfer.source, HostBuffer) and transfer.source.is_evicted
+        }
+        must_wait = self.used_bytes + sum(draining.values()) > self._capacity_bytes
+        self._transfers.add_kv(slot, buffer, length, draining if must_wait else ())
+
+    def _evict_until_fits(self, text: CachedText, pinned: CachedText | None) -> bool:
+        """Evict cheaper entries until the text fits. Return whether it does."""
+        while self._is_worth_offloading(text):  # an eviction may take one of the text's own states
+            lacks_memory = self.used_bytes + self._text_bytes(self._index.longest_hit(text)) > self._capacity_bytes
+            if not lacks_memory and len(self.buffers) < MAX_OFFLOADED_TEXTS:
                 return True
-            if not self._evict_below(self._texts.worth(text), needed, states=is_full):
+            if not self._evict_cheapest(self._index.eviction_cost(text), pinned, include_states=lacks_memory):
                 break
         return False
 
-    def _evict_below(self, worth: float, needed: Text | None, *, states: bool = True) -> bool:
-        """Give up what is worth least, unless that is worth more."""
-        worths: dict[Text | State, float] = {one: self._texts.worth(one) for one in self.copies if one is not needed}
-        worths |= {one: self._texts.state_worth(one) for one in self._texts.copied if states}
-        cheapest = min(worths, key=worths.__getitem__, default=None)
-        if cheapest is None or worths[cheapest] > worth:
+    def _evict_cheapest(self, max_cost: float, pinned: CachedText | None, *, include_states: bool = True) -> bool:
+        """Evict the entry with the lowest eviction cost, unless that exceeds `max_cost`. Return whether one went."""
+        costs: dict[CachedText | CachedState, float] = {
+            text: self._index.eviction_cost(text) for text in self.buffers if text is not pinned
+        }
+        if include_states:
+            costs |= {state: self._index.state_eviction_cost(state) for state in self._index.offloaded_states}
+        cheapest = min(costs, key=lambda entry: costs[entry], default=None)
+        if cheapest is None or costs[cheapest] > max_cost:
             return False
-        if isinstance(cheapest, State):
+        if isinstance(cheapest, CachedState):
             self._evict_state(cheapest)
         else:
-            self._texts.evicted += self._texts.own(cheapest)
-            self.drop(cheapest)
+            self._evict_text(cheapest)
         return True
 
-    def _evict_state(self, state: State) -> None:
-        owned = {text: self._texts.own(text) for text in state.holders}
-        self._texts.lose(state)
-        self._texts.evicted += sum(count - self._texts.own(text) for text, count in owned.items())
+    def _evict_text(self, text: CachedText) -> None:
+        self._index.evicted_tokens += self._index.count_unique_tokens(text)
+        self.remove(text)
 
-    def _save(self, text: Text, slot: int) -> None:
-        count = self._texts.reach(text)
-        if (whole := count - count % BLOCK) < text.count:
-            self._texts.cut(text, whole)
-        copy = self.copies[text] = Copy(self._bytes(count))
-        # The room that it was promised may be that of a copy which is still being restored.
-        leaving = {
-            move: move.source.size for move in self._moves.queue if isinstance(move.source, Copy) and move.source.gone
-        }
-        self._moves.add_rows(slot, copy, count, leaving if self.size + sum(leaving.values()) > self._limit else ())
+    def _evict_state(self, state: CachedState) -> None:
+        """Evict the state, and count the tokens that no hit can use without it."""
+        holders = list(state.holders)
+        tokens_before = sum(map(self._index.count_unique_tokens, holders))
+        self._index.remove_state(state)
+        tokens_after = sum(map(self._index.count_unique_tokens, holders))
+        self._index.evicted_tokens += tokens_before - tokens_after
 
-    def _bytes(self, count: int) -> int:
-        whole, rest = divmod(count, self._moves.piece)
-        size = whole and whole * self._model.saved_bytes(self._rows, self._moves.piece)
-        return size + (rest and self._model.saved_bytes(self._rows, rest)) + count * self._tap_bytes
+    def _text_bytes(self, length: int) -> int:
+        """Return the size of `length` offloaded tokens with their taps. Each piece is saved separately."""
+        whole_pieces, remainder = divmod(length, self._transfers.piece_tokens)
+        size_bytes = length * self._tap_bytes_per_token
+        if whole_pieces:
+            size_bytes += whole_pieces * self._model.saved_bytes(self._kv_cache, self._transfers.piece_tokens)
+        if remainder:
+            size_bytes += self._model.saved_bytes(self._kv_cache, remainder)
+        return size_bytes

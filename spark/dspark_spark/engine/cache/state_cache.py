@@ -1,147 +1,182 @@
-"""The prefix cache of a target with a recurrent state: a hit ends only where a text has its state.
+"""The prefix cache for a target with a recurrent state, where a hit can end only at a position whose state was saved.
 
-A state is as large as the rows of a thousand tokens or more, so copies are few. A prompt gets *marks*, where later
-prompts are likely to part from it, and the state is copied as the prompt passes them. The state behind an answer stays
-in its slot, and is copied only if the text loses that slot.
+A state is as large as the KV entries of a thousand tokens or more, so few are saved. A request gets *checkpoints* where
+later prompts are likely to branch off, and its state is offloaded to the RAM tier as it passes each. The state at the
+end of an answer stays in its slot, and is offloaded only if the text loses that slot.
 """
 
 from __future__ import annotations
 
-from typing import Any
-
 from dspark.models.segments import Target
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.index import State, Text
-from dspark_spark.engine.cache.prefix_cache import PrefixCache
-from dspark_spark.engine.cache.state_marks import THOUGHT_END, StateMarks
+from dspark_spark.engine.cache.checkpoints import REASONING_END, CheckpointPolicy
+from dspark_spark.engine.cache.index import CachedState, CachedText, round_down
+from dspark_spark.engine.cache.prefix_cache import CacheConfig, Matches, PrefixCache
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.text import EngineTokenizer
 
 
 class StateCache(PrefixCache):
-    """contexts: of a drafter."""
+    """A prefix cache that also saves and restores recurrent states. `contexts` is None without a drafter."""
 
     def __init__(
-        self,
-        model: Target,
-        slots: int,
-        length: int,
-        *,
-        tokenizer: EngineTokenizer,
-        contexts: DraftContexts | None,
-        **others: Any,
+        self, model: Target, config: CacheConfig, tokenizer: EngineTokenizer, contexts: DraftContexts | None
     ) -> None:
-        super().__init__(model, slots, length, **others)
-        ends = frozenset(tokenizer.eos_ids), tokenizer.encode(THOUGHT_END)
-        self._marks = StateMarks(*ends, self._chunk, self._least, self._cuts_anywhere, self.saved.holds_states)
+        super().__init__(model, config, contexts.client.taps if contexts else None)
+        self._policy = CheckpointPolicy(
+            eos_ids=frozenset(tokenizer.eos_ids),
+            reasoning_end_ids=tokenizer.encode(REASONING_END),
+            prefill_chunk=config.prefill_chunk,
+            min_gain_tokens=config.min_gain_tokens,
+            cuts_anywhere=self._cuts_anywhere,
+            can_save_states=self.ram_tier.can_hold_states,
+        )
         self._contexts = contexts
-        self._hit: State | None = None  # within `take`
+        self._hit_state: CachedState | None = None
+        """The state that `_find_longest_hit` has chosen. It is set only while a request is given its slot."""
 
     def take(self, sequence: Sequence) -> None:
+        """Give the request a slot, restore the state at the end of its hit, and plan its checkpoints."""
         super().take(sequence)
         slot = sequence.slot
-        state = self._hit
-        self._hit = None
-        if state is not None and (state.copy is not None or state.slot != slot):
-            self.moves.add_state(state.copy or self.saved.copy_of(state), slot, state.position)
+        state = self._hit_state
+        self._hit_state = None
+        if state is not None and (state.buffer is not None or state.slot != slot):
+            buffer = state.buffer or self.ram_tier.copy_state_to_host(state)
+            self.transfers.add_state(buffer, slot, state.position)
         sequence.last_taps = state.taps if state else None
-        self._plan(sequence, self.running[slot][1])
-        self.moves.wait(slot)
+        _, text = self.running[slot]
+        expected = self._plan_checkpoints(sequence, text)
+        self._prune_inherited_states(text, expected, hit=sequence.computed)
+        self.transfers.block(slot)
 
-    def computed(self, sequence: Sequence, new: int = 0) -> None:
-        self._marks.notice(sequence, new)
-        while sequence.marks and sequence.marks[0] <= sequence.computed:
-            self._hold_computed()
-            self._keep(sequence, sequence.marks.pop(0))
-            self._marks.extend(sequence)
+    def save_checkpoints(self, sequence: Sequence, new_tokens: int = 0) -> None:
+        self._policy.add_at_reasoning_end(sequence, new_tokens)
+        while sequence.checkpoints and sequence.checkpoints[0] <= sequence.computed:
+            self._index_running()
+            self._save_state(sequence, sequence.checkpoints.pop(0))
+            self._policy.add_next_in_answer(sequence)
 
     def release(self, sequence: Sequence, keep: bool) -> None:
+        """Free the request's slot, and index the state that stays in it."""
         slot = sequence.slot
         end = sequence.computed
         super().release(sequence, keep)
         text = self.free[slot]
-        sequence.marks = []
-        is_cached = end == text.count or (self._cuts_anywhere and text.count)
-        if keep and is_cached and end > text.last_state and not sequence.lost_state:
-            self._texts.give(text, State(end, slot, taps=sequence.last_taps), needed=True)
+        sequence.checkpoints = []
+        has_kv_entries = end == text.cached_tokens or (self._cuts_anywhere and text.cached_tokens > 0)
+        if keep and has_kv_entries and end > text.last_state_position and not sequence.lost_state:
+            self._index.attach_state(text, CachedState(end, slot, taps=sequence.last_taps), expects_hit=True)
 
-    def _longest_hit(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> tuple[Text, int]:
-        """The text gets the states of its source, which may be gone before `_plan` has chosen among them."""
-        most = sequence.longest_hit
-        found = [
+    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> tuple[CachedText, int]:
+        """Find the longest hit that ends at a state, and note the predicted branches in `sequence.checkpoints`."""
+        max_hit = sequence.max_hit_tokens
+        candidates = [
             (other, state)
-            for other, count in shared.items()
-            for at, state in other.states.items()
-            if at <= most and at < count + BLOCK and text.tokens[count:at] == other.tokens[count:at]
-        ] + self._passing_states(sequence, text, shared)
-        if found and sequence.request.speculate and self._taps is not None:
-            longest = max(one.position for _, one in found)
-            tapped = self._taps.cached(sequence.tokens[:longest], text.salt, len(sequence.tokens))
-            found = [(other, state) for other, state in found if state.has_taps(tapped)]
-        source, self._hit = max(found, key=lambda one: (one[1].position, shared[one[0]])) if found else (Text(), None)
-        hit = self._hit.position if self._hit else 0
-        for state in [state for at, state in source.states.items() if at <= hit]:
-            self._texts.give(text, state, needed=False)
-        sequence.marks = self._marks.places(text, shared, hit)
+            for other, common in matches.items()
+            for position, state in other.states.items()
+            if position <= max_hit
+            and position < common + BLOCK
+            and text.tokens[common:position] == other.tokens[common:position]  # hashes cover only whole blocks
+        ]
+        candidates += self._find_transient_states(sequence, text, matches)
+        if candidates and sequence.request.speculate and self._taps is not None:
+            longest = max(state.position for _, state in candidates)
+            tokens_with_taps = self._taps.cached(sequence.tokens[:longest], text.salt, len(sequence.tokens))
+            candidates = [(other, state) for other, state in candidates if state.has_taps(tokens_with_taps)]
+        if candidates:
+            source, self._hit_state = max(candidates, key=lambda pair: (pair[1].position, matches[pair[0]]))
+            hit = self._hit_state.position
+        else:
+            source = CachedText()
+            self._hit_state = None
+            hit = 0
+        # The text inherits all states now, because the source may be evicted before they are pruned.
+        for state in list(source.states.values()):
+            if state.position <= hit:
+                self._index.attach_state(text, state, expects_hit=False)
+        sequence.checkpoints = self._policy.predict_branches(text, matches, hit)
         return source, hit
 
-    def _passing_states(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> list[tuple[Text, State]]:
-        """Those that no text holds, but that can be had for this one hit."""
+    def _find_transient_states(
+        self, sequence: Sequence, text: CachedText, matches: Matches
+    ) -> list[tuple[CachedText, CachedState]]:
+        """Return states that are not in the index, but can be derived for this one hit. Each comes with its source."""
         return []
 
-    def _in_common(self, text: Text, source: Text) -> int:
-        return min(text.shared(source), source.count)
+    def _count_covered_tokens(self, text: CachedText, source: CachedText) -> int:
+        return min(text.match(source), source.cached_tokens)
 
-    def _will_hold(self, other: Sequence, text: Text, count: int) -> bool:
-        """It gets a further mark if none is near."""
-        marks = [mark for mark in other.marks if mark <= count and mark not in text.along]
-        nearest = max([0, *marks, *(at for at in text.states if at <= count)])
-        if self.saved.holds_states and count > other.computed and count - nearest >= max(1, self._least):
-            text.along.discard(count)
-            other.marks = sorted({*other.marks, count})
+    def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
+        """Give the leader a checkpoint at `hit` unless one is near. Return whether a useful one is yet to come."""
+        spares = leader_text.spare_checkpoints
+        upcoming = [position for position in leader.checkpoints if position <= hit and position not in spares]
+        nearest = max([leader_text.find_state_position(hit), *upcoming])
+        is_worth_a_state = hit - nearest >= max(1, self._config.min_gain_tokens)
+        if self.ram_tier.can_hold_states and hit > leader.computed and is_worth_a_state:
+            spares.discard(hit)
+            leader.checkpoints = sorted({*leader.checkpoints, hit})
             return True
-        return bool(marks)
+        return bool(upcoming)
 
-    def _plan(self, sequence: Sequence, text: Text) -> None:
-        """Turn the wanted places into marks, and give up most of the states that serve none."""
+    def _plan_checkpoints(self, sequence: Sequence, text: CachedText) -> set[int]:
+        """Turn the predicted branches after the hit into aligned checkpoints, and add spare ones.
+
+        Return the positions of the inherited states that serve the branches within the hit.
+        """
         hit = sequence.computed
-        marks = set()
-        needed = set()
-        for place in sequence.marks:
-            if (mark := place - place % self.grain) > hit:
-                marks.add(mark)
+        checkpoints = set()
+        expected = set()
+        for branch in sequence.checkpoints:
+            aligned = round_down(branch, self.hit_alignment)
+            if aligned > hit:
+                checkpoints.add(aligned)
             else:
-                needed.add(max((at for at in text.states if at <= place), default=0))
-        text.along = self._marks.along(text.prompt_length, hit) - marks
-        sequence.marks = sorted(marks | text.along)
-        self._marks.extend(sequence)
-        copied = sorted(at for at, state in text.states.items() if state.copy is not None)
-        spare = {hit, min(text.states.keys() - needed, default=0), *self._marks.thinned(copied, needed, hit)}
-        for at, state in list(text.states.items()):
-            if at in needed or at in spare:
-                self._texts.give(text, state, needed=at in needed)
-            else:
-                self._texts.take_away(text, state)
-        last = text.states.get(hit)
-        if last is not None and last.copy is None and not (hit in needed and self.saved.save_state(last)):
-            self._texts.lose(last)  # the next pass moves it on
+                expected.add(text.find_state_position(branch))
+        text.spare_checkpoints = self._policy.place_spares(text.prompt_length, hit) - checkpoints
+        sequence.checkpoints = sorted(checkpoints | text.spare_checkpoints)
+        self._policy.add_next_in_answer(sequence)
+        return expected
 
-    def _keep(self, sequence: Sequence, position: int) -> None:
-        """All texts with the same rows get the state, so that it lasts as long as any of them."""
-        text = self.running[sequence.slot][1]
-        if position in text.along and self.saved.is_full(position):
+    def _prune_inherited_states(self, text: CachedText, expected: set[int], hit: int) -> None:
+        """Keep the states at which a hit is `expected`, and a few spare ones. Detach the others."""
+        offloaded = sorted(position for position, state in text.states.items() if state.buffer is not None)
+        first_spare = min(text.states.keys() - expected, default=0)
+        spares = {hit, first_spare, *self._policy.thin_out(offloaded, expected, hit)}
+        for position, state in list(text.states.items()):
+            if position in expected or position in spares:
+                self._index.attach_state(text, state, expects_hit=position in expected)
+            else:
+                self._index.detach_state(text, state)
+        last = text.states.get(hit)
+        if last is not None and last.buffer is None:  # it exists only in a slot, where the next pass overwrites it
+            is_offloaded = hit in expected and self.ram_tier.insert_state(last)
+            if not is_offloaded:
+                self._index.remove_state(last)
+
+    def _save_state(self, sequence: Sequence, position: int) -> None:
+        """Offload the request's state at a checkpoint, unless an equal one is in the RAM tier already.
+
+        Every text with the same prefix becomes a holder, so that the state lasts as long as any of them.
+        """
+        _, text = self.running[sequence.slot]
+        is_spare = position in text.spare_checkpoints
+        if is_spare and not self.ram_tier.state_fits(position):
             return
         taps = self._contexts.last_taps(sequence, position) if self._contexts else None
-        sharing = [other for other, count in self._compare(text).items() if min(count, other.count) >= position]
-        known = (other.states[position] for other in sharing if position in other.states)
-        state = next((one for one in known if one.copy is not None), None) or State(position, sequence.slot, taps=taps)
-        self._texts.give(text, state, needed=position <= text.prompt_length and position not in text.along)
-        if state.copy is None and not self.saved.save_state(state):
-            self._texts.lose(state)
+        sharers = [other for other, common in self._match(text).items() if min(common, other.cached_tokens) >= position]
+        equal_states = (other.states[position] for other in sharers if position in other.states)
+        state = next((equal for equal in equal_states if equal.buffer is not None), None)
+        if state is None:
+            state = CachedState(position, sequence.slot, taps=taps)
+        self._index.attach_state(text, state, expects_hit=position <= text.prompt_length and not is_spare)
+        if state.buffer is None and not self.ram_tier.insert_state(state):
+            self._index.remove_state(state)
             return
-        if state.slot == sequence.slot:  # the next pass would move it on
-            self.moves.wait(state.slot, [move for move in self.moves.queue if move.target is state.copy])
-        for other in sharing:
-            if position not in other.states and other.count >= position:  # it may have had to make room
-                self._texts.give(other, state, needed=False)
+        if state.slot == sequence.slot:  # the next pass would overwrite the state before it is copied
+            offloads = [transfer for transfer in self.transfers.pending if transfer.destination is state.buffer]
+            self.transfers.block(state.slot, offloads)
+        for other in sharers:
+            if position not in other.states and other.cached_tokens >= position:  # it may just have been evicted
+                self._index.attach_state(other, state, expects_hit=False)

@@ -1,232 +1,301 @@
-"""Copies between slots and the host's memory, made a piece at a time so that no stream waits for a whole text.
+"""KV transfers: copying KV entries and recurrent states between slots, and between a slot and RAM.
 
-The prefix cache keeps its books as if a copy took no time, and leaves a `Move` here. Moves that share a place are made
-in their order, so each finds what the books promised. A request sits out until those of its slot are made. A move
-belongs to no request: it goes on if that is cancelled or preempted, and its rows stay cached.
+The prefix cache updates its index as if a transfer took no time, and queues a `Transfer` here. The queue copies one
+*piece* of a few hundred tokens at a time, between forward passes, so that no stream stalls for a whole text.
 
-A text is saved from its end, so that a full pool gets room with every piece.
+Invariants:
+
+- Transfers that share a location run in the order in which they were queued, unless both only read it. So each finds
+  what the index promised.
+- A request is blocked until the transfers of its slot are complete.
+- A transfer belongs to no request. It goes on if the request is cancelled or preempted, and its result stays cached.
+- A transfer that runs out of memory fails together with all that depend on it, and `advance` reports what is lost.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from itertools import count as numbers
 from typing import Any, TypeAlias, cast
 
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
 from dspark.process.device_health import if_memory_allows
-from dspark_spark.engine.cache.pool import Pool
+from dspark_spark.engine.cache.pool import KVPool
 
 FREED_PIECES = 16
-"""Giving so many back takes about as long as copying one."""
+"""The number of pieces that one `advance` may free. That takes about as long as copying one."""
 URGENT_PIECES = 3
-"""Of a turn whose pass would not fit into the pool otherwise. If they do not make room, a prefix is given up."""
+"""The number of pieces that one `advance` may copy if the next forward pass would not fit into the KV pool otherwise.
+If they do not free enough, a prefix is evicted."""
 
 
 @dataclass(eq=False, slots=True)
-class Copy:
-    """Rows or a state in the host's memory. pieces: what the target gave, by first position; a state's is at 0.
+class HostBuffer:
+    """A copy in RAM of a text's KV entries, or of a recurrent state."""
 
-    size: the bytes of rows. gone: the books have given it up, and it lasts only until its moves are made.
-    name: by which further moves find one that is in no books.
-    """
-
-    size: int = 0
+    size_bytes: int = 0
+    """The size of the KV entries and their taps. It is 0 for a state."""
     pieces: dict[int, Any] = field(default_factory=dict)
-    gone: bool = False
-    name: object = None
+    """The opaque data that the target saved, by the first position of each piece. A state is one piece at 0."""
+    is_evicted: bool = False
+    """Whether the RAM tier has dropped the buffer, so that it lives only until its transfers are complete."""
+    key: object = None
+    """The key by which further requests find a temporary buffer that is not in the index."""
 
 
-Place: TypeAlias = int | Copy
+Location: TypeAlias = int | HostBuffer
+"""A slot's number, or a buffer in RAM."""
 
 
 @dataclass(eq=False, slots=True)
-class Move:
-    """pieces: what is left to do, the next one last; their lengths are their costs. after: further moves to wait for.
+class Transfer:
+    """A pending copy of KV entries, or of one recurrent state."""
 
-    state: its position, if it is the move of one. served: when it had its last piece.
-    """
-
-    source: Place
-    target: Place
+    source: Location
+    destination: Location
     pieces: list[range]
-    state: int | None = None
-    after: Collection[Move] = ()
-    served: int = -1
+    """The stack of positions that are left to copy, with the next piece last. A piece's length is its cost."""
+    state_position: int | None = None
+    """The position of the state that is copied, or None for KV entries."""
+    after: Collection[Transfer] = ()
+    """The transfers to wait for, besides those that share a location with this one."""
+    last_served: int = -1
+    """The serial number of the last piece that was copied, for round-robin scheduling."""
 
-    def follows(self, earlier: Move) -> bool:
-        shares = self.target in (earlier.source, earlier.target) or self.source == earlier.target
-        return shares or earlier in self.after
+    def touches(self, location: Location) -> bool:
+        return location in (self.source, self.destination)
+
+    def depends_on(self, earlier: Transfer) -> bool:
+        return earlier.touches(self.destination) or self.source == earlier.destination or earlier in self.after
 
 
-class Moves:
-    """piece: the positions that a turn copies. restored: those that have come back from the host's memory."""
+class TransferQueue:
+    """The pending transfers, and the slots whose requests are blocked on them or on memory in the KV pool."""
 
-    def __init__(self, model: Target, rows: Any, pool: Pool, piece: int) -> None:
-        self.queue: list[Move] = []
-        self.piece = piece
-        self.restored = 0
+    def __init__(self, model: Target, kv_cache: Any, pool: KVPool, piece_tokens: int) -> None:
+        self.pending: list[Transfer] = []
+        self.piece_tokens = piece_tokens
+        """The number of tokens that one `advance` copies."""
+        self.restored_tokens = 0
+        """The number of tokens that have been restored from RAM or from disk."""
         self._model = model
-        self._rows = rows
+        self._kv_cache = kv_cache
         self._pool = pool
-        self._awaited: dict[int, list[Move]] = {}  # by the slot of a request that sits out, in the order of arrival
-        self._spoiled: set[int] = set()
-        self._served = numbers()
+        self._blocked: dict[int, list[Transfer]] = {}
+        """The transfers that each blocked slot waits for. The slots are in their order of arrival."""
+        self._invalid_slots: set[int] = set()
+        self._piece_numbers = itertools.count()
 
     @property
     def busy(self) -> bool:
-        return bool(self.queue or self._awaited or self._spoiled)
+        return bool(self.pending or self._blocked or self._invalid_slots)
 
-    def add_rows(self, source: Place, target: Place, count: int, after: Collection[Move] = ()) -> None:
-        pieces = [range(start, min(start + self.piece, count)) for start in range(0, count, self.piece)]
-        self.queue.append(Move(source, target, pieces if isinstance(target, Copy) else pieces[::-1], after=after))
+    def add_kv(self, source: Location, destination: Location, length: int, after: Collection[Transfer] = ()) -> None:
+        """Queue a transfer of the first `length` KV entries."""
+        starts = range(0, length, self.piece_tokens)
+        pieces = [range(start, min(start + self.piece_tokens, length)) for start in starts]
+        # A slot is filled from its start. A text is offloaded from its end, so that each piece frees memory.
+        if not isinstance(destination, HostBuffer):
+            pieces.reverse()
+        self.pending.append(Transfer(source, destination, pieces, after=after))
 
-    def add_state(self, source: Place, target: Place, position: int) -> None:
-        own = self._model.description
-        cost = min(self.piece, 1 + own.state_bytes(position) // max(1, own.position_bytes))
-        self.queue.append(Move(source, target, [range(cost)], position))
+    def add_state(self, source: Location, destination: Location, position: int) -> None:
+        """Queue a transfer of the state at `position`. It costs as much as KV entries of its size, up to a piece."""
+        target = self._model.description
+        equivalent_tokens = 1 + target.state_bytes(position) // max(1, target.position_bytes)
+        cost = min(self.piece_tokens, equivalent_tokens)
+        self.pending.append(Transfer(source, destination, [range(cost)], position))
 
-    def drop(self, copy: Copy) -> None:
-        """The books give it up."""
-        copy.gone = True
-        if not any(move.source is copy for move in self.queue):
-            self.queue = [move for move in self.queue if move.target is not copy]
+    def evict_buffer(self, buffer: HostBuffer) -> None:
+        """Evict this host buffer. Transfers that read it still finish. If there are none, it is filled no further."""
+        buffer.is_evicted = True
+        if not any(transfer.source is buffer for transfer in self.pending):
+            self.pending = [transfer for transfer in self.pending if transfer.destination is not buffer]
 
-    def spoil(self, slot: int) -> None:
-        """It does not hold what the books say. The next `work` reports that, also for what is copied until then."""
-        self._spoiled.add(slot)
+    def invalidate(self, slot: int) -> None:
+        """Record that the slot does not hold what the index says.
 
-    def wait(self, slot: int, moves: list[Move] | None = None) -> None:
-        """The slot's request sits out until it has its room in the pool, and these moves are made: by default all of
-        its slot so far."""
-        own = [move for move in self.queue if slot in (move.source, move.target)] if moves is None else moves
-        self._awaited.setdefault(slot, []).extend(own)
-
-    def waits(self, slot: int) -> bool:
-        return slot in self._awaited
-
-    def leave(self, slot: int) -> None:
-        """The slot has lost its request."""
-        self._awaited.pop(slot, None)
-
-    def ahead(self, place: Place, *, writing: bool) -> int:
-        """The positions that are copied before somebody could read or write there."""
-        moves = (move for move in self.queue if move.target == place or (writing and move.source == place))
-        return sum(len(piece) for move in moves for piece in move.pieces)
-
-    def work(self, needs: list[int], copies: bool) -> set[Place]:
-        """Do a turn's share. Returns the places that will not get what the books say, for lack of memory.
-
-        needs: by slot, the positions that the books count on. copies: False for only what the next pass requires.
+        The next `advance` reports it as lost, together with everything that was to be copied from it.
         """
-        pool = self._pool
-        spent = 0 if copies else self.piece
-        to_free = FREED_PIECES * self.piece
-        lost = {place for slot in self._spoiled for place in self._lose(slot, self.queue)}
-        self._spoiled.clear()
+        self._invalid_slots.add(slot)
+
+    def block(self, slot: int, transfers: list[Transfer] | None = None) -> None:
+        """Block the slot's request until it has its memory in the KV pool and the `transfers` are complete.
+
+        By default these are all pending transfers that read or write the slot.
+        """
+        if transfers is None:
+            transfers = [transfer for transfer in self.pending if transfer.touches(slot)]
+        self._blocked.setdefault(slot, []).extend(transfers)
+
+    def is_blocked(self, slot: int) -> bool:
+        return slot in self._blocked
+
+    def unblock(self, slot: int) -> None:
+        """Stop blocking the slot. Its transfers, if any are left, go on."""
+        self._blocked.pop(slot, None)
+
+    def count_backlog(self, location: Location, *, writing: bool) -> int:
+        """Count the tokens that must be copied before the location can be read or, with `writing`, overwritten."""
+        return sum(
+            len(piece)
+            for transfer in self.pending
+            if transfer.destination == location or (writing and transfer.source == location)
+            for piece in transfer.pieces
+        )
+
+    def advance(self, needed_tokens: list[int], has_time: bool) -> set[Location]:
+        """Free memory, unblock requests, and copy up to `piece_tokens`.
+
+        Args:
+            needed_tokens: the number of KV entries that the index counts on, by slot.
+            has_time: False to copy only what the next forward pass needs in order to fit into the KV pool.
+
+        Returns:
+            The locations that will not get what the index says, for lack of memory.
+        """
+        spent_tokens = 0 if has_time else self.piece_tokens
+        freeing_budget = FREED_PIECES * self.piece_tokens
+        lost: set[Location] = set()
+        for slot in self._invalid_slots:
+            lost |= self._cancel_dependents(slot, self.pending)
+        self._invalid_slots.clear()
         while True:
-            is_urgent = sum(pool.taken) > pool.limit + self.piece
-            to_free -= self._give_back(needs, sum(pool.taken) if is_urgent else to_free)
-            is_urgent = sum(pool.taken) > pool.limit + self.piece
-            self._let_in(needs)
-            if not self.queue:
+            max_freed = sum(self._pool.allocated) if self._exceeds_slack() else freeing_budget
+            freeing_budget -= self._free_unused(needed_tokens, max_freed)
+            is_urgent = self._exceeds_slack()
+            self._unblock_ready(needed_tokens)
+            if not self.pending:
                 return lost
-            in_the_way = [move for move in self.queue if self._holds_up(move, needs)] if pool.lack(needs) else []
-            move = self._next(in_the_way)
-            if is_urgent and (move not in in_the_way or spent >= URGENT_PIECES * self.piece):
-                lost |= self._fail((in_the_way or self.queue)[0])
-            elif move is None and to_free > 0:  # a slot waits for the room of its own source
-                lost |= self._fail(self.queue[0])
-            elif move is None or (spent + len(move.pieces[-1]) > self.piece and not is_urgent):
+            pinning = self._find_pinning_transfers(needed_tokens)
+            transfer = self._pick_next(pinning)
+            if is_urgent and (transfer not in pinning or spent_tokens >= URGENT_PIECES * self.piece_tokens):
+                # Copying will not free the memory in time for the next pass.
+                lost |= self._fail((pinning or self.pending)[0])
+            elif transfer is None and freeing_budget > 0:
+                # This is a deadlock: a slot waits for the memory that its own source occupies.
+                lost |= self._fail(self.pending[0])
+            elif transfer is None or (spent_tokens + len(transfer.pieces[-1]) > self.piece_tokens and not is_urgent):
                 return lost
             else:
-                spent += len(move.pieces[-1])
-                lost |= set() if if_memory_allows(self._advance, move) else self._fail(move)
+                spent_tokens += len(transfer.pieces[-1])
+                if not if_memory_allows(self._copy_piece, transfer):
+                    lost |= self._fail(transfer)
 
-    def _give_back(self, needs: list[int], most: int) -> int:
-        """As much of what nobody needs as the pool lacks, in whole pieces. Returns how much."""
-        pool = self._pool
+    def _exceeds_slack(self) -> bool:
+        """Return whether the slots exceed the pool's capacity by more than the one piece that `pool_slack` allows."""
+        return sum(self._pool.allocated) > self._pool.capacity_tokens + self.piece_tokens
+
+    def _free_unused(self, needed_tokens: list[int], max_tokens: int) -> int:
+        """Free unused KV entries, in whole pieces, until the pool has no shortfall. Return how many were freed."""
+        allocated = self._pool.allocated
         freed = 0
-        while freed < most and (lack := pool.lack(needs)):
-            keeps = [max(need, self._pinned(slot)) for slot, need in enumerate(needs)]
-            slot = max(range(len(needs)), key=lambda slot: pool.taken[slot] - keeps[slot])
-            if pool.taken[slot] <= keeps[slot]:
+        while freed < max_tokens and (shortfall := self._pool.shortfall(needed_tokens)):
+            in_use = [max(needed, self._count_pinned(slot)) for slot, needed in enumerate(needed_tokens)]
+            slot = max(range(len(in_use)), key=lambda slot: allocated[slot] - in_use[slot])
+            if allocated[slot] <= in_use[slot]:
                 break
-            keep = pool.taken[slot] - min(lack, most - freed)
-            keep = max(keeps[slot], keep - keep % self.piece)
-            freed += pool.taken[slot] - keep
-            pool.give_back(slot, keep)
+            length = allocated[slot] - min(shortfall, max_tokens - freed)
+            length = max(in_use[slot], length - length % self.piece_tokens)
+            freed += allocated[slot] - length
+            self._pool.shrink(slot, length)
         return freed
 
-    def _pinned(self, slot: int) -> int:
-        """The positions that moves count on. A state may not outlast any of its slot's rows."""
-        pinned = [0]
-        for move in self.queue:
-            if move.state is not None and slot in (move.source, move.target):
-                pinned.append(self._pool.taken[slot] if move.source == slot else move.state)
-            elif slot in (move.source, move.target):
-                pinned.append(max(move.pieces[0].stop, move.pieces[-1].stop))
-        return max(pinned)
+    def _count_pinned(self, slot: int) -> int:
+        """Count the slot's leading KV entries that pending transfers rely on."""
+        pinned = 0
+        for transfer in self.pending:
+            if not transfer.touches(slot):
+                continue
+            if transfer.state_position is None:
+                pinned = max(pinned, transfer.pieces[0].stop, transfer.pieces[-1].stop)
+            elif transfer.source == slot:
+                pinned = max(pinned, self._pool.allocated[slot])  # freeing any KV entry may destroy the slot's state
+            else:
+                pinned = max(pinned, transfer.state_position)
+        return pinned
 
-    def _holds_up(self, move: Move, needs: list[int]) -> bool:
-        return isinstance(move.source, int) and self._pool.taken[move.source] > needs[move.source]
-
-    def _let_in(self, needs: list[int]) -> None:
-        """Room is given in the order of arrival, so that short prompts cannot starve a long one."""
-        is_next = True
-        for slot, moves in list(self._awaited.items()):
-            if is_next := is_next and self._pool.has_room(slot, needs[slot]):
-                self._pool.grow(slot, needs[slot])
-            if self._pool.taken[slot] >= needs[slot] and not any(move in self.queue for move in moves):
-                del self._awaited[slot]
-
-    def _next(self, preferred: list[Move]) -> Move | None:
-        """They take turns, so that a short one does not wait for the end of a long one."""
-        able = [
-            move
-            for index, move in enumerate(self.queue)
-            if not any(map(move.follows, self.queue[:index]))
-            and (isinstance(move.target, Copy) or self._pool.has_room(move.target, move.state or move.pieces[-1].stop))
+    def _find_pinning_transfers(self, needed_tokens: list[int]) -> list[Transfer]:
+        """Return the transfers that keep their source slot from freeing memory which the pool is short of."""
+        if not self._pool.shortfall(needed_tokens):
+            return []
+        allocated = self._pool.allocated
+        return [
+            transfer
+            for transfer in self.pending
+            if isinstance(transfer.source, int) and allocated[transfer.source] > needed_tokens[transfer.source]
         ]
-        is_over = sum(self._pool.taken) > self._pool.limit
-        return min(able, key=lambda move: (is_over and move not in preferred, move.served), default=None)
 
-    def _advance(self, move: Move) -> None:
-        source = move.source
-        target = move.target
-        piece = move.pieces[-1]
-        rows = self._rows
+    def _unblock_ready(self, needed_tokens: list[int]) -> None:
+        """Give blocked slots their memory, and unblock those whose transfers are complete.
+
+        Memory is given strictly in the order of arrival, so that short prompts cannot starve a long one.
+        """
+        all_fit_so_far = True
+        for slot, awaited in list(self._blocked.items()):
+            all_fit_so_far = all_fit_so_far and self._pool.can_grow(slot, needed_tokens[slot])
+            if all_fit_so_far:
+                self._pool.grow(slot, needed_tokens[slot])
+            has_memory = self._pool.allocated[slot] >= needed_tokens[slot]
+            if has_memory and not any(transfer in self.pending for transfer in awaited):
+                del self._blocked[slot]
+
+    def _pick_next(self, pinning: list[Transfer]) -> Transfer | None:
+        """Pick a runnable transfer by round robin, so that a short one does not wait for the end of a long one.
+
+        While the pool is over its capacity, the `pinning` transfers go first.
+        """
+        runnable = [
+            transfer
+            for index, transfer in enumerate(self.pending)
+            if not any(map(transfer.depends_on, self.pending[:index])) and self._next_piece_fits(transfer)
+        ]
+        if sum(self._pool.allocated) > self._pool.capacity_tokens:
+            runnable = [transfer for transfer in runnable if transfer in pinning] or runnable
+        return min(runnable, key=lambda transfer: transfer.last_served, default=None)
+
+    def _next_piece_fits(self, transfer: Transfer) -> bool:
+        if isinstance(transfer.destination, HostBuffer):
+            return True
+        return self._pool.can_grow(transfer.destination, transfer.state_position or transfer.pieces[-1].stop)
+
+    def _copy_piece(self, transfer: Transfer) -> None:
+        source = transfer.source
+        destination = transfer.destination
+        piece = transfer.pieces[-1]
+        kv_cache = self._kv_cache
         saving = cast(SavingTarget, self._model)
         recurrent = cast(RecurrentTarget, self._model)
-        if isinstance(target, Copy):
+        if isinstance(destination, HostBuffer):
             assert isinstance(source, int)
-            if move.state is None:
-                target.pieces[piece.start] = saving.save_rows(rows, source, piece.stop, start=piece.start)
+            if transfer.state_position is None:
+                destination.pieces[piece.start] = saving.save_rows(kv_cache, source, piece.stop, start=piece.start)
             else:
-                target.pieces[0] = recurrent.save_state(rows, source, move.state)
+                destination.pieces[0] = recurrent.save_state(kv_cache, source, transfer.state_position)
         elif isinstance(source, int):
-            self._pool.grow(target, piece.stop)
-            self._model.copy_rows(rows, source, target, piece.stop, start=piece.start)
-        elif move.state is None:
-            self._pool.grow(target, piece.stop)
-            saving.restore_rows(rows, source.pieces[piece.start], target, piece.stop, start=piece.start)
-            self.restored += len(piece)
+            self._pool.grow(destination, piece.stop)
+            self._model.copy_rows(kv_cache, source, destination, piece.stop, start=piece.start)
+        elif transfer.state_position is None:
+            self._pool.grow(destination, piece.stop)
+            saving.restore_rows(kv_cache, source.pieces[piece.start], destination, piece.stop, start=piece.start)
+            self.restored_tokens += len(piece)
         else:
-            recurrent.restore_state(rows, source.pieces[0], target)
-        move.pieces.pop()
-        move.served = next(self._served)
-        if not move.pieces:
-            self.queue.remove(move)
+            recurrent.restore_state(kv_cache, source.pieces[0], destination)
+        transfer.pieces.pop()
+        transfer.last_served = next(self._piece_numbers)
+        if not transfer.pieces:
+            self.pending.remove(transfer)
 
-    def _fail(self, failed: Move) -> set[Place]:
-        return self._lose(failed.target, self.queue[self.queue.index(failed) :])
+    def _fail(self, transfer: Transfer) -> set[Location]:
+        """Cancel the transfer and the later ones that depend on it. Return the locations that are lost."""
+        return self._cancel_dependents(transfer.destination, self.pending[self.pending.index(transfer) :])
 
-    def _lose(self, place: Place, moves: list[Move]) -> set[Place]:
-        """It takes with it those of these moves that count on it, and their results."""
-        lost = {place}
-        for move in list(moves):
-            if move.source in lost or move.target in lost:
-                lost.add(move.target)
-                self.queue.remove(move)
+    def _cancel_dependents(self, location: Location, transfers: list[Transfer]) -> set[Location]:
+        """Cancel the `transfers` that rely on a lost location, directly or not. Return it and their destinations."""
+        lost = {location}
+        for transfer in list(transfers):
+            if transfer.source in lost or transfer.destination in lost:
+                lost.add(transfer.destination)
+                self.pending.remove(transfer)
         return lost

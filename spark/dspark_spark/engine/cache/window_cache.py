@@ -1,5 +1,8 @@
-"""The prefix cache of a target whose state is a window. A hit also ends wherever that window is still to be had: in the
-ring of a slot, or in a state that was saved within the first window. So short texts need no marks.
+"""The prefix cache for a target with sliding-window attention.
+
+The layers with a window keep only their latest KV entries, in a ring buffer. So the window is saved and restored like a
+recurrent state. But a hit can also end wherever its window is still available: in the ring of a slot, or in a state
+that was saved within the first window. Short texts therefore need no checkpoints.
 """
 
 from __future__ import annotations
@@ -9,53 +12,67 @@ from typing import cast
 from dspark.models.segments import WindowTarget
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.index import State, Text
+from dspark_spark.engine.cache.index import CachedState, CachedText
+from dspark_spark.engine.cache.prefix_cache import Matches
 from dspark_spark.engine.cache.state_cache import StateCache
-from dspark_spark.engine.cache.transfers import Copy
+from dspark_spark.engine.cache.transfers import HostBuffer
 from dspark_spark.engine.sequence import Sequence
 
 
 class WindowCache(StateCache):
-    def _longest_hit(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> tuple[Text, int]:
-        """A running request may write over the window with its next pass, so that is copied now."""
-        source, hit = super()._longest_hit(sequence, text, shared)
-        if (state := self._hit) is None or state.copy is not None or state.slot not in self.running:
-            return source, hit
-        made = (move.source for move in self.moves.queue if isinstance(move.source, Copy))
-        state.copy = next((copy for copy in made if copy.name == (source, hit)), None)  # such as for another choice
-        if state.copy is not None:
-            return source, hit
-        if (copy := if_memory_allows(cast(WindowTarget, self._model).save_state, self.rows, state.slot, hit)) is None:
-            self._texts.cut(text)
-            self._hit, sequence.marks = None, self._marks.places(text, shared, 0)
-            return Text(), 0
-        state.copy = Copy(pieces={0: copy}, name=(source, hit))
-        return source, hit
+    """A `StateCache` whose states are sliding windows."""
 
-    def _passing_states(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> list[tuple[Text, State]]:
+    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> tuple[CachedText, int]:
+        """Find the longest hit, and copy its window at once if a running request's next pass may overwrite that."""
+        source, hit = super()._find_longest_hit(sequence, text, matches)
+        state = self._hit_state
+        if state is None or state.buffer is not None or state.slot not in self.running:
+            return source, hit
+        state.buffer = self._copy_window(source, state.slot, hit)
+        if state.buffer is not None:
+            return source, hit
+        # Memory ran out, so the hit becomes a miss.
+        self._index.remove(text)
+        self._hit_state = None
+        sequence.checkpoints = self._policy.predict_branches(text, matches, 0)
+        return CachedText(), 0
+
+    def _copy_window(self, source: CachedText, slot: int, position: int) -> HostBuffer | None:
+        """Return a buffer with the window that ends at `position`, or None if memory does not suffice."""
+        key = (source, position)
+        for transfer in self.transfers.pending:
+            if isinstance(transfer.source, HostBuffer) and transfer.source.key == key:
+                return transfer.source  # it was made for another choice of the same call, for example
+        window = if_memory_allows(cast(WindowTarget, self._model).save_state, self.rows, slot, position)
+        return None if window is None else HostBuffer(pieces={0: window}, key=key)
+
+    def _find_transient_states(
+        self, sequence: Sequence, text: CachedText, matches: Matches
+    ) -> list[tuple[CachedText, CachedState]]:
         model = cast(WindowTarget, self._model)
-        slots = self._slots()
+        slots = self._slots_by_text()
+        max_hit = self._align_hit(sequence, max(matches.values(), default=0))
+        max_hit = self._limit_to_cached_taps(sequence, text, max_hit)
         found = []
-        most = self._usable(sequence, max(shared.values(), default=0))
-        if most and sequence.request.speculate and self._taps is not None:
-            most = self._usable(sequence, self._taps.cached(sequence.tokens[:most], text.salt, len(sequence.tokens)))
-        for other, count in shared.items():
-            hit = min(most, count, other.count)
-            slot = slots.get(other)
+        for other, common in matches.items():
+            hit = min(max_hit, common, other.cached_tokens)
             if not hit:
                 continue
-            if slot is not None and not self.moves.ahead(slot, writing=False) and hit in model.starts(self.rows, slot):
-                found.append((other, State(hit, slot)))
-            found += [
-                (other, State(hit, state.slot, state.copy))
-                for at, state in other.states.items()
-                if hit < at <= model.description.window and state.copy is not None
-            ]
+            slot = slots.get(other)
+            if (
+                slot is not None
+                and not self.transfers.count_backlog(slot, writing=False)
+                and hit in model.starts(self.rows, slot)
+            ):
+                found.append((other, CachedState(hit, slot)))
+            for position, state in other.states.items():
+                if hit < position <= model.description.window and state.buffer is not None:
+                    found.append((other, CachedState(hit, state.slot, state.buffer)))
         return found
 
-    def _will_hold(self, other: Sequence, text: Text, count: int) -> bool:
-        """It needs no mark if its ring reaches back so far at the end of its prompt."""
-        own = self._model.description
-        if other.prompt_length < max(own.ring, count + own.ring - own.window):
-            return count > other.computed + BLOCK
-        return super()._will_hold(other, text, count)
+    def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
+        """Set no checkpoint if the leader's ring will still hold the hit's window at the end of its prompt."""
+        target = self._model.description
+        if leader.prompt_length < max(target.ring, hit + target.ring - target.window):
+            return hit > leader.computed + BLOCK
+        return super()._arrange_future_hit(leader, leader_text, hit)

@@ -1,86 +1,102 @@
-"""Whether drafting pays at some load, by an account of what it has really gained and lost.
+"""Decides whether speculation pays at some load, from an account of the time that it has really gained and lost.
 
-The unit is the time of one step without drafts. A trial begins with a stake; every round adds the time that the target
-alone would have needed for its tokens, and takes off the time that it took. When the balance is used up, drafting
-rests, twice as long each time, and the next trial gets half the stake. So a drafter that gains nothing costs a few
-steps per rest, whatever the reason. Where the planner expects no gain, there is no trial, and a short rest instead.
+The unit of the account is the duration of one step without drafts. A *trial* of speculation starts with some credit.
+Every round adds the time that the target alone would have needed for its tokens, and subtracts the time that it took.
+When the balance falls below zero, speculation is paused with exponential backoff, and the next trial gets half the
+credit. So a drafter that gains nothing costs only a few steps for each pause, whatever the reason.
+
+Where the planner expects no gain in the first place, there is no trial, and a much shorter pause.
 """
 
 from __future__ import annotations
 
-STAKE = 8.0
-"""For one request; the luck of several evens out, so they share it. Enough that a drafter which gains a fifth outlives
-a run of bad luck nine times in ten."""
-LEAST_SHARE = 0.25
-"""Of a stake, what a trial gets after others have failed: enough for a drafter that has come to gain much."""
-MOST_STAKES = 4
-"""Gains are saved up to this many stakes: that much is lost before a change for the worse is noticed."""
-TOLL = 0.1
-"""Steps that a round of many requests must gain to count as even, and half of that for two. Drafts help some requests
-at the cost of the others, which then end late and in half-empty passes: no round's own time shows that loss."""
-STALL, PARDON_EVERY = 2.0, 256
-"""Once in so many rounds a greater loss counts as this much: a single stall says nothing about drafting."""
-REST_PER_DEBT = 100
-"""Turns of rest for each step that a trial lost beyond its stake."""
-FIRST_REST, LONGEST_REST = 256, 4096
-"""Turns between trials."""
-FIRST_EMPTY, LONGEST_EMPTY = 8, 64
-"""Turns of rest after a plan without drafts; twice as many each time that the next plan has none either."""
+TRIAL_CREDIT_STEPS = 8.0
+"""The time that a first trial may lose. With it, a drafter that gains a fifth survives bad luck nine times in ten. It
+is divided by the number of requests, since the luck of several evens out."""
+MIN_CREDIT_SHARE = 0.25
+"""The share of the credit that is left after many failed trials. It suffices for a drafter that now gains much."""
+MAX_BALANCE_CREDITS = 4
+"""The cap on the balance, as a multiple of the credit. That much is lost before a change for the worse is noticed."""
+STRAGGLER_PENALTY_STEPS = 0.1
+"""The gain that a round of many requests needs to break even. Drafts speed some requests up at the cost of the others,
+which then end late and in half-empty batches. No round's own time shows that loss."""
+STALL_LOSS_STEPS = 2.0
+"""The loss beyond which a round counts as a stall. A forgiven stall is charged only this much."""
+ROUNDS_PER_FORGIVEN_STALL = 256
+"""One stall in this many rounds is forgiven, since a single one says nothing about speculation."""
+PAUSE_STEPS_PER_DEBT = 100
+"""The steps of pause for each step that a trial has lost beyond its credit, which keeps that loss to about 1 %."""
+MIN_PAUSE_STEPS = 256
+"""The pause after a first failed trial. It doubles with each further failure."""
+MAX_PAUSE_STEPS = 4096
+"""The longest pause between two trials."""
+MIN_EMPTY_PLAN_PAUSE_STEPS = 8
+"""The pause after a plan without drafts. It doubles each time that the next plan has none either."""
+MAX_EMPTY_PLAN_PAUSE_STEPS = 64
+"""The longest pause after a plan without drafts."""
 
 
-def toll(requests: int) -> float:
-    """`TOLL` for a round of so many requests."""
-    return TOLL * (1 - 1 / requests)
+def straggler_penalty(requests: int) -> float:
+    """Return the steps that a round must gain: none for one request, and half of the full penalty for two."""
+    return STRAGGLER_PENALTY_STEPS * (1 - 1 / requests)
 
 
 class DraftAccount:
-    """The account of one kind of load, of about so many `requests`. rest_left: turns in which it asks for no drafts."""
+    """The gains and losses of speculation at a load of about `requests` decoding requests."""
 
     def __init__(self, requests: int) -> None:
-        self._stake = self._balance = STAKE / requests
-        self._toll = toll(requests)
-        self.rest_left = 0
-        self._next_rest = FIRST_REST
-        self._next_empty = FIRST_EMPTY
-        self._pardon_in = 0
-        self.warm = False  # the first round of a trial also brings the worker's context up to date
+        self.pause_steps_left = 0
+        self.is_warm = False
+        """Whether the trial is past its first round. That also updates the worker's context, so it is not counted."""
+        self._credit = TRIAL_CREDIT_STEPS / requests
+        self._balance = self._credit
+        self._penalty = straggler_penalty(requests)
+        self._next_pause_steps = MIN_PAUSE_STEPS
+        self._next_empty_plan_pause_steps = MIN_EMPTY_PLAN_PAUSE_STEPS
+        self._rounds_until_forgiving = 0
 
     @property
-    def resting(self) -> bool:
-        return self.rest_left > 0
+    def is_paused(self) -> bool:
+        return self.pause_steps_left > 0
 
     @property
-    def promising(self) -> bool:
-        """Whether the last plan had drafts."""
-        return self._next_empty == FIRST_EMPTY
+    def last_plan_had_drafts(self) -> bool:
+        return self._next_empty_plan_pause_steps == MIN_EMPTY_PLAN_PAUSE_STEPS
 
-    def pass_turn(self) -> bool:
-        """A turn of the rest goes by; True when it was the last before a new trial."""
-        self.rest_left -= 1
-        return not self.rest_left and self.promising
+    def count_paused_step(self) -> bool:
+        """Count one step of the pause. Return whether a new trial starts now."""
+        self.pause_steps_left -= 1
+        return self.pause_steps_left == 0 and self.last_plan_had_drafts
 
-    def planned(self, drafts: int) -> None:
-        """A new plan has so many drafts."""
+    def record_plan(self, drafts: int) -> None:
+        """Record the number of drafts in a new plan, and pause if it has none."""
         if drafts:
-            self._next_empty = FIRST_EMPTY
+            self._next_empty_plan_pause_steps = MIN_EMPTY_PLAN_PAUSE_STEPS
         else:
-            self.rest_left, self._next_empty = self._next_empty, min(2 * self._next_empty, LONGEST_EMPTY)
+            self.pause_steps_left = self._next_empty_plan_pause_steps
+            self._next_empty_plan_pause_steps = min(2 * self.pause_steps_left, MAX_EMPTY_PLAN_PAUSE_STEPS)
 
-    def book(self, gain: float) -> None:
-        """A round with drafts has saved `gain` steps."""
-        if not self.warm:
-            self.warm = True
+    def record_gain(self, gain_steps: float) -> None:
+        """Record the time that a round with drafts has saved, which may be negative. Pause if the credit is spent."""
+        if not self.is_warm:
+            self.is_warm = True
             return
-        self._pardon_in -= 1
-        if gain < -STALL and self._pardon_in <= 0:
-            gain = -STALL
-            self._pardon_in = PARDON_EVERY
-        self._balance += gain - self._toll
-        if self._balance >= MOST_STAKES * self._stake:
-            self._balance = MOST_STAKES * self._stake
-            self._next_rest = FIRST_REST
+        self._rounds_until_forgiving -= 1
+        if gain_steps < -STALL_LOSS_STEPS and self._rounds_until_forgiving <= 0:
+            gain_steps = -STALL_LOSS_STEPS
+            self._rounds_until_forgiving = ROUNDS_PER_FORGIVEN_STALL
+        self._balance += gain_steps - self._penalty
+        max_balance = MAX_BALANCE_CREDITS * self._credit
+        if self._balance >= max_balance:
+            self._balance = max_balance
+            self._next_pause_steps = MIN_PAUSE_STEPS
         elif self._balance < 0:
-            self.rest_left = min(max(self._next_rest, round(-self._balance * REST_PER_DEBT)), LONGEST_REST)
-            self._next_rest = min(2 * self._next_rest, LONGEST_REST)
-            self._balance = self._stake * max(LEAST_SHARE, FIRST_REST / self._next_rest)
-            self.warm = False
+            self._pause()
+
+    def _pause(self) -> None:
+        """End a failed trial, and set the credit of the next one."""
+        steps_for_debt = round(-self._balance * PAUSE_STEPS_PER_DEBT)
+        self.pause_steps_left = min(max(self._next_pause_steps, steps_for_debt), MAX_PAUSE_STEPS)
+        self._next_pause_steps = min(2 * self._next_pause_steps, MAX_PAUSE_STEPS)
+        self._balance = self._credit * max(MIN_CREDIT_SHARE, MIN_PAUSE_STEPS / self._next_pause_steps)
+        self.is_warm = False

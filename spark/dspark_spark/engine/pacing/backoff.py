@@ -1,8 +1,10 @@
-"""Whether a turn asks for drafts, and how much else it does while drafting rests: one state machine.
+"""The state machine that says whether a step asks for drafts, and what else it does while speculation is paused.
 
-Its input is whether drafts pay at the turn's load, which that load's account says (`account`). So it sees earlier
-rounds and the number of requests, and nothing of the round at hand. docs/concepts/rounds-and-rows.md has the table of
-its states.
+A paused engine should be as fast as one that never speculates. So most of its steps are not timed, and some skip prompt
+lookup too.
+
+The input is whether drafts pay at the step's load, as `account` has found. So the state depends on earlier rounds and
+on the number of requests, and on nothing of the current round. docs/concepts/rounds-and-rows.md lists the transitions.
 """
 
 from __future__ import annotations
@@ -10,79 +12,89 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 
-PLAIN_TURNS = 5
-"""Turns that put their bookkeeping off. Its code has left the processor's caches each time, so it takes 5 % of a small
-model's step."""
-BARE_TURNS = 15
-"""The same where rows are dear and several requests decode: a copy that is found late loses little there."""
-DIP_TURNS = 3
-"""A client's next request often follows its last at once, and for the round between them a worker would have to take in
-the text of all the others."""
+PLAIN_STEPS = 5
+"""The number of untimed steps between two timed ones. Each forward pass evicts the bookkeeping code from the CPU's
+caches, so running it takes 5 % of a small model's step."""
+BARE_STEPS = 15
+"""The number of untimed steps where verification is expensive and several requests decode. A lookup draft that is found
+late loses little there."""
+DIP_STEPS = 3
+"""The number of steps for which a fall in the load does not resume speculation. A client's next request often follows
+its last at once, and for the one round between them a worker would have to prefill the texts of all other requests."""
 
 
 class State(Enum):
-    """DRAFTING alone asks workers."""
+    """The kind of an engine step. Speculation with workers is paused in all states but DRAFTING."""
 
     DRAFTING = auto()
+    """The step asks workers for drafts, runs prompt lookup, and is timed."""
     WATCHING = auto()
-    """The turn is timed, and looks for copies."""
+    """The step runs prompt lookup, and is timed."""
     PLAIN = auto()
-    """It looks for copies, and is not timed."""
+    """The step runs prompt lookup, and is not timed."""
     BARE = auto()
-    """It does neither: rows are so dear that only long matches pay, and those outlast this state."""
+    """The step does neither. Verification is so expensive that only long matches pay, and those outlast this state."""
     DIP = auto()
-    """As WATCHING. Drafts would pay, but only because the load has just fallen."""
+    """The step acts as in WATCHING. Drafts would pay, but only because the load has just fallen."""
 
 
 _UNTIMED = (State.PLAIN, State.BARE)
 
 
-class Rest:
-    """rows_are_dear: whether they are, for so many requests. load: the requests that the state is for."""
+class Backoff:
+    """The state of the current step. `is_verification_expensive` takes a number of requests."""
 
-    def __init__(self, rows_are_dear: Callable[[int], bool]) -> None:
-        self._rows_are_dear = rows_are_dear
+    def __init__(self, is_verification_expensive: Callable[[int], bool]) -> None:
         self.state = State.DRAFTING
         self.load = 0
-        self._left = 0  # further turns of this state
+        """The number of requests that the state was chosen for. During a dip it is the number before the dip."""
+        self._is_verification_expensive = is_verification_expensive
+        self._steps_left = 0
+        """The number of further steps for which the state lasts."""
 
     @property
-    def rests(self) -> bool:
+    def is_paused(self) -> bool:
         return self.state is not State.DRAFTING
 
     @property
     def is_timed(self) -> bool:
         return self.state not in _UNTIMED
 
-    def begin(self, requests: int, *, drafts_pay: bool) -> None:
-        """A turn of so many requests begins."""
-        self.state, self._left = self._once_drafts_pay(requests) if drafts_pay else self._while_they_do_not(requests)
+    def begin_step(self, requests: int, *, drafts_pay: bool) -> None:
+        """Choose the state of a step with this many requests."""
+        if drafts_pay:
+            self.state, self._steps_left = self._choose_resuming_state(requests)
+        else:
+            self.state, self._steps_left = self._choose_paused_state(requests)
         if self.state is not State.DIP:
             self.load = requests
 
-    def end(self, requests: int) -> None:
-        """A turn begins in which no request could take drafts, so there is nothing to rest from."""
+    def reset(self, requests: int) -> None:
+        """Begin a step in which no request could take a worker's drafts, so that there is nothing to pause."""
         self.state = State.DRAFTING
         self.load = requests
 
-    def copied(self) -> None:
-        """A copy pays in this turn: its time is news, and the next turn is likely to have one too."""
+    def record_lookup_draft(self) -> None:
+        """Time this step, since it verifies a lookup draft, and the next, which is likely to have one too."""
         if self.state in (State.WATCHING, State.PLAIN):
             self.state = State.WATCHING
-            self._left = 1
+            self._steps_left = 1
 
-    def _once_drafts_pay(self, requests: int) -> tuple[State, int]:
-        if not self.rests or requests >= self.load:
+    def _choose_resuming_state(self, requests: int) -> tuple[State, int]:
+        if not self.is_paused or requests >= self.load:
             return State.DRAFTING, 0
         if self.state is not State.DIP:
-            return State.DIP, DIP_TURNS - 1
-        return (State.DIP, self._left - 1) if self._left else (State.DRAFTING, 0)
+            return State.DIP, DIP_STEPS - 1
+        if self._steps_left:
+            return State.DIP, self._steps_left - 1
+        return State.DRAFTING, 0
 
-    def _while_they_do_not(self, requests: int) -> tuple[State, int]:
-        if self._left and self.state not in (State.DRAFTING, State.DIP):
-            return self.state, self._left - 1
+    def _choose_paused_state(self, requests: int) -> tuple[State, int]:
+        if self._steps_left and self.state not in (State.DRAFTING, State.DIP):
+            return self.state, self._steps_left - 1
         if self.state is not State.WATCHING:
             return State.WATCHING, 0
-        if not self._rows_are_dear(requests):
-            return State.PLAIN, PLAIN_TURNS - 1
-        return State.BARE, (BARE_TURNS if requests > 1 else PLAIN_TURNS) - 1
+        if not self._is_verification_expensive(requests):
+            return State.PLAIN, PLAIN_STEPS - 1
+        steps = BARE_STEPS if requests > 1 else PLAIN_STEPS
+        return State.BARE, steps - 1

@@ -1,21 +1,21 @@
-"""How deep to draft in the next round: most expected tokens per second.
+"""Chooses how many drafts each request asks for in the next round, for the most expected tokens per second.
 
-Everything that the plan looks at was fixed before the round's first draw: how often drafts of earlier rounds were
-accepted, how long earlier steps took, how many requests decode. So its choice is stale by construction, which together
-with fresh random numbers in every round keeps the ratio lane exact (see `dspark.sampling.stopping_rules`); the other
-lanes need nothing. What the worker says of the drafts themselves, confidences, decides only in `early_stop`, where a
-stopping rule sees them in the order in which they were made.
+The package's docstring states the cost model. Its acceptance rates are estimated for each draft position on three
+levels: a fixed prior, the history of the acceptance mode (`Lane`), and the history of the request. Each level is the
+prior of the next. Histories decay towards the optimistic prior, so a depth that was given up is tried again. Whether to
+draft at all is measured instead of estimated (`account`).
 
-With experts, the time of a pass tells of its tokens, rejected drafts included. It is learned when the pass is over, and
-a round keeps the times with which it was asked for, so it decides only about rounds that have not drawn yet.
+Invariants:
 
-Because times of this machine enter, the depths of two runs differ: a seeded text of the ratio lane is then no longer
-the same twice, its law is. Texts of the match and greedy lanes do not depend on depth.
+- A plan never sees a token or a draft distribution of its round. All its inputs were fixed before the round's first
+  draw: earlier acceptance, earlier timings, and the number of requests. Together with fresh random numbers in every
+  round, this keeps the ratio mode exact (see `dspark.sampling.stopping_rules`). The other modes need nothing.
+- The drafter's confidences count only in `early_stop`, where a stopping rule sees them in the order of their making.
+- With a MoE target, the time of a pass reveals something about its tokens, rejected drafts included. That time is
+  learned after the pass, and a round keeps the times with which it was planned. So it affects only later rounds.
 
-Acceptance estimates fade towards an optimistic prior, so that a depth that was given up is tried again. Whether to
-draft at all is not estimated but measured (`account`).
-
-It never sees a token or a row of the round at hand.
+Since the machine's timings enter, two runs choose different depths. A seeded text of the ratio mode then differs
+between runs, although its distribution is the same. Texts of the match and greedy modes do not depend on the depth.
 
 Source: DSpark paper 2607.05147, section 5: throughput, with past rounds in place of confidences.
 """
@@ -31,346 +31,376 @@ from statistics import median
 
 from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, survivals
 from dspark_proto import Lane
-from dspark_spark.engine.pacing.account import DraftAccount, toll
-from dspark_spark.engine.pacing.draft_times import RECENT, DraftLine, DraftTimes
-from dspark_spark.engine.pacing.step_times import StepTimes
+from dspark_spark.engine.pacing.account import DraftAccount, straggler_penalty
+from dspark_spark.engine.pacing.draft_times import RECENT_SAMPLES, DraftLine, DraftTimes
+from dspark_spark.engine.pacing.step_times import PassTimes
 from dspark_spark.engine.prompt_lookup.choice import Plan
 
 logger = logging.getLogger(__name__)
 
-KEEP = 0.98
-"""What is left of an observation after a turn: half is gone after 34."""
-PRIOR_RATE, PRIOR_WEIGHT = 0.8, 4.0
-"""Acceptance of a position that nothing is known of, and how many observations that guess is worth."""
+DECAY_PER_STEP = 0.98
+"""The weight that an observation of acceptance keeps after one step. Its half-life is 34 steps."""
+PRIOR_RATE = 0.8
+"""The acceptance rate that is assumed for a draft position without observations."""
+PRIOR_WEIGHT = 4.0
+"""The number of observations that `PRIOR_RATE` counts as in the estimate for an acceptance mode."""
 LANE_WEIGHT = 8.0
-"""How many observations of a request its lane's rate is worth."""
-TRIAL_KEEP = 0.1
-"""What is left of older observations when a trial begins."""
-LONGEST_STANDING = 8
-"""Turns for which a plan stands: one turn changes the estimates little, and planning takes 3 % of a small model's step.
-It stands only for the same requests."""
-STANDING_PLANS = 2
-"""One for each of the request groups that take turns."""
-DEAR_ROW = 0.3
-"""Where a further row costs more than this share of a token's time, only long copies pay."""
-CHEAP_DRAFTS = 0.25
-"""A draft model's drafts are cheap if they take less than this share of the rows that verify them."""
+"""The number of observations that the rate of its acceptance mode counts as in the estimate for a request."""
+DECAY_AT_TRIAL = 0.1
+"""The weight that older observations keep when speculation resumes after a failed trial."""
+MAX_PLAN_AGE_STEPS = 8
+"""The number of steps for which the same requests reuse a plan. One step changes the estimates little, and planning
+takes 3 % of a small model's step."""
+MAX_CACHED_PLANS = 2
+"""The number of plans that are kept for reuse: one for each request group."""
+EXPENSIVE_VERIFICATION_SHARE = 0.3
+"""Verification is expensive if one draft for each request lengthens a step by more than this share. Only long lookup
+drafts pay then."""
+CHEAP_DRAFTING_SHARE = 0.25
+"""A draft model's drafts are cheap if making them takes less than this share of the time for verifying them."""
 
 
 @dataclass
 class AcceptanceHistory:
-    """How often draft i was accepted when all before it were; old observations fade. Lists of length depth."""
+    """Decaying counts of how often each draft position was reached, and how often its draft was then accepted."""
 
     depth: int
-    _taken: list[float] = field(init=False)
+    _accepted: list[float] = field(init=False)
     _reached: list[float] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._taken, self._reached = [0.0] * self.depth, [0.0] * self.depth
+        self._accepted = [0.0] * self.depth
+        self._reached = [0.0] * self.depth
 
-    def fade(self, keep: float = KEEP) -> None:
-        """One turn has passed, or more are to be forgotten."""
-        self._taken = [value * keep for value in self._taken]
-        self._reached = [value * keep for value in self._reached]
+    def decay(self, factor: float = DECAY_PER_STEP) -> None:
+        """Multiply the weight of all observations so far by `factor`."""
+        self._accepted = [value * factor for value in self._accepted]
+        self._reached = [value * factor for value in self._reached]
 
     def record(self, verified: int, accepted: int) -> None:
-        """A round judged `verified` drafts and took the first `accepted`; those behind a rejected one say nothing."""
+        """Record a round that accepted the first `accepted` of its drafts. Those after a rejected one say nothing."""
         for position in range(min(accepted + 1, verified)):
             self._reached[position] += 1
-            self._taken[position] += position < accepted
+            if position < accepted:
+                self._accepted[position] += 1
 
     def rates(self, prior: Sequence[float], weight: float) -> list[float]:
-        """Estimated acceptance of each position, given that it is reached; `prior` counts as `weight` observations."""
-        counted = zip(self._taken, self._reached, prior, strict=True)
-        return [(taken + weight * guess) / (reached + weight) for taken, reached, guess in counted]
+        """Return each position's acceptance rate, given that it is reached. `prior` counts as `weight` observations."""
+        counts = zip(self._accepted, self._reached, prior, strict=True)
+        return [(accepted + weight * guess) / (reached + weight) for accepted, reached, guess in counts]
 
 
 @dataclass(slots=True)
-class TurnTimes:
-    """A turn's decode rows, the tokens that came of them, and seconds. draft_s: None without drafts.
+class StepTiming:
+    """The measurements of one engine step, from which the planner learns."""
 
-    prefill: prompts shared the pass, so `verify_s` and `sample_s` say nothing about these rows. depth: of the
-    workers' deepest chain. copied_rows, copied_tokens: the part of `rows` and `tokens` that is due to copies.
-    requests: those that the rows belong to.
-    """
-
-    rows: int
-    tokens: int
+    batch_tokens: int
+    """The anchors and drafts of the decoding requests."""
+    committed_tokens: int
     verify_s: float
     sample_s: float
     draft_s: float | None
-    prefill: bool = False
+    """The wait for the workers' drafts, or None if the step says nothing about drafting."""
+    has_prefill: bool = False
+    """Whether prompts shared the pass, so that `verify_s` and `sample_s` say nothing about `batch_tokens`."""
     depth: int = 0
-    copied_rows: int = 0
-    copied_tokens: int = 0
+    """The depth of the workers' deepest chain."""
+    lookup_drafts: int = 0
+    """The part of `batch_tokens` that came from prompt lookup."""
+    lookup_accepted: int = 0
+    """The part of `committed_tokens` that came from prompt lookup."""
     requests: int = 1
+    """The number of decoding requests in the pass."""
 
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """What the rounds of a load take, as it was known when `passes` was drawn.
+    """A snapshot of the cost model for one load. Each curve gives seconds by the number of batch tokens."""
 
-    By rows: passes; target: those with sampling; rounds: those with the usual drafting too.
-    """
-
-    passes: StepCurve
+    forward: StepCurve
+    """The forward pass alone."""
     target: StepCurve
-    rounds: StepCurve
+    """The forward pass and sampling."""
+    whole_round: StepCurve
+    """The forward pass, sampling, and the median wait for drafts."""
     drafting: DraftLine
 
 
 @dataclass(slots=True)
-class StandingPlan:
-    """The arguments and the result of a `plan`. tokens: by slot and depth, what a round is expected to commit."""
+class CachedPlan:
+    """The arguments and the result of `DepthPlanner.plan`, which are kept for reuse."""
 
     limits: Mapping[int, tuple[Lane, int]]
-    rows: int
+    batch_tokens: int
     depths: dict[int, int]
-    tokens: dict[int, list[float]]
-    turns: int = 1
+    expected_tokens: dict[int, list[float]]
+    """The expected acceptance length, by slot and then by depth."""
+    age_steps: int = 1
 
 
 @dataclass(slots=True)
-class LoadKind:
-    """What is known of one kind of load: of about so many requests, in these lanes.
-
-    row_times: sampling, per row. rounds: how many with drafts have been timed.
-    """
+class LoadStats:
+    """The measurements for one *load*: a set of acceptance modes, and a number of requests within a power of two."""
 
     account: DraftAccount
     draft_times: DraftTimes = field(default_factory=DraftTimes)
-    row_times: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT))
-    rounds: int = 0
+    sampling_times_s: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT_SAMPLES))
+    """The recent times of sampling, per batch token."""
+    timed_rounds: int = 0
+    """The number of rounds whose drafting has been timed."""
     costs: Costs | None = None
 
 
 class DepthPlanner:
-    """Plans the depths of a turn. depth: the deepest proposal; measure: see `forward_timer`.
+    """Plans the depths of each step, and learns from its outcome.
 
-    in_passes: each draft takes the drafter a pass of its own. even_passes: as in the target's `Description`.
+    Args:
+        depth: the most drafts that the drafter can propose.
+        max_batch_tokens: the most anchors and drafts that one pass can have.
+        measure: times a forward pass over a number of tokens. See `forward_timer`.
+        in_passes: whether the drafter is autoregressive, so that each draft takes it a pass.
+        even_passes: whether the target's passes take the same time for any tokens, which is not so with MoE.
     """
 
     def __init__(
         self,
         depth: int,
-        most_rows: int,
+        max_batch_tokens: int,
         measure: Callable[[int], float],
         *,
         in_passes: bool = False,
         even_passes: bool = True,
     ) -> None:
-        self._in_passes = in_passes
+        self._is_autoregressive = in_passes
         self._even_passes = even_passes
-        self._depth = depth
-        self._most_rows = most_rows
+        self._max_depth = depth
+        self._max_batch_tokens = max_batch_tokens
         self._measure = measure
-        self._times: StepTimes | None = None
-        self._lanes: dict[Lane, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
-        self._requests: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
-        self._kinds: dict[tuple[int, frozenset[Lane]], LoadKind] = {}
-        self._kind = LoadKind(DraftAccount(1))
+        self._times: PassTimes | None = None
+        self._lane_history: dict[Lane, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
+        self._request_history: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
+        self._loads: dict[tuple[int, frozenset[Lane]], LoadStats] = {}
+        self._load = LoadStats(DraftAccount(1))
         self._decoding = 1
-        self._standing: list[StandingPlan] = []  # the one that was last asked for comes first
-        self._outcomes: list[tuple[int, Lane, int, int]] = []
+        self._plans: list[CachedPlan] = []  # the one that was last asked for comes first
+        self._pending_outcomes: list[tuple[int, Lane, int, int]] = []
 
-    def begin(self, decoding: int, lanes: frozenset[Lane]) -> bool:
-        """A turn of so many requests begins, of which some can draft, in these lanes; whether they should."""
+    def begin_step(self, decoding: int, lanes: frozenset[Lane]) -> bool:
+        """Select the load of a new step, and return whether it should ask for drafts.
+
+        `decoding` is the number of its requests, and `lanes` has the acceptance modes of those that can take drafts.
+        """
         key = (decoding.bit_length(), lanes)
-        if key not in self._kinds:
-            self._kinds[key] = LoadKind(DraftAccount(decoding))
-        self._kind = self._kinds[key]
+        if key not in self._loads:
+            self._loads[key] = LoadStats(DraftAccount(decoding))
+        self._load = self._loads[key]
         self._decoding = decoding
-        account = self._kind.account
-        if account.resting and account.pass_turn():
-            logger.info("drafting is tried again")
-            self._take_outcomes()
-            for history in (*(self._lanes[lane] for lane in lanes), *self._requests.values()):
-                history.fade(TRIAL_KEEP)
-        return not account.resting
+        account = self._load.account
+        if account.is_paused and account.count_paused_step():
+            logger.info("speculation resumes for a trial")
+            self._apply_outcomes()
+            for history in (*(self._lane_history[lane] for lane in lanes), *self._request_history.values()):
+                history.decay(DECAY_AT_TRIAL)
+        return not account.is_paused
 
     def will_draft(self, decoding: int, lanes: frozenset[Lane]) -> bool:
-        """Whether such a load is likely to ask for drafts."""
-        kind = self._kinds.get((decoding.bit_length(), lanes))
-        return kind is None or (kind.account.promising and not kind.account.resting)
+        """Return whether such a load is likely to ask for drafts."""
+        stats = self._loads.get((decoding.bit_length(), lanes))
+        return stats is None or (stats.account.last_plan_had_drafts and not stats.account.is_paused)
 
-    def plan(self, limits: Mapping[int, tuple[Lane, int]], rows: int) -> dict[int, int]:
-        """Depth by slot.
+    def plan(self, limits: Mapping[int, tuple[Lane, int]], batch_tokens: int) -> dict[int, int]:
+        """Return the number of drafts to ask for, by slot.
 
         Args:
-            limits: every decoding request: its lane, and how many drafts it could take (0 when it cannot draft).
-            rows: decode rows of the step without drafts. A prompt in the same pass does not count: it would make
+            limits: the acceptance mode of each decoding request and the most drafts that it can take, by slot.
+            batch_tokens: the tokens of the step without drafts. A prompt in the same pass does not count: it would make
                 drafts look cheap, and they save none of its time.
         """
-        plans = self._standing
-        account = self._kind.account
-        if account.resting or not any(limit for _, limit in limits.values()):
+        plans = self._plans
+        account = self._load.account
+        if account.is_paused or not any(limit for _, limit in limits.values()):
             plans.clear()
             return dict.fromkeys(limits, 0)
         if len(plans) > 1 and plans[1].limits.keys() == limits.keys():
-            plans.reverse()
-        last = plans.pop(0) if plans and plans[0].limits.keys() == limits.keys() else None
-        longest = min(self._kind.rounds, LONGEST_STANDING)  # each of the first rounds is news
-        if last and last.turns < longest and last.rows == rows and last.limits == limits:
-            last.turns += 1
+            plans.reverse()  # the other request group is up
+        plan = plans.pop(0) if plans and plans[0].limits.keys() == limits.keys() else None
+        max_age = min(self._load.timed_rounds, MAX_PLAN_AGE_STEPS)  # each of the first rounds changes the estimates
+        if plan and plan.age_steps < max_age and plan.batch_tokens == batch_tokens and plan.limits == limits:
+            plan.age_steps += 1
         else:
-            self._fade(limits, last.turns if last else 1)
-            last = self._new_plan(limits, rows)
-            plans = [other for other in plans[: STANDING_PLANS - 1] if other.limits.keys().isdisjoint(limits)]
-        self._standing = [] if account.resting else [last, *plans]
-        return last.depths
+            self._decay_histories(limits, plan.age_steps if plan else 1)
+            plan = self._make_plan(limits, batch_tokens)
+            plans = [other for other in plans[: MAX_CACHED_PLANS - 1] if other.limits.keys().isdisjoint(limits)]
+        self._plans = [] if account.is_paused else [plan, *plans]  # a plan without drafts starts a pause
+        return plan.depths
 
     def plan_ahead(self) -> None:
-        """Renew a plan whose time is over. Call it while a worker drafts: the next STEP then need not wait for that."""
-        if self._standing and (last := self._standing[0]).turns >= LONGEST_STANDING:
-            self.plan(last.limits, last.rows)
-            if self._standing:
-                self._standing[0].turns = 0
+        """Renew an expired plan. Call this while a worker drafts, so that the next STEP message need not wait."""
+        if self._plans and self._plans[0].age_steps >= MAX_PLAN_AGE_STEPS:
+            expired = self._plans[0]
+            self.plan(expired.limits, expired.batch_tokens)
+            if self._plans:
+                self._plans[0].age_steps = 0
 
-    def _new_plan(self, limits: Mapping[int, tuple[Lane, int]], rows: int) -> StandingPlan:
-        rates = {slot: self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
-        depths = self._depths(limits, list(rates.values()), Load(len(limits), rows))
-        tokens = {slot: list(accumulate(map(float, survivals(r)), initial=1.0)) for slot, r in rates.items()}
-        return StandingPlan(limits, rows, depths, tokens)
+    def _make_plan(self, limits: Mapping[int, tuple[Lane, int]], batch_tokens: int) -> CachedPlan:
+        rates = {slot: self._estimate_rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
+        depths = self._choose_depths(limits, list(rates.values()), Load(len(limits), batch_tokens))
+        expected_tokens = {slot: list(accumulate(map(float, survivals(rates[slot])), initial=1.0)) for slot in rates}
+        return CachedPlan(limits, batch_tokens, depths, expected_tokens)
 
-    def _depths(self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load) -> dict[int, int]:
+    def _choose_depths(
+        self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load
+    ) -> dict[int, int]:
+        """Find the total number of drafts with the best throughput, and spend it on the likeliest drafts."""
         costs = self._costs(load.requests)
-        # A first draft's time counts for no drafts too: else a drafter that was slow once would never be timed again.
+        no_drafts_s = costs.target.seconds(load.rows)
+        # Not drafting is charged a first draft too. Otherwise a drafter that was slow once would never be timed again.
         curve = costs.target.plus(costs.drafting.seconds(1), 0.0)
-        toll_s = toll(load.requests) * costs.target.seconds(load.rows)  # a trial that expects less is bound to fail
-        budget = best_budget([survivals(r) for r in rates], load, curve, toll_s, costs.drafting.each_s)
-        self._kind.account.planned(budget)
-        depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
-        rows_s = float(costs.target.seconds(load.rows + budget) - costs.target.seconds(load.rows))
-        is_cheap = load.requests == 1 and 0 < costs.drafting.seconds(budget) < CHEAP_DRAFTS * rows_s
-        return {slot: min(limit, self._with_spares(lane, paid, is_cheap)) for (slot, (lane, limit)), paid in depths}
+        penalty_s = straggler_penalty(load.requests) * no_drafts_s  # a trial that expects less gain is bound to fail
+        budget = best_budget([survivals(chain) for chain in rates], load, curve, penalty_s, costs.drafting.per_draft_s)
+        self._load.account.record_plan(budget)
+        depths = admit(FixedBudget(budget), rates, load)
+        verification_s = float(costs.target.seconds(load.rows + budget) - no_drafts_s)
+        is_cheap = load.requests == 1 and 0 < costs.drafting.seconds(budget) < CHEAP_DRAFTING_SHARE * verification_s
+        return {
+            slot: min(limit, self._add_spare_drafts(lane, depth, is_cheap))
+            for (slot, (lane, limit)), depth in zip(limits.items(), depths, strict=True)
+        }
 
-    def _with_spares(self, lane: Lane, paid: int, is_cheap: bool) -> int:
-        """A block's drafts cost the worker little, greedy ones least, and confidences tell good rounds from bad ones.
+    def _add_spare_drafts(self, lane: Lane, depth: int, is_cheap: bool) -> int:
+        """Return how many drafts to ask for, where `depth` drafts pay on average.
 
-        So more are asked for than pay on average, and the early stop spends rows only on those that will hold. The same
-        goes for a draft model's greedy chain, which ends by itself in doubt, where its passes are cheap beside rows.
+        Further drafts cost a block drafter little, and greedy ones least. Their confidences tell good rounds from bad
+        ones, so the early stop verifies them only where they are likely to be accepted. The same goes for a draft
+        model's greedy chain, which ends by itself when in doubt, provided that its drafting `is_cheap`.
         """
-        if not paid or (self._in_passes and not (is_cheap and lane is Lane.GREEDY)):
-            return paid
-        return 2 * paid + 1 if lane is Lane.GREEDY else paid + 1
+        if not depth or (self._is_autoregressive and not (is_cheap and lane is Lane.GREEDY)):
+            return depth
+        return 2 * depth + 1 if lane is Lane.GREEDY else depth + 1
 
     def curve(self, requests: int) -> StepCurve:
-        """Times of whole rounds of so many requests by their rows: drafting, the pass and sampling."""
-        return self._costs(requests).rounds
+        """Return the time of a whole round of this many requests by its batch tokens: drafting, pass and sampling."""
+        return self._costs(requests).whole_round
 
     def _costs(self, requests: int) -> Costs:
-        """Of the load at hand, with so many requests in a pass. They are added up anew with each curve of passes."""
-        kind = self._kind
-        passes = self._step_times().curve(requests)
-        if kind.costs is None or kind.costs.passes is not passes:
-            target = passes.plus(0.0, median(kind.row_times))
-            drafting = kind.draft_times.line()
-            kind.costs = Costs(passes, target, target.plus(drafting.usual_s, 0.0), drafting)
-        return kind.costs
+        """Return the costs of the current load with this many requests in a pass. They follow each new pass curve."""
+        stats = self._load
+        forward = self._pass_times().curve(requests)
+        if stats.costs is None or stats.costs.forward is not forward:
+            target = forward.plus(0.0, median(stats.sampling_times_s))
+            drafting = stats.draft_times.line()
+            stats.costs = Costs(forward, target, target.plus(drafting.median_s, 0.0), drafting)
+        return stats.costs
 
-    def without_copies(self, depths: Mapping[int, int], requests: int) -> Plan:
-        """What a round of so many requests is expected to be if they ask a worker for the planned depths."""
+    def estimate_without_lookup(self, depths: Mapping[int, int], requests: int) -> Plan:
+        """Estimate a round in which workers draft to the planned `depths`. Prompt lookup must beat this baseline."""
         costs = self._costs(requests)
-        kept = {slot: (depth, self.expected_tokens(slot, depth) - 1) for slot, depth in depths.items() if depth}
-        rows = requests + sum(n for n, _ in kept.values())
-        tokens = requests + sum(more for _, more in kept.values())
-        draft_s = costs.drafting.seconds(max(depths.values())) if kept else 0.0
-        seconds = float(costs.target.seconds(rows)) + draft_s
-        return Plan(costs.target, rows, tokens, seconds, kept, draft_s, 0.0 if kept else requests * toll(requests))
+        drafts = {slot: (depth, self.expected_tokens(slot, depth) - 1) for slot, depth in depths.items() if depth}
+        batch_tokens = requests + sum(depth for depth, _ in drafts.values())
+        committed_tokens = requests + sum(accepted for _, accepted in drafts.values())
+        draft_s = costs.drafting.seconds(max(depths.values())) if drafts else 0.0
+        seconds = float(costs.target.seconds(batch_tokens)) + draft_s
+        penalty_tokens = 0.0 if drafts else requests * straggler_penalty(requests)
+        return Plan(costs.target, batch_tokens, committed_tokens, seconds, drafts, draft_s, penalty_tokens)
 
-    def rows_are_dear(self, requests: int) -> bool:
-        """Whether a further row costs a step of so many requests more than `DEAR_ROW`.
+    def is_verification_expensive(self, requests: int) -> bool:
+        """Return whether one draft for each request lengthens a step by more than `EXPENSIVE_VERIFICATION_SHARE`.
 
-        It is the mean of one for each request: between neighbouring sizes the curve has mostly noise.
+        A single further token would not tell, since neighbouring sizes on the curve differ mostly by noise.
         """
         seconds = self._costs(requests).target.seconds
-        return float(seconds(2 * requests)) / float(seconds(requests)) - 1 > DEAR_ROW
+        return float(seconds(2 * requests)) / float(seconds(requests)) - 1 > EXPENSIVE_VERIFICATION_SHARE
 
-    def halving_s(self, requests: int, rows: int) -> float:
-        """How much longer the rows of so many requests take in two passes than in one."""
-        seconds = self._step_times().curve(requests).seconds
-        return max(0.0, float(seconds(rows // 2) + seconds(rows - rows // 2) - seconds(rows)))
+    def split_overhead_s(self, requests: int, batch_tokens: int) -> float:
+        """Return how much longer a batch takes in two forward passes than in one."""
+        seconds = self._pass_times().curve(requests).seconds
+        half = batch_tokens // 2
+        return max(0.0, float(seconds(half) + seconds(batch_tokens - half) - seconds(batch_tokens)))
 
     def expected_tokens(self, slot: int, depth: int) -> float:
-        """Tokens that a round is expected to commit. depth: at most that of the last plan."""
-        return self._standing[0].tokens[slot][depth] if self._standing and depth else 1.0
+        """Return the expected acceptance length of a request. `depth` must not exceed that of the last plan."""
+        return self._plans[0].expected_tokens[slot][depth] if self._plans and depth else 1.0
 
-    def judged(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
-        """The outcome of a request's round. It is only noted: nothing reads it while a plan stands."""
-        self._outcomes.append((slot, lane, verified, accepted))
+    def record_acceptance(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
+        """Queue the outcome of a request's round for later, since nothing reads it while a plan is reused."""
+        self._pending_outcomes.append((slot, lane, verified, accepted))
 
-    def _take_outcomes(self) -> None:
-        for slot, lane, verified, accepted in self._outcomes:
-            self._lanes[lane].record(verified, accepted)
-            self._requests[slot].record(verified, accepted)
-        self._outcomes.clear()
+    def _apply_outcomes(self) -> None:
+        for slot, lane, verified, accepted in self._pending_outcomes:
+            self._lane_history[lane].record(verified, accepted)
+            self._request_history[slot].record(verified, accepted)
+        self._pending_outcomes.clear()
 
     def forget(self, slot: int) -> None:
-        """The slot's request is over."""
-        self._take_outcomes()
-        self._requests.pop(slot, None)
-        self._standing = [plan for plan in self._standing if slot not in plan.limits]
+        """Drop the history and the plans of a request that leaves its slot."""
+        self._apply_outcomes()
+        self._request_history.pop(slot, None)
+        self._plans = [plan for plan in self._plans if slot not in plan.limits]
 
     def forget_drafter(self) -> None:
-        """Another worker drafts from now on: what drafting took, gained and lost says nothing about that one."""
-        self._kinds.clear()
+        """Drop all drafting times and accounts, because another worker drafts from now on."""
+        self._loads.clear()
 
-    def timed(self, turn: TurnTimes) -> None:
-        """Learn from the turn's times, and book what its drafts have gained."""
-        times = self._step_times()
-        kind = self._kind
-        if not turn.prefill:
-            times.observe(turn.requests, turn.rows, turn.verify_s)
-            kind.row_times.append(turn.sample_s / turn.rows)
-        if turn.draft_s is None or kind.account.resting:
+    def timed(self, timing: StepTiming) -> None:
+        """Update the cost model with a step's times, and enter what the workers' drafts gained into the account."""
+        pass_times = self._pass_times()
+        stats = self._load
+        if not timing.has_prefill:
+            pass_times.observe(timing.requests, timing.batch_tokens, timing.verify_s)
+            stats.sampling_times_s.append(timing.sample_s / timing.batch_tokens)
+        if timing.draft_s is None or stats.account.is_paused:
             return
-        if kind.account.warm and not turn.prefill:
-            kind.draft_times.observe(turn.depth, turn.draft_s)
-            kind.rounds += 1
-        seconds = self._costs(turn.requests).target.seconds
-        alone_s = float(seconds(self._decoding))
-        target_s = seconds(turn.rows) if turn.prefill else turn.verify_s + turn.sample_s
-        if turn.copied_rows:
-            target_s -= seconds(turn.rows) - seconds(turn.rows - turn.copied_rows)
-        kind.account.book((turn.tokens - turn.copied_tokens) / self._decoding - (turn.draft_s + target_s) / alone_s)
-        if kind.account.resting:
-            draft_s = kind.draft_times.line().usual_s
+        if stats.account.is_warm and not timing.has_prefill:
+            stats.draft_times.observe(timing.depth, timing.draft_s)
+            stats.timed_rounds += 1
+
+        seconds = self._costs(timing.requests).target.seconds
+        no_drafts_s = float(seconds(self._decoding))
+        target_s = seconds(timing.batch_tokens) if timing.has_prefill else timing.verify_s + timing.sample_s
+        if timing.lookup_drafts:  # neither their cost nor their gain is due to a worker
+            target_s -= seconds(timing.batch_tokens) - seconds(timing.batch_tokens - timing.lookup_drafts)
+        earned_steps = (timing.committed_tokens - timing.lookup_accepted) / self._decoding
+        spent_steps = (timing.draft_s + target_s) / no_drafts_s
+        stats.account.record_gain(earned_steps - spent_steps)
+
+        if stats.account.is_paused:
+            draft_s = stats.draft_times.line().median_s
             logger.info(
-                "drafting rests for %d request(s), the target is quicker alone: its step takes %.1f ms, a round with "
-                "one draft each %.1f, of which drafting %.1f, and too few drafts are accepted to make up for that",
+                "speculation is paused for %d request(s), since too few drafts are accepted to pay for them: "
+                "a step takes %.1f ms without drafts, and %.1f ms with one draft each, of which %.1f ms are drafting",
                 self._decoding,
-                1e3 * alone_s,
+                1e3 * no_drafts_s,
                 1e3 * (seconds(2 * self._decoding) + draft_s),
                 1e3 * draft_s,
             )
 
     def warm_up(self) -> None:
-        """Profile steps before the first request comes, in the thread that runs the model."""
-        self._step_times()
+        """Profile the forward pass before the first request comes. Call this in the thread that runs the model."""
+        self._pass_times()
 
     @property
-    def doubts_profile(self) -> bool:
+    def is_profile_check_due(self) -> bool:
         """Whether `refine` is worth a pass even while requests wait."""
-        return self._times is not None and self._times.doubted
+        return self._times is not None and self._times.is_check_due
 
     def refine(self) -> bool:
-        """Use an idle moment for one more pass of the profile; False when that is complete."""
-        return self._step_times().refine()
+        """Time one more pass for the profile. Return False if the profile needs none."""
+        return self._pass_times().refine()
 
-    def _step_times(self) -> StepTimes:
+    def _pass_times(self) -> PassTimes:
         if self._times is None:
-            self._times = StepTimes(self._most_rows, self._measure, even_passes=self._even_passes)
+            self._times = PassTimes(self._max_batch_tokens, self._measure, even_passes=self._even_passes)
         return self._times
 
-    def _fade(self, limits: Mapping[int, tuple[Lane, int]], turns: int) -> None:
-        """These requests and their lanes forget a little for each turn; a lane that nobody uses remembers."""
-        self._take_outcomes()
+    def _decay_histories(self, limits: Mapping[int, tuple[Lane, int]], steps: int) -> None:
+        """Age the histories of these requests and of their acceptance modes. An unused mode keeps its history."""
+        self._apply_outcomes()
         for lane in {lane for lane, _ in limits.values()}:
-            self._lanes[lane].fade(KEEP**turns)
+            self._lane_history[lane].decay(DECAY_PER_STEP**steps)
         for slot in limits:
-            self._requests[slot].fade(KEEP**turns)
+            self._request_history[slot].decay(DECAY_PER_STEP**steps)
 
-    def _rates(self, slot: int, lane: Lane) -> list[float]:
-        self._take_outcomes()
-        usual = self._lanes[lane].rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
-        return self._requests[slot].rates(usual, LANE_WEIGHT)
+    def _estimate_rates(self, slot: int, lane: Lane) -> list[float]:
+        self._apply_outcomes()
+        lane_rates = self._lane_history[lane].rates([PRIOR_RATE] * self._max_depth, PRIOR_WEIGHT)
+        return self._request_history[slot].rates(lane_rates, LANE_WEIGHT)

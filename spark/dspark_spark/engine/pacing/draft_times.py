@@ -1,7 +1,7 @@
-"""How long a round waits for its drafts, by their depth.
+"""Estimates how long a round waits for its drafts, as a function of their depth.
 
-A block drafter takes about the same time for any depth, and a draft model one pass for each draft. Both are a line,
-fitted by medians, since any round may have been held up by something else.
+A block drafter takes about the same time for any depth, and a draft model takes one pass for each draft. A straight
+line describes both. It is fitted with medians (Theil-Sen), since any round may have been held up by something else.
 """
 
 from __future__ import annotations
@@ -11,44 +11,54 @@ from itertools import combinations
 from statistics import median
 from typing import NamedTuple
 
-RECENT = 5
-"""Measurements that count for the height of the line."""
-FOR_SLOPE, FEWEST_SLOPES = 16, 4
-"""Measurements that count for its slope, and the fewest pairs of different depths that give one."""
+RECENT_SAMPLES = 5
+"""The number of latest measurements that decide the line's intercept."""
+SLOPE_SAMPLES = 16
+"""The number of latest measurements that decide the line's slope."""
+MIN_SLOPE_PAIRS = 4
+"""The number of pairs with different depths that a new slope needs. With fewer, the old slope stays."""
 
 
 class DraftLine(NamedTuple):
-    """each_s: what one more draft adds. usual_s: of recent rounds. Drafting costs nothing as long as nobody knows."""
+    """The drafting time as a linear function of the depth. Until it has been measured, drafting counts as free."""
 
     base_s: float = 0.0
-    each_s: float = 0.0
-    usual_s: float = 0.0
+    per_draft_s: float = 0.0
+    median_s: float = 0.0
+    """The median of the recent rounds, whatever their depth."""
 
     def seconds(self, depth: float) -> float:
-        return self.base_s + self.each_s * depth
+        return self.base_s + self.per_draft_s * depth
 
 
 class DraftTimes:
-    """The last measurements. They are fitted when somebody asks, which is less often than once a round."""
+    """The latest measurements. The line is fitted on demand, which is less often than once a round."""
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[int, float]] = deque(maxlen=FOR_SLOPE)
+        self._samples: deque[tuple[int, float]] = deque(maxlen=SLOPE_SAMPLES)
         self._line = DraftLine()
-        self._fitted = True
+        self._is_fitted = True
 
     def observe(self, depth: int, seconds: float) -> None:
-        """depth: of the round's deepest chain, as it was drafted and not as it was asked for."""
-        self._seen.append((depth, seconds))
-        self._fitted = False
+        """Record a round's wait. `depth` is that of its deepest chain as it was drafted, not as it was requested."""
+        self._samples.append((depth, seconds))
+        self._is_fitted = False
 
     def line(self) -> DraftLine:
-        if not self._fitted:
-            slopes = [(s - t) / (m - n) for (m, s), (n, t) in combinations(self._seen, 2) if m != n]
-            each_s = max(0.0, median(slopes)) if len(slopes) >= FEWEST_SLOPES else self._line.each_s
-            recent = list(self._seen)[-RECENT:]
-            # A slope from slower times would leave less than nothing for the rest.
-            each_s = min(each_s, median([s / max(1, n) for n, s in recent]))
-            base_s = max(0.0, median([s - each_s * n for n, s in recent]))
-            self._line = DraftLine(base_s, each_s, median([s for _, s in recent]))
-            self._fitted = True
+        if not self._is_fitted:
+            self._line = self._fit()
+            self._is_fitted = True
         return self._line
+
+    def _fit(self) -> DraftLine:
+        slopes = [
+            (seconds - other_seconds) / (depth - other_depth)
+            for (depth, seconds), (other_depth, other_seconds) in combinations(self._samples, 2)
+            if depth != other_depth
+        ]
+        per_draft_s = max(0.0, median(slopes)) if len(slopes) >= MIN_SLOPE_PAIRS else self._line.per_draft_s
+        recent = list(self._samples)[-RECENT_SAMPLES:]
+        # A slope from a slower period would make the intercept negative.
+        per_draft_s = min(per_draft_s, median([seconds / max(1, depth) for depth, seconds in recent]))
+        base_s = max(0.0, median([seconds - per_draft_s * depth for depth, seconds in recent]))
+        return DraftLine(base_s, per_draft_s, median([seconds for _, seconds in recent]))

@@ -1,19 +1,23 @@
-"""Which drafts of this round's proposals are verified, when depths are adaptive: those worth their rows.
+"""Shortens a round's proposals to the drafts that are worth verifying, when depths are adaptive.
 
-The worker sends with each draft a confidence that it fixed before the draw. `worth_verifying` runs a stopping rule over
-them; the drafts behind the stop are dropped without being looked at, and the worker is told that they were not
-accepted. They are drawn anew, with other numbers, in the next round.
+With each draft, the worker sends a confidence that it fixed before the draw. `worth_verifying` runs a stopping rule
+over these. The drafts after the stop are dropped unseen, and the worker is told that they were not accepted. The next
+round draws them anew, with other random numbers.
 
-Invariants: no token and no row decides; of requests with the same seed, whose drafts may share random numbers, one
-takes part and the others are verified whole, because the confidences of one could tell what another drafted. Both
-together keep the ratio lane exact (see `dspark.sampling.stopping_rules`); the match and greedy lanes are exact under
-any rule. Step times and load are those of the moment when the drafts were asked for: whatever was learned between
-asking and verifying could have been learned from a draw.
+Invariants, which keep the ratio mode exact (see `dspark.sampling.stopping_rules`):
 
-`within_grammar` comes after that. It does read tokens, but drops only drafts that would change no outcome,
-or whose masks there is no time for, which it knows before it looks at them.
+- No drafted token and no draft distribution influences the stop.
+- Requests with the same seed may share random numbers, so the confidences of one could reveal what another drafted.
+  Only one of them takes part, and the others are verified whole.
+- Step times and load are those of the moment when the drafts were requested. Anything that was learned since could have
+  been learned from a draw.
 
-It never draws and keeps no state.
+The match and greedy modes are exact under any rule.
+
+`within_grammar` runs afterwards, and does read tokens. But it drops only drafts that would change no outcome, or for
+whose masks there is no time, which it knows before it looks at them.
+
+This module never draws, and keeps no state.
 
 Source: DSpark paper 2607.05147, algorithm 1 and appendix A.
 """
@@ -33,41 +37,49 @@ from dspark_spark.engine.sequence import Sequence as Request
 def cut_proposals(
     curve: StepCurve, batch: Batch, proposals: dict[int, Proposal], asked: Mapping[int, int]
 ) -> dict[int, Proposal]:
-    """Proposals by slot, each cut to what is worth verifying; none of them grows.
+    """Return the proposals by slot, each cut to what is worth verifying.
 
-    curve, batch: step times, and the step's requests without proposals, as they were when the drafts were asked for.
-    asked: depths by slot. A twin counts with that many rows, since the length of its chain tells of the shared draws.
+    Args:
+        curve: the step times as they were known when the drafts were requested.
+        batch: the step's requests at that moment, without the workers' proposals.
+        asked: the requested depths by slot. A request that shares an earlier one's seed counts with this depth, since
+            the real length of its chain would reveal something about the shared draws.
     """
-    chosen: dict[int, Sequence[float]] = {}
+    confidences: dict[int, Sequence[float]] = {}
     seeds: set[int] = set()
-    rows = 0
-    for sequence, copy in batch.decoding:
-        rows += width(copy)
-        if (proposal := proposals.get(sequence.slot)) is None:
+    batch_tokens = 0
+    for sequence, lookup_draft in batch.decoding:
+        batch_tokens += width(lookup_draft)
+        proposal = proposals.get(sequence.slot)
+        if proposal is None:
             continue
         if sequence.seed in seeds:
-            rows += asked[sequence.slot]
+            batch_tokens += asked[sequence.slot]
         else:
             seeds.add(sequence.seed)
-            chosen[sequence.slot] = proposal.confidences
-    if len(batch.decoding) == 1 and chosen and sequence.lane is not Lane.RATIO:
-        # These lanes may look past a dear row. In llama.cpp's tiles on a CPU, three rows cost as much as four.
-        depth = best_budget([survivals(chosen[sequence.slot])], Load(1, rows), curve)
+            confidences[sequence.slot] = proposal.confidences
+    if len(batch.decoding) == 1 and confidences and sequence.lane is not Lane.RATIO:
+        # These modes may look past an expensive token. In llama.cpp's CPU tiles, three tokens cost as much as four.
+        depth = best_budget([survivals(confidences[sequence.slot])], Load(1, batch_tokens), curve)
         return {sequence.slot: proposals[sequence.slot].cut(depth)}
-    cut = dict(proposals)
-    for slot, depth in worth_verifying(curve, chosen, Load(len(batch.decoding), rows)).items():
-        cut[slot] = proposals[slot].cut(depth)
-    return cut
+    shortened = dict(proposals)
+    for slot, depth in worth_verifying(curve, confidences, Load(len(batch.decoding), batch_tokens)).items():
+        shortened[slot] = proposals[slot].cut(depth)
+    return shortened
 
 
 def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | None:
-    """The proposal up to its first draft that the grammar forbids: those behind it cannot be accepted by any rule.
+    """Cut the proposal after its first draft that the grammar forbids, since no rule could accept the later ones.
 
-    That draft stays and is rejected, so that the correction comes from its row's residual. Once the request's masks
-    are costly, the proposal ends where they have been computed.
+    That draft stays and is rejected, so that the correction comes from its residual distribution. Once the request's
+    masks are expensive, the proposal ends where they have been computed.
     """
-    if proposal is None or (state := sequence.edit_state()) is None or (grammar := state.grammar) is None:
+    if proposal is None:
+        return None
+    state = sequence.edit_state()
+    if state is None or state.grammar is None:
         return proposal
+    grammar = state.grammar
     for depth, token in enumerate(proposal.tokens):
         if grammar.costly:
             return proposal.cut(depth)
@@ -80,11 +92,11 @@ def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | N
 
 
 def worth_verifying(curve: StepCurve, confidences: Mapping[int, Sequence[float]], load: Load) -> dict[int, int]:
-    """How many drafts to verify, by slot: DSpark algorithm 1.
+    """Return how many drafts to verify, by slot. This is algorithm 1 of the DSpark paper.
 
     Whether draft k of a request is verified is decided from c_1 .. c_k, which are functions of the drafts before it,
     from other requests' confidences, and from what was fixed before the draws. Of requests that draw with the same
-    random numbers only one may be among `confidences`: another's confidences would tell of its drafts.
+    random numbers only one may be among `confidences`: another's confidences would reveal its drafts.
 
     Args:
         confidences: c_1, c_2, .. in [0, 1] of each proposal.

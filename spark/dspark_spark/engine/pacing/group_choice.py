@@ -1,22 +1,22 @@
-"""One group of decoding requests or two: whichever has been measured to make more tokens per second.
+"""Chooses between one group of decoding requests and two, by measuring which makes more tokens per second.
 
-Why it is measured. With V(n) the time to verify and sample n requests and D the wait for drafts, a cycle in which each
-request gets one step takes D + V(n) in one group, and max(D, V(n/2)) + V(n/2) in two. Where rows cost, V(n/2) is half
-of V(n), and two groups hide up to half a verification. Where a forward pass costs the same for few rows as for many,
-V(n/2) = V(n), and two groups never win: at D < V(n) they lose. And target and drafter may share cores, so that what
-runs at the same time runs slower. No formula knows all of this, so both arrangements are tried and the quicker one is
-kept.
+A *cycle* gives every request one round. Let V(n) be the time to verify and sample n requests, and D the wait for
+drafts. A cycle takes D + V(n) with one group, and max(D, V(n/2)) + V(n/2) with two.
 
-How. Time per expected token of whole cycles is recorded in the arrangement in use. Now and then the other one is tried
-for a few cycles, and each is compared with the usual time *at the same number of requests*, because that number changes
-all the time. A trial that is slower in each of its first cycles ends at once; the pause to the next one then doubles.
-Two groups are taken up only when they are better by MARGIN, and given up when one is better at all; they are not even
-tried while the wait is a smaller share of the cycle than MARGIN, because the wait is all that they could save. Where V
-is known, as with adaptive depths, only the part of the wait counts that exceeds 2 V(n/2) - V(n).
-Requests are few or many: each power of two has its own choice. A single request, or requests that cannot draft, are one
-group always.
+- If the pass is compute-bound, V(n/2) is half of V(n), and two groups hide up to half a verification.
+- If it costs the same for few tokens as for many, V(n/2) = V(n). Two groups then never win, and lose if D < V(n).
+- Target and drafter may share cores, so that whatever overlaps runs slower.
 
-Steps with prefill in them, or with lost drafts, and those right after them or after a change, are left out.
+No formula knows all of this, so both arrangements are tried:
+
+- The time per expected token is recorded for the arrangement in use. Now and then a *trial* runs the other one for a
+  few cycles. Each is compared with cycles of the same number of requests, because that number changes all the time.
+- A trial ends at once if each of its first cycles is slower. After a failed trial the interval to the next doubles.
+- Two groups are adopted only if they are better by `MARGIN`, and dropped if one is better at all.
+- Two groups are not even tried while the wait is a smaller share of the cycle than `MARGIN`, since the wait is all that
+  they could save. Where V is known, as with adaptive depths, only the wait beyond 2 V(n/2) - V(n) counts.
+- Each power of two of requests has its own choice. A single request, or requests that cannot draft, form one group.
+- Steps with prefill or lost drafts are not measured, nor are those right after them or after a change of arrangement.
 
 Nothing here changes a text (see `request_groups`).
 """
@@ -30,123 +30,142 @@ from dataclasses import dataclass, field
 from statistics import median
 
 MARGIN = 0.03
-"""Share of the time per token that two groups must save."""
-WINDOW, FEWEST = 8, 3
-"""Cycles that a comparison looks at, and the fewest that say anything."""
-FIRST_PAUSE, LONGEST_PAUSE = 32, 512
-"""Cycles between two trials: after a change, and at most."""
-TRIAL_CYCLES = 4 * WINDOW
-"""A trial that has seen too few comparable cycles by then has failed."""
+"""The share of the time per token that two groups must save."""
+WINDOW_CYCLES = 8
+"""The number of cycles of each arrangement that a comparison looks at."""
+MIN_CYCLES = 3
+"""The fewest cycles from which anything is concluded."""
+MIN_INTERVAL_CYCLES = 32
+"""The number of cycles from a change of arrangement to the next trial."""
+MAX_INTERVAL_CYCLES = 512
+"""The longest interval between two trials."""
+MAX_TRIAL_CYCLES = 4 * WINDOW_CYCLES
+"""The number of cycles after which a trial fails if too few of them were comparable."""
 WAIT_WEIGHT = 0.2
+"""The weight of a new cycle in the moving average of the share of time that is spent waiting for drafts."""
 
 
 @dataclass(slots=True)
 class Trials:
-    """The choice for one range of sizes. groups: what is used outside of trials."""
+    """The measurements and the choice for one range of request counts."""
 
     groups: int = 1
-    trying: bool = False
-    _left: int = WINDOW
-    _pause: int = FIRST_PAUSE
-    _cycles: int = 0
-    _wait: float = 0.0
+    """The number of groups outside of trials."""
+    is_in_trial: bool = False
+    _cycles_until_trial: int = WINDOW_CYCLES
+    _interval_cycles: int = MIN_INTERVAL_CYCLES
+    _trial_cycles: int = 0
+    _wait_share: float = 0.0
     _costs: dict[int, deque[float]] = field(default_factory=dict)
+    """The recent seconds per expected token outside of trials, by the number of requests."""
     _ratios: list[float] = field(default_factory=list)
+    """The cost of each cycle of the trial, divided by the median of the comparable `_costs`."""
 
     @property
-    def now(self) -> int:
-        """Groups to use in this turn."""
-        return 3 - self.groups if self.trying else self.groups
+    def current_groups(self) -> int:
+        """The number of groups to use in this step."""
+        if self.is_in_trial:
+            return 2 if self.groups == 1 else 1
+        return self.groups
 
-    def observe(self, requests: int, cost: float, wait: float) -> None:
-        """A cycle: its requests, seconds per expected token, and the share of its time that was waited for drafts."""
-        if self.trying:
-            self._compare(requests, cost)
+    def observe(self, requests: int, token_s: float, wait_share: float) -> None:
+        """Record a cycle's seconds per expected token, and the share of its time that it waited for drafts."""
+        if self.is_in_trial:
+            self._compare(requests, token_s)
             return
-        self._costs.setdefault(requests, deque(maxlen=WINDOW)).append(cost)
-        self._wait += WAIT_WEIGHT * (wait - self._wait)
-        self._left -= 1
-        known = len(self._costs[requests]) >= FEWEST
-        if self._left <= 0 and known and (self.groups == 2 or self._wait > MARGIN):
-            self.trying = True
-            self._cycles = 0
+        self._costs.setdefault(requests, deque(maxlen=WINDOW_CYCLES)).append(token_s)
+        self._wait_share += WAIT_WEIGHT * (wait_share - self._wait_share)
+        self._cycles_until_trial -= 1
+        has_baseline = len(self._costs[requests]) >= MIN_CYCLES
+        if self._cycles_until_trial <= 0 and has_baseline and (self.groups == 2 or self._wait_share > MARGIN):
+            self.is_in_trial = True
+            self._trial_cycles = 0
             self._ratios = []
 
-    def _compare(self, requests: int, cost: float) -> None:
-        self._cycles += 1
-        usual = self._costs.get(requests, ())
-        if len(usual) >= FEWEST:
-            self._ratios.append(cost / median(usual))
-        enough = len(self._ratios) >= FEWEST
-        if len(self._ratios) == WINDOW:
-            self._settle(median(self._ratios) < (1 - MARGIN if self.groups == 1 else 1))
-        elif (enough and min(self._ratios) > 1) or self._cycles == TRIAL_CYCLES:
-            self._settle(False)
+    def _compare(self, requests: int, token_s: float) -> None:
+        self._trial_cycles += 1
+        baseline = self._costs.get(requests, ())
+        if len(baseline) >= MIN_CYCLES:
+            self._ratios.append(token_s / median(baseline))
+        has_enough = len(self._ratios) >= MIN_CYCLES
+        if len(self._ratios) == WINDOW_CYCLES:
+            threshold = 1 - MARGIN if self.groups == 1 else 1
+            self._end_trial(is_better=median(self._ratios) < threshold)
+        elif (has_enough and min(self._ratios) > 1) or self._trial_cycles == MAX_TRIAL_CYCLES:
+            self._end_trial(is_better=False)
 
-    def _settle(self, better: bool) -> None:
-        """The trial is over."""
-        if better:
-            self.groups = 3 - self.groups
+    def _end_trial(self, *, is_better: bool) -> None:
+        if is_better:
+            self.groups = self.current_groups
             self._costs.clear()
-        self._pause = FIRST_PAUSE if better else min(2 * self._pause, LONGEST_PAUSE)
-        self.trying, self._left, self._wait = False, self._pause, 0.0
+            self._interval_cycles = MIN_INTERVAL_CYCLES
+        else:
+            self._interval_cycles = min(2 * self._interval_cycles, MAX_INTERVAL_CYCLES)
+        self.is_in_trial = False
+        self._cycles_until_trial = self._interval_cycles
+        self._wait_share = 0.0
 
 
 class GroupChoice:
-    """`fixed`: 1 or 2 groups whatever it costs, None to choose. `now_s` is a clock in seconds."""
+    """Chooses the number of groups for each step. `fixed` forces 1 or 2, and `now_s` is a clock in seconds."""
 
     def __init__(self, fixed: int | None = None, now_s: Callable[[], float] = time.perf_counter) -> None:
         self.fixed = fixed
         self._now_s = now_s
         self._trials: dict[int, Trials] = {}
-        self._using: Trials | None = None
+        self._current: Trials | None = None
         self._groups = 1
-        self._skip = 0
-        self._began_s = 0.0
-        self._turns: list[tuple[int, float, float, float]] = []
+        self._steps_to_skip = 0
+        self._step_start_s = 0.0
+        self._cycle_steps: list[tuple[int, float, float, float]] = []
+        """The requests, expected tokens, seconds and seconds of waiting of each step in the current cycle."""
 
     def choose(self, drafting: int) -> int:
-        """Groups in the turn that begins. drafting: decoding requests that could get drafts."""
-        self._began_s = self._now_s()
-        self._using = None
+        """Return the number of groups for a new step, in which `drafting` requests could get drafts."""
+        self._step_start_s = self._now_s()
+        self._current = None
         groups = 1
         if drafting > 1 and self.fixed is None:
-            self._using = self._trials.setdefault(drafting.bit_length(), Trials())
-            groups = self._using.now
+            self._current = self._trials.setdefault(drafting.bit_length(), Trials())
+            groups = self._current.current_groups
         elif drafting > 1:
             groups = self.fixed or 1
         if groups != self._groups:
             self._groups = groups
-            self._skip = groups
-            self._turns.clear()
+            self._steps_to_skip = groups
+            self._cycle_steps.clear()
         return groups
 
-    def turned(self, requests: int, tokens: float, waited_s: float, *, usual: bool) -> None:
-        """The turn is over: requests verified, tokens expected of them, seconds of waiting that groups might save.
+    def record_step(self, requests: int, tokens: float, waited_s: float, *, is_typical: bool) -> None:
+        """Record the step that has just ended.
 
-        usual: it had no prefill, and all drafts that were asked for came.
+        Args:
+            requests: the number of requests that it verified.
+            tokens: the number of tokens that they were expected to commit.
+            waited_s: the part of its wait for drafts that two groups might save.
+            is_typical: whether it had no prefill, and all requested drafts came.
         """
-        seconds = self._now_s() - self._began_s
-        if self._using is None or not usual or seconds <= 0:  # a clock that stood still has measured nothing
-            self._turns.clear()
-            self._skip = max(self._skip, self._groups - 1)
-        elif self._skip:
-            self._skip -= 1
+        seconds = self._now_s() - self._step_start_s
+        if self._current is None or not is_typical or seconds <= 0:  # a clock that stood still has measured nothing
+            self._cycle_steps.clear()
+            self._steps_to_skip = max(self._steps_to_skip, self._groups - 1)
+        elif self._steps_to_skip:
+            self._steps_to_skip -= 1
         else:
-            self._turns.append((requests, tokens, seconds, waited_s))
-            if len(self._turns) == self._groups:
-                self._cycle(self._using)
+            self._cycle_steps.append((requests, tokens, seconds, waited_s))
+            if len(self._cycle_steps) == self._groups:
+                self._end_cycle(self._current)
 
-    def _cycle(self, trials: Trials) -> None:
-        requests, tokens, seconds, waited = (sum(column) for column in zip(*self._turns, strict=True))
-        self._turns.clear()
+    def _end_cycle(self, trials: Trials) -> None:
+        requests, tokens, seconds, waited = (sum(column) for column in zip(*self._cycle_steps, strict=True))
+        self._cycle_steps.clear()
         trials.observe(int(requests), seconds / tokens, waited / seconds)
 
     def settled(self, drafting: int) -> int:
-        """Groups that so many drafting requests use outside of trials."""
-        known = self._trials.get(drafting.bit_length())
-        return known.groups if known is not None and drafting > 1 else 1
+        """Return the number of groups that this many drafting requests use outside of trials."""
+        trials = self._trials.get(drafting.bit_length())
+        return trials.groups if trials is not None and drafting > 1 else 1
 
     def forget(self) -> None:
-        """Start over, as after a change of the link; while no request runs."""
+        """Drop all measurements, such as after a change of the link. Call this while no request runs."""
         self._trials.clear()

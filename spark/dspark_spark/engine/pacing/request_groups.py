@@ -1,21 +1,20 @@
-"""Groups of decoding requests that take turns on the link: while one is verified, the other's drafts are under way.
+"""Overlaps drafting with verification: while one group of requests is verified, the other's drafts are in flight.
 
-A turn of two groups: STEP for the group that was committed last, collect the other group's drafts, verify them, commit
-them. So the wait for drafts, link there and back included, passes behind a forward pass over the other group.
+With two groups, an engine step sends the STEP message for the group that was committed last. Then it collects, verifies
+and commits the drafts of the other group. So a forward pass hides the wait for drafts, including the round trip. A
+drafter that needs the target's taps cannot draft further ahead than this.
 
-A group is nothing lasting: it is whoever got a STEP together, a `GroupRound`, and it ends when that is verified.
-Between two rounds requests move as they like, which keeps the halves equal when requests come and go (`next_groups`).
+A group does not last. It consists of the requests that were asked for drafts together (a `GroupRound`), and ends when
+they are verified. `next_groups` forms the groups anew, which keeps them equal in size as requests come and go.
+`group_choice` decides how many there are.
 
-Exactness: a round is what it would be in one group. Its number, its keys and its rows belong to its request, and with
-fixed depths nothing else enters. With adaptive depths a round's depth is planned when its STEP is sent, from rounds
-that were verified before; and the early stop uses the step curve and the load of that moment (`GroupRound`), so that
-what is verified of it later depends on nothing that was drawn meanwhile but its own confidences. How many groups there
-are, and who is in which, follows from clocks and from who has come and gone: from nothing that was drafted and not yet
-verified, because no reply is looked at before its own turn, and replies have the same size whatever they hold.
+Invariants, which make a round the same as it would be with one group:
 
-How many groups there should be is `group_choice`'s business.
-
-Source: design of two request groups in ping-pong; a drafter that needs the target's taps cannot draft further ahead.
+- A round's number, random keys and distributions belong to its request. With fixed depths nothing else enters.
+- An adaptive depth is planned when the STEP message is sent, from rounds that were verified before. The early stop uses
+  the step curve and the load of that moment. So of all that is drawn meanwhile, it sees only the round's confidences.
+- The number of groups and their members follow from clocks, and from which requests have come and gone. They depend on
+  no unverified draft, because no reply is read before its own step, and a reply's size does not depend on its content.
 """
 
 from __future__ import annotations
@@ -31,33 +30,34 @@ from dspark_spark.engine.sequence import Sequence
 
 @dataclass(eq=False, slots=True)
 class GroupRound:
-    """One group's step under way, from its STEP to its verification.
-
-    batch: the group's requests, each with its copy if it takes one. asked: what was asked for, by slot; reasons: why
-    nothing was, for the other slots. replies: where drafts come, None when nobody was asked.
-    tokens: expected to be committed by this step. curve: step times as they were known then, when depths are adaptive.
-    """
+    """One group's round, from its STEP message until its verification."""
 
     batch: Batch
+    """The group's requests, each with its lookup draft if it has one."""
     asked: dict[int, DraftRequest]
+    """The requests for drafts that were sent to workers, by slot."""
     reasons: dict[int, str]
+    """The reason why a request gets no drafts, by slot. These are labels of a metric."""
     replies: DraftRound | None
+    """The place where the drafts arrive, or None if no worker was asked."""
     tokens: float
+    """The number of tokens that the round is expected to commit."""
     curve: StepCurve | None
+    """The step times as they were known when the round began, if depths are adaptive."""
 
     def drop(self, sequence: Sequence) -> bool:
-        """The request has ended; a reply that is there already is given back.
+        """Remove a request that has ended, and release its reply if that has arrived.
 
-        True when this drops a proposal that was asked for and is not counted as discarded yet. Call it before the link
-        hears that the lease is over.
+        Return whether this drops a proposal that is not yet counted as discarded. Call this before the link hears that
+        the lease is over.
         """
         if not any(member is sequence for member, _ in self.batch.decoding):
             return False
-        copied = any(copy for member, copy in self.batch.decoding if member is sequence)
+        has_lookup_draft = any(lookup_draft for member, lookup_draft in self.batch.decoding if member is sequence)
         self.batch.decoding = [item for item in self.batch.decoding if item[0] is not sequence]
         self.reasons.pop(sequence.slot, None)
         if self.asked.pop(sequence.slot, None) is None or self.replies is None:
-            return copied
+            return has_lookup_draft
         ready = self.replies.ready.pop(sequence.slot, None)
         if ready is not None:
             ready.lease.release()
@@ -65,13 +65,13 @@ class GroupRound:
 
 
 def next_groups(idle: List[Sequence], under_way: int, groups: int) -> list[List[Sequence]]:
-    """Who gets a STEP now, and with whom.
+    """Return the groups of requests that start a round now.
 
-    Of two groups none gets more than half of all requests: who is too many waits for the other group's turn.
+    Neither of two groups gets more than half of all requests. Any further request waits, and joins the other group.
 
     Args:
-        idle: decoding requests without a round under way, in order of arrival.
-        under_way: how many requests have one.
+        idle: the decoding requests without a round in flight, in their order of arrival.
+        under_way: the number of requests that have one.
         groups: 1 or 2.
     """
     if groups == 1:

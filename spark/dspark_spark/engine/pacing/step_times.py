@@ -1,4 +1,10 @@
-"""How long a pass of the target takes on this machine, by its rows."""
+"""Estimates how long the target's forward pass takes on this machine, by its *size*: the number of its tokens.
+
+1. At start-up a few sizes are timed on an empty context. The fastest time of each makes the *profile*.
+2. Real steps calibrate the profile, with one factor for all sizes and another for each size.
+3. A size that was profiled as too slow is never planned, so no real step corrects it. Therefore a *spot check* times
+   one of the larger sizes now and then. If that is much faster than the profile says, all sizes are timed again.
+"""
 
 from __future__ import annotations
 
@@ -11,187 +17,209 @@ from itertools import combinations, cycle
 from dspark.models.segments import Segment, Target
 from dspark.sampling.stopping_rules import StepCurve
 
-PROFILED_ROWS, SWEEPS = 16, 3
-"""Further rows are taken to cost what the last ones did, until steps say otherwise; sizes are timed this often."""
+PROFILED_ROWS = 16
+"""The largest size that is profiled. Beyond it the curve is extrapolated linearly, until real steps correct it."""
+SWEEPS = 3
+"""The number of times that each size is timed."""
 PROFILED_TEXT = (
     "When the ferry stopped running in March, the village had to decide how its children would get to school. One "
     "neighbour offered a boat, another wrote to the council, and a third worked out that a bridge would cost less than "
     "twelve years of repairs. Nobody agreed at first."
 )
-"""Tokens choose their experts: rows that repeat one token would share all of them, and look cheap."""
-REDRAWN_AFTER = 8
-"""Observations before a curve is made again: making one takes a percent of a small model's step."""
-START_S = 0.3
-"""After so much profiling a server starts, once each size has been timed. The other sweeps wait until it is idle."""
-FIRST_CHECK, LONGEST_UNCHECKED = 128, 2048
-"""Steps until one wide pass is timed again; twice as many each time that it was as slow as the profile says."""
-WRONG_BELOW = 0.8
-"""A pass that takes less than this share of its profiled time shows that the machine was busy then."""
-TIME_WEIGHT, SHAPE_WEIGHT = 0.1, 0.02
-"""Weight of a new measurement in the running means: of all times, and of one size relative to the others."""
-PROFILE_WORTH, MOST_NEWS = 6, 0.02
-"""A profiled size is a few noisy passes on an empty context, so its first steps weigh more: it counts as so many
-steps. Each moves it by this share at most, since a size that looks too slow is not planned again."""
+"""The text of profiled passes. In a MoE model, one repeated token would reuse the same experts, and look cheap."""
+STEPS_PER_REBUILD = 8
+"""The number of observed steps after which a curve is rebuilt. That takes 1 % of a small model's step."""
+STARTUP_BUDGET_S = 0.3
+"""The profiling time after which the server starts, once each size has been timed. The rest waits until it is idle."""
+MIN_CHECK_INTERVAL_STEPS = 128
+"""The number of steps until the first spot check. The interval doubles whenever a check confirms the profile."""
+MAX_CHECK_INTERVAL_STEPS = 2048
+"""The longest interval between two spot checks."""
+STALE_PROFILE_SHARE = 0.8
+"""A spot check that takes less than this share of its profiled time shows that the machine was busy when profiled."""
+SCALE_WEIGHT = 0.1
+"""The weight of a new step in the moving average of the factor for all sizes."""
+MIN_SHAPE_WEIGHT = 0.02
+"""The weight that a new step eventually has in the moving average of the factor for its own size."""
+PROFILE_WEIGHT_STEPS = 6
+"""The number of real steps that a size's profile counts as. It comes from a few noisy passes on an empty context, so
+the first real steps weigh more than `MIN_SHAPE_WEIGHT`."""
+MAX_SHAPE_GROWTH = 0.02
+"""The share by which one step can raise the factor for its size. A size that looks too slow is not planned again."""
 
 
-class StepTimes:
-    """Seconds of a step by its rows: the shape is profiled once, what steps really take keeps it up to date.
+class PassTimes:
+    """The profile of the forward pass, with its calibration. `measure` runs a pass of some size, and returns its time.
 
-    Without `even_passes`, each number of requests keeps its own corrections: a request's rows share more experts than
-    those of different requests do, so four rows of four requests say little about four rows of one.
-
-    A size that was profiled as too slow is never planned, and so never observed. Therefore wide passes are timed again
-    now and then, in turn, and one that is much quicker has all sizes timed again. doubted: such a pass is due.
+    Without `even_passes`, as with MoE, each number of requests has its own calibration. The tokens of one request share
+    more experts than those of different requests, so four tokens of four requests say little about four tokens of one.
     """
 
-    def __init__(self, most_rows: int, measure: Callable[[int], float], *, even_passes: bool = True) -> None:
-        self._most_rows = most_rows
+    def __init__(self, max_batch_tokens: int, measure: Callable[[int], float], *, even_passes: bool = True) -> None:
+        self._max_batch_tokens = max_batch_tokens
         self._measure = measure
         self._even_passes = even_passes
-        points = _profile_points(min(most_rows, PROFILED_ROWS))
+        sizes = _profile_sizes(min(max_batch_tokens, PROFILED_ROWS))
         # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
-        self._untimed = points * SWEEPS
-        self._quickest = dict.fromkeys(points, math.inf)
-        self._wide = cycle(sorted((n for n in points if n > 2), key=lambda n: abs(n - PROFILED_ROWS // 2)) or points)
-        self.doubted = False
-        self._unchecked = 0
-        self._check_after = FIRST_CHECK
-        spent_s = sum(self._time_next() for _ in points)
-        while self._untimed and spent_s < START_S:
+        self._pending_sizes = sizes * SWEEPS
+        self._fastest_s = dict.fromkeys(sizes, math.inf)
+        larger_sizes = [size for size in sizes if size > 2]
+        larger_sizes.sort(key=lambda size: abs(size - PROFILED_ROWS // 2))
+        self._check_sizes = cycle(larger_sizes or sizes)
+        self.is_check_due = False
+        """Whether a spot check, or the sweep that it has caused, should run even though the server is busy."""
+        self._steps_since_check = 0
+        self._check_interval_steps = MIN_CHECK_INTERVAL_STEPS
+        spent_s = sum(self._time_next() for _ in sizes)
+        while self._pending_sizes and spent_s < STARTUP_BUDGET_S:
             spent_s += self._time_next()
-        self._draw_profile()
+        self._build_profile()
 
     def refine(self) -> bool:
-        """Time one more pass, if the profile lacks any."""
-        if not self._untimed:
-            return self.doubted and self._check()
+        """Time one pass, if the profile lacks any or a spot check is due. Return whether one was timed."""
+        if not self._pending_sizes:
+            if not self.is_check_due:
+                return False
+            self._spot_check()
+            return True
         self._time_next()
-        if not self._untimed:
-            self.doubted = False
-            self._draw_profile()
+        if not self._pending_sizes:
+            self.is_check_due = False
+            self._build_profile()
         return True
 
-    def _check(self) -> bool:
-        rows = next(self._wide)
-        self.doubted = self._measure(rows) < WRONG_BELOW * self._quickest[rows]
-        self._untimed = list(self._quickest) if self.doubted else []
-        self._check_after = FIRST_CHECK if self.doubted else min(2 * self._check_after, LONGEST_UNCHECKED)
-        return True
+    def _spot_check(self) -> None:
+        size = next(self._check_sizes)
+        if self._measure(size) < STALE_PROFILE_SHARE * self._fastest_s[size]:
+            self._pending_sizes = list(self._fastest_s)
+            self._check_interval_steps = MIN_CHECK_INTERVAL_STEPS
+        else:
+            self.is_check_due = False
+            self._check_interval_steps = min(2 * self._check_interval_steps, MAX_CHECK_INTERVAL_STEPS)
 
     def _time_next(self) -> float:
-        rows = self._untimed.pop()  # the largest first: the cold pass must not make the target alone look slow
-        seconds = self._measure(rows)
-        self._quickest[rows] = min(seconds, self._quickest[rows])
+        # The largest size goes first, so that the cold first pass does not make a step without drafts look slow.
+        size = self._pending_sizes.pop()
+        seconds = self._measure(size)
+        self._fastest_s[size] = min(seconds, self._fastest_s[size])
         return seconds
 
-    def _draw_profile(self) -> None:
-        seconds = dict(self._quickest) if self._even_passes else _concave(self._quickest)
-        most_rows = self._most_rows
-        if most_rows > PROFILED_ROWS:
+    def _build_profile(self) -> None:
+        seconds = dict(self._fastest_s) if self._even_passes else _concave_envelope(self._fastest_s)
+        max_batch_tokens = self._max_batch_tokens
+        if max_batch_tokens > PROFILED_ROWS:
             half = PROFILED_ROWS // 2
-            row_s = max(0.0, seconds[PROFILED_ROWS] - seconds[half]) / half
-            seconds[most_rows] = seconds[PROFILED_ROWS] + row_s * (most_rows - PROFILED_ROWS)
+            per_token_s = max(0.0, seconds[PROFILED_ROWS] - seconds[half]) / half
+            seconds[max_batch_tokens] = seconds[PROFILED_ROWS] + per_token_s * (max_batch_tokens - PROFILED_ROWS)
         profile = StepCurve(seconds)
-        self._loads: dict[int, _Corrected] = defaultdict(lambda: _Corrected(profile, most_rows))
+        self._calibrations: dict[int, _Calibration] = defaultdict(lambda: _Calibration(profile, max_batch_tokens))
 
     def curve(self, requests: int) -> StepCurve:
-        """For a pass of so many requests."""
-        return self._of(requests).curve
+        """Return the time of a pass with this many requests, by its size."""
+        return self._calibration_for(requests).curve
 
-    def observe(self, requests: int, rows: int, seconds: float) -> None:
-        """A step of so many requests and rows took `seconds`; larger steps than the profile's are left out."""
-        if not 0 < rows <= self._most_rows or seconds <= 0:
+    def observe(self, requests: int, size: int, seconds: float) -> None:
+        """Record the time of a real pass. One that is larger than `max_batch_tokens` is ignored."""
+        if not 0 < size <= self._max_batch_tokens or seconds <= 0:
             return
-        self._unchecked += 1
-        if self._unchecked >= self._check_after:
-            self._unchecked = 0
-            self.doubted = True
-            del self._untimed[len(self._quickest) :]  # a server that was never idle finishes one sweep, not all
-        self._of(requests).observe(rows, seconds)
+        self._steps_since_check += 1
+        if self._steps_since_check >= self._check_interval_steps:
+            self._steps_since_check = 0
+            self.is_check_due = True
+            # A server that has never been idle finishes only one more sweep.
+            del self._pending_sizes[len(self._fastest_s) :]
+        self._calibration_for(requests).observe(size, seconds)
 
-    def _of(self, requests: int) -> _Corrected:
-        return self._loads[0 if self._even_passes else requests]
+    def _calibration_for(self, requests: int) -> _Calibration:
+        return self._calibrations[0 if self._even_passes else requests]
 
 
-class _Corrected:
-    """A profile, and what steps have shown since.
+class _Calibration:
+    """A profile that real steps correct: seconds = profile(size) * scale * shape[size].
 
-    A long context makes steps of every size slower, and only a few sizes occur at a time: so an observation moves the
-    whole curve at once, and the place of its own size on the curve slowly.
+    A long context makes passes of every size slower, and only a few sizes occur at a time. So an observation moves the
+    scale of the whole curve quickly, and the shape at its own size slowly.
     """
 
-    def __init__(self, profile: StepCurve, most_rows: int) -> None:
-        self._profile = self._curve = profile
+    def __init__(self, profile: StepCurve, max_batch_tokens: int) -> None:
+        self._profile = profile
+        self._curve = profile
         self._scale = 0.0
-        self._news = 0
-        self._shape = dict.fromkeys(_profile_points(most_rows), 1.0)
-        self._steps: Counter[int] = Counter()
+        self._steps_since_rebuild = 0
+        self._shape = dict.fromkeys(_profile_sizes(max_batch_tokens), 1.0)
+        self._steps_by_size: Counter[int] = Counter()
 
     @property
     def curve(self) -> StepCurve:
-        if self._news >= REDRAWN_AFTER:
-            self._curve = StepCurve({n: self._profiled(n) * self._scale * share for n, share in self._shape.items()})
-            self._news = 0
+        if self._steps_since_rebuild >= STEPS_PER_REBUILD:
+            seconds = {size: self._profiled_s(size) * self._scale * shape for size, shape in self._shape.items()}
+            self._curve = StepCurve(seconds)
+            self._steps_since_rebuild = 0
         return self._curve
 
-    def observe(self, rows: int, seconds: float) -> None:
-        place = self._shape.get(rows, 1.0)
-        ratio = seconds / self._profiled(rows)
-        self._news += 1 if self._scale else REDRAWN_AFTER
-        self._scale = self._scale or ratio  # the profile ran on an empty context: its scale is a guess
-        ratio = min(ratio, 2 * place * self._scale)  # a stall is no news about steps
-        self._scale += TIME_WEIGHT * (ratio / place - self._scale)
-        self._steps[rows] += 1
-        weight = max(SHAPE_WEIGHT, 1 / (PROFILE_WORTH + self._steps[rows]))
-        self._shape[rows] = place + min(weight * (ratio / self._scale - place), MOST_NEWS * place)
+    def observe(self, size: int, seconds: float) -> None:
+        shape = self._shape.get(size, 1.0)
+        ratio = seconds / self._profiled_s(size)
+        if self._scale:
+            self._steps_since_rebuild += 1
+        else:  # the profile ran on an empty context, so the first real step replaces its scale at once
+            self._scale = ratio
+            self._steps_since_rebuild += STEPS_PER_REBUILD
+        ratio = min(ratio, 2 * shape * self._scale)  # a stall says nothing about other steps
+        self._scale += SCALE_WEIGHT * (ratio / shape - self._scale)
+        self._steps_by_size[size] += 1
+        weight = max(MIN_SHAPE_WEIGHT, 1 / (PROFILE_WEIGHT_STEPS + self._steps_by_size[size]))
+        change = weight * (ratio / self._scale - shape)
+        self._shape[size] = shape + min(change, MAX_SHAPE_GROWTH * shape)
 
-    def _profiled(self, rows: int) -> float:
-        return float(self._profile.seconds(rows))
+    def _profiled_s(self, size: int) -> float:
+        return float(self._profile.seconds(size))
 
 
-def _concave(seconds: Mapping[int, float]) -> dict[int, float]:
-    """The lowest curve above these times on which no row costs more than the row before it.
+def _concave_envelope(seconds: Mapping[int, float]) -> dict[int, float]:
+    """Return the lowest curve above these times on which no token costs more than the token before it.
 
-    So it is with experts on average, while one text's rows share many of them or few by chance. A dip in the curve
-    would draw drafts that do not pay, and the steep row behind it would stop those that do.
+    A MoE model behaves like that on average, while the tokens of one text happen to share many experts or few. A dip in
+    the curve would attract drafts that do not pay, and the steep rise after it would stop those that do.
     """
-    found = dict(seconds)
-    for left, rows, right in combinations(sorted(seconds), 3):
-        between = seconds[left] + (seconds[right] - seconds[left]) * (rows - left) / (right - left)
-        found[rows] = max(found[rows], between)
-    return found
+    envelope = dict(seconds)
+    for left, size, right in combinations(sorted(seconds), 3):
+        interpolated = seconds[left] + (seconds[right] - seconds[left]) * (size - left) / (right - left)
+        envelope[size] = max(envelope[size], interpolated)
+    return envelope
 
 
-def _profile_points(most_rows: int) -> list[int]:
-    """1, 2, 3, 4, 6, 8, 12, 16, 24 .. and the largest."""
-    points = {most_rows}
+def _profile_sizes(max_batch_tokens: int) -> list[int]:
+    """Return the sizes 1, 2, 3, 4, 6, 8, 12, 16, 24 and so on, ending with `max_batch_tokens`."""
+    sizes = {max_batch_tokens}
     base = 1
-    while base <= most_rows:
-        points |= {base, *([base + base // 2] if base + base // 2 <= most_rows else [])}
+    while base <= max_batch_tokens:
+        sizes |= {base, min(base + base // 2, max_batch_tokens)}
         base *= 2
-    return sorted(points)
+    return sorted(sizes)
 
 
 def forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], float]:
-    """Measures one forward pass over at most PROFILED_ROWS rows, in a cache of its own. text: `PROFILED_TEXT`, encoded.
+    """Return a function that times one forward pass of at most `PROFILED_ROWS` tokens, in a KV cache of its own.
 
-    A size has the same tokens each time, so that its times can be compared. The next size has others, so that it does
-    not find its experts in the processor's cache. Where a target `replays`, drafts also cost a pass over half the rows.
+    `text` holds the tokens of `PROFILED_TEXT`. A size gets the same tokens each time, so that its times can be
+    compared. The next size gets others, so that it does not find its experts in the CPU's cache. If the target
+    `replays` after a rollback, a pass with drafts is also charged a second pass over half its tokens.
     """
     cache = model.new_cache(1, PROFILED_ROWS)
     vocab = model.description.vocab_size
-    cold = set(range(1, PROFILED_ROWS + 1) if model.description.cold_sizes else ())
+    cold_sizes = set(range(1, PROFILED_ROWS + 1) if model.description.cold_sizes else ())
 
-    def seconds(rows: int) -> float:
-        if rows in cold:  # else its time would keep drafts from being planned until the server has been idle
-            cold.remove(rows)
-            seconds(rows)
-        first = sum(_profile_points(rows)[:-1])
-        segment = Segment(0, 0, [text[at % len(text)] % vocab for at in range(first, first + rows)])
+    def time_pass(size: int) -> float:
+        if size in cold_sizes:  # a cold time would keep drafts from being planned until the server has been idle
+            cold_sizes.remove(size)
+            time_pass(size)
+        first = sum(_profile_sizes(size)[:-1])
+        segment = Segment(0, 0, [text[index % len(text)] % vocab for index in range(first, first + size)])
         started = time.perf_counter()
-        model.forward(cache, [segment], logit_rows=list(range(rows)))
-        if rows > 1 and model.description.replays:
-            model.forward(cache, [Segment(0, 0, segment.tokens[: rows // 2], rows)], logit_rows=[])
+        model.forward(cache, [segment], logit_rows=list(range(size)))
+        if size > 1 and model.description.replays:
+            model.forward(cache, [Segment(0, 0, segment.tokens[: size // 2], size)], logit_rows=[])
         return time.perf_counter() - started
 
-    return seconds
+    return time_pass

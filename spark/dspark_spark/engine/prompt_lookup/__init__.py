@@ -1,1 +1,9 @@
-"""Drafts that the verifier makes itself, by copying from a request's own text or from its `prediction`."""
+"""Prompt lookup: drafts that the verifier makes without a model, by continuing a match of the text's last tokens.
+
+The match may lie in the request's own text, in its `prediction` (OpenAI's predicted outputs), or in an earlier answer.
+
+- `matches` finds and follows matches.
+- `copier` turns a request's best match into drafts, with their probabilities of acceptance.
+- `choice` decides whether these drafts replace a worker's, and how many are verified.
+- `earlier_answers` decides which requests may share remembered answers.
+"""

@@ -1,6 +1,8 @@
-"""Which requests of a round take a copy in place of a worker's drafts, and how deep.
+"""Decides which requests of a round take lookup drafts in place of a worker's, and how many.
 
-All that is looked at was fixed before the round's first draw: committed text, past rounds and measured times.
+A draft's *survival* is the probability that it and all drafts before it are accepted.
+
+Invariant: every input was fixed before the round's first draw. They are committed text, past rounds and measured times.
 """
 
 from __future__ import annotations
@@ -15,69 +17,84 @@ from dspark.sampling.stopping_rules import StepCurve
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.prompt_lookup.copier import Offer
 
-LEAST_SURVIVAL = 0.15
-"""A row costs more than the pass: it is sampled, and its taps are copied. Below this a draft is not worth looking
-at."""
-BESIDE_FIXED_DEPTH = 0.6
-"""Without times to go by, a prediction takes the round from a worker, and is followed, while it is this likely."""
+MIN_SURVIVAL = 0.15
+"""The survival below which a draft is not considered. Beyond the pass, it costs sampling and a copy of its taps."""
+MIN_SURVIVAL_WITH_WORKER = 0.6
+"""The survival that lookup drafts need to replace a worker's at a fixed depth, where there are no times to go by."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A round as it is planned without copies.
-
-    curve: the target's time by rows. rows, tokens, seconds: of the whole round. drafts: for each request that would ask
-    a worker, its depth and the drafts that are expected to survive. draft_s: the part of `seconds` that is drafting.
-    toll: tokens that all copies together must gain, for making requests end unevenly (`pacing.account`).
-    """
+    """The estimate for a whole round without prompt lookup, which is the baseline to beat."""
 
     curve: StepCurve
-    rows: int
-    tokens: float
+    """The target's time by the number of batch tokens."""
+    batch_tokens: int
+    committed_tokens: float
     seconds: float
     drafts: Mapping[int, tuple[int, float]]
+    """The depth and the expected number of accepted drafts of each request that would ask a worker, by slot."""
     draft_s: float
-    toll: float = 0.0
+    """The part of `seconds` that is spent on drafting."""
+    penalty_tokens: float = 0.0
+    """The gain that all lookup drafts together must exceed, since they make requests end unevenly (`account`)."""
 
 
 def by_gain(offers: Mapping[int, Offer], plan: Plan) -> dict[int, int]:
-    """Depths by slot, where a copy brings more tokens than the round would make in the time that it costs."""
+    """Return the depths of the lookup drafts that gain more than a worker's would, by slot.
+
+    The *gain* of drafts is the number that are expected to be accepted, minus the tokens that the baseline would commit
+    in the time that they cost. The requests decide one after another.
+    """
     depths: dict[int, int] = {}
-    rows = plan.rows
-    speed = plan.tokens / plan.seconds
-    gained = 0.0
+    batch_tokens = plan.batch_tokens
+    baseline_tokens_per_s = plan.committed_tokens / plan.seconds
+    total_gain = 0.0
     for slot, offer in offers.items():
-        asked, expected = plan.drafts.get(slot, (0, 0.0))
-        bare = rows - asked
-        bare_s = plan.curve.seconds(bare)
-        best = 0.0
-        if asked:
-            best = max(0.0, expected - speed * (plan.curve.seconds(rows) - bare_s + plan.draft_s / len(plan.drafts)))
-        # Alone, a request's best depth is that of its own best speed, which may be far above the planned one.
-        tokens = plan.tokens - expected
-        fastest = 0.0
-        chosen = (0, 0.0)
-        others_s = plan.draft_s if len(plan.drafts) > bool(asked) else 0.0
-        for depth, kept in enumerate(accumulate(_survivals(offer, LEAST_SURVIVAL)), start=1):
-            seconds = plan.curve.seconds(bare + depth)
-            if (own := (tokens + kept) / (seconds + others_s)) > fastest:
-                fastest = own
-                chosen = (depth, kept - speed * (seconds - bare_s))
-        if chosen[1] > best:
-            depths[slot], rows = chosen[0], bare + chosen[0]
-            gained += chosen[1] - best
-    return depths if gained > plan.toll else {}
+        # 1. Estimate the round without any drafts for this request.
+        worker_depth, worker_accepted = plan.drafts.get(slot, (0, 0.0))
+        base_batch_tokens = batch_tokens - worker_depth
+        base_committed = plan.committed_tokens - worker_accepted
+        base_s = plan.curve.seconds(base_batch_tokens)
+        others_drafting = len(plan.drafts) - 1 if worker_depth else len(plan.drafts)
+        others_draft_s = plan.draft_s if others_drafting else 0.0
+
+        # 2. Find the gain of the worker's drafts.
+        worker_gain = 0.0
+        if worker_depth:
+            worker_cost_s = plan.curve.seconds(batch_tokens) - base_s + plan.draft_s / len(plan.drafts)
+            worker_gain = max(0.0, worker_accepted - baseline_tokens_per_s * worker_cost_s)
+
+        # 3. Find the lookup depth with the best throughput. For a single request that may be far above the baseline.
+        best_tokens_per_s = 0.0
+        lookup_depth = 0
+        lookup_gain = 0.0
+        for depth, accepted in enumerate(accumulate(_survivals(offer, MIN_SURVIVAL)), start=1):
+            seconds = plan.curve.seconds(base_batch_tokens + depth)
+            tokens_per_s = (base_committed + accepted) / (seconds + others_draft_s)
+            if tokens_per_s > best_tokens_per_s:
+                best_tokens_per_s = tokens_per_s
+                lookup_depth = depth
+                lookup_gain = accepted - baseline_tokens_per_s * (seconds - base_s)
+
+        if lookup_gain > worker_gain:
+            depths[slot] = lookup_depth
+            batch_tokens = base_batch_tokens + lookup_depth
+            total_gain += lookup_gain - worker_gain
+    return depths if total_gain > plan.penalty_tokens else {}
 
 
-def by_chance(offer: Offer, least: float) -> int:
-    """The depth to which the copy survives with at least this chance."""
-    return sum(1 for _ in _survivals(offer, least))
+def choose_depth_by_survival(offer: Offer, min_survival: float) -> int:
+    """Return the number of drafts whose survival is at least `min_survival`."""
+    return sum(1 for _ in _survivals(offer, min_survival))
 
 
 def proposal(offer: Offer, depth: int) -> Proposal:
+    """Return the first `depth` drafts as a proposal, in which each has probability 1."""
     tokens = list(offer.tokens[:depth])
     return Proposal(tokens, CertainRows(tokens), copied=True)
 
 
-def _survivals(offer: Offer, least: float) -> Iterator[float]:
-    return takewhile(least.__le__, accumulate(offer.chances, mul))
+def _survivals(offer: Offer, min_survival: float) -> Iterator[float]:
+    """Yield the survival of each draft, for as long as it is at least `min_survival`."""
+    return takewhile(min_survival.__le__, accumulate(offer.probabilities, mul))

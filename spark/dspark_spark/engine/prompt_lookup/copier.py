@@ -1,10 +1,15 @@
-"""What a request's own text, its `prediction` or earlier answers offer as drafts, and how likely each is accepted.
+"""Makes the lookup drafts of one request, and estimates how likely each is to be accepted.
 
-Everything here is a function of committed tokens. So a copy is known before the round's first draw, its row has one
-entry, and it is exact in every lane. What one request wrote drafts for another only through `recall_from`.
+There are three sources: the request's own text, its `prediction`, and earlier answers.
 
-Every committed token tells whether the copy would have been right, drafted or not. The chances are learned from that,
-for each request by itself: they follow its temperature and its task without a round being spent on trying.
+Every committed token shows whether a match would have predicted it, whether or not it was drafted. Each request learns
+its probabilities from that. So they follow its temperature and its task, and no round is spent on exploring.
+
+Invariants:
+
+- Everything here is a function of committed tokens. So a lookup draft is known before the round's first draw, its draft
+  distribution has a single entry, and it is exact in every acceptance mode.
+- The text of one request drafts for another only through `recall_from`.
 """
 
 from __future__ import annotations
@@ -18,97 +23,106 @@ from typing import NamedTuple
 
 from dspark.drafters.answers.recall import Answer, Recall
 from dspark.startup.speculative import CopySettings
-from dspark_spark.engine.prompt_lookup.matches import TRUSTED, Place, Substrings
+from dspark_spark.engine.prompt_lookup.matches import TRUSTED_MATCH_TOKENS, MatchCursor, SuffixAutomaton
 
-WORTHS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
-USUAL_CHANCES = (0.15, 0.3, 0.42, 0.52, 0.65, 0.76, 0.85, 0.9, 0.94, 0.96)
-"""That the token after a match of at least this worth is the text's next one, before the request has shown anything."""
-USUAL_WEIGHT = 10
-"""Observations of a request that those chances count for."""
-INDEXED_AT_ONCE = 2048
-"""Tokens that one call takes in, in some milliseconds: a long prompt from the prefix cache must hold nobody up."""
-HASHED_AT_ONCE = 8 * INDEXED_AT_ONCE
-LOOKS_AFTER_A_COPY = 3
-"""Rounds in which a copy that has broken off is looked for again, though its match is still short."""
-PREDICTED_RUN = 3
-"""So many tokens in a row count as having come from the prediction."""
-COMPARED = 4
-"""Drafts by which a copy from earlier answers is weighed against one from the request's own texts."""
-LIKELY = 0.5
-"""A copy from earlier answers is looked at from this chance on: of its first token, or beside a worker of `TRUSTED`."""
+SCORE_BUCKETS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
+"""The lowest match score of each bucket. A probability is learned for each bucket."""
+PRIOR_PROBABILITIES = (0.15, 0.3, 0.42, 0.52, 0.65, 0.76, 0.85, 0.9, 0.94, 0.96)
+"""The probability that a match of each bucket predicts the next token, before the request has shown anything."""
+PRIOR_WEIGHT = 10
+"""The number of observations that each prior counts as."""
+MAX_INDEXED_TOKENS = 2048
+"""The number of tokens that one call indexes, in a few milliseconds. A long cached prompt must not stall a step."""
+MAX_HASHED_TOKENS = 8 * MAX_INDEXED_TOKENS
+"""The number of n-grams that one call of `may_have_long_match` hashes, which is much cheaper than indexing."""
+RETRY_ROUNDS = 3
+"""The number of rounds for which the search goes on after a long match has broken, although any new match is short."""
+MIN_PREDICTED_RUN = 3
+"""The number of consecutive matching tokens from which they count as having come from the prediction."""
+COMPARED_DRAFTS = 4
+"""The number of leading drafts by which an offer from earlier answers is compared with one from the request."""
+MIN_RECALL_PROBABILITY = 0.5
+"""The probability from which drafts from earlier answers are considered. It applies to the first draft or, if they
+compete with a worker, to the first `TRUSTED_MATCH_TOKENS` together."""
 
 
 class Offer(NamedTuple):
-    """Drafts, and for each the chance that it is accepted if those before it are; computed as they are read."""
+    """The drafts that prompt lookup can propose for one round."""
 
     tokens: Sequence[int]
-    chances: Iterator[float]
+    probabilities: Iterator[float]
+    """The probability that each draft is accepted if those before it are. They are computed lazily."""
 
 
 class _Source:
-    """A place, and how often its expectations came true by the worth of the match."""
+    """A cursor into one source, and how often its predictions have been correct, by the score of the match."""
 
-    def __init__(self, place: Place, longest: int) -> None:
-        self.place = place
-        self._longest = longest
-        self._right = [USUAL_WEIGHT * chance for chance in USUAL_CHANCES]
-        self._seen = [USUAL_WEIGHT] * len(WORTHS)
+    def __init__(self, cursor: MatchCursor, max_score: int) -> None:
+        self.cursor = cursor
+        self._max_score = max_score
+        self._correct = [PRIOR_WEIGHT * probability for probability in PRIOR_PROBABILITIES]
+        self._observations = [PRIOR_WEIGHT] * len(SCORE_BUCKETS)
 
-    def learn(self, token: int, known: int) -> None:
-        if (expected := self.place.expected(known)) is not None:
-            kind = self._kind(self.place.worth)
-            self._right[kind] += expected == token
-            self._seen[kind] += 1
+    def learn(self, token: int, source_length: int) -> None:
+        """Record whether the cursor predicted this committed token. Call this before the cursor advances."""
+        predicted = self.cursor.predict(source_length)
+        if predicted is not None:
+            bucket = self._find_bucket(self.cursor.score)
+            self._observations[bucket] += 1
+            if predicted == token:
+                self._correct[bucket] += 1
 
-    def chance(self, ahead: int = 0) -> float:
-        kind = self._kind(self.place.worth + ahead)
-        return self._right[kind] / self._seen[kind]
+    def probability(self, ahead: int = 0) -> float:
+        """Return the probability of a correct prediction, once the match has grown by `ahead` further tokens."""
+        bucket = self._find_bucket(self.cursor.score + ahead)
+        return self._correct[bucket] / self._observations[bucket]
 
-    def _kind(self, worth: int) -> int:
-        return bisect_right(WORTHS, min(worth, self._longest)) - 1
+    def _find_bucket(self, score: int) -> int:
+        return bisect_right(SCORE_BUCKETS, min(score, self._max_score)) - 1
 
 
 class Prediction:
-    """Follows an answer through the text that the client expects. The answer may begin where that begins."""
+    """Follows an answer through the text that the client has predicted. At first it expects that text's beginning."""
 
     def __init__(self, predicted: Sequence[int], text: list[int], prompt_length: int) -> None:
-        self.source = _Source(Place(predicted, worth=TRUSTED), WORTHS[-1])
+        self.source = _Source(MatchCursor(predicted, score=TRUSTED_MATCH_TOKENS), SCORE_BUCKETS[-1])
         self._predicted = predicted
         self._text = text
         self._prompt_length = prompt_length
-        self._seen = prompt_length
-        self._index = Substrings()
+        self._followed_tokens = prompt_length
+        self._index = SuffixAutomaton()
         self._state = 0
-        self._length = 0
+        self._match_length = 0
         self._appeared: set[int] = set()
+        """The positions of the prediction whose tokens have appeared in the answer."""
 
     def catch_up(self) -> bool:
-        """Whether it has followed the whole answer; else call it again."""
+        """Index more of the prediction, and follow the answer. Return False if this needs another call to finish."""
         predicted = self._predicted
-        place = self.source.place
+        cursor = self.source.cursor
         index = self._index
-        for token in predicted[index.length : index.length + INDEXED_AT_ONCE]:
+        for token in predicted[index.length : index.length + MAX_INDEXED_TOKENS]:
             index.append(token)
-        while index.length == len(predicted) and self._seen < len(self._text):
-            token = self._text[self._seen]
-            self._seen = self._seen + 1
+        while index.length == len(predicted) and self._followed_tokens < len(self._text):
+            token = self._text[self._followed_tokens]
+            self._followed_tokens += 1
             self.source.learn(token, len(predicted))
-            self._state, self._length, position = index.follow(self._state, self._length, token)
-            place.move(self._text, self._seen, len(predicted), (position, self._length))
-            run = min(place.matched, self._seen - self._prompt_length)
-            if run >= PREDICTED_RUN or run == place.position:
-                self._appeared.update(range(place.position - min(run, PREDICTED_RUN), place.position))
-        return self._seen == len(self._text) and index.length == len(predicted)
+            self._state, self._match_length, position = index.follow(self._state, self._match_length, token)
+            cursor.advance(self._text, self._followed_tokens, len(predicted), (position, self._match_length))
+            run = min(cursor.matched, self._followed_tokens - self._prompt_length)
+            if run >= MIN_PREDICTED_RUN or run == cursor.position:
+                self._appeared.update(range(cursor.position - min(run, MIN_PREDICTED_RUN), cursor.position))
+        return self._followed_tokens == len(self._text) and index.length == len(predicted)
 
     def counts(self) -> tuple[int, int]:
-        """Its tokens that have appeared in the answer, and the others. They do not depend on what was drafted."""
+        """Return how many predicted tokens have appeared in the answer, and how many not, whatever was drafted."""
         while not self.catch_up():
             pass
         appeared = min(len(self._appeared), len(self._text) - self._prompt_length)
         return appeared, len(self._predicted) - appeared
 
 
-class _Earlier:
+class _RecallSource:
     """Follows an answer through the earlier ones of its scope."""
 
     def __init__(self, recall: Recall, scope: int, text: list[int], prompt_length: int, depth: int) -> None:
@@ -117,112 +131,124 @@ class _Earlier:
         self._text = text
         self._depth = depth
         self._answer.begins_at(prompt_length)
-        self._seen = prompt_length
+        self._followed_tokens = prompt_length
         self._path: tuple[list[int], list[float]] = [], []
 
     def path(self) -> tuple[list[int], list[float]]:
-        """The likeliest next tokens, and the chance of each after those before it."""
-        if self._seen < len(self._text):
-            found = self._recall.path(self._caught_up(), self._depth)
+        """Return the likeliest next tokens, and the probability of each given those before it."""
+        if self._followed_tokens < len(self._text):
+            found = self._recall.path(self._update_answer(), self._depth)
             self._path = found["likeliest"].tolist(), found["chance"].tolist()
         return self._path
 
     def is_likely(self, count: int) -> bool:
-        chances = self.path()[1][:count]
-        return len(chances) == count and prod(chances) >= LIKELY
+        probabilities = self.path()[1][:count]
+        return len(probabilities) == count and prod(probabilities) >= MIN_RECALL_PROBABILITY
 
     def finish(self) -> None:
-        self._recall.learn(self._caught_up())
+        self._recall.learn(self._update_answer())
 
-    def _caught_up(self) -> Answer:
-        self._answer.record(self._seen, self._text[self._seen :])
-        self._seen = len(self._text)
+    def _update_answer(self) -> Answer:
+        self._answer.record(self._followed_tokens, self._text[self._followed_tokens :])
+        self._followed_tokens = len(self._text)
         return self._answer
 
 
-def _expected(chances: list[float]) -> float:
-    return fsum(accumulate(chances[:COMPARED], mul))
+def _expected_accepted(probabilities: list[float]) -> float:
+    """Return how many of the first `COMPARED_DRAFTS` drafts are expected to be accepted."""
+    return fsum(accumulate(probabilities[:COMPARED_DRAFTS], mul))
 
 
 class Copier:
-    """text: the request's own list of tokens, to which the engine appends."""
+    """The prompt lookup of one request. `text` is the request's own list of tokens, to which the engine appends."""
 
     def __init__(self, settings: CopySettings, text: list[int], prompt_length: int, prediction: Prediction | None):
         self._settings = settings
         self._text = text
         self._prompt_length = prompt_length
         self._prediction = prediction
-        self._own = _Source(Place(text), settings.longest) if settings.own_text else None
-        self._index = Substrings()
-        self._runs: set[int] = set()  # hashes of the runs of `TRUSTED` tokens that begin before `_hashed`
-        self._hashed = self._looks = 0
-        self._earlier: _Earlier | None = None
+        self._text_source = _Source(MatchCursor(text), settings.longest) if settings.own_text else None
+        self._index = SuffixAutomaton()
+        self._ngram_hashes: set[int] = set()
+        """The hashes of the text's first `_hashed_count` n-grams, which have `TRUSTED_MATCH_TOKENS` each."""
+        self._hashed_count = 0
+        self._retries_left = 0
+        self._recall_source: _RecallSource | None = None
 
     def recall_from(self, recall: Recall, scope: int) -> None:
-        """Copy from the earlier answers of this scope too, and add this one to them at `finish`."""
-        self._earlier = _Earlier(recall, scope, self._text, self._prompt_length, self._settings.depth)
+        """Draft from the earlier answers of this scope too, and add this answer to them at `finish`."""
+        self._recall_source = _RecallSource(recall, scope, self._text, self._prompt_length, self._settings.depth)
 
     def finish(self) -> None:
-        if self._earlier is not None:
-            self._earlier.finish()
+        if self._recall_source is not None:
+            self._recall_source.finish()
 
     def catch_up(self) -> list[_Source]:
-        """Take in new tokens; returns the sources that are up to date, the prediction first."""
+        """Index new tokens. Return the sources that are up to date and usable, with the prediction first."""
         ready = [self._prediction.source] if self._prediction and self._prediction.catch_up() else []
-        if self._own is None:
+        if self._text_source is None:
             return ready
         text = self._text
         index = self._index
-        for known in range(index.length, min(len(text), index.length + INDEXED_AT_ONCE)):
-            longest = index.append(text[known])
-            if known >= self._prompt_length:  # how a prompt repeats itself says little of its answer
-                self._own.learn(text[known], known)
-            if known >= self._prompt_length - 1:
-                self._own.place.move(text, known + 1, known, longest)
-        if index.length == len(text) and self._own.place.matched >= self._settings.shortest:
-            ready.append(self._own)
+        for position in range(index.length, min(len(text), index.length + MAX_INDEXED_TOKENS)):
+            longest = index.append(text[position])
+            if position >= self._prompt_length:  # how a prompt repeats itself says little of its answer
+                self._text_source.learn(text[position], position)
+            if position >= self._prompt_length - 1:
+                self._text_source.cursor.advance(text, position + 1, position, longest)
+        if index.length == len(text) and self._text_source.cursor.matched >= self._settings.shortest:
+            ready.append(self._text_source)
         return ready
 
     def prepare(self) -> None:
-        """Take in a part of a prompt that is too long for the first `offer`. A short one may never be searched."""
-        if self._prediction is not None or len(self._text) > INDEXED_AT_ONCE:
+        """Index part of a prompt that is too long for the first `offer`. A short one waits, since it may never be
+        needed."""
+        if self._prediction is not None or len(self._text) > MAX_INDEXED_TOKENS:
             self.catch_up()
 
-    def repeats(self, beside_worker: bool = False) -> bool:
-        """Whether a long or likely copy may be on offer. It takes a tenth of the search's time, and no `catch_up`."""
-        if self._prediction is not None or self._own is None:
-            return self._prediction is not None
+    def may_have_long_match(self, has_worker: bool = False) -> bool:
+        """Return whether `offer` may find long or likely drafts. This takes a tenth of its time, and needs no index."""
+        if self._prediction is not None:
+            return True
+        if self._text_source is None:
+            return False
         text = self._text
-        for start in range(self._hashed, min(len(text) - TRUSTED, self._hashed + HASHED_AT_ONCE)):
-            self._runs.add(hash(tuple(text[start : start + TRUSTED])))
-            self._hashed += 1
-        self._looks = LOOKS_AFTER_A_COPY if hash(tuple(text[-TRUSTED:])) in self._runs else self._looks - 1
-        return self._looks >= 0 or (
-            self._earlier is not None and self._earlier.is_likely(TRUSTED if beside_worker else 1)
-        )
+        end = min(len(text) - TRUSTED_MATCH_TOKENS, self._hashed_count + MAX_HASHED_TOKENS)
+        for start in range(self._hashed_count, end):
+            self._ngram_hashes.add(hash(tuple(text[start : start + TRUSTED_MATCH_TOKENS])))
+            self._hashed_count += 1
+        if hash(tuple(text[-TRUSTED_MATCH_TOKENS:])) in self._ngram_hashes:
+            self._retries_left = RETRY_ROUNDS
+        else:
+            self._retries_left -= 1
+        if self._retries_left >= 0:
+            return True
+        needed_drafts = TRUSTED_MATCH_TOKENS if has_worker else 1
+        return self._recall_source is not None and self._recall_source.is_likely(needed_drafts)
 
     def offer(self, limit: int) -> Offer | None:
-        """At most `limit` drafts after the last committed token, from the likeliest source."""
-        own = self._own_offer(limit)
-        tokens, chances = self._earlier.path() if self._earlier and limit else ([], [])
-        if tokens and own is not None:
-            own_chances = list(own.chances)
-            if _expected(own_chances) >= _expected(chances[:limit]):
-                return Offer(own.tokens, iter(own_chances))
-        return Offer(tokens[:limit], islice(chances, limit)) if tokens else own
+        """Return at most `limit` drafts from the likeliest source, or None if no source has any."""
+        request_offer = self._offer_from_request(limit)
+        tokens, probabilities = self._recall_source.path() if self._recall_source and limit else ([], [])
+        if tokens and request_offer is not None:
+            request_probabilities = list(request_offer.probabilities)
+            if _expected_accepted(request_probabilities) >= _expected_accepted(probabilities[:limit]):
+                return Offer(request_offer.tokens, iter(request_probabilities))
+        return Offer(tokens[:limit], islice(probabilities, limit)) if tokens else request_offer
 
-    def _own_offer(self, limit: int) -> Offer | None:
-        ready = [source for source in self.catch_up() if source.place.expected(len(source.place.source)) is not None]
+    def _offer_from_request(self, limit: int) -> Offer | None:
+        """Return drafts from the request's own text or from its prediction, whichever is likelier."""
+        ready = [source for source in self.catch_up() if source.cursor.predict(len(source.cursor.source)) is not None]
         if not ready or not limit:
             return None
-        source = max(ready, key=_Source.chance)
-        place = source.place
+        source = max(ready, key=_Source.probability)
+        cursor = source.cursor
         depth = min(limit, self._settings.depth)
-        if source is self._own and self._settings.drafts_per_token is not None:
-            depth = min(depth, int(self._settings.drafts_per_token * place.matched))
-        tokens = list(place.source[place.position : place.position + depth])
-        if source is self._own:  # a repetition that reaches the end of the text goes on with itself
+        if source is self._text_source and self._settings.drafts_per_token is not None:
+            depth = min(depth, int(self._settings.drafts_per_token * cursor.matched))
+        tokens = list(cursor.source[cursor.position : cursor.position + depth])
+        if source is self._text_source:  # a repetition that reaches the end of the text goes on with itself
             period = len(tokens)
             for index in range(period, depth):
                 tokens.append(tokens[index - period])
-        return Offer(tokens, map(source.chance, range(len(tokens)))) if tokens else None
+        return Offer(tokens, map(source.probability, range(len(tokens)))) if tokens else None

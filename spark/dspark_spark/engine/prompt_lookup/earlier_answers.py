@@ -1,4 +1,8 @@
-"""A verifier's part in remembering answers: it names the scopes, and may keep answers itself to copy from."""
+"""The verifier's part in drafting from earlier answers.
+
+Requests share remembered answers only within a *scope*, which is a keyed hash of their cache salt. The verifier names
+the scope for its workers, and may also remember answers itself, for prompt lookup.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,11 @@ from dspark_spark.engine.sequence import Sequence
 
 
 class EarlierAnswers:
-    """memory: None where only workers remember. vocab, target: its size and identity. Raises UserError.
+    """Assigns scopes to requests, and owns the verifier's memory of answers.
 
-    Without a folder the scopes are new at each start, so no worker gives this verifier what it learned before.
+    `memory` is None if only workers remember. `vocab` is the size of the target's vocabulary, and `target` is its
+    identity. Without a `folder` the scopes are new at each start, so no worker gives this verifier what it learned
+    before. The constructor raises UserError for a folder that cannot be used.
     """
 
     def __init__(self, memory: AnswerMemory | None, vocab: int, folder: Path | None = None, target: str = "") -> None:
@@ -24,7 +30,10 @@ class EarlierAnswers:
         self._secret = self._file.secret if self._file else secrets.token_bytes(16)
 
     def begin(self, sequence: Sequence) -> None:
-        """The request has got a slot, and no worker has heard of it yet. Its salt begins with its API key's digest."""
+        """Assign the scope of a request that has just got a slot, before any worker hears of it.
+
+        Its salt begins with the digest of its API key, so different keys never share a scope.
+        """
         salt = sequence.request.cache_salt.encode(errors="surrogatepass")
         scope = int.from_bytes(hashlib.blake2b(salt, key=self._secret, digest_size=8).digest())
         if sequence.lease is not None:

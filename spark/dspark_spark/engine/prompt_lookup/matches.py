@@ -1,4 +1,4 @@
-"""Where the end of a text has stood in a source, and how long that match is.
+"""Finds where the last tokens of a text occur in a source, and follows that match as the text grows.
 
 A suffix automaton finds the longest match in time and memory that grow with the source alone: at most two states and
 three transitions a token, whatever it repeats (Blumer et al., "The smallest automaton recognizing the subwords of a
@@ -9,118 +9,139 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-NEAR_BEFORE, NEAR_AFTER = 8, 96
-"""Where a copy that has broken off is looked for again: an edit inserts, replaces or deletes a few words or lines."""
-TRUSTED = 6
-"""A match of this length was a copy, and no chance."""
-NEAR_WORTH = 3
-"""Tokens of a match that being near the broken copy is worth."""
+RESYNC_TOKENS_BEFORE = 8
+"""The number of tokens before the break of a match that are searched for its continuation."""
+RESYNC_TOKENS_AFTER = 96
+"""The number of tokens after the break that are searched. An edit inserts, replaces or deletes a few words or lines."""
+TRUSTED_MATCH_TOKENS = 6
+"""The length from which a match shows that the text repeats its source, and is no coincidence."""
+RESYNC_BONUS = 3
+"""The number of tokens that is added to the score of a match near the break of a trusted one."""
 
 
-class Substrings:
-    """All runs of tokens of a sequence that grows. State 0 is the empty run; a state's runs end at the same places."""
+class SuffixAutomaton:
+    """An index of all substrings of a growing sequence of tokens.
+
+    A state stands for the substrings that end at the same set of positions, and state 0 for the empty one. The lists
+    have an entry for each state: its transitions, its suffix link, its longest substring's length, and one of its ends.
+    """
 
     def __init__(self) -> None:
         self.length = 0
         self._next: list[dict[int, int]] = [{}]
-        self._link = [-1]
-        self._longest = [0]
+        self._suffix_link = [-1]
+        self._max_length = [0]
         self._end = [0]
         self._last = 0
 
     def append(self, token: int) -> tuple[int, int]:
-        """Returns the longest run at the end that also ends earlier: where it does, and its length."""
+        """Append a token. Return the end and the length of an earlier occurrence of the longest repeated suffix."""
         self.length += 1
         state = self._last
-        self._last = self._state({}, 0, self.length, self.length)
+        self._last = self._add_state({}, 0, self.length, self.length)
         while state >= 0 and token not in self._next[state]:
             self._next[state][token] = self._last
-            state = self._link[state]
+            state = self._suffix_link[state]
         if state < 0:
             return 0, 0
-        found = self._link[self._last] = self._split(state, token)
-        # The latest place is the better guess the next time.
+        found = self._split(state, token)
+        self._suffix_link[self._last] = found
+        # The latest occurrence is the better guess the next time.
         earlier = self._end[found]
         self._end[found] = self.length
-        return earlier, self._longest[found]
+        return earlier, self._max_length[found]
 
     def follow(self, state: int, length: int, token: int) -> tuple[int, int, int]:
-        """For another text, whose last `length` tokens lead to `state`: its state, length and place after `token`."""
+        """Extend the match of another text by `token`. That text's last `length` tokens lead to `state`.
+
+        Return the new state, the new length of the match, and the position at which the match ends in this sequence.
+        """
         while state and token not in self._next[state]:
-            state = self._link[state]
-            length = self._longest[state]
+            state = self._suffix_link[state]
+            length = self._max_length[state]
         if token in self._next[state]:
             state = self._next[state][token]
-            length = length + 1
+            length += 1
         return state, length, self._end[state]
 
     def _split(self, state: int, token: int) -> int:
-        """The state whose longest run is that of `state` and `token`."""
-        whole = self._next[state][token]
-        length = self._longest[state] + 1
-        if self._longest[whole] == length:
-            return whole
-        part = self._link[whole] = self._state(dict(self._next[whole]), self._link[whole], length, self._end[whole])
-        while state >= 0 and self._next[state].get(token) == whole:
-            self._next[state][token] = part
-            state = self._link[state]
-        return part
+        """Return the state whose longest substring is that of `state` plus `token`. Clone one if there is none."""
+        successor = self._next[state][token]
+        length = self._max_length[state] + 1
+        if self._max_length[successor] == length:
+            return successor
+        clone = self._add_state(dict(self._next[successor]), self._suffix_link[successor], length, self._end[successor])
+        self._suffix_link[successor] = clone
+        while state >= 0 and self._next[state].get(token) == successor:
+            self._next[state][token] = clone
+            state = self._suffix_link[state]
+        return clone
 
-    def _state(self, transitions: dict[int, int], link: int, longest: int, end: int) -> int:
+    def _add_state(self, transitions: dict[int, int], link: int, longest: int, end: int) -> int:
         self._next.append(transitions)
-        self._link.append(link)
-        self._longest.append(longest)
+        self._suffix_link.append(link)
+        self._max_length.append(longest)
         self._end.append(end)
         return len(self._next) - 1
 
 
-class Place:
-    """The position in `source` that the text is likeliest to go on from.
+class MatchCursor:
+    """The position in `source` from which the text is likeliest to continue."""
 
-    matched: tokens before it that equal the text's last ones; 0 where there is no place. worth: the same, and more
-    where the place continues a copy that had broken off.
-    """
-
-    def __init__(self, source: Sequence[int], worth: int = 0) -> None:
+    def __init__(self, source: Sequence[int], score: int = 0) -> None:
         self.source = source
         self.position = 0
         self.matched = 0
-        self.worth = worth
-        self._broke_at: int | None = None
+        """The number of tokens before `position` that equal the text's last ones."""
+        self.score = score
+        """The strength of the match: its length, plus a bonus if it resumes a broken one. It is 0 without a match."""
+        self._break_position: int | None = None
 
-    def expected(self, known: int) -> int | None:
-        """The next token, if the first `known` of the source have one."""
-        return self.source[self.position] if self.worth and self.position < known else None
+    def predict(self, source_length: int) -> int | None:
+        """Return the token after the match, if there is one among the first `source_length` tokens of the source."""
+        return self.source[self.position] if self.score and self.position < source_length else None
 
-    def move(self, text: Sequence[int], end: int, known: int, longest: tuple[int, int]) -> None:
-        """The text has grown to `end` tokens. longest: end and length of its longest match in the source."""
-        if self.expected(known) == text[end - 1]:
-            self.position, self.matched, self.worth = self.position + 1, self.matched + 1, self.worth + 1
+    def advance(self, text: Sequence[int], end: int, source_length: int, longest: tuple[int, int]) -> None:
+        """Follow the text, which has grown by one token to the length `end`.
+
+        The cursor takes the best of three: its current match, a short match near the last break, and the `longest`
+        match anywhere in the source, which is given by its end and its length.
+        """
+        if self.predict(source_length) == text[end - 1]:
+            self.position += 1
+            self.matched += 1
+            self.score += 1
         else:
-            if self.worth >= TRUSTED:
-                self._broke_at = self.position
-            self.matched = self.worth = 0
-        if self.worth < TRUSTED and self._broke_at is not None:
-            position, matched = self._near(text, end, known, self._broke_at)
-            if matched and matched + NEAR_WORTH > self.worth:
+            if self.score >= TRUSTED_MATCH_TOKENS:
+                self._break_position = self.position
+            self.matched = 0
+            self.score = 0
+        if self.score < TRUSTED_MATCH_TOKENS and self._break_position is not None:
+            position, matched = self._resync(text, end, source_length, self._break_position)
+            if matched and matched + RESYNC_BONUS > self.score:
                 self.position = position
                 self.matched = matched
-                self.worth = matched + NEAR_WORTH
-        if longest[1] > self.worth:
-            self.position, self.matched, self.worth = longest[0], longest[1], longest[1]
+                self.score = matched + RESYNC_BONUS
+        longest_end, longest_length = longest
+        if longest_length > self.score:
+            self.position = longest_end
+            self.matched = longest_length
+            self.score = longest_length
 
-    def _near(self, text: Sequence[int], end: int, known: int, broke_at: int) -> tuple[int, int]:
-        """The longest short match around the break, the nearest of equals."""
+    def _resync(self, text: Sequence[int], end: int, source_length: int, break_position: int) -> tuple[int, int]:
+        """Return the end and the length of the longest short match around the break. The nearest wins a tie."""
         source = self.source
-        first = max(0, broke_at - NEAR_BEFORE)
+        first = max(0, break_position - RESYNC_TOKENS_BEFORE)
         best = (0, 0, 0)
-        window = source[first : min(known, broke_at + NEAR_AFTER)]
-        at = -1
+        window = source[first : min(source_length, break_position + RESYNC_TOKENS_AFTER)]
+        offset = -1
         for _ in range(window.count(text[end - 1])):
-            at = window.index(text[end - 1], at + 1)
-            position = first + at + 1
+            offset = window.index(text[end - 1], offset + 1)
+            position = first + offset + 1
             matched = 1
-            while matched < min(TRUSTED, position, end) and source[position - 1 - matched] == text[end - 1 - matched]:
+            max_matched = min(TRUSTED_MATCH_TOKENS, position, end)
+            while matched < max_matched and source[position - 1 - matched] == text[end - 1 - matched]:
                 matched += 1
-            best = max(best, (matched, -abs(position - broke_at), position))
-        return best[2], best[0]
+            best = max(best, (matched, -abs(position - break_position), position))
+        matched, _, position = best
+        return position, matched

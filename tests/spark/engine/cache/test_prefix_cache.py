@@ -9,7 +9,7 @@ import pytest
 
 from dspark.models.description import Description
 from dspark_spark.engine.cache import ram_tier
-from dspark_spark.engine.cache.prefix_cache import PrefixCache
+from dspark_spark.engine.cache.prefix_cache import CacheConfig, PrefixCache
 
 _fresh = count()
 
@@ -49,18 +49,20 @@ class Rows:
 class Server:
     def __init__(self, slots, saved=0, cuts_anywhere=True, pool=None):
         self.model, self._saved = Rows(cuts_anywhere), saved
-        sizes = {"chunk": 256, "saved_bytes": saved, "pool": pool}
-        self.cache = PrefixCache(self.model, slots, 1 << 20, enabled=True, taps=None, **sizes)
+        config = CacheConfig(
+            slots=slots, slot_tokens=1 << 20, enabled=True, prefill_chunk=256, ram_bytes=saved, pool_tokens=pool
+        )
+        self.cache = PrefixCache(self.model, config, taps=None)
 
     def start(self, prompt, answer=(), salt=""):
         request = SimpleNamespace(cache_salt=salt, speculate=False)
         one = SimpleNamespace(request=request, tokens=list(prompt), prompt_length=len(prompt))
-        one.longest_hit = len(prompt) - 1
+        one.max_hit_tokens = len(prompt) - 1
         self.cache.take(one)
-        while self.cache.moves.busy:
-            if self.cache.work(copies=True):
+        while self.cache.transfers.busy:
+            if self.cache.advance(has_time=True):
                 self.cache.release(one, keep=False)
-                one.longest_hit = 0
+                one.max_hit_tokens = 0
                 self.cache.take(one)
         one.hit = one.computed
         assert self.cache.rows[one.slot][: one.hit] == [(salt, token) for token in prompt[: one.hit]]
@@ -175,7 +177,7 @@ def test_a_saved_system_prompt_does_not_age_while_it_is_used():
 
 
 def test_the_number_of_saved_texts_is_bounded(monkeypatch):
-    monkeypatch.setattr(ram_tier, "MOST_SAVED", 3)
+    monkeypatch.setattr(ram_tier, "MAX_OFFLOADED_TEXTS", 3)
     server = Server(1, 1 << 20)
     for _ in range(6):
         server.ask(new(100))
@@ -207,7 +209,7 @@ def test_any_traffic_gets_its_own_rows_and_leaves_the_counts_right(seed):
         texts.append(running[-1].tokens)
     assert cache.counts().restored
     assert cache.counts().saved_bytes == sum(
-        len(rows) for one in cache.saved.copies.values() for rows in one.pieces.values()
+        len(rows) for one in cache.ram_tier.buffers.values() for rows in one.pieces.values()
     )
-    held = [*cache._slots(), *cache.saved.copies]
-    assert cache._texts._holders.total() * 16 == sum(text.count for text in held)
+    held = [*cache._slots_by_text(), *cache.ram_tier.buffers]
+    assert cache._index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)

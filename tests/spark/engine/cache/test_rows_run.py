@@ -112,7 +112,7 @@ def test_any_traffic_runs_only_what_it_reports(serve, seed):
             requests.append((prompt, {"max_tokens": len(answer), "prediction": prediction}))
             texts.append(prompt + answer)
             with suppress(AttributeError):
-                server.engine.core.cache._marks.thought_end[0] = dice.choice(answer[-6:])
+                server.engine.core.cache._policy.reasoning_end_ids[0] = dice.choice(answer[-6:])
         assert [reader.ids for reader in server.together(*requests)] == answers
 
 

@@ -249,7 +249,7 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
         stem = dice.choice(texts[-5:])
         prompt = stem[: dice.choice((250, 250, dice.randrange(250)))] + dice.choices(range(20), k=dice.randint(1, 60))
         texts.append(prompt + (text := continuation(prompt, dice.randint(1, 40))))
-        cache._marks.thought_end[0] = dice.choice(text)
+        cache._policy.reasoning_end_ids[0] = dice.choice(text)
         asked = {"max_tokens": len(text), "priority": dice.randrange(2), "cache_salt": dice.choice("aaab")}
         readers.append(
             server.ask(prompt, prediction=spoiled(text, dice.randrange(len(text))), name=f"r{next(names)}", **asked)
@@ -260,9 +260,11 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
         server.engine.cancel(f"r{dice.randrange(4 * len(readers))}")
         assert cache.counts().saved_bytes <= memory
     server.finish(*readers)
-    held = [*cache._slots(), *cache.saved.copies]
-    assert {state for text in held for state in text.states.values() if state.copy} == set(cache._texts.copied)
-    assert cache._texts._holders.total() * 16 == sum(text.count for text in held)
+    held = [*cache._slots_by_text(), *cache.ram_tier.buffers]
+    assert {state for text in held for state in text.states.values() if state.buffer} == set(
+        cache._index.offloaded_states
+    )
+    assert cache._index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)
 
 
 @pytest.mark.system

@@ -161,7 +161,7 @@ DAMAGE = {
 def test_a_damaged_file_is_a_miss_and_is_written_anew(tmp_path, rollback, kind, how):
     hit(tmp_path, rollback=rollback)
     with serving(tmp_path, rollback) as server:
-        server.engine.core.stored._files._closing.set()  # it must not notice before it reads
+        server.engine.core.disk_tier._files._closing.set()  # it must not notice before it reads
         DAMAGE[how](stored(tmp_path, kind)[2 if kind == "rows" else 0])
         assert server.cached(PROMPT) == (0 if rollback or how == "resealed" else 512)
     assert hit(tmp_path, rollback=rollback) == HIT
@@ -181,7 +181,7 @@ def test_nothing_is_copied_from_a_slot_that_a_file_has_just_spoiled(tmp_path):
         server.answer(PROMPT[:300], max_tokens=1)
         first, failures = server.ask(PROMPT), iter([True])
         server.turns(1)
-        server.engine.core.stored._loads[0].reads[0].result()
+        server.engine.core.disk_tier._loads[0].reads[0].result()
         server.inner.short = lambda: next(failures, False)
         server.finish(first, server.ask(PROMPT[:290] + words(9)))
 
@@ -207,9 +207,9 @@ def test_a_request_may_leave_in_the_midst_of_its_prefix(tmp_path, rollback, how)
 def test_a_prompt_is_stored_while_its_answer_runs_and_another_server_finds_it(tmp_path, rollback):
     with serving(tmp_path, rollback) as first, serving(tmp_path, rollback) as second:
         reader = first.ask(PROMPT, max_tokens=7000)
-        while len(reader.ids) < 3 or first.engine.core.stored.is_active:
+        while len(reader.ids) < 3 or first.engine.core.disk_tier.has_work:
             first.turns(1)
-        wait_until(lambda: len(second.engine.core.stored._files._names) == 4 + bool(rollback))
+        wait_until(lambda: len(second.engine.core.disk_tier._files._names) == 4 + bool(rollback))
         assert (reader.finish, second.cached(PROMPT)) == (None, HIT)
 
 
@@ -229,7 +229,7 @@ def test_a_growing_chat_writes_only_its_end(tmp_path, rollback):
 def test_a_text_that_has_lost_its_slot_is_stored_from_memory(tmp_path, monkeypatch):
     with serving(tmp_path, slots=1) as server:
         with monkeypatch.context() as patch:
-            patch.setattr("dspark_spark.engine.cache.disk_tier.UNDER_WAY", 0)
+            patch.setattr("dspark_spark.engine.cache.disk_tier.MAX_FILES_IN_FLIGHT", 0)
             server.answer(PROMPT)
             server.answer(words(9))
         assert not stored(tmp_path)

@@ -1,0 +1,106 @@
+"""Chooses the checkpoints of a request: the positions at which its recurrent state is worth saving.
+
+A checkpoint belongs where a later prompt is likely to branch off. *Spare* checkpoints limit the cost of a branch that
+nobody foresaw, and their states are evicted first. docs/internals/prefix-cache.md says what each kind serves.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import insort
+from dataclasses import dataclass
+from itertools import pairwise
+
+from dspark.models.message_ends import message_ends
+from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.engine.cache.index import CachedText, round_down, round_up
+from dspark_spark.engine.cache.prefix_cache import Matches
+from dspark_spark.engine.sequence import Sequence
+
+LONG_MESSAGE_CHUNKS = 4
+"""A message of more prefill chunks gets a checkpoint one chunk before its end, for another question on its document."""
+SPARE_GAP_CHUNKS = 2
+"""The prefill chunks between an answer's spare states, for a client that sends it back shortened or reformatted."""
+REASONING_END = "</think>"
+"""The token that ends reasoning. Reasoning comes back verbatim, but the template reformats the tool calls after it."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointPolicy:
+    """The rules that place checkpoints in prompts and answers."""
+
+    eos_ids: frozenset[int]
+    reasoning_end_ids: list[int]
+    """The tokens of `REASONING_END`. They are looked for only if there is exactly one."""
+    prefill_chunk: int
+    min_gain_tokens: int
+    """The number of tokens that a state must save where two prompts branch."""
+    cuts_anywhere: bool
+    """Whether a hit may end at any position, as the target's `Description` says."""
+    can_save_states: bool
+    """Whether the RAM tier is large enough for any state at all."""
+
+    def predict_branches(self, text: CachedText, matches: Matches, hit: int) -> list[int]:
+        """Return the positions of a new prompt that should have a state at them, or shortly before."""
+        if not self.can_save_states:
+            return []
+        length = text.prompt_length
+        positions = message_ends(text.tokens[: length - 1], self.eos_ids)
+        new_message_start = max([hit, *positions[:-1]])
+        if length - new_message_start > LONG_MESSAGE_CHUNKS * self.prefill_chunk:
+            positions.append(length - self.prefill_chunk)
+        if not self.cuts_anywhere:
+            positions.append(length)  # otherwise a last message that ends shortly before a cut costs a whole chunk
+        closest = max(matches, key=lambda other: (matches[other], other.last_used), default=CachedText())
+        diverging_tokens = closest.prompt_length - text.branch_position
+        if diverging_tokens > BLOCK:
+            if text.branch_position - hit >= self.min_gain_tokens:  # two prompts branch here, so a third one may
+                positions.append(text.branch_position)
+            # What a client appends to its newest message only, such as a reminder, will be gone in the next turn too.
+            suffix = closest.tokens[text.branch_position + BLOCK : closest.prompt_length]
+            if len(suffix) > BLOCK and text.tokens[:length][-len(suffix) :] == suffix:
+                positions.append(length - diverging_tokens)
+        return [position for position in positions if 0 < position <= length]
+
+    def place_spares(self, prompt_length: int, hit: int) -> set[int]:
+        """Return spare checkpoints for the uncached part of a long prompt, at doubling distances from its end."""
+        if not self.can_save_states:
+            return set()
+        spares = set()
+        earliest = hit + SPARE_GAP_CHUNKS * self.prefill_chunk
+        distance = LONG_MESSAGE_CHUNKS * self.prefill_chunk
+        while prompt_length - distance > earliest:
+            spares.add(round_down(prompt_length - distance, math.lcm(BLOCK, self.prefill_chunk)))
+            distance *= 2
+        return spares
+
+    def thin_out(self, positions: list[int], expected: set[int], length: int) -> set[int]:
+        """Return which of the states at these ascending `positions` stay. Those with an `expected` hit always do.
+
+        The gaps grow with their distance from the text's end. So there are few states, and an edit costs about as many
+        tokens before it as come after it. The last state stays for a client that rewrites its last message, and the
+        first for whoever shares the beginning.
+        """
+        kept = positions[:1]
+        for position, following in pairwise(positions[1:]):
+            max_gap = max(SPARE_GAP_CHUNKS * self.prefill_chunk, length - following)
+            if position in expected or following - kept[-1] > max_gap:
+                kept.append(position)
+        return {*kept, *positions[-1:]}
+
+    def add_at_reasoning_end(self, sequence: Sequence, new_tokens: int) -> None:
+        """Add a checkpoint at the end of the request's reasoning, if that is among its last `new_tokens`."""
+        if not new_tokens or not self.cuts_anywhere or len(self.reasoning_end_ids) != 1:
+            return
+        tokens = sequence.tokens
+        end_token = self.reasoning_end_ids[0]
+        if end_token in tokens[-new_tokens:]:
+            position = tokens.index(end_token, sequence.prompt_length)
+            if position >= max(len(tokens) - new_tokens, sequence.prompt_length + BLOCK):
+                insort(sequence.checkpoints, position)
+
+    def add_next_in_answer(self, sequence: Sequence) -> None:
+        """Give a request that has passed all its checkpoints the next one, within its answer."""
+        if not sequence.checkpoints and self.cuts_anywhere and self.can_save_states:
+            position = max(sequence.computed, sequence.prompt_length) + SPARE_GAP_CHUNKS * self.prefill_chunk
+            sequence.checkpoints.append(round_up(position, BLOCK))

@@ -1,0 +1,66 @@
+"""Shares the engine's thread between forward passes and KV transfers.
+
+Transfers run in the gap between two engine steps, one piece for each run of the ADMIT stage. Every gap allows one
+piece, so that transfers always make progress. More follow until a share of a forward pass's time is spent, which bounds
+the delay for requests that decode. While no request is ready to run, there is no limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dspark_spark.engine.cache.disk_tier import DiskTier
+from dspark_spark.engine.cache.transfers import TransferQueue
+from dspark_spark.engine.sequence import Sequence
+
+
+class TransferScheduler:
+    """The time budget of the transfer queue and the disk tier, which is `time_share` of a forward pass in each gap.
+
+    `list_ready` returns the requests that could take part in a forward pass now.
+    """
+
+    def __init__(
+        self,
+        queue: TransferQueue,
+        disk_tier: DiskTier | None,
+        time_share: float,
+        list_ready: Callable[[], list[Sequence]],
+    ) -> None:
+        self.pass_s = 0.0
+        """The duration of the last forward pass without prefill. The engine sets it."""
+        self._queue = queue
+        self._disk_tier = disk_tier
+        self._time_share = time_share
+        self._list_ready = list_ready
+        self._is_in_gap = False
+        self._deadline_s = 0.0
+        self._disk_copied = False
+
+    @property
+    def has_work(self) -> bool:
+        """Whether any transfer is left, in memory or with the disk."""
+        return bool(self._queue.pending) or (self._disk_tier is not None and self._disk_tier.has_work)
+
+    @property
+    def awaits_disk(self) -> bool:
+        """Whether all the work that is left waits for the threads that read and write files."""
+        return self.has_work and not (self._disk_copied or self._queue.pending)
+
+    def grant_piece(self, now_s: float) -> bool:
+        """Offer the time for one piece to the disk tier. Return whether it is left for the transfer queue instead."""
+        if self._is_in_gap:
+            has_time = now_s < self._deadline_s or not self._list_ready()
+        else:
+            self._is_in_gap = True
+            self._deadline_s = now_s + self._time_share * self.pass_s
+            has_time = True
+        self._disk_copied = has_time and self._disk_tier is not None and self._disk_tier.advance()
+        return has_time and not self._disk_copied
+
+    def try_end_gap(self, now_s: float) -> bool:
+        """End the gap unless there are both work and time for another piece. Return whether the step may go on."""
+        if (self._disk_copied or self._queue.pending) and now_s < self._deadline_s:
+            return False
+        self._is_in_gap = False
+        return True
