@@ -1,9 +1,9 @@
-"""Adaptive depth for checks on real processes: the served planner, on a fixed curve of step times.
+"""Adaptive depth for checks on real processes: the production planner, on a fixed curve of step times.
 
-A server rests from drafting where it measures that the target is quicker alone. That is always so with a tiny pair, and
+A server pauses speculation where it measures that the target is faster alone. That is always so with tiny models, and
 on a busy machine with any, so a check would verify no drafts. Here depths still follow acceptance and the number of
-requests, and confidences still stop rounds early. Drafting takes no time, also in passes, so a copy gets the rounds in
-which it promises more tokens for its rows than the drafter. Rests have a series of their own (`proof.resting`).
+requests, and confidences still stop rounds early. Drafting counts as free, even with a draft model, so prompt lookup
+gets the rounds in which it promises more than the drafter. Pauses have a series of their own (`proof.resting`).
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from dspark_proto import Lane
 from dspark_spark.engine import engine
 from dspark_spark.engine.pacing.depth import DepthPlanner, StepTiming
 
-ROW_COST = 0.02
-"""Of an empty pass: low enough that most first drafts pay, high enough that unlikely ones are cut."""
+TOKEN_COST = 0.02
+"""The cost of a batch token as a share of an empty pass. With it most first drafts pay, and unlikely ones are cut."""
 
 
 class SteadyPlanner(DepthPlanner):
-    def __init__(self, depth: int, max_batch_tokens: int, _measure: Callable[[int], float], **how: bool) -> None:
-        super().__init__(depth, max_batch_tokens, lambda rows: 1 + ROW_COST * rows, **how)
+    def __init__(self, depth: int, max_batch_tokens: int, _measure: Callable[[int], float], **options: bool) -> None:
+        super().__init__(depth, max_batch_tokens, lambda batch_tokens: 1 + TOKEN_COST * batch_tokens, **options)
 
-    def timed(self, turn: StepTiming) -> None:
-        """The machine's times are not looked at."""
+    def timed(self, timing: StepTiming) -> None:
+        """Ignore the machine's times."""
 
     def _choose_depths(
         self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load
     ) -> dict[int, int]:
-        """An empty plan would stand for many turns. Whether one comes depends on how requests happen to be batched."""
+        """Plan at least one draft. An empty plan would pause for many steps, and depends on the luck of batching."""
         depths = super()._choose_depths(limits, rates, load)
         if any(depths.values()):
             return depths
@@ -42,6 +42,6 @@ class SteadyPlanner(DepthPlanner):
 
 @contextmanager
 def steady_depth(planner: type[DepthPlanner] = SteadyPlanner) -> Iterator[None]:
-    """Engines that are built inside get this planner."""
+    """Give this planner to the engines that are built within the context."""
     with mock.patch.object(engine, "DepthPlanner", planner):
         yield

@@ -22,9 +22,11 @@ WORLD_ROUNDS = (1000, 3000)
 """Rounds of a world, lowest and highest."""
 AIMED = 20
 """A kind of fault that was set this often and never took hold is aimed at nothing: it counts as unverified."""
-KEPT = 20
-ENOUGH, ONE_IN = 5000, 200
-"""In so many rounds that allow it, a run must do a thing at least once in so many, or it has not checked that thing."""
+MAX_REPORTED_FAILURES = 20
+MIN_ROUNDS_FOR_COVERAGE = 5000
+"""The number of rounds that must have allowed an event before a run can fail for lack of it."""
+MAX_ROUNDS_PER_EVENT = 200
+"""An event counts as exercised if it occurs at least once in this many of the rounds that allow it."""
 ALL_SOURCES = 100_000
 """Rounds after which every source must have had a draft accepted, unless given kinds of faults rule one out."""
 
@@ -50,7 +52,7 @@ class Tally:
     hashes: Any = field(default_factory=lambda: blake2b(digest_size=16))
 
     def add(self, result: Result, rounds: int) -> None:
-        """One world more, of `rounds` rounds wanted."""
+        """Add the result of a world that was asked for `rounds` rounds."""
         self.worlds += 1
         self.rounds += result.rounds
         self.proposals += result.proposals
@@ -64,7 +66,7 @@ class Tally:
         self.violations.update(one.kind for one in result.violations)
         self.liveness_ms += result.liveness_ms
         self.hashes.update(result.trace_hash.encode())
-        if result.violations and len(self.failures) < KEPT:
+        if result.violations and len(self.failures) < MAX_REPORTED_FAILURES:
             self.failures.append((result.world, rounds, result.violations[0]))
 
     @property
@@ -77,7 +79,7 @@ class Tally:
     def unexercised(self) -> list[str]:
         """What came about too rarely for the run to have checked it."""
         done = self.exercised.copy()
-        chances = {
+        opportunities = {
             "verified_drafts": self.rounds,
             "accepted_drafts": self.rounds,
             "cut_drafts": done["adaptive_rounds"],
@@ -88,8 +90,12 @@ class Tally:
         }
         for source in SOURCES:
             done[f"{source}_rejected"] = done[f"{source}_verified"] - done[f"{source}_accepted"]
-            chances |= dict.fromkeys((f"{source}_accepted", f"{source}_rejected"), done[f"{source}_rounds"])
-        rare = [name for name, rounds in chances.items() if rounds >= ENOUGH and done[name] * ONE_IN < rounds]
+            opportunities |= dict.fromkeys((f"{source}_accepted", f"{source}_rejected"), done[f"{source}_rounds"])
+        rare = [
+            name
+            for name, rounds in opportunities.items()
+            if rounds >= MIN_ROUNDS_FOR_COVERAGE and done[name] * MAX_ROUNDS_PER_EVENT < rounds
+        ]
         is_swarm = self.rounds >= ALL_SOURCES and not self.given_kinds
         return rare + [source for source in SOURCES if is_swarm and not done[f"{source}_accepted"]]
 

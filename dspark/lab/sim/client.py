@@ -20,8 +20,10 @@ from dspark_proto.errors import RemoteProtocolError
 from dspark_proto.placement import Place
 
 POISON = 0xA5
-_HALF_NS, _SLOW_NS = 60_000, 400_000_000
-"""Time between the halves of a direct write, mostly; now and then it is up to the longer one, past the deadline."""
+_HALF_NS = 60_000
+"""The usual time between the halves of a direct write."""
+_SLOW_NS = 400_000_000
+"""The longest time between the halves of an occasional slow write, which is past the deadline."""
 
 
 @dataclass(slots=True)
@@ -35,9 +37,10 @@ class Write:
 
 
 class SimClient:
-    """`after(delay_ns, act)` are the timers of the network card, `wake` tells the process that frames are there.
+    """A simulated transport from a verifier to one worker.
 
-    refusals: how many frames the connection has refused. slow: some direct writes take longer than any deadline.
+    `after(delay_ns, act)` sets a timer of the network card, and `wake` tells the process that frames have arrived.
+    `refusals` returns how many frames the connection has refused. With `slow`, some direct writes outlast any deadline.
     """
 
     place: Place | None = None
@@ -63,7 +66,7 @@ class SimClient:
         self._rng = rng
         self._slow = slow
         self._probe: tuple[Fault, int] | None = None
-        self._behind: deque[tuple[bytes, Fault | None]] = deque()
+        self._queued: deque[tuple[bytes, Fault | None]] = deque()
         self._writing: Write | None = None
         self._served: deque[Key] = deque(maxlen=64)
         self.direct_writes = 0
@@ -76,7 +79,7 @@ class SimClient:
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         """What has arrived, in order; a damaged frame comes alone, so that its refusal can be counted."""
-        self.settle()
+        self.check_refusal()
         arrived: list[memoryview] = []
         while self.inbox and not (arrived and self.inbox[0][1]):
             frame, fault = self.inbox.popleft()
@@ -86,8 +89,8 @@ class SimClient:
                 break
         return arrived
 
-    def settle(self) -> None:
-        """Whether the damaged frame that was handed over last has been refused."""
+    def check_refusal(self) -> None:
+        """Check that the damaged frame which was handed over last has been refused."""
         if self._probe is None:
             return
         fault, before = self._probe
@@ -103,15 +106,15 @@ class SimClient:
 
     def arrive(self, frames: list[bytes], fault: Fault | None) -> None:
         """Frames have come over the channel; with a fault, one that was damaged."""
-        self._behind += [(frame, fault) for frame in frames]
+        self._queued += [(frame, fault) for frame in frames]
         self._advance()
 
     def _advance(self) -> None:
         """Hand frames over in order; rows of a live lease first go into its block, half by half."""
-        while self._behind and self._writing is None:
-            self._writing = self._first_half(self._behind[0][0]) if self.connection else None
+        while self._queued and self._writing is None:
+            self._writing = self._first_half(self._queued[0][0]) if self.connection else None
             if self._writing is None:
-                self.inbox.append(self._behind.popleft())
+                self.inbox.append(self._queued.popleft())
             else:
                 slow = self._slow and self._rng.random() < 0.01
                 self._after(int(self._rng.random() * _SLOW_NS) if slow else _HALF_NS, self._second_half)
@@ -145,7 +148,7 @@ class SimClient:
         lease = write.lease
         if lease.key != write.key or lease.state not in (LeaseState.LEASED, LeaseState.QUARANTINED):
             self._ledger.violate("double_leases", f"a write for {write.key} hit a block that is {lease.state.value}")
-        self.inbox.append(self._behind.popleft())
+        self.inbox.append(self._queued.popleft())
         self._advance()
         self._wake()
 

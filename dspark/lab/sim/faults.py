@@ -42,7 +42,7 @@ _AFTER_OPEN = frozenset(
 _WEIGHTS = dict.fromkeys(FRAME_KINDS, 8)
 """A frame costs a round; a process, a path or a rank costs seconds in which nothing is drafted."""
 
-_AT_MOST = {"lie": 2, "forge": 60}
+_MAX_PER_WORLD = {"lie": 2, "forge": 60}
 """Each may cost a quarantine, after which a worker is asked again ever more rarely."""
 
 
@@ -61,7 +61,7 @@ class Fault:
     verified: bool = False
 
     def hit(self) -> None:
-        """It took hold, and its effect was seen in the same moment."""
+        """Record that the fault was injected, and that its effect was seen in the same moment."""
         self.injected = self.verified = True
 
     def __str__(self) -> str:
@@ -80,7 +80,7 @@ def program(rng: Random, rounds: int, every: int, kinds: Sequence[str], groups: 
     kept = []
     for fault in made:
         seen[fault.kind] += 1
-        if seen[fault.kind] <= _AT_MOST.get(fault.kind, len(made)):
+        if seen[fault.kind] <= _MAX_PER_WORLD.get(fault.kind, len(made)):
             kept.append(fault)
     return tuple(kept)
 
@@ -95,10 +95,10 @@ def _fault(rng: Random, index: int, at: int, kinds: Sequence[str], groups: int, 
 
 
 def _message(rng: Random, kind: str) -> int:
-    """The busy types more often; control messages of slots as often as they occur."""
+    """Draw the message type that a fault waits for, or 0 for any. The frequent types are drawn more often."""
     choices = [m for m in (*UP, *DOWN) if m in _AFTER_OPEN] if kind == "forge" else [*UP, *DOWN]
     choices += [MessageType.STEP, MessageType.ROW, MessageType.COMPLETION] * 2
-    chosen = rng.randrange(len(choices) + (kind != "forge"))
+    chosen = rng.randrange(len(choices) if kind == "forge" else len(choices) + 1)
     return int(choices[chosen]) if chosen < len(choices) else 0
 
 

@@ -15,8 +15,8 @@ from dspark_proto.frame import descriptors_of
 from dspark_proto.messages import Completion, Row
 
 _KEY_FIELDS = ("slot", "generation", "round")
-_FREE = frozenset({"taps", "draft_us"})
-"""Not forged: bytes that travel as a body, and a figure that decides nothing."""
+_NEVER_FORGED = frozenset({"taps", "draft_us"})
+"""The fields that are left alone: bytes that travel as a body, and a figure that decides nothing."""
 
 
 def corrupted(frame: bytes, rng: Random) -> bytes:
@@ -98,7 +98,7 @@ def _with_other_field(message: Any, rng: Random) -> Any:
         changed[which] = _with_other_field(items[which], rng)
         return replace(message, items=tuple(changed))
     names = [one.name for one in fields(message) if type(getattr(message, one.name)) in (int, bytes)]
-    names = [name for name in names if name not in _FREE and getattr(message, name) != b""]  # no bit to flip
+    names = [name for name in names if name not in _NEVER_FORGED and getattr(message, name) != b""]  # no bit to flip
     name = names[rng.randrange(len(names))]
     value = getattr(message, name)
     if isinstance(value, bytes):

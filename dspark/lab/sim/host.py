@@ -1,6 +1,6 @@
 """The process of rank 0: it steps the production `Engine` in virtual time, as `EngineRunner` does in a server.
 
-Between two steps it lets time pass, waits for drafts, and tells the ledger what it saw. It
+Between two stages it lets time pass, waits for drafts, and tells the ledger what it saw. It
 decides nothing about requests, depths or tokens.
 """
 
@@ -37,22 +37,23 @@ from dspark_spark.engine.events import Event, Stage, StageOutput
 from dspark_spark.monitoring.finish_reasons import FINISH_ERROR
 
 SESSIONS_PER_HOST = 10_000_000
-LONGEST_IDLE = 64
-"""Turns for which adaptive depth may ask for no draft at all: several of a world's longest rests."""
-SAVED_BYTES = 8192
-"""For prefixes beyond the slots: a few texts, so that they are saved, restored and evicted."""
+MAX_IDLE_STEPS = 64
+"""The number of steps for which adaptive depth may ask for no draft at all: several of a world's longest pauses."""
+RAM_TIER_BYTES = 8192
+"""The capacity of the RAM tier. It holds a few texts, so that they are offloaded, restored and evicted."""
 STATE_BYTES = 768
-"""Of a recurrent state."""
+"""The size of a recurrent state."""
 PIECE = 32
-"""Texts are short here, and should take several turns to copy."""
+"""The tokens that a KV transfer copies at a time. Texts are short here, and should still take several steps."""
 
 
 class Host(Process):
     """Rank 0 of Spark group number `index`. `world` sets the fields without a value before it calls `begin`.
 
-    asked, proposals: how many proposals were asked for, and consumed. progress_ns: when each slot consumed its last
-    of a worker, or without one had its last round. excused_ns: when a copy or its prompt last took its turn.
-    looks: called after the stages that release staging. ranks: None where one rank holds the whole target.
+    `asked` and `proposals` count the proposals that were requested and consumed. `progress_ns` says when each slot last
+    consumed a worker's proposal or, without a worker, had a round. `excused_ns` says when a lookup draft or a prefill
+    last took the place of that. The callbacks in `looks` run after the stages that release staging. `ranks` is None
+    where one rank holds the whole target.
     """
 
     source: DraftSource
@@ -75,7 +76,7 @@ class Host(Process):
         self.traffic = Traffic(Random(rng.getrandbits(64)), options, models, oracle, ledger, trace)
         self.target_only: Counter[str] = Counter()
         self.discards: Counter[str] = Counter()
-        self.asked = self.proposals = self._idle_turns = 0
+        self.asked = self.proposals = self._idle_steps = 0
         self.progress_ns: dict[int, int] = {}
         self.excused_ns: dict[int, int] = {}
         self.open_at_healing: frozenset[str] = frozenset()
@@ -85,7 +86,7 @@ class Host(Process):
         self._ledger = ledger
         self._trace = trace
         self._asked_ns: dict[object, int] = {}  # of the rounds under way
-        self._drawn: dict[int, int] = {}  # by slot, the drafts of this turn's replies
+        self._drawn: dict[int, int] = {}  # by slot, the drafts of this step's replies
         self._last_session = (index + 1) * SESSIONS_PER_HOST  # one ledger for all groups
         self.system = SimSystem(self)
         self.target = ToyTarget(models, options.context_max, self.traffic.text, ledger)
@@ -109,12 +110,12 @@ class Host(Process):
         self.run(self._pump)
 
     def _serve(self) -> None:
-        """For ever: a group that breaks is started again. Unlike a server's, its links to the workers stay."""
+        """Run the engine for ever, and restart a group that breaks. Unlike a server's, its links to workers stay."""
         while True:
             try:
                 engine = self.engine = self._new_engine()
                 while True:
-                    self._turn(engine)
+                    self._run_step(engine)
             except GroupBrokenError as error:
                 assert self.ranks is not None
                 if self.engine is not None:
@@ -130,7 +131,7 @@ class Host(Process):
             adaptive_depth=options.adaptive_depth,
             request_groups=options.request_groups,
             enable_prefix_caching=options.prefix_caching,
-            prefix_cache_gib=SAVED_BYTES / 2**30,
+            prefix_cache_gib=RAM_TIER_BYTES / 2**30,
             kv_cache_tokens=options.pool,
             piece=PIECE,
         )
@@ -140,13 +141,13 @@ class Host(Process):
 
         target = self.ranks.form() if self.ranks else self.target
         drafter = toy_drafter(options)
-        copies = CopySettings(own_text=options.copies_own_text)
+        lookup_settings = CopySettings(own_text=options.copies_own_text)
         if options.rollback is not None:
             complain = partial(self._ledger.violate, "wrong_context")
             target = StrictStates(target, STATE_BYTES, options.rollback, complain)
-            copies = replace(copies, depth=min(copies.depth, options.rollback))
+            lookup_settings = replace(lookup_settings, depth=min(lookup_settings.depth, options.rollback))
         link = self.source if drafter else None
-        engine = Engine(target, ToyTokenizer(), settings, drafter, link, pass_seconds, copies)
+        engine = Engine(target, ToyTokenizer(), settings, drafter, link, pass_seconds, lookup_settings)
         if engine.contexts is not None:
             engine.contexts.client.last_session = self._last_session
         return engine
@@ -168,27 +169,27 @@ class Host(Process):
                 engine.contexts.end(sequence)
             self._last_session = engine.contexts.client.last_session
 
-    def _turn(self, engine: Engine) -> None:
+    def _run_step(self, engine: Engine) -> None:
         traffic = self.traffic
         options = self._options
         self.system.wait(lambda: traffic.open or not traffic.closing)
-        stage = self._step(engine, Stage.ADMIT, traffic.events()).stage
+        stage = self._run_stage(engine, Stage.ADMIT, traffic.events()).stage
         traffic.admitted(engine.scheduler.sequences())
         if stage is Stage.ADMIT:
             self._pause((options.forward_us[0] // 4, options.forward_us[1] // 4))
             return
         self._ask(engine)
-        if self._step(engine, Stage.WAIT).awaited:
+        if self._run_stage(engine, Stage.WAIT).awaited:
             self.system.wait(lambda: not engine.current_step.awaited())
             self._pause(options.read_us)
         generations = self._read(engine)
-        self._step(engine, Stage.VERIFY)
+        self._run_stage(engine, Stage.VERIFY)
         self._pause(options.forward_us, engine.current_step.batch.decode_rows() * options.row_us)
-        self._step(engine, Stage.JUDGE)
+        self._run_stage(engine, Stage.JUDGE)
         self._commit(engine, generations)
-        self._step(engine, Stage.RECORD)
+        self._run_stage(engine, Stage.RECORD)
 
-    def _step(self, engine: Engine, stage: Stage, events: Iterable[Event] = ()) -> StageOutput:
+    def _run_stage(self, engine: Engine, stage: Stage, events: Iterable[Event] = ()) -> StageOutput:
         assert engine.stage is stage
         self.target.moved = 0
         output = engine.step(events, self.clock())
@@ -206,17 +207,18 @@ class Host(Process):
             self.asked += output.record.drafts
             self._ledger.counts["preemptions"] += output.record.preemptions
             self._ledger.counts["cached_tokens"] += output.record.prefix_hits
-            self._ledger.counts["state_tokens"] += output.record.prefix_hits * (self._options.rollback is not None)
+            if self._options.rollback is not None:
+                self._ledger.counts["state_tokens"] += output.record.prefix_hits
             self.discards.update(output.record.discards)
             self.target_only.update(output.record.target_only)
-            declined = bool(output.record.target_only.get("adaptive_depth"))
-            self._idle_turns += declined
-            if self._idle_turns > LONGEST_IDLE:
+            if output.record.target_only.get("adaptive_depth"):
+                self._idle_steps += 1
+            if self._idle_steps > MAX_IDLE_STEPS:
                 self._ledger.violate("not_live", f"{self.name}: adaptive depth does not try drafting again")
         return output
 
     def _ask(self, engine: Engine) -> None:
-        if self._options.pooled:  # a slot that the pool has no room for asks no worker
+        if self._options.pooled:  # a slot that does not fit into the KV pool asks no worker
             self.progress_ns |= dict.fromkeys(engine.scheduler.free, self._world_clock.now_ns)
         for sequence in engine.scheduler.sequences():
             if not sequence.decoding and sequence.request.request_id in self.open_at_healing:
@@ -228,11 +230,11 @@ class Host(Process):
                 continue
             if contexts.client.given(lease) != sequence.computed:
                 self._ledger.violate("wrong_context", f"session {lease.session}: taps and cache end apart")
-        self._step(engine, Stage.ASK)
+        self._run_stage(engine, Stage.ASK)
         rounds = [round_ for round_ in (*engine.current_step.due, *engine.rounds.under_way) if round_.asked]
         self._asked_ns = {round_: self._asked_ns.get(round_, self._world_clock.now_ns) for round_ in rounds}
         if rounds:
-            self._idle_turns = 0
+            self._idle_steps = 0
             self.after(self._options.deadline_ms * MS + 1, self._pump)
 
     def _read(self, engine: Engine) -> dict[int, int]:
@@ -250,7 +252,7 @@ class Host(Process):
                 if self._options.reads_tokens:
                     self._drawn[slot] = [*reply.confidences, 0].index(0)
                     self._ledger.counts["fillers"] += request.depth - self._drawn[slot]
-        self._step(engine, Stage.READ)
+        self._run_stage(engine, Stage.READ)
         for block in blocks:
             poison(block)
         return generations
@@ -275,7 +277,7 @@ class Host(Process):
                 )
         self.proposals += len(consumed)
         self._count_drafts(engine)
-        self._step(engine, Stage.COMMIT)
+        self._run_stage(engine, Stage.COMMIT)
 
     def _count_drafts(self, engine: Engine) -> None:
         for outcome in engine.current_step.outcomes:
@@ -308,6 +310,6 @@ class Host(Process):
         for client in self.clients:
             while client.inbox:
                 self.source.pump()
-            client.settle()
+            client.check_refusal()
             client.confirm_cancelled()
         self.system.wake()

@@ -31,7 +31,7 @@ had not lied, with nothing forged, or a group of ranks ended without a fault tha
 EXERCISED = ("verified_drafts", "accepted_drafts", "cut_drafts", "cached_tokens", "groups_ended")
 """What is counted to show that a run has checked something."""
 SOURCES = ("taps", "tokens", "copies_alone", "copies_beside", "prediction")
-"""Of drafts: a worker that reads taps, or tokens; the request's own text without a worker, or beside one; its
+"""The sources of drafts: a worker that reads taps or tokens, prompt lookup without or beside a worker, and a request's
 prediction. Each has the counts NAME_verified and NAME_accepted, and NAME_rounds for the rounds that allowed it."""
 
 _REMEMBERED = 8

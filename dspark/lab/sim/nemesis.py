@@ -23,7 +23,7 @@ _AGAIN_NS = 10 * MS
 
 
 class Nemesis:
-    """`up[g][w]` and `down[g][w]` are the channels between groups and workers."""
+    """The fault injector of a world. `up[g][w]` and `down[g][w]` are the channels between groups and workers."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Nemesis:
         return [channel for row in rows for channel in row]
 
     def heal(self) -> None:
-        """Whole network, running processes, honest workers."""
+        """End all faults: repair the network, resume paused processes, and restart dead or lying workers."""
         self.over = True
         for channel in self.channels:
             channel.heal()
@@ -120,12 +120,12 @@ class Nemesis:
         for channel in channels:
             channel.cut = fault
 
-        def mend() -> None:
+        def repair() -> None:
             for channel in channels:
                 if channel.cut is fault:
                     channel.cut = None
 
-        self._until(fault, mend)
+        self._until(fault, repair)
 
     def _partition(self, fault: Fault) -> None:
         up = self.up[fault.group][fault.worker]
@@ -141,11 +141,11 @@ class Nemesis:
             return
         channel.hold(fault)
 
-        def mend() -> None:
+        def repair() -> None:
             if channel.clog is fault:
                 channel.release()
 
-        self._until(fault, mend)
+        self._until(fault, repair)
 
     def _swizzle(self, fault: Fault) -> None:
         """Clog some channels of a group one after the other, and let them go in another order."""
@@ -206,7 +206,7 @@ class Nemesis:
         if worker.alive and worker.lie is None:
             worker.lie = fault
 
-    def _bent(self, fault: Fault) -> Process:
+    def _pick_clock_victim(self, fault: Fault) -> Process:
         follower = [self._ranks[fault.group].follower] if self._ranks else []
         processes = [self._workers[fault.worker], self._sparks[fault.group], *follower]
         process = processes[fault.index % len(processes)]
@@ -214,13 +214,14 @@ class Nemesis:
         return process
 
     def _clock_jump(self, fault: Fault) -> None:
-        process = self._bent(fault)
+        process = self._pick_clock_victim(fault)
         before = process.clock()
         process.clock.jump(fault.amount * MS)
-        fault.injected, fault.verified = True, process.clock() - before == fault.amount * MS
+        fault.injected = True
+        fault.verified = process.clock() - before == fault.amount * MS
 
     def _clock_stall(self, fault: Fault) -> None:
-        process = self._bent(fault)
+        process = self._pick_clock_victim(fault)
         process.clock.stall(fault.amount * MS)
         fault.injected = True
 

@@ -57,7 +57,7 @@ class Channel:
         self._arriving = 0
         self._on_way = 0
         self._held: list[tuple[list[Frame], int]] = []
-        self._behind: tuple[Frame, Fault, int] | None = None
+        self._reordered: tuple[Frame, Fault, int] | None = None
 
     def send(self, frames: Sequence[Frame]) -> None:
         """Put frames on their way, in order."""
@@ -82,7 +82,7 @@ class Channel:
         elif self.clog is not None:
             self.clog.hit()
             self._held.append((frames, connection))
-        elif self.armed or self._behind:
+        elif self.armed or self._reordered:
             for frame in frames:
                 self._afflict(frame)
         else:
@@ -94,9 +94,9 @@ class Channel:
         It begins when a HELLO is sent, and again when a late one arrives: to its receiver every HELLO is a new one.
         """
         self._connection += 1
-        if self._behind is not None:
-            _, fault, _ = self._behind
-            self._behind = None
+        if self._reordered is not None:
+            _, fault, _ = self._reordered
+            self._reordered = None
             fault.verified = True
             self.counts["lost"] += 1
 
@@ -120,15 +120,17 @@ class Channel:
         self.cut = None
         self.armed.clear()
         self.release()
-        if self._behind is not None:
-            self._behind[1].injected = False  # nothing came that could overtake it
-        self._let_go()
+        if self._reordered is not None:
+            self._reordered[1].injected = False  # nothing came that could overtake it
+        self._deliver_reordered()
 
     @property
     def unaccounted(self) -> int:
         """Frames that were sent and are neither delivered nor lost nor held nor on their way; 0 in a sound network."""
         counts = self.counts
-        held = self._on_way + sum(len(frames) for frames, _ in self._held) + (self._behind is not None)
+        held = self._on_way + sum(len(frames) for frames, _ in self._held)
+        if self._reordered is not None:
+            held += 1
         return counts["sent"] + counts["copies"] - counts["delivered"] - counts["lost"] - held
 
     def _deliver(self, frames: list[Frame], fault: Fault | None = None) -> None:
@@ -140,7 +142,7 @@ class Channel:
         fault = self._taken(frame) if self.exposed(frame) else None
         if fault is None:
             self._deliver([frame])
-            self._let_go()
+            self._deliver_reordered()
             return
         fault.injected = True
         self.hurt[_type(frame)] += 1
@@ -153,11 +155,11 @@ class Channel:
                 return self.armed.pop(number)
         return None
 
-    def _let_go(self) -> None:
+    def _deliver_reordered(self) -> None:
         """A frame that was held back to be overtaken arrives after all, while its connection lives."""
-        if self._behind is not None:
-            frame, fault, connection = self._behind
-            self._behind = None
+        if self._reordered is not None:
+            frame, fault, connection = self._reordered
+            self._reordered = None
             fault.verified = fault.injected
             self._deliver_late(frame, connection)
 
@@ -196,8 +198,8 @@ class Channel:
         self._clock.after(delay_ns, arrive)
 
     def _reorder(self, frame: Frame, fault: Fault) -> None:
-        self._let_go()
-        self._behind = frame, fault, self._arriving
+        self._deliver_reordered()
+        self._reordered = frame, fault, self._arriving
 
     def _corrupt(self, frame: bytes, fault: Fault) -> None:
         damaged = corrupted(frame, Random(fault.amount))

@@ -18,7 +18,7 @@ from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
 
 
 class Source(StrEnum):
-    """What drafts: a worker that reads taps, one that reads tokens and ends chains early, or copies alone."""
+    """What drafts: a worker that reads taps, one that reads tokens and ends chains early, or prompt lookup alone."""
 
     TAPS = "taps"
     TOKENS = "tokens"
@@ -27,22 +27,14 @@ class Source(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """One world. `groups` counts Spark groups, each of `ranks` ranks (1 or 2) that split sampling by `sampler`.
+    """The configuration of one world. A pair of times gives the lowest and the highest.
 
-    `request_groups`, `prefill_chunk`, `adaptive_depth` and `prefix_caching` are settings of their engines; most worlds
-    have the served ones. A pass takes `forward_us`, and `row_us` more for each row that decodes.
-
-    Delays are microseconds, lowest and highest. fault_every: rounds of the world per fault. refuses: a send to a dead
-    worker fails at once, as on a socket whose peer has closed. direct: rows are written into staging by the transport.
-    watched: every event of the ledgers is checked against the model. priorities: how many its requests have.
-    predictions: some requests bring one. period: positions after which the target's rows repeat, 0 for never; texts
-    that repeat themselves are worth copying from. translated: a worker that reads tokens has another tokenizer.
-    recurrent: on one rank the target has a recurrent state. final_norm: a worker that reads taps is an MTP head.
-    pooled: the slots share a quarter of their positions, and the host lacks the memory for some copies.
-    chooses: worker 0 is the verifier's own, and the verifier chooses between that and the others, where there are any.
+    `request_groups`, `prefill_chunk`, `adaptive_depth` and `prefix_caching` are settings of the engines. Most worlds
+    have a server's defaults.
     """
 
     groups: int
+    """The number of Spark groups. Each has `ranks` ranks (1 or 2), which split sampling by `sampler`."""
     workers: int
     ranks: int
     slots: int
@@ -63,25 +55,39 @@ class Options:
     tokens_max: int
     kinds: tuple[str, ...]
     fault_every: int
+    """The number of rounds per fault."""
     rule: RejectionMethod
     direct: bool
+    """Whether the transport writes draft distributions straight into staging."""
     refuses: bool
+    """Whether a send to a dead worker fails at once, as on a socket whose peer has closed."""
     abort_permille: int
     watched: bool
+    """Whether every event of the connections' ledgers is checked against the model."""
     prefill_chunk: int
     priorities: int = 1
+    """The number of different priorities among the requests."""
     adaptive_depth: bool = True
     prefix_caching: bool = True
     sampler: str = VOCABULARY
     row_us: int = 0
+    """The time that each anchor or draft adds to `forward_us`."""
     source: Source = Source.TAPS
     predictions: bool = False
+    """Whether some requests bring a prediction."""
     period: int = 0
+    """The number of positions after which the target's distributions repeat, or 0. Repetition makes prompt lookup pay.
+    """
     translated: bool = False
+    """Whether a worker that reads tokens has another tokenizer."""
     recurrent: bool = False
+    """Whether the target has a recurrent state, provided that it runs on one rank."""
     final_norm: bool = False
+    """Whether a worker that reads taps is an MTP head."""
     pooled: bool = False
+    """Whether the KV pool has a quarter of the slots' size, and some KV transfers run out of memory."""
     chooses: bool = False
+    """Whether worker 0 is local, so that the verifier chooses between it and any others."""
 
     @property
     def reads_tokens(self) -> bool:
@@ -90,14 +96,14 @@ class Options:
 
     @property
     def rollback(self) -> int | None:
-        """Of the target. With a state it is what dspark's engines have, or no more than the drafts need."""
+        """The target's rollback. With a state it is that of dspark's engines, or just what the drafts need."""
         if not self.recurrent or self.ranks > 1:
             return None
         return REPLAYED_ROWS if self.depth % 2 else self.depth
 
     @property
     def copies_own_text(self) -> bool:
-        """As it is served: beside a worker only at an adaptive depth."""
+        """Whether prompt lookup searches a request's text. As in a server, beside a worker it needs adaptive depth."""
         return self.source is Source.COPIES or self.adaptive_depth
 
     @property
@@ -149,7 +155,7 @@ def _drawn(seed: int, world: int) -> Options:
         depth=rng.randint(1, 4),
         support=rng.choice((SupportPolicy.K16, SupportPolicy.K16, SupportPolicy.DENSE)),
         max_in_flight=max(2, rng.randint(slots - 1, slots + 3)),
-        # A window is spent once a turn: one that holds less than what the slots add in a turn starves them by design.
+        # A window is spent once a step: one that holds less than what the slots add in a step starves them by design.
         credit_rows=rng.choice((8 * slots, 128, 1024)),
         heartbeat_ms=rng.choice((100, 300, 1000)),
         deadline_ms=deadline_ms,

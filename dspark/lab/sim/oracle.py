@@ -1,7 +1,7 @@
-"""The judge: what every consumed token must be, computed again from (seed, generation, round, position, p, q).
+"""The oracle: what every consumed token must be, computed again from (seed, generation, round, position, p, q).
 
 Its own Philox, its own draws, acceptance, residual and block weights, in Python integers over the models' tables; its
-own copy of every session's committed tokens. Invariant: nothing of what it judges is called here, and the tables of the
+own copy of every session's committed tokens. Invariant: nothing of what it checks is called here, and the tables of the
 toy models are all that it shares with the world.
 """
 
@@ -59,7 +59,7 @@ def chosen(masses: Sequence[int], number: int) -> int:
 class Consumed:
     """What a round consumed: the drafted tokens, the rows that were read with them, and the worker's generation.
 
-    A copy has no generation.
+    A lookup draft has no generation.
     """
 
     generation: int | None
@@ -82,7 +82,7 @@ class Committed:
 
 
 class Oracle:
-    """Judges all sessions of a world; what is wrong goes to the ledger."""
+    """Checks all sessions of a world; what is wrong goes to the ledger."""
 
     def __init__(self, models: ToyModels, ledger: Ledger, rule: str, source: Source) -> None:
         self.sessions: dict[int, Committed] = {}
@@ -104,15 +104,15 @@ class Oracle:
         """A request is over."""
         del self.sessions[session]
 
-    def judge(self, session: int, round_: int, consumed: Consumed | None, run: list[int]) -> None:
-        """`run` is about to be committed in this round: drafts that survived, and the token after them."""
+    def check_round(self, session: int, round_: int, consumed: Consumed | None, run: list[int]) -> None:
+        """Check the `run` that this round is about to commit: the accepted drafts, and the token after them."""
         one = self.sessions[session]
         if consumed is not None:
             source: str | None = self._source
             if consumed.generation is None:
-                source = self._judge_copy(one, consumed)
+                source = self._check_lookup_draft(one, consumed)
             else:
-                self._judge_drafts(one, round_, consumed, consumed.generation)
+                self._check_drafts(one, round_, consumed, consumed.generation)
             if source is not None:
                 counts = {f"{source}_verified": len(consumed.tokens), f"{source}_accepted": len(run) - 1}
                 self._ledger.counts.update(counts)
@@ -137,21 +137,23 @@ class Oracle:
 
     # Drafts
 
-    def _judge_copy(self, one: Committed, consumed: Consumed) -> str | None:
-        """A copy stands in the request's prediction, or earlier in its text behind the last token, where it may run on
-        into itself. Returns its source, None where it could be of both.
+    def _check_lookup_draft(self, one: Committed, consumed: Consumed) -> str | None:
+        """Check where a lookup draft comes from. Return its source, or None if it could be either.
+
+        It must occur in the request's prediction, or after an earlier occurrence of the text's last token. From there
+        it may run on into itself.
         """
-        copy = bytes(consumed.tokens)
+        drafts = bytes(consumed.tokens)
         text = bytes(one.tokens)
-        predicted = copy in bytes(one.prediction)
-        own = (text + copy).find(text[-1:] + copy) < len(text) - 1
-        if not (predicted or own):
-            self._ledger.violate("wrong_context", f"session {one.session}: {consumed.tokens} is no copy of its texts")
-        if predicted == own:
+        predicted = drafts in bytes(one.prediction)
+        in_text = (text + drafts).find(text[-1:] + drafts) < len(text) - 1
+        if not (predicted or in_text):
+            self._ledger.violate("wrong_context", f"session {one.session}: {consumed.tokens} is in none of its texts")
+        if predicted == in_text:
             return None
         return "prediction" if predicted else "copies_alone" if self._source is Source.COPIES else "copies_beside"
 
-    def _judge_drafts(self, one: Committed, round_: int, consumed: Consumed, generation: int) -> None:
+    def _check_drafts(self, one: Committed, round_: int, consumed: Consumed, generation: int) -> None:
         """The worker's rows and tokens are those of this very prefix, key and position."""
         if self._ledger.tainted(one.session):
             expected = self._draws(one, round_, consumed, generation)
@@ -162,11 +164,11 @@ class Oracle:
         if (tokens, rows) == (consumed.tokens, consumed.rows):
             return
         self._ledger.violate(
-            self._what(one, round_, consumed),
+            self._classify_violation(one, round_, consumed),
             f"session {one.session} round {round_}: {consumed.tokens} was consumed, {tokens} is the draft",
         )
 
-    def _what(self, one: Committed, round_: int, consumed: Consumed) -> str:
+    def _classify_violation(self, one: Committed, round_: int, consumed: Consumed) -> str:
         """How drafts came to be wrong, from what the workers drew."""
         kind = "corrupt_accepted"
         for drawn in self._ledger.recent(one.session):

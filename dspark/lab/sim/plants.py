@@ -1,7 +1,7 @@
 """Bugs to plant in the production classes, so that simulator and model checker can show that they find them.
 
-Each plant takes one rule away for as long as its context lasts. Where rules stand one behind another, a plant takes the
-front one: the simulator must see that something passed which was to be refused, not wait for the damage.
+Each plant takes one rule away for as long as its context lasts. Where several rules guard one thing, a plant takes the
+first one: the simulator must see that something passed which was to be refused, not wait for the damage.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def planted(name: str) -> Iterator[None]:
 
 
 def _nothing(*_arguments: object) -> None:
-    """In the place of a check."""
+    """Do nothing, in place of a check."""
 
 
 # Replies
@@ -176,7 +176,8 @@ def _same_round() -> list[Change]:
 
     def stay(self: DraftRounds, batch: Any, *more: Any) -> Any:
         for sequence, _ in batch.decoding:
-            sequence.round -= sequence.last_accepted is None
+            if sequence.last_accepted is None:
+                sequence.round -= 1
         return ask(self, batch, *more)
 
     return [(DraftRounds, "_ask", stay)]
@@ -254,7 +255,7 @@ def _gap() -> list[Change]:
     ]
 
 
-# Judgement
+# Auditing
 
 
 def _no_audit() -> list[Change]:
@@ -303,7 +304,7 @@ def _cut_front() -> list[Change]:
     return [(Proposal, "cut", last)]
 
 
-def _endless_rest() -> list[Change]:
+def _endless_pause() -> list[Change]:
     return [(DraftAccount, "count_paused_step", lambda self: False)]
 
 
@@ -362,8 +363,9 @@ def _free_copy() -> list[Change]:
 
     def stay(self: DraftRounds, batch: Any, *more: Any) -> Any:
         round_ = ask(self, batch, *more)
-        for sequence, copy in batch.decoding:
-            sequence.round -= copy is not None and sequence.lease is not None
+        for sequence, lookup_draft in batch.decoding:
+            if lookup_draft is not None and sequence.lease is not None:
+                sequence.round -= 1
         return round_
 
     return [(DraftRounds, "_ask", stay)]
@@ -377,7 +379,8 @@ def _long_hit() -> list[Change]:
 
     def one_more(self: PrefixCache, sequence: Sequence) -> None:
         take(self, sequence)
-        sequence.computed += 0 < sequence.computed < len(sequence.tokens) - 1
+        if 0 < sequence.computed < len(sequence.tokens) - 1:
+            sequence.computed += 1
 
     return [(PrefixCache, "take", one_more)]
 
@@ -401,7 +404,7 @@ def _unrestored_rows() -> list[Change]:
     return [(TransferQueue, "add_kv", not_from_memory)]
 
 
-def _unawaited_moves() -> list[Change]:
+def _unawaited_transfers() -> list[Change]:
     return [(TransferQueue, "is_blocked", lambda *_: False)]
 
 
@@ -513,23 +516,23 @@ PLANTS: dict[str, Plant] = {
     "rejected-taps": Plant("the engine keeps the taps of rejected drafts", _rejected_taps),
     "waiting-stays": Plant("the engine ignores the cancellation of a request that waits", _waiting_stays),
     "cut-front": Plant("an early stop keeps the last drafts of a proposal, not the first", _cut_front),
-    "endless-rest": Plant("drafting that has come to rest is never tried again", _endless_rest),
+    "endless-rest": Plant("speculation that was paused never resumes", _endless_pause),
     "hasty-choice": Plant("a change of the drafter drops the rounds that have not been answered yet", _hasty_choice),
-    "kept-fillers": Plant("the rows behind the end of a chain are verified as drafts", _kept_fillers),
+    "kept-fillers": Plant("the fillers after the end of a chain are verified as drafts", _kept_fillers),
     "one-scope": Plant("a worker without taps may share prefixes between cache salts", _one_scope),
-    "unsure-copy": Plant("a copy is verified as if it had been drawn from two tokens", _unsure_copy),
-    "foreign-prediction": Plant("every request with a prediction copies from the first one's", _foreign_prediction),
-    "free-copy": Plant("a copy that takes a worker's round does not use the round up", _free_copy),
+    "unsure-copy": Plant("a lookup draft is verified as if it had been drawn from two tokens", _unsure_copy),
+    "foreign-prediction": Plant("every request with a prediction drafts from the first one's", _foreign_prediction),
+    "free-copy": Plant("a lookup draft that takes a worker's round does not use the round up", _free_copy),
     "long-hit": Plant("a hit in the prefix cache is one token longer than the shared prefix", _long_hit),
-    "no-salt-check": Plant("requests of different cache salts share rows and taps", _any_salt),
-    "unrestored-rows": Plant("a hit in a saved prefix leaves the slot's rows as they were", _unrestored_rows),
-    "unawaited-moves": Plant("a request runs before the copies of its slot are made", _unawaited_moves),
+    "no-salt-check": Plant("requests of different cache salts share KV entries and taps", _any_salt),
+    "unrestored-rows": Plant("a hit in the RAM tier leaves the slot's KV entries as they were", _unrestored_rows),
+    "unawaited-moves": Plant("a request runs before the KV transfers of its slot are complete", _unawaited_transfers),
     "overdrawn-pool": Plant("slots never give their memory back to the pool", _overdrawn_pool),
     "unnoticed-loss": Plant("a request goes on from a hit that there was no memory to copy", _unnoticed_loss),
     "unheld-taps": Plant("cached taps are evicted although a request has just taken them", _unheld_taps),
     "no-rollback": Plant("a recurrent state keeps the drafts that were rejected", _no_rollback),
-    "stateless-hit": Plant("a hit in the prefix cache brings its rows, but not its recurrent state", _stateless_hit),
-    "uncopied-rows": Plant("only rank 0 copies the rows of a cached prefix", _uncopied_rows),
+    "stateless-hit": Plant("a cache hit brings its KV entries, but not its recurrent state", _stateless_hit),
+    "uncopied-rows": Plant("only rank 0 copies the KV entries of a cached prefix", _uncopied_rows),
     "no-step-check": Plant("a rank takes a plan whatever its step number is", _any_step),
     "unheard-beats": Plant("a heartbeat does not count as a sign of life", _unheard_beats),
     "ignored-loss": Plant("rank 0 goes on computing without a rank that it has lost", _ignored_loss),

@@ -40,9 +40,10 @@ def _arrive(packets: list[Packet], _fault: Fault | None) -> None:
 
 
 class Ranks:
-    """Rank 1, and what ties it to rank 0, whose system is `system`. target: the whole model; channel: makes one.
+    """Rank 1, and its connections to rank 0, which runs on `system`.
 
-    plans, answers: the two directions of the work connection. slow: a fault that lengthens rank 1's passes.
+    `target` is the whole model, and `channel` makes a channel. `plans` and `answers` are the two directions of the work
+    connection. `slow` is a fault that lengthens the passes of rank 1.
     """
 
     def __init__(
@@ -75,10 +76,12 @@ class Ranks:
         self._hurt_before = self._hindered_ms = self._hindered_until_ns = 0
 
     def form(self) -> Target:
-        """In rank 0's thread: start rank 1, meet it, and load. Raises GroupBrokenError."""
+        """Start rank 1, meet it, and load the target. Call this in rank 0's thread. Raises GroupBrokenError."""
         work = self._connect(*self.channels[:2])
         beats = self._connect(*self.channels[2:])
-        self._sockets, self._killed, self._hurt_before = [work[1], beats[1]], None, self.plans.hurt.total()
+        self._sockets = [work[1], beats[1]]
+        self._killed = None
+        self._hurt_before = self.plans.hurt.total()
         self.follower.alive = True
         self._following = True
         self._ended = False
@@ -90,7 +93,7 @@ class Ranks:
         return group_target.lead(group, config, sampler, self._load, self._options.context_max)
 
     def disband(self) -> None:
-        """In rank 0's thread, after the group has broken: rank 1 must find that out by itself, and exit."""
+        """Close a broken group in rank 0's thread, and check that rank 1 notices that by itself and exits."""
         assert self._leader is not None
         self._leader.close()
         if not self._systems[0].wait(lambda: not self._following, EXIT_S):
@@ -99,7 +102,8 @@ class Ranks:
     def kill(self, fault: Fault) -> None:
         """SIGKILL to rank 1. The fault is verified when rank 0 ends the group."""
         if self._following and not self._ended:
-            fault.injected, self._killed = True, fault
+            fault.injected = True
+            self._killed = fault
             self.stop()
             self._exited()
 
@@ -128,7 +132,7 @@ class Ranks:
         work, beats = ([Connection(cast(socket, one), 1 - rank)] for one in sockets)
         meeting = Meeting(rank, "simulated", ["node0", "node1"], work, beats)
         group = RankGroup(meeting, LOAD_DEADLINE_S, self._options.rank_deadline_ms / 1000, self._systems[rank])
-        group.heartbeats.on_end(self._judge_end)
+        group.heartbeats.on_end(self._check_end)
         return group
 
     def _follow(self, group: RankGroup) -> None:
@@ -153,7 +157,7 @@ class Ranks:
             self.hinder(fault.amount // 2)
             self._systems[1].sleep(fault.amount // 2 / 1000)
 
-    def _judge_end(self, reason: str) -> None:
+    def _check_end(self, reason: str) -> None:
         """The first rank that ends the group must have a reason."""
         if self._ended:
             return

@@ -1,4 +1,4 @@
-"""From a world that fails to the few faults that make it fail: delta debugging over the fault program.
+"""Reduces a failing world to the few faults that make it fail, by delta debugging over the fault program.
 
 Invariant: what is returned fails in the same way (the same kind of violation) when it is run again.
 """
@@ -51,7 +51,7 @@ class Shrinker:
         return None if found is None else (found, result.faults)
 
     def minimal(self, indexes: list[int]) -> list[int]:
-        """ddmin: ever smaller parts are left out, as long as the world goes on failing."""
+        """Leave out ever smaller parts of the faults for as long as the world still fails (the ddmin algorithm)."""
         parts = 2
         while len(indexes) >= 1:
             size = max(1, len(indexes) // parts)
@@ -82,8 +82,8 @@ def shrink(
     violation, faults = whole
     # A fault that was due after the violation cannot have caused it, unless the violation is what never happened.
     early = [fault.index for fault in faults if fault.at_round <= violation.at_round]
-    least = shrinker.minimal(early if shrinker.fails(early) else [fault.index for fault in faults])
-    last = shrinker.fails(least)
+    minimal = shrinker.minimal(early if shrinker.fails(early) else [fault.index for fault in faults])
+    last = shrinker.fails(minimal)
     assert last is not None
     return Finding(seed, world, rounds, last[1], last[0], shrinker.runs, plant, kinds)
 

@@ -1,6 +1,6 @@
 """Threads, waits and TCP sockets of a simulated process, for production code that blocks.
 
-A thread is a greenlet. It runs only when the world's clock hands it the turn, and gives the turn back when it waits, so
+A thread is a greenlet. It runs only when the world's clock hands it control, and gives control back when it waits, so
 a world stays one sequence of events. Invariant: without a fault a socket loses nothing and keeps order.
 """
 
@@ -46,7 +46,7 @@ class SimSystem(System):
         return ended.wait
 
     def wait(self, condition: Condition, timeout_s: float | None = None) -> bool:
-        """In a thread: until the condition holds, or so much world time has passed. Returns whether it holds."""
+        """Block the calling thread until the condition holds or the timeout passes. Return whether it holds."""
         if condition() or timeout_s == 0:
             return bool(condition())
         thread = getcurrent()
@@ -69,12 +69,12 @@ class SimSystem(System):
         self.wait(lambda: False, seconds)
 
     def wake(self) -> None:
-        """Outside of threads: let those run whose conditions hold."""
+        """Run the threads whose conditions hold. Call this outside of any thread."""
         while thread := next((thread for thread, holds in self._waiting.items() if holds()), None):
             self._resume(thread)
 
     def changed(self) -> None:
-        """From anywhere: conditions are looked at again, at once unless the process is stopped."""
+        """Have the conditions checked again, at once unless the process is paused. This may be called from anywhere."""
         self._process.after(0, self.wake)
 
     def stop(self) -> None:
@@ -180,11 +180,11 @@ class SimSocket:
     def sendmsg(self, parts: Iterable[bytes]) -> int:
         return self.send(b"".join(parts))
 
-    def recv(self, most: int) -> bytes:
+    def recv(self, max_bytes: int) -> bytes:
         if not self._system.wait(self.readable, self._timeout_s):
             raise BlockingIOError if self._timeout_s == 0 else TimeoutError("timed out")
-        data = bytes(self._received[:most])
-        del self._received[:most]
+        data = bytes(self._received[:max_bytes])
+        del self._received[:max_bytes]
         return data
 
     def recv_into(self, into: memoryview) -> int:

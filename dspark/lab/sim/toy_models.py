@@ -2,7 +2,7 @@
 
 The rows are made once per world, as the integers that production code uses: tickets with sum 2^60 and counts with sum
 2^24. A target row depends on the token before it and its position. A draft row also depends on a checksum over every
-tap row, or token, behind the anchor, so that a worker with another context drafts visibly otherwise.
+tap row, or token, before the anchor, so that a worker with another context drafts visibly otherwise.
 """
 
 from __future__ import annotations
@@ -84,7 +84,9 @@ class ToyModels:
 
     def context_row(self, salt: int, position: int, token: int) -> bytes:
         """What the drafter is told of one position."""
-        return tap_row(salt, position, token) * self.taps + token.to_bytes(4, "little") * self.tokens
+        taps = tap_row(salt, position, token) if self.taps else b""
+        token_id = token.to_bytes(4, "little") if self.tokens else b""
+        return taps + token_id
 
     def context_rows(self, taps: Buffer, token_ids: Buffer | None) -> Buffer:
         """The `context_row` of each position that a message brings."""
@@ -106,7 +108,7 @@ class ToyModels:
         return (context + previous * 31 + position * 17) % ROWS
 
     def confidence(self, context: int, previous: int, position: int) -> float:
-        """Of the draft at `position`, before it is drawn: mostly high where its row guesses the target's."""
+        """Return the confidence of the draft at `position` before its draw. It is mostly high for a good guess."""
         guesses = self.draft_index(context, previous, position) == self.target_index(previous, position)
         confidence = (0.5 if guesses else 0.0) + (context + previous) % 7 / 14
         return max(confidence, 1 / 16) if self.tokens else confidence  # 0 marks a filler

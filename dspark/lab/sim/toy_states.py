@@ -22,7 +22,11 @@ from dspark.models.settling import Settling
 
 @dataclass(slots=True)
 class _Slot:
-    """rows: the right state behind each position. state: None once it is lost. inputs: the tokens behind it."""
+    """One slot of the cache.
+
+    `rows` has the correct state after each position. `state` is the committed state, or None once that is lost.
+    `inputs` has the tokens after it.
+    """
 
     rows: list[int] = field(default_factory=list)
     state: int | None = 0
@@ -45,7 +49,10 @@ def _digest(state: int, token: int) -> int:
 
 
 class StrictStates:
-    """A `RecurrentTarget` and a `SavingTarget`. complain: told of a breach. copies: states saved and restored."""
+    """A `RecurrentTarget` and `SavingTarget` that calls `complain` for each breach of their contract.
+
+    `copies` counts the states that were saved and restored.
+    """
 
     def __init__(
         self, inner: Target, state_bytes: int, rollback: int = REPLAYED_ROWS, complain: Callable[[str], None] = _refuse
@@ -116,13 +123,16 @@ class StrictStates:
             slot.state = None  # unless the pass succeeds
             del slot.rows[segment.start :]
             for token in segment.tokens:
-                slot.rows.append(digest := _digest(digest, token))
+                digest = _digest(digest, token)
+                slot.rows.append(digest)
         advances = cache.settling.plan(segments)
         result = self._inner.forward(cache.inner, segments, tap_layers=tap_layers, logit_rows=logit_rows)
-        for segment, (settled, firm), before in zip(segments, advances, befores, strict=True):
+        for segment, (state_position, rollback_floor), before in zip(segments, advances, befores, strict=True):
             slot = cache.slots[segment.slot]
-            inputs = [*slot.inputs[: max(0, segment.start - settled)], *segment.tokens]
-            slot.state, slot.inputs = reduce(_digest, inputs[: firm - settled], before or 0), inputs[firm - settled :]
+            inputs = [*slot.inputs[: max(0, segment.start - state_position)], *segment.tokens]
+            committed_count = rollback_floor - state_position
+            slot.state = reduce(_digest, inputs[:committed_count], before or 0)
+            slot.inputs = inputs[committed_count:]
         cache.settling.passed(segments, advances)
         return result
 
@@ -131,7 +141,7 @@ class StrictStates:
         cache.settling.place(slot)
 
     def _checked(self, cache: _Cache, number: int, position: int) -> int:
-        """The state behind so many tokens."""
+        """Return the slot's state after `position` tokens, and complain if it is missing or wrong."""
         slot = cache.slots[number]
         if not position:
             return 0

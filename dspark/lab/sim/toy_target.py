@@ -33,7 +33,7 @@ FAILING_PIECE = 7
 
 
 class Cache(NamedTuple):
-    """taken: the positions that each slot has written and not given back. pool: the most of all slots together."""
+    """A toy KV cache. `taken` counts each slot's written and unfreed entries, and `pool` limits their sum."""
 
     rows: list[list[tuple[int, int]]]
     taken: list[int]
@@ -85,8 +85,11 @@ class ToyTarget:
             compute(group.rank)
             group.all_gather(np.zeros(1))  # as the layers of a real model do
 
-        part._rank, part._predicted = group.rank, slice(share.predicted.start, share.predicted.stop)
-        part._is_stale, part._meet, part.lacks_memory = is_stale, meet, False  # that would end the group
+        part._rank = group.rank
+        part._predicted = slice(share.predicted.start, share.predicted.stop)
+        part._is_stale = is_stale
+        part._meet = meet
+        part.lacks_memory = False  # a failed transfer would end the group
         return part
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Cache:
@@ -158,7 +161,7 @@ class ToyTarget:
 
 
 class ToyTokenizer:
-    """A token is the byte of its id, and 0 ends a message. Requests go on behind it."""
+    """A token is the byte of its id, and 0 ends a message. Requests go on after it."""
 
     eos_ids: tuple[int, ...] = (0,)
 
@@ -170,7 +173,7 @@ class ToyTokenizer:
 
 
 def toy_drafter(options: Options) -> ResolvedDrafter | None:
-    """Of the network's sizes the engine reads only those of the taps, and of a draft model no file."""
+    """Describe the world's drafter. The engine reads no file of it, and of its sizes only those of the taps."""
     if options.source is Source.COPIES:
         return None
     if options.source is Source.TOKENS:

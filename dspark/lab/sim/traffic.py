@@ -27,7 +27,7 @@ class Traffic:
     text of a recent request does, so that they hit the prefix cache.
 
     open: ids of the requests that have not ended, each with its sequence once it has a slot. consumed: by slot, the
-    proposals behind the deltas that are about to come. on_ended: told of every session that ends.
+    proposals of the deltas that are about to come. on_ended: told of every session that ends.
     failing: the group of ranks has broken, so every request must end with an error.
     """
 
@@ -52,11 +52,11 @@ class Traffic:
         self._recent: deque[list[int]] = deque(maxlen=options.slots + 1)  # prompts, and texts that grow
 
     def events(self) -> list[Event]:
-        """What users have done since the last turn. When the world closes they all leave."""
+        """What users have done since the last step. When the world closes they all leave."""
         if self.closing:
             return [self._cancel(name) for name in self.open]
         # With priorities the extra request comes late, to find all slots taken: only then can it preempt.
-        extra = self._options.priorities == 1 or self._rng.randrange(4) == 0
+        extra = 1 if self._options.priorities == 1 or self._rng.randrange(4) == 0 else 0
         events: list[Event] = [self._submit() for _ in range(self._options.slots + extra - len(self.open))]
         if self._rng.randrange(1000) < self._options.abort_permille:
             events.append(self._cancel(self._rng.choice(list(self.open))))
@@ -98,11 +98,12 @@ class Traffic:
 
     def _prompt(self) -> tuple[int, ...]:
         rng = self._rng
-        most = self._options.prompt_max
+        max_length = self._options.prompt_max
         prompt = []
         if self._recent and rng.randrange(4):
-            prompt = rng.choice(self._recent)[: rng.randint(most // 3, most - 1)]
-        prompt += [rng.randrange(self._options.vocab) for _ in range(rng.randint(not prompt, most - len(prompt)))]
+            prompt = rng.choice(self._recent)[: rng.randint(max_length // 3, max_length - 1)]
+        new_tokens = rng.randint(0 if prompt else 1, max_length - len(prompt))
+        prompt += [rng.randrange(self._options.vocab) for _ in range(new_tokens)]
         self._recent.append(prompt)
         return tuple(prompt)
 
@@ -150,9 +151,10 @@ class Traffic:
         sequence = self.open[name]
         if delta.token_ids:
             assert sequence is not None
-            self.first_tokens += not answer
+            if not answer:
+                self.first_tokens += 1
             answer += delta.token_ids
-            self._judge(sequence, list(delta.token_ids))
+            self._check_round(sequence, list(delta.token_ids))
         complete = len(answer) >= request.params.max_tokens
         due = FINISH_ABORT if name in self._cancelled else FINISH_LENGTH if complete else None
         if delta.finish_reason != due and not (self.failing and delta.finish_reason == FINISH_ERROR):
@@ -167,9 +169,9 @@ class Traffic:
         for tell in self.on_ended:
             tell(self._texts[name].session)
 
-    def _judge(self, sequence: Sequence, run: list[int]) -> None:
+    def _check_round(self, sequence: Sequence, run: list[int]) -> None:
         session = self._texts[sequence.request.request_id].session
         consumed = self.consumed.get(sequence.slot)
         self._ledger.rounds += 1
-        self._oracle.judge(session, sequence.round, consumed, run)
+        self._oracle.check_round(session, sequence.round, consumed, run)
         self._trace.emit("commit", session, sequence.round, len(run) - 1, run[-1], int(consumed is not None))

@@ -66,7 +66,9 @@ class ToySlot:
         self.context = self.view.read(rows) if self.view else crc32(rows, self.context)
 
     def forget(self) -> None:
-        self.context, self.view = 0, self.view and ToyView()
+        self.context = 0
+        if self.view is not None:
+            self.view = ToyView()
 
 
 @dataclass(slots=True)

@@ -55,14 +55,14 @@ from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.pacing import account
 
 RANK_DELAY_US = (20, 300)
-RESTS: dict[str, Any] = {"MIN_PAUSE_STEPS": 2, "MAX_PAUSE_STEPS": 8}
-"""Turns for which drafting rests where it does not pay. A served rest would outlast a world, and hide its faults."""
+SHORT_PAUSES: dict[str, Any] = {"MIN_PAUSE_STEPS": 2, "MAX_PAUSE_STEPS": 8}
+"""The lengths of pauses in speculation. A server's pause would outlast a world, and hide its faults."""
 FICKLE: dict[str, Any] = {"ROUNDS": 2, "TRIED_BELOW": 1.0, "KEPT_BELOW": 1.0, "RETRY_S": 0.5, "LONGEST_RETRY_S": 0.5}
 """Rules that change the drafter every few rounds, by the luck of their times."""
 PHASE_ONE = 0.9
 """Share of a world's rounds that run under faults."""
-SETTLE_MS = 4000
-MOST_PATIENCE = 5
+QUIESCE_MS = 4000
+MAX_LIVENESS_PERIODS = 5
 
 
 @dataclass(slots=True)
@@ -91,7 +91,7 @@ def _same(client: SimClient) -> SimClient:
 
 
 def _raised(error: Exception) -> None:
-    """In place of a link's `fail`: what a link would survive in service is found here."""
+    """Raise the error in place of a link's `fail`, to expose what a link would survive in production."""
     raise error
 
 
@@ -297,7 +297,7 @@ class World:
         """Run to the end, or to the first violation."""
         try:
             with (
-                mock.patch.multiple(account, **RESTS),
+                mock.patch.multiple(account, **SHORT_PAUSES),
                 mock.patch.multiple(rules, **FICKLE),
                 mock.patch.object(waits, "ERRORS", 0.0),
             ):
@@ -355,10 +355,10 @@ class World:
         return max(1000 * max(pauses), silence, options.deadline_ms, options.rank_deadline_ms)
 
     def _heal(self) -> None:
-        """Whole again: every slot must come to a proposal within two watchdogs.
+        """End all faults, and check that every slot consumes a proposal within two watchdogs.
 
-        A copy may take a slot's only chance in that time, and a prompt that has come already may wait all of it behind
-        others. The time then begins anew, up to `MOST_PATIENCE` times.
+        A lookup draft may take a slot's only opportunity in that time, and a prompt that has already arrived may wait
+        all of it for others. The time then starts anew, up to `MAX_LIVENESS_PERIODS` times.
         """
         self.nemesis.heal()
         healed = self.clock.now_ns
@@ -375,7 +375,9 @@ class World:
                     missing.discard((group, slot))
                     self.liveness_ms.append((at - healed) / MS)
             since = (max(healed, self.sparks[group].excused_ns.get(slot, 0)) for group, slot in missing)
-            return bool(missing) and self.clock.now_ns < min(min(since) + patience, healed + MOST_PATIENCE * patience)
+            return bool(missing) and self.clock.now_ns < min(
+                min(since) + patience, healed + MAX_LIVENESS_PERIODS * patience
+            )
 
         self._run_while(waiting)
         if missing and not self.ledger.violations:
@@ -385,7 +387,7 @@ class World:
         """End all requests, let everything arrive, and look for what is left."""
         for spark in self.sparks:
             spark.traffic.closing = True
-        self._run_for(2 * SETTLE_MS * MS)
+        self._run_for(2 * QUIESCE_MS * MS)
         self._check_leaks(self._orphans())
         if self.ledger.violations or not any(worker.open_slots for worker in self.workers):
             return
@@ -408,7 +410,7 @@ class World:
         self._run_for((SILENT_HEARTBEATS + 2) * self.options.heartbeat_ms * MS)
         for channel in paths:
             channel.cut = None
-        self._run_for(SETTLE_MS * MS)
+        self._run_for(QUIESCE_MS * MS)
 
     def _check_leaks(self, orphans: dict[tuple[int, int], int]) -> None:
         """Slots, leases, blocks, rounds and frames that nobody owns any more and that are still there."""
@@ -446,7 +448,7 @@ class World:
             "prediction": options.predictions,
             "choice": options.chooses and options.workers > 1 and not alone,
         }
-        exercised.update({f"{name}_rounds": self.ledger.rounds * allows for name, allows in allowed.items()})
+        exercised.update({f"{name}_rounds": self.ledger.rounds if allows else 0 for name, allows in allowed.items()})
         return Result(
             self.number,
             self.ledger.rounds,

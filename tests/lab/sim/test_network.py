@@ -39,9 +39,9 @@ def test_a_late_frame_of_a_living_connection_arrives(kind: str) -> None:
     wire.channel.armed.append(fault)
     wire.channel.send([OPEN])
     wire.run(2)
-    assert wire.arrived == [OPEN] * (kind == "duplicate")
+    assert wire.arrived == ([OPEN] if kind == "duplicate" else [])
     wire.run(60)
-    assert wire.arrived == [OPEN] * (1 + (kind == "duplicate"))
+    assert wire.arrived == ([OPEN, OPEN] if kind == "duplicate" else [OPEN])
     assert fault.verified
     assert wire.channel.unaccounted == 0
 
@@ -62,7 +62,7 @@ def test_a_frame_that_a_clog_held_does_not_come_again_in_the_next_connection(kin
     wire.channel.release()
     wire.channel.send([PING])
     wire.run(100)
-    assert wire.arrived == [OPEN] * (kind == "duplicate") + [HELLO, PING]
+    assert wire.arrived == ([OPEN] if kind == "duplicate" else []) + [HELLO, PING]
     assert fault.verified
     assert clog.verified
     assert wire.channel.unaccounted == 0
@@ -80,7 +80,7 @@ def test_the_copy_of_a_hello_begins_a_connection_too(kind: str) -> None:
     wire.run(30)
     wire.channel.send([PING])
     wire.run(100)
-    assert wire.arrived == [HELLO] + [OPEN] * (kind == "duplicate") + [HELLO, PING]
+    assert wire.arrived == [HELLO] + ([OPEN] if kind == "duplicate" else []) + [HELLO, PING]
     assert greeting.verified
     assert fault.verified
     assert wire.channel.unaccounted == 0
