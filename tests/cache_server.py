@@ -111,7 +111,7 @@ class Server(Rig):
             assert reader.ids == continuation(reader.prompt, len(reader.ids))
 
     def cached(self, prompt, **params):
-        """Also checks that the target has computed all the rest of the prompt, and no more."""
+        """Return the hit, and check that the target has computed all the rest of the prompt, and no more."""
         self.inner.rows = 0
         reader = self.answer(prompt, **params)
         assert self.inner.rows == len(prompt) - reader.last.cached_tokens + len(reader.ids) - 1

@@ -1,8 +1,9 @@
-"""From target logits to committed tokens: judge a proposal, or sample without one.
+"""Turns the target's logits into committed tokens, by verifying a proposal or by sampling without one.
 
-Greedy requests compare argmaxes, the others integer rows; no float crosses a decision. Rows are edited and processed
-one by one, as far as the judgement gets: token by token to the first rejection, as a block to the last draft.
-A row that defines no distribution raises, which ends that request alone.
+Greedy requests compare argmaxes, and the others compare integer distributions, so no float enters an acceptance test.
+Logits are edited and processed one position at a time, and only as far as verification gets: to the first rejection
+with the token-wise rule, and to the last draft with the block rule. Logits that define no distribution raise an error,
+which ends only their request.
 """
 
 from __future__ import annotations
@@ -25,10 +26,11 @@ from dspark_spark.engine.sequence import Sequence
 
 
 class TargetRows:
-    """The target's rows behind the committed tokens and 0, 1 .. drafts. logits: [depth + 1, vocab].
+    """The target's distributions after the committed tokens and 0, 1, ... drafts. `logits` is [depth + 1, vocab].
 
-    dead_end: the first row behind a draft in which the request's edits allow nothing. That must not fail the request
-    yet: the draft may be rejected, or may end the text. Any fixed row can stand in, as long as no token comes from it.
+    `dead_end` is the first position after a draft at which the request's edits allow no token. That must not fail the
+    request yet, since the draft may be rejected, or may end the text. Any fixed distribution can serve as a placeholder
+    there, as long as no token comes from it.
     """
 
     def __init__(self, sequence: Sequence, logits: Logits, drafts: Tokens[int]) -> None:
@@ -39,7 +41,7 @@ class TargetRows:
         self.dead_end = len(drafts) + 1
 
     def tickets_at(self, index: int) -> Int64s:
-        """Row `index` as tickets. Raises LogitsError."""
+        """Return the distribution after `index` drafts, in integers. Raises LogitsError."""
         try:
             if index < self.dead_end:
                 return target_row(self._logits[index], self._policy, self._states.at(index))
@@ -48,7 +50,7 @@ class TargetRows:
         return one_hot_tickets(self._logits[index].size, 0)
 
     def best(self) -> list[int]:
-        """Edited argmax of each row, up to the first that is not the draft behind it. Raises LogitsError."""
+        """Return the edited argmax of each position, until one differs from its draft. Raises LogitsError."""
         chosen: list[int] = []
         for index, draft in enumerate([*self._drafts, None]):
             try:
@@ -67,10 +69,9 @@ class TargetRows:
 
 
 def judge(sequence: Sequence, logits: Logits, proposal: Proposal, method: RejectionMethod = "block") -> tuple[int, int]:
-    """Drafts accepted, and the token after them. logits: [depth + 1, vocab].
+    """Verify a proposal. Return the number of accepted drafts, and the token after them.
 
-    method: the rule of the ratio lane; the others have one each.
-
+    `logits` is [depth + 1, vocab]. `method` selects the rule of the ratio mode, while the other modes have one each.
     Raises LogitsError, and ResidualIdentityError when p or q do not add up.
     """
     drafts = proposal.tokens
@@ -90,7 +91,7 @@ def judge(sequence: Sequence, logits: Logits, proposal: Proposal, method: Reject
 
 
 def sample(sequence: Sequence, logits: Logits) -> int:
-    """The next token from the target alone. logits: [1, vocab]. Raises LogitsError."""
+    """Sample the next token from the target alone. `logits` is [1, vocab]. Raises LogitsError."""
     if sequence.greedy:
         return argmax(logits)[0] if sequence.edits is None else TargetRows(sequence, logits, ()).best()[0]
     tickets = TargetRows(sequence, logits, ()).tickets_at(0)
@@ -98,7 +99,7 @@ def sample(sequence: Sequence, logits: Logits) -> int:
 
 
 def argmax(logits: Logits, drafts: Tokens[int] = ()) -> list[int]:
-    """Argmax of each unedited row, lowest id on ties, up to the first that is not the draft after it.
+    """Return the unedited argmax of each position, until one differs from its draft. The lowest id wins a tie.
 
     Raises LogitsError when one of these rows has no finite maximum.
     """

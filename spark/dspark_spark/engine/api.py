@@ -26,92 +26,93 @@ from dspark.sampling.schemas.source import Schema as Schema
 from dspark.sampling.schemas.source import schema_text as schema_text
 
 StopScope = Callable[[str, bool], Iterable[tuple[str, bool]]]
-"""Takes further text of one choice, and whether it is the last. Gives it back in stretches, which it may delay, each
-with whether stop strings count in it."""
+"""A function that tells where stop strings count. It takes further text of one choice, and whether that is the last. It
+returns the text in spans, possibly delayed, each with whether stop strings count in it."""
 
 
 class Dictation(Protocol):
-    """Tokens that the server puts into a text, whatever the target has chosen. A state is a value, and depends on the
-    tokens so far and on nothing else. Unlike a grammar it edits no logits, so it slows no row down."""
+    """A rule that forces tokens into a text, whatever the target has chosen.
+
+    Each instance is an immutable state that depends only on the tokens so far. Unlike a grammar it edits no logits, so
+    it does not slow sampling down.
+    """
 
     def instead(self, token: int) -> int:
-        """What is committed if the target chooses this token here: the same, unless another is dictated."""
+        """Return the token to commit if the target chooses `token` here. It is the same unless another is forced."""
         ...
 
     def after(self, token: int) -> Dictation | None:
-        """The state one committed token later; None once nothing more can be dictated."""
+        """Return the state after one more committed token, or None once nothing more can be forced."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class SamplingParams:
-    """How one request samples, already validated by the endpoint.
-
-    temperature: 0 is greedy. top_p in [0, 1], 0 keeps one token; top_k 0 is off. seed: signed 64-bit, None draws one.
-    max_tokens: upper bound on new tokens, already clamped to the context that is left; 0 only reads the prompt.
-    stop: non-empty strings; the text is cut before the earliest match. stop_token_ids end the text like EOS does.
-    min_p in [0, 1], 0 means off. logit_bias: id -> what is added. presence_penalty, frequency_penalty: 0 is off;
-    repetition_penalty > 0: 1 is off. min_tokens: no id that ends the text before so many. bad_words: token sequences
-    that are not completed. allowed_token_ids: None allows all. grammar: where the text starts in it, None is off.
-    logprobs, prompt_logprobs: how many of the likeliest tokens to report beside each token's own logprob; None is off.
-    shown_tokens: special tokens that have this text, instead of none. stop_scope: makes one for each choice.
-    dictation: its state before the first token; it wins over bans, and must keep to the grammar.
-    """
+    """The sampling parameters of one request, which the endpoint has validated. Each filter is off by default."""
 
     temperature: float = 1.0
+    """The sampling temperature, where 0 is greedy."""
     top_p: float = 1.0
+    """A share in [0, 1], where 0 keeps one token."""
     top_k: int = 0
     seed: int | None = None
+    """A signed 64-bit seed, or None to draw one."""
     max_tokens: int = 16
+    """The limit on new tokens, already clamped to the remaining context. With 0, only the prompt is computed."""
     stop: tuple[str, ...] = ()
+    """The stop strings, none of which is empty. The text is cut before the earliest match."""
     stop_token_ids: tuple[int, ...] = ()
+    """The tokens that end the text as EOS does."""
     ignore_eos: bool = False
     min_p: float = 0.0
     logit_bias: Mapping[int, float] = field(default_factory=dict)
+    """The amounts that are added to logits, by token id."""
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
     repetition_penalty: float = 1.0
     min_tokens: int = 0
+    """The number of tokens before which no token may end the text."""
     bad_words: tuple[tuple[int, ...], ...] = ()
+    """The token sequences that are never completed."""
     allowed_token_ids: tuple[int, ...] | None = None
     grammar: Grammar | None = None
+    """The state of the grammar at the start of the answer."""
     logprobs: int | None = None
+    """The number of likeliest tokens to report beside each generated token's logprob, or None for no logprobs."""
     prompt_logprobs: int | None = None
+    """The same for the tokens of the prompt."""
     include_stop_str_in_output: bool = False
     shown_tokens: Mapping[int, bytes] = field(default_factory=dict)
+    """The text of those special tokens that are shown instead of skipped."""
     stop_scope: Callable[[], StopScope] | None = None
+    """A factory that is called once for each choice."""
     dictation: Dictation | None = None
+    """The state of the forced tokens at the start of the answer. They override bans, and must keep to the grammar."""
 
 
 @dataclass(frozen=True, slots=True)
 class GenerateRequest:
-    """One choice to generate. `prompt_ids` are target token ids, not empty, shorter than the context.
-
-    lane: the acceptance rule: "auto", "ratio", "match" or "greedy" (temperature 0 only); see `lanes`.
-    choice: its index among the choices of one prompt; under one seed each has random numbers of its own.
-    priority: lower runs first, and preempts higher. cache_salt: only requests with the same share cached prefixes.
-    prediction: tokens that the client expects much of the answer to be.
-    """
+    """One choice to generate. `prompt_ids` are the target's token ids: at least one, and fewer than the context."""
 
     request_id: str
     prompt_ids: tuple[int, ...]
     params: SamplingParams
     speculate: bool = True
     lane: str = "auto"
+    """The acceptance mode: "auto", "ratio", "match" or, at temperature 0 only, "greedy". See `lanes`."""
     choice: int = 0
+    """The index among the choices of one prompt. Under one seed, each has its own random numbers."""
     priority: int = 0
+    """A request with a lower number runs first, and preempts those with higher ones."""
     cache_salt: str = ""
+    """Requests share cached prefixes only if their salts are equal."""
     prediction: tuple[int, ...] = ()
+    """The tokens that the client expects much of the answer to consist of."""
 
 
 @dataclass(frozen=True, slots=True)
 class SpeculationStats:
-    """What speculation did for one request: drafted = verified + discarded (late, corrupt, stale) + cut early.
-
-    per_step_verified, per_step_accepted: drafts of each of the `rounds`. forced: tokens that the grammar left no choice
-    about, and that took no step of their own; they are no drafts. predicted: tokens of the request's prediction that
-    appeared in its answer, and the others. copied: the part of `verified` and of `accepted` that no worker drafted.
-    """
+    """What speculation did for one request: drafted = verified + discarded (late, corrupt, stale) + cut early."""
 
     lane: str = "none"
     rounds: int = 0
@@ -120,10 +121,14 @@ class SpeculationStats:
     accepted: int = 0
     target_only_steps: int = 0
     per_step_verified: tuple[int, ...] = ()
+    """The number of verified drafts in each of the `rounds`."""
     per_step_accepted: tuple[int, ...] = ()
     forced: int = 0
+    """The number of tokens that the grammar forced, and that took no step of their own. They are not drafts."""
     predicted: tuple[int, int] = (0, 0)
+    """The numbers of tokens of the request's prediction that did and did not appear in its answer."""
     copied: tuple[int, int] = (0, 0)
+    """The parts of `verified` and of `accepted` that came from prompt lookup."""
 
 
 NO_STATS = SpeculationStats()
@@ -131,29 +136,30 @@ NO_STATS = SpeculationStats()
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """New text and the tokens behind it.
-
-    text: decodable text only (never half of a UTF-8 sequence) and, unless asked for, no part of a stop string.
-    token_ids: tokens committed since the last delta; they count in `usage` even where their text is still held back.
-    from_draft: one flag per token, True where an accepted draft token was committed.
-    finish_reason: None until the last delta; then one of the FINISH_* values. `stop_reason` names the stop string or
-    the stop token id that matched, None for EOS. `error` explains FINISH_ERROR; `refused` says that the request's own
-    parameters are the reason. `stats` comes with the last delta.
-    logprobs: one per token, if asked for. prompt_logprobs: with the first delta, one per prompt token but the first.
-    cached_tokens: prompt tokens that the prefix cache had; the same in every delta.
-    """
+    """The new text and tokens of one request."""
 
     text: str = ""
+    """The new text. It never ends within a UTF-8 sequence and, unless requested, has no part of a stop string."""
     token_ids: tuple[int, ...] = ()
+    """The tokens committed since the last delta. They count in `usage` even while their text is held back."""
     from_draft: tuple[bool, ...] = ()
+    """Whether each token was an accepted draft."""
     finish_reason: str | None = None
+    """One of the FINISH_* values in the last delta, and None before."""
     stop_reason: str | int | None = None
+    """The stop string or stop token id that matched, or None for EOS."""
     error: str | None = None
+    """The explanation of FINISH_ERROR."""
     refused: bool = False
+    """Whether the request's own parameters caused the error."""
     stats: SpeculationStats = NO_STATS
+    """The totals of the request, which come with its last delta."""
     logprobs: tuple[TokenLogprob, ...] = ()
+    """One entry for each token, if requested."""
     prompt_logprobs: tuple[TokenLogprob, ...] = ()
+    """One entry for each prompt token but the first. They come with the first delta."""
     cached_tokens: int = 0
+    """The number of prompt tokens that the prefix cache had. It is the same in every delta."""
 
 
 class EngineBusyError(RuntimeError):
@@ -174,17 +180,17 @@ class AsyncEngine(Protocol):
         ...
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
-        """A value for `SamplingParams.grammar`, of all choices of one answer. Raises GrammarError."""
+        """Compile a value for `SamplingParams.grammar`, which all choices of a call share. Raises GrammarError."""
         ...
 
     def is_ready(self) -> bool:
-        """The model is loaded and the loop turns."""
+        """Return whether the model is loaded and the engine's loop runs."""
         ...
 
     def is_alive(self) -> bool:
-        """False once the engine thread has died."""
+        """Return False once the engine's thread has died."""
         ...
 
     def describe(self) -> dict[str, object]:
-        """Facts for /version and /ready: dtype, speculation state, drafter link state."""
+        """Return facts for /version and /ready: the dtype, and the states of speculation and of the workers."""
         ...

@@ -15,30 +15,30 @@ from dspark_spark.engine.runner import EngineRunner
 if TYPE_CHECKING:
     from dspark.sampling.guidance import GrammarCompiler
 
-_Mail = list[tuple[asyncio.Queue[Delta], Delta]]
+_Outbox = list[tuple[asyncio.Queue[Delta], Delta]]
 
 
 class EngineBridge:
-    """Implements `api.AsyncEngine` over an `EngineRunner`. All deltas of a turn wake the event loop once."""
+    """Implements `api.AsyncEngine` over an `EngineRunner`. All deltas of a step wake the event loop once."""
 
     def __init__(self, engine: EngineRunner, model_name: str, facts: dict[str, object]) -> None:
         self.model_name = model_name
         self.max_context = engine.settings.max_context
         self._engine = engine
         self._facts = facts
-        self._mail: dict[asyncio.AbstractEventLoop, _Mail] = {}  # belongs to the engine's thread
+        self._outboxes: dict[asyncio.AbstractEventLoop, _Outbox] = {}  # belongs to the engine's thread
         # One thread: however many large grammars arrive, they take one core from the engine at most.
         self._compiling = ThreadPoolExecutor(1, "dspark-grammar")
         self._compiler: GrammarCompiler | None = None
         engine.on_delivered.append(self._wake)
 
     async def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
-        """See `api.AsyncEngine.generate`. Leaving the iterator early cancels the request."""
+        """Yield the request's deltas until it ends. Leaving the iterator early cancels the request."""
         loop = asyncio.get_running_loop()
         deltas: asyncio.Queue[Delta] = asyncio.Queue()
 
         def sink(delta: Delta) -> None:
-            self._mail.setdefault(loop, []).append((deltas, delta))
+            self._outboxes.setdefault(loop, []).append((deltas, delta))
 
         self._engine.submit(request, sink)
         finished = False
@@ -52,7 +52,7 @@ class EngineBridge:
                 self._engine.cancel(request.request_id)
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
-        """See `api.AsyncEngine.compile_grammar`."""
+        """Return the grammar from the cache, or compile it in another thread. Raises GrammarError."""
         if self._compiler is not None and (grammar := self._compiler.cached(spec)) is not None:
             return grammar
         return await asyncio.get_running_loop().run_in_executor(self._compiling, self._compile, spec)
@@ -66,11 +66,11 @@ class EngineBridge:
         return self._compiler.compile(spec)
 
     def _wake(self) -> None:
-        while self._mail:
-            loop, mail = self._mail.popitem()
+        while self._outboxes:
+            loop, outbox = self._outboxes.popitem()
             # After the loop has closed nobody reads any more; the engine thread must not die of that.
             with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(_distribute, mail)
+                loop.call_soon_threadsafe(_distribute, outbox)
 
     def is_ready(self) -> bool:
         return self._engine.alive
@@ -90,6 +90,6 @@ class EngineBridge:
         return {**self._facts, **state}
 
 
-def _distribute(mail: _Mail) -> None:
-    for deltas, delta in mail:
+def _distribute(outbox: _Outbox) -> None:
+    for deltas, delta in outbox:
         deltas.put_nowait(delta)

@@ -1,7 +1,8 @@
-"""What one turn of the engine works on: which requests decode, which prefill how much, and in which order of rows.
+"""The batch of one engine step: which requests decode, which prefill how much, and the order of their tokens.
 
-The order is fixed here and nowhere else: rows of decoding requests (anchor, then drafts) first, prefill chunks after
-them; logits are asked for where somebody samples, in the same order, and then for prompts that are scored.
+Each token is one row of the forward pass, and only this module fixes their order. The decoding requests come first,
+each with its anchor and then its drafts, and the prefill chunks follow. Logits are requested wherever a request
+samples, in the same order, and then for the prompts whose logprobs are wanted.
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ from dspark_spark.engine.sequence import Sequence
 
 @dataclass
 class Batch:
-    """decoding: each request with its proposal, None without one. prefilling: each request with its chunk length."""
+    """The requests that share one forward pass."""
 
     decoding: list[tuple[Sequence, Proposal | None]]
+    """Each decoding request with its proposal, if it has one."""
     prefilling: list[tuple[Sequence, int]]
+    """Each prefilling request with the length of its chunk."""
 
     def decode_rows(self) -> int:
         rows = 0
@@ -27,11 +30,11 @@ class Batch:
         return rows
 
     def completing(self) -> list[Sequence]:
-        """Requests whose chunk leaves nothing to compute: they sample a token."""
+        """Return the requests whose chunk completes their prefill, so that they sample a token."""
         return [sequence for sequence, chunk in self.prefilling if chunk == sequence.to_prefill]
 
     def scored(self) -> list[tuple[Sequence, range]]:
-        """Requests that want the logprobs of their prompt, each with the rows that predict one of its tokens."""
+        """Return the requests that want prompt logprobs, each with the rows that predict one of its prompt tokens."""
         scored = []
         row = self.decode_rows()
         for sequence, chunk in self.prefilling:
@@ -42,15 +45,16 @@ class Batch:
 
     def drop_largest(self) -> tuple[Sequence, Proposal | None]:
         """Take out the request that has the most to attend to, with its proposal. The drafts have no say in it."""
-        rows = [*((sequence, 1) for sequence, _ in self.decoding), *self.prefilling]
-        largest, _ = max(rows, key=lambda one: one[1] * (one[0].computed + one[1]))
+        new_tokens = [*((sequence, 1) for sequence, _ in self.decoding), *self.prefilling]
+        attention_costs = [(sequence, count * (sequence.computed + count)) for sequence, count in new_tokens]
+        largest, _ = max(attention_costs, key=lambda pair: pair[1])
         proposal = next((proposal for sequence, proposal in self.decoding if sequence is largest), None)
-        self.decoding = [one for one in self.decoding if one[0] is not largest]
-        self.prefilling = [one for one in self.prefilling if one[0] is not largest]
+        self.decoding = [pair for pair in self.decoding if pair[0] is not largest]
+        self.prefilling = [pair for pair in self.prefilling if pair[0] is not largest]
         return largest, proposal
 
     def segments(self) -> list[Segment]:
-        """The rows of the forward pass."""
+        """Return the input of the forward pass."""
         segments = []
         for sequence, proposal in self.decoding:
             drafts = proposal.tokens if proposal else ()
@@ -58,13 +62,12 @@ class Batch:
         for sequence, chunk in self.prefilling:
             start = sequence.computed
             end = sequence.computed + chunk
-            segments.append(
-                Segment(sequence.slot, start, sequence.tokens[start:end], min([end, *sequence.checkpoints[:1]]))
-            )
+            rollback_floor = min([end, *sequence.checkpoints[:1]])  # the next checkpoint's state must stay available
+            segments.append(Segment(sequence.slot, start, sequence.tokens[start:end], rollback_floor))
         return segments
 
     def logit_rows(self) -> list[int]:
-        """All decode rows, the last one of each prompt that is complete, and those that are scored."""
+        """Return the rows that need logits: all decode rows, the last of each completed prompt, and the scored ones."""
         row = self.decode_rows()
         wanted = list(range(row))
         if not self.prefilling:
@@ -77,5 +80,5 @@ class Batch:
 
 
 def width(proposal: Proposal | None) -> int:
-    """Rows that a decoding request takes: its anchor and its drafts."""
+    """Return the number of batch tokens of a decoding request: its anchor and its drafts."""
     return 1 + (len(proposal.tokens) if proposal else 0)

@@ -1,7 +1,7 @@
-"""Judging and scoring on logits that lie on a GPU: only requests that sample bring whole rows to the host.
+"""Verification and logprobs for logits that stay on a GPU. Only requests that sample copy whole rows to the host.
 
 A greedy request without edits needs the argmax, which comes with the pass. With edits it gets the *head* of each row,
-its largest logits, and every other logit is set to the least of them. No edit turns a smaller logit into a larger
+its largest logits, and every other logit is set to the lowest of them. No edit turns a smaller logit into a larger
 result, so if an id of the head wins in that row, it wins in the true one. Otherwise that one row is fetched.
 """
 
@@ -27,12 +27,12 @@ from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import Round, SplitLogits
 
 HEAD = 64
-"""Logits in a head: well above the 20 logprobs that clients ask for, because in bf16 many are equal."""
+"""The number of logits in a head. It is well above the 20 logprobs that clients ask for, since bf16 has many ties."""
 
 
 @dataclass(frozen=True)
 class DeviceRows(SplitLogits):
-    """Some `rows` of a pass. heads: those that have come to the host so far, shared by all slices."""
+    """A view of some `rows` of a pass's logits. All views share `heads`, which has those that were fetched so far."""
 
     logits: DeviceLogits
     rows: range
@@ -47,12 +47,21 @@ class DeviceRows(SplitLogits):
         return self.logits.whole(self.rows)
 
     def judge(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
-        """Verdicts of the greedy requests. The rows of the others come in one copy, for `acceptance`."""
-        blocks = [(s, list(p.tokens) if p else [], self.rows[row : row + width(p)]) for s, p, row in rounds]
-        self.logits.whole([row for s, _, rows in blocks if not s.greedy for row in rows])
-        read = (rows for s, _, rows in blocks if s.request.params.logprobs is not None or (s.greedy and s.edits))
-        self._fetch_heads([row for rows in read for row in rows])
-        return {s.slot: self._greedy(s, drafts, rows) for s, drafts, rows in blocks if s.greedy}
+        """Return the verdicts of the greedy requests. Fetch the logits of all others in one copy, for `acceptance`."""
+        whole_rows: list[int] = []
+        head_rows: list[int] = []
+        greedy = []
+        for sequence, proposal, first_row in rounds:
+            rows = self.rows[first_row : first_row + width(proposal)]
+            if sequence.greedy:
+                greedy.append((sequence, list(proposal.tokens) if proposal else [], rows))
+            else:
+                whole_rows += rows
+            if sequence.request.params.logprobs is not None or (sequence.greedy and sequence.edits):
+                head_rows += rows
+        self.logits.whole(whole_rows)
+        self._fetch_heads(head_rows)
+        return {sequence.slot: self._greedy(sequence, drafts, rows) for sequence, drafts, rows in greedy}
 
     def _fetch_heads(self, rows: abc.Sequence[int], count: int = HEAD) -> None:
         count = min(count, self.logits.vocab)
@@ -60,7 +69,7 @@ class DeviceRows(SplitLogits):
             self.heads.update(zip(missing, self.logits.heads(missing, count), strict=True))
 
     def _greedy(self, sequence: Sequence, drafts: list[int], rows: range) -> Verdict | None:
-        """None where the request fails: `acceptance` then finds the error on whole rows."""
+        """Verify a greedy request. Return None if it fails, so that `acceptance` finds the error on whole rows."""
         if not all(math.isfinite(self.logits.peaks[row]) for row in rows):
             return None
         if sequence.edits is None:
@@ -71,7 +80,7 @@ class DeviceRows(SplitLogits):
             while best == drafts[: len(best)]:
                 best.append(self._edited_best(rows[len(best)], states.at(len(best))))
         except (NothingLeftError, GrammarError):
-            pass  # a dead end behind a draft: the round ends with that draft, as in `acceptance`
+            pass  # a dead end after a draft: the round ends with that draft, as in `acceptance`
         except LogitsError:
             return None
         return verify_greedy(best, drafts[: len(best) - 1]) if best else None
@@ -86,25 +95,25 @@ class DeviceRows(SplitLogits):
         return greedy_token(self.logits.whole([row])[0], state)
 
     def logprobs(self, reader: LogprobReader, tokens: abc.Sequence[int], top: int) -> tuple[TokenLogprob, ...]:
-        """What `reader` finds in whole rows, but for the order in which a row's mass is summed."""
+        """Return the logprobs that `reader` would find in whole rows, apart from the order of summation."""
         if not all(math.isfinite(self.logits.peaks[row]) for row in self.rows):
             raise LogitsError("the target's logits are not finite")
         self._fetch_heads(self.rows, max(HEAD, 2 * top))
         known = [_standing(self.heads[row], token) for row, token in zip(self.rows, tokens, strict=True)]
         standings = [s for s in known if s] if all(known) else self.logits.standings(self.rows, tokens)
         scores = []
-        for row, token, (own, above) in zip(self.rows, tokens, standings, strict=True):
+        for row, token, (logit, above) in zip(self.rows, tokens, standings, strict=True):
             ids, values, mass = self.heads[row]
             if top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]:  # equals beyond the head
                 scores.append(reader.read(self.logits.whole([row])[0], token, top))
                 continue
             total = float(values[0]) + math.log(mass)
             best = ((ids.item(i), max(LOWEST, values.item(i) - total)) for i in np.lexsort((ids, -values))[:top])
-            scores.append(TokenLogprob(token, max(LOWEST, own - total), 1 + above, tuple(best)))
+            scores.append(TokenLogprob(token, max(LOWEST, logit - total), 1 + above, tuple(best)))
         return tuple(scores)
 
 
 def _standing(head: Head, token: int) -> tuple[float, int] | None:
-    """The token's logit and how many are larger, if it is in the head."""
-    own = head.values[head.ids == token]
-    return (own.item(), int(np.count_nonzero(head.values > own))) if own.size else None
+    """Return the token's logit and how many are larger, if it is in the head."""
+    logit = head.values[head.ids == token]
+    return (logit.item(), int(np.count_nonzero(head.values > logit))) if logit.size else None

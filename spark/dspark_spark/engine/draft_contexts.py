@@ -1,4 +1,4 @@
-"""Tells the drafting client what becomes of the engine's requests."""
+"""Keeps each request's draft context, which is the tokens and taps that its drafter reads, up to date."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from dspark_spark.engine.sequence import Sequence
 
 
 class DraftContexts:
-    """Has room for the taps that the drafter reads of all slots, and for `cached_positions` of ended requests.
+    """The engine's adapter to the drafting client.
 
-    recurrent: the target cannot go back a little to compute taps again, so those of whole prompts are cached.
-    pool: the most positions of all slots together.
+    The tap store is sized for what the drafter reads of all slots, plus `cached_positions` of ended requests. `pool` is
+    the most tokens that all slots hold together. A `recurrent` target cannot go back a little to recompute taps, so
+    those of whole prompts are cached.
     """
 
     def __init__(
@@ -34,10 +35,12 @@ class DraftContexts:
         pool: int | None = None,
     ) -> None:
         width = drafter.config.tap_width
-        longest = drafter.config.max_context
-        held = min(slots * held_taps(drafter.config, max_context), pool or slots * max_context) + slots * BLOCK
-        store = TapStore(held + cached_positions, width, cached_positions) if width else None
-        window = longest if store is None and longest < max_context else None
+        drafter_context = drafter.config.max_context
+        running_positions = (
+            min(slots * held_taps(drafter.config, max_context), pool or slots * max_context) + slots * BLOCK
+        )
+        store = TapStore(running_positions + cached_positions, width, cached_positions) if width else None
+        window = drafter_context if store is None and drafter_context < max_context else None
         self.client = DraftClient(
             drafter, link, store, window=window, audit_rate=audit_rate, skips_unread=not recurrent
         )
@@ -54,7 +57,7 @@ class DraftContexts:
                 temperature=self._draft_temperature(sequence),
                 seed=sequence.seed,
                 computed=sequence.computed - (0 if last is None else len(last)),
-                salt=salt if self._caches else self.client.last_session,  # nor does a worker, then
+                salt=salt if self._caches else self.client.last_session,  # a unique salt: workers share nothing
                 held_back=True,
             )
             if last is not None:
@@ -67,7 +70,7 @@ class DraftContexts:
             self.client.context(sequence.lease, taps, send=send)
 
     def put_aside(self, sequence: Sequence, taps: Taps) -> None:
-        """`extend`, more cheaply, while drafting rests."""
+        """Keep taps as `extend` does, but more cheaply, while speculation is paused."""
         if sequence.lease is not None:
             self.client.put_aside(sequence.lease, taps)
 
@@ -81,7 +84,7 @@ class DraftContexts:
             self.client.feed(lease)
 
     def last_taps(self, sequence: Sequence, end: int) -> Taps | None:
-        """Of the positions before `end` that fill no block. The store caches none such, but a state may need them."""
+        """Return the taps of the partial block before `end`. The store does not cache them, but a state needs them."""
         lease = sequence.lease
         taps = self.client.taps
         if lease is None or taps is None or not end % BLOCK:
@@ -95,9 +98,9 @@ class DraftContexts:
 
     def _draft_temperature(self, sequence: Sequence) -> float:
         wanted = self.client.drafter.draft_temperature
-        own = sequence.policy.temperature
+        request_temperature = sequence.policy.temperature
         if sequence.lane is Lane.GREEDY:
             return 0.0
         if wanted is not None:
             return wanted
-        return min(own, MATCH_DRAFT_TEMPERATURE) if sequence.lane is Lane.MATCH else own
+        return min(request_temperature, MATCH_DRAFT_TEMPERATURE) if sequence.lane is Lane.MATCH else request_temperature

@@ -1,9 +1,9 @@
-"""Rounds of drafting: who is asked for how many drafts, and which rounds are under way.
+"""Starts rounds of drafting: chooses each request's source and depth, and tracks the rounds in flight.
 
-In one group every turn asks for all decoding requests and verifies them. In two groups a turn asks for those that the
-turn before committed, and verifies the others, whose drafts were under way meanwhile (`request_groups`).
+With one request group, every step asks for the drafts of all decoding requests, and verifies them. With two, a step
+asks for those that the step before committed, and verifies the others, whose drafts were in flight (`request_groups`).
 
-Sources and depths are chosen before anything is drawn, and from nothing that depends on a draw.
+Invariant: sources and depths are chosen before anything is drawn, and from nothing that depends on a draw.
 """
 
 from __future__ import annotations
@@ -24,7 +24,11 @@ from dspark_spark.monitoring.tally import Tally
 
 
 class DraftRounds:
-    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client only copies draft."""
+    """The rounds of all requests.
+
+    `depth` is the most drafts that the drafter can propose. Without a `planner` depths are fixed, and without a
+    `client` only prompt lookup drafts.
+    """
 
     def __init__(
         self,
@@ -32,9 +36,9 @@ class DraftRounds:
         depth: int,
         groups: GroupChoice,
         planner: DepthPlanner | None,
-        copies: CopySettings | None = None,
+        lookup_settings: CopySettings | None = None,
     ) -> None:
-        self._copies = copies
+        self._lookup_settings = lookup_settings
         # A drafter that reads tokens may end a chain early, so its drafts are counted when they come.
         self._counts_late = client is not None and client.reads_tokens
         self.under_way: list[GroupRound] = []
@@ -49,27 +53,30 @@ class DraftRounds:
             self.choice.rules.on_change = planner.forget_drafter
 
     def start(self, decoding: list[Sequence], tally: Tally, joining: list[Sequence]) -> list[GroupRound]:
-        """Start a round for requests that have none under way; returns the rounds to verify in this turn.
+        """Start a round for the requests that have none in flight. Return the rounds to verify in this step.
 
-        joining: whose prompts this turn completes. If drafting is to rest from then on, it is not begun for one round.
+        `joining` has the requests whose prefill this step completes. If speculation will be paused once they decode, it
+        is not started for a single round.
         """
         limits = {}
         lanes = []
         everyone = Batch([], [])
         for sequence in decoding:
-            limits[sequence.slot] = limit = self._depth_limit(sequence)
+            limit = self._depth_limit(sequence)
+            limits[sequence.slot] = limit
             everyone.decoding.append((sequence, None))
             if limit:
                 lanes.append(sequence.lane)
         requests = len(decoding) + len(joining)
         if lanes and self._planner is not None:
-            pay = self._planner.begin_step(len(decoding), frozenset(lanes))
-            self.backoff.begin_step(requests, drafts_pay=pay and (not joining or self.expected([*decoding, *joining])))
+            drafts_pay = self._planner.begin_step(len(decoding), frozenset(lanes))
+            if drafts_pay and joining:
+                drafts_pay = self.expects_drafts([*decoding, *joining])
+            self.backoff.begin_step(requests, drafts_pay=drafts_pay)
         else:
             self.backoff.reset(requests)
-        groups = self._groups.choose(
-            0 if self.backoff.is_paused else len(lanes)
-        )  # two would only read the weights twice
+        # During a pause, two groups would only read the weights twice.
+        groups = self._groups.choose(0 if self.backoff.is_paused else len(lanes))
         if groups == 1 and decoding and not self.under_way:
             return [self._ask(everyone, limits, tally)]
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
@@ -81,20 +88,20 @@ class DraftRounds:
         self.under_way = self.under_way[count:]
         return due
 
-    def expected(self, running: list[Sequence]) -> bool:
-        """Whether these requests are likely to get drafts once they all decode."""
+    def expects_drafts(self, running: list[Sequence]) -> bool:
+        """Return whether these requests are likely to get drafts once they all decode."""
         lanes = frozenset(s.lane for s in running if s.lease is not None)
         return self._planner is None or self._planner.will_draft(len(running), lanes)
 
     def prepare(self, prefilling: list[Sequence], running: list[Sequence], contexts: DraftContexts | None) -> None:
-        """Let the sources of drafts take these prompts in while the target does."""
+        """Let prompt lookup and the workers process these prompts while the target does."""
         for sequence in prefilling:
             if sequence.copier is not None:
                 sequence.copier.prepare()
-            if contexts is not None and not sequence.catching_up and self.expected(running):
+            if contexts is not None and not sequence.catching_up and self.expects_drafts(running):
                 contexts.announce(sequence)
 
-    def arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: Tally) -> int:
+    def count_arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: Tally) -> int:
         """Count what was not counted when it was asked for. Returns the depth of the deepest proposal."""
         deepest = 0
         for sequence, _ in round_.batch.decoding:
@@ -108,7 +115,7 @@ class DraftRounds:
         return deepest
 
     def leave(self, sequence: Sequence, tally: Tally) -> None:
-        """The request has ended: drop its drafts that are under way. Call it before its lease is released."""
+        """Drop the drafts in flight of a request that loses its slot. Call this before its lease is released."""
         for round_ in self.under_way:
             if round_.drop(sequence):
                 tally.discards["cancelled"] += 1
@@ -119,25 +126,25 @@ class DraftRounds:
     def _ask(self, batch: Batch, limits: dict[int, int], tally: Tally) -> GroupRound:
         """Start the next round of these requests, and ask for drafts of everyone who can use them.
 
-        limits: by slot, see `_depth_limit`.
+        `limits` has the `_depth_limit` of each slot.
         """
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
         planned = self._plan(batch, limits)
-        copies = {} if self.backoff.state is State.BARE else self._copy(batch, planned)
-        if copies:
+        lookup_drafts = {} if self.backoff.state is State.BARE else self._choose_lookup_drafts(batch, planned)
+        if lookup_drafts:
             self.backoff.record_lookup_draft()
-            batch.decoding = [(sequence, copies.get(sequence.slot)) for sequence, _ in batch.decoding]
-        for sequence, copy in batch.decoding:
+            batch.decoding = [(sequence, lookup_drafts.get(sequence.slot)) for sequence, _ in batch.decoding]
+        for sequence, lookup_draft in batch.decoding:
             sequence.round += 1
-            if copy is not None:
-                tally.asked(len(copy.tokens))
-                sequence.counters.drafted += len(copy.tokens)
+            if lookup_draft is not None:
+                tally.asked(len(lookup_draft.tokens))
+                sequence.counters.drafted += len(lookup_draft.tokens)
                 continue
             if (depth := planned[sequence.slot]) and sequence.lease is not None:
                 asks.append(Ask(sequence.lease, depth, sequence.last_accepted, sequence.round))
             else:
-                reasons[sequence.slot] = self._why_not(sequence, limits[sequence.slot])
+                reasons[sequence.slot] = self._explain_no_drafts(sequence, limits[sequence.slot])
         pending = self._client.ask(asks) if self._client and asks else Pending({}, {}, None)
         tokens = 0.0
         for sequence, _ in batch.decoding:
@@ -154,33 +161,36 @@ class DraftRounds:
             self._planner.plan_ahead()
         return GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, tokens, curve)
 
-    def _copy(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:
-        """The copies that take the place of a worker's drafts, or of none, by slot."""
+    def _choose_lookup_drafts(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:
+        """Return the lookup drafts that are better than the `planned` drafts of a worker, or than none, by slot."""
         offers: dict[int, Offer] = {}
-        # A plain turn follows only where rows are cheap, and one in which everyone drafts need not know.
-        dear = (
+        # A PLAIN step occurs only where verification is cheap, and the cost is irrelevant if all ask a worker.
+        is_expensive = (
             self.backoff.is_timed and not all(planned.values()) and self._is_verification_expensive(self.backoff.load)
         )
         for sequence, _ in batch.decoding:
             copier = sequence.copier
-            # Only a long copy pays for dear rows, or beats a worker, which copies too.
-            if copier is None or (
-                (planned[sequence.slot] or dear) and not copier.may_have_long_match(planned[sequence.slot] > 0)
-            ):
+            if copier is None:
+                continue
+            # Only a long match pays for expensive verification, or beats a worker, which finds repetitions too.
+            has_worker = planned[sequence.slot] > 0
+            if (has_worker or is_expensive) and not copier.may_have_long_match(has_worker):
                 continue
             if offer := copier.offer(sequence.depth_limit()):
                 offers[sequence.slot] = offer
-        if not offers or self._copies is None:
+        if not offers or self._lookup_settings is None:
             return {}
         if self._planner is not None:
             depths = choice.by_gain(offers, self._planner.estimate_without_lookup(planned, len(batch.decoding)))
         else:
-            least = self._copies.least_survival if self._client is None else choice.MIN_SURVIVAL_WITH_WORKER
-            depths = {slot: choice.choose_depth_by_survival(offer, least) for slot, offer in offers.items()}
-        return {slot: choice.proposal(offers[slot], n) for slot, n in depths.items() if n}
+            min_survival = (
+                self._lookup_settings.least_survival if self._client is None else choice.MIN_SURVIVAL_WITH_WORKER
+            )
+            depths = {slot: choice.choose_depth_by_survival(offer, min_survival) for slot, offer in offers.items()}
+        return {slot: choice.proposal(offers[slot], depth) for slot, depth in depths.items() if depth}
 
     def _plan(self, batch: Batch, limits: dict[int, int]) -> dict[int, int]:
-        """Depths by slot: fixed before any draw, from budgets, link and earlier rounds only."""
+        """Return the depths by slot. They depend only on budgets, the link and earlier rounds."""
         if self._planner is None:
             return limits
         if self.backoff.is_paused:
@@ -192,19 +202,19 @@ class DraftRounds:
         return self._planner is not None and self._planner.is_verification_expensive(requests)
 
     def _depth_limit(self, sequence: Sequence) -> int:
-        """Drafts that drafter, worker and the request's budgets allow."""
+        """Return the most drafts that the drafter, the worker and the request's budgets allow."""
         if sequence.lease is None or self._client is None:
             return 0
         return max(0, min(self.deepest, self._client.depth_limit(sequence.lease), sequence.depth_limit()))
 
     def _is_too_late(self, sequence: Sequence) -> bool:
-        """The last few tokens of a request that has rested so far do not pay for a worker's taking its text in."""
+        """Return whether a request that has had no drafts so far is too near its end to pay for a worker's prefill."""
         if self._client is None or sequence.lease is None or not self._client.is_held_back(sequence.lease):
             return False
         return sequence.depth_limit() < self.deepest < sequence.counters.target_only_steps
 
-    def _why_not(self, sequence: Sequence, limit: int) -> str:
-        """Why a request that takes no copy asks no worker either."""
+    def _explain_no_drafts(self, sequence: Sequence, limit: int) -> str:
+        """Return the metric's label for why a request without lookup drafts asks no worker either."""
         if limit:
             return "adaptive_depth"
         if sequence.lease is None or self._link is None:

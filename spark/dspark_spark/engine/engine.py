@@ -342,7 +342,7 @@ class Engine:
                 answers = self.contexts.client.reader.read(round_.asked, round_.replies.ready)
                 proposals = answers.proposals
                 step.drafter_s += answers.drafter_s
-                drafted_depth = self.rounds.arrived(round_, proposals, tally)
+                drafted_depth = self.rounds.count_arrived(round_, proposals, tally)
                 step.max_drafted_depth = max(step.max_drafted_depth, drafted_depth)
                 tally.audits_passed += answers.audits_passed
                 tally.audits_failed += answers.audits_failed
@@ -459,7 +459,7 @@ class Engine:
         row = step.batch.decode_rows()
         # A prompt costs the worker time, often on the target's cores, so it is sent ahead only if drafts are likely.
         # Its last chunk goes with the first STEP message, if drafting still pays at the load of that moment.
-        sends_ahead = self.rounds.expected(self.scheduler.sequences())
+        sends_ahead = self.rounds.expects_drafts(self.scheduler.sequences())
         for sequence, chunk in step.batch.prefilling:
             if self.contexts is not None:
                 taps = step.result.taps[row : row + chunk]

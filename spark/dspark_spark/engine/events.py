@@ -1,4 +1,4 @@
-"""What goes into `Engine.step` and what comes out."""
+"""The input and the output of a stage of the engine."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.monitoring.metrics import RoundRecord
 
 Sink: TypeAlias = Callable[[Delta], None]
-"""Where a request's deltas go. The engine only names it in its output: the caller of `step` calls it."""
+"""The receiver of a request's deltas. The engine only names it in its output, and the engine's caller calls it."""
 
 
 class Stage(IntEnum):
-    """The stages of a turn, in their order. One step runs one stage."""
+    """The stages of an engine step, in their order."""
 
     ADMIT = auto()
     ASK = auto()
@@ -46,23 +46,26 @@ Event: TypeAlias = Submit | Cancel
 
 @dataclass(slots=True)
 class StageOutput:
-    """What the caller has to do after a step.
-
-    stage: what the next step will run. mail: see `deltas`. awaited: rounds whose drafts must have come, or been given
-    up, before a step gets further. record: counts and times for the metrics. awaits_disk: only a new event or a
-    thread of the disk can give the next step something to do.
-    """
+    """What the engine's caller has to do after a stage."""
 
     stage: Stage = Stage.ADMIT
+    """The stage that runs next."""
     outbox: list[tuple[Sink, Delta | Callable[[], Delta]]] = field(default_factory=list)
+    """The deltas to deliver, or functions that make them. Read them through `deltas`."""
     awaited: Iterable[DraftRound] = ()
+    """The rounds whose drafts must have arrived, or been given up, before the engine can go on."""
     record: RoundRecord | None = None
+    """The counts and times for the metrics."""
     awaits_disk: bool = False
+    """Whether only a new event or the disk tier's threads can give the engine something to do."""
 
     @property
     def deltas(self) -> list[tuple[Sink, Delta]]:
-        """To be delivered in this order. Most are made only here: read them before the next COMMIT, in the engine's
-        thread, and best while a worker drafts."""
+        """The deltas in their order of delivery.
+
+        Most are detokenized only here. Read them in the engine's thread before the next COMMIT, ideally while a worker
+        drafts.
+        """
         deltas = [(sink, delta if isinstance(delta, Delta) else delta()) for sink, delta in self.outbox]
         self.outbox[:] = deltas
         return deltas

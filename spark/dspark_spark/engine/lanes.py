@@ -1,10 +1,10 @@
-"""Which acceptance rule a request runs under, from its `lane` field, its temperature and its seed.
+"""Chooses a request's acceptance mode (`Lane`) from its `lane` field, its temperature and its seed.
 
-The lane is fixed when the request is admitted, before anything is drawn, and holds to its end, with or without a
-drafter: in the match lane a request that is not drafted for still samples with the same numbers.
+The mode is fixed when the request is admitted, before anything is drawn, and holds to its end, with or without a
+drafter. In the match mode, a request without drafts still samples with the same random numbers.
 
-`auto` is greedy at temperature 0; above it, match for a request that names a seed, and ratio for all others. Who names
-a seed wants the same text again, and in the ratio lane it depends on which drafts came in time.
+`auto` is greedy at temperature 0. Above that it is match for a request with a seed, and ratio for all others. Whoever
+gives a seed wants the same text again, and in the ratio mode the text depends on which drafts came in time.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ LANES = (AUTO, *(lane.name.lower() for lane in Lane))
 
 
 MATCH_DRAFT_TEMPERATURE = 0.01
-"""Of drafts in the match lane, where nothing else is asked for. A draft survives when the target's own sample equals
-it: sum p q is largest for the q that always drafts the likeliest token. Not 0, which means a greedy text."""
+"""The default draft temperature of the match mode. A draft is accepted when the target's sample equals it, and the sum
+of p * q is largest for the q that always drafts the likeliest token. It is not 0, which would mean a greedy text."""
 
 
 def choose_lane(wanted: str, temperature: float, *, seeded: bool = False) -> Lane:
-    """The lane of a request. Raises ValueError, which names the field, for a lane that cannot be had."""
+    """Return a request's acceptance mode. Raises ValueError, which names the field, for an impossible one."""
     if wanted == AUTO:
         if temperature == 0:
             return Lane.GREEDY

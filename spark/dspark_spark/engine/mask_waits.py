@@ -1,4 +1,4 @@
-"""A request whose grammar is costly sits out the turns in which another thread computes its next mask."""
+"""Lets a request with an expensive grammar skip the steps during which another thread computes its next mask."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from dspark_spark.engine.sequence import Sequence
 
 
 def select_with_ready_masks(running: list[Sequence]) -> list[Sequence]:
-    """Those that take part in this turn. If all would sit out, the first does not: its wait then holds up nobody."""
-    return [one for one in running if one.edits is None or _has_mask(one)] or running[:1]
+    """Return the requests whose masks are ready. If none is, return the first, whose wait then delays nobody."""
+    return [sequence for sequence in running if sequence.edits is None or _has_mask(sequence)] or running[:1]
 
 
 def _has_mask(sequence: Sequence) -> bool:

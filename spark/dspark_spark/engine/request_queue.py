@@ -14,7 +14,7 @@ from dspark_spark.engine.events import Cancel, Sink, Submit
 
 
 class RequestQueue:
-    """`limit` bounds the requests that were submitted and have not ended, wherever they are."""
+    """The engine's inbox. `limit` bounds the requests that were submitted and have not ended, wherever they are."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -40,7 +40,7 @@ class RequestQueue:
                 self._items.put(Cancel(request_id))
 
     def receive(self, wait_s: float) -> list[Submit | Cancel]:
-        """Everything that has come in, waiting up to `wait_s` for the first."""
+        """Return everything that has come in, waiting up to `wait_s` for the first."""
         items: list[Submit | Cancel] = []
         if wait_s:
             with suppress(queue.Empty):
@@ -50,7 +50,7 @@ class RequestQueue:
         return items
 
     def ended(self) -> None:
-        """One request has got its last delta."""
+        """Record that one request has got its last delta."""
         with self._lock:
             self._pending -= 1
 

@@ -1,6 +1,6 @@
 """The engine in a thread of its own: the runner reads the clock, waits, delivers deltas and writes the metrics.
 
-A turn's deltas go out once the next turn's STEP has been sent, and metrics with some of them. So this work, and the
+A step's deltas, and at times the metrics, go out once the next step has asked for its drafts. So this work, and the
 endpoint's work that it starts, is done while the worker drafts.
 """
 
@@ -24,14 +24,14 @@ from dspark_spark.monitoring.tally import LinkReporter
 IDLE_WAIT_S = 0.05
 DISK_WAIT_S = 0.001
 METRICS_EVERY_S = 0.1
-"""While requests run. The code that counts has left the processor's caches after each pass, so several turns cost
-little more than one; and a local worker needs the core that it runs on."""
+"""The interval at which metrics are written while requests run. Each pass evicts that code from the CPU's caches, so
+writing several steps costs little more than one. And a local worker needs the core that it runs on."""
 
 
 class EngineRunner:
-    """Drives `core`. All but `turn` is safe from any thread.
+    """Drives the engine `core`. Every public method but `turn` is safe from any thread.
 
-    on_delivered: called in the engine's thread once the sinks have got all deltas of a turn.
+    The callbacks in `on_delivered` run in the engine's thread, once the sinks have got all deltas of a step.
     """
 
     def __init__(self, core: Engine, metrics: Metrics) -> None:
@@ -70,7 +70,7 @@ class EngineRunner:
             self._thread.join(timeout=30)
 
     def fail(self, error: Exception) -> None:
-        """End the loop as if a turn had raised this, also while it is idle."""
+        """End the loop as if a step had raised this, also while it is idle."""
         self.failure = error
 
     @property
@@ -86,13 +86,13 @@ class EngineRunner:
         self._inbox.cancel(request_id)
 
     def turn(self) -> bool:
-        """One turn of the engine; False when there was nothing to do (it then waited a moment for a request)."""
+        """Run one engine step. Return False if there was nothing to do, after waiting a moment for a request."""
         core = self.core
-        output = self._step(self._inbox.receive(self._busy_wait_s if core.has_work else IDLE_WAIT_S))
+        output = self._run_stage(self._inbox.receive(self._busy_wait_s if core.has_work else IDLE_WAIT_S))
         has_pass = output.stage is not Stage.ADMIT
-        self._busy_wait_s = DISK_WAIT_S * output.awaits_disk
+        self._busy_wait_s = DISK_WAIT_S if output.awaits_disk else 0.0
         while output.stage is not Stage.ADMIT:
-            output = self._step(())
+            output = self._run_stage(())
             if output.stage is Stage.READ:
                 self._publish(in_round=True)
                 for round_ in output.awaited:
@@ -112,7 +112,7 @@ class EngineRunner:
                     raise self.failure
                 if not self.turn():
                     self._profile_while_idle()
-                    any(sounding.take(self._is_idle) for sounding in (self.link.soundings if self.link else ()))
+                    self._sound_link()
                     self.on_idle()
                 elif self.core.planner is not None and self.core.planner.is_profile_check_due:
                     self._publish()
@@ -125,11 +125,17 @@ class EngineRunner:
         finally:
             self._shut_down(end)
 
+    def _sound_link(self) -> None:
+        """Use an idle moment for at most one of the link's pending measurements."""
+        for sounding in self.link.soundings if self.link else ():
+            if sounding.take(self._is_idle):
+                return
+
     def _is_idle(self) -> bool:
         return not (len(self._inbox) or self._stop.is_set())
 
     def _profile_while_idle(self) -> None:
-        """A request that arrives meanwhile waits for one pass at most."""
+        """Complete the planner's profile. A request that arrives meanwhile waits for one pass at most."""
         planner = self.core.planner
         while planner is not None and self._is_idle() and planner.refine():
             if self.link is not None:
@@ -147,7 +153,7 @@ class EngineRunner:
         if self.core.disk_tier is not None:
             self.core.disk_tier.close(flush=self.failure is None)
 
-    def _step(self, events: Iterable[Event]) -> StageOutput:
+    def _run_stage(self, events: Iterable[Event]) -> StageOutput:
         return self._keep(self.core.step(events, time.perf_counter_ns()))
 
     def _keep(self, output: StageOutput) -> StageOutput:
@@ -159,7 +165,7 @@ class EngineRunner:
         return output
 
     def _publish(self, *, in_round: bool = False) -> None:
-        """Metrics first: a client that has its last delta finds its request counted."""
+        """Write the metrics, and then deliver the deltas, so that a finished client finds its request counted."""
         while self._unread:
             self._deltas += self._unread.popleft().deltas
         scheduler = self.core.scheduler

@@ -1,4 +1,4 @@
-"""The logprobs of a turn, for the requests that ask: of the tokens that it is about to commit, and of prompts."""
+"""The logprobs of a step, for the requests that ask: of the tokens that it is about to commit, and of prompts."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.engine.step import Outcome, Step
 
 
-def score(turn: Step, reader: LogprobReader) -> None:
-    """Call it once the outcomes are known. A row that is not finite fails its request."""
-    assert turn.result is not None
-    logits = turn.result.logits
-    decoding = turn.batch.decoding
+def score(step: Step, reader: LogprobReader) -> None:
+    """Read the requested logprobs, once the outcomes are known. Logits that are not finite fail their request."""
+    assert step.result is not None
+    logits = step.result.logits
+    decoding = step.batch.decoding
     row = 0
-    for index, outcome in enumerate(turn.outcomes):
+    for index, outcome in enumerate(step.outcomes):
         top = outcome.sequence.request.params.logprobs
         if top is not None and outcome.error is None:
             drafts = outcome.proposal.tokens[: outcome.accepted] if outcome.proposal else []
@@ -27,15 +27,15 @@ def score(turn: Step, reader: LogprobReader) -> None:
             except LogitsError as error:
                 outcome.error = error
         row += width(decoding[index][1]) if index < len(decoding) else 1
-    for sequence, rows in turn.batch.scored() if turn.batch.prefilling else ():
+    for sequence, rows in step.batch.scored() if step.batch.prefilling else ():
         start = sequence.computed
         top = sequence.request.params.prompt_logprobs or 0
         following = sequence.tokens[start + 1 : start + 1 + len(rows)]
         try:
             sequence.prompt_logprobs[start:] = _read(reader, logits, row, following, top)
         except LogitsError as error:
-            turn.outcomes = [outcome for outcome in turn.outcomes if outcome.sequence is not sequence]
-            turn.outcomes.append(Outcome(sequence, None, None, error=error))
+            step.outcomes = [outcome for outcome in step.outcomes if outcome.sequence is not sequence]
+            step.outcomes.append(Outcome(sequence, None, None, error=error))
         row += len(rows)
 
 

@@ -23,14 +23,14 @@ from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
 
 NO_SLOT = -1
 MAX_FORCED_TOKENS = 15
-"""Forced tokens of one step: the next pass, which computes them, must stay about as short as a round's."""
+"""The most tokens that a grammar forces in one step. The pass that computes them must be about as short as a round."""
 
 _make_delta = maker(Delta)
 
 
 @dataclass
 class SequenceCounters:
-    """Running totals behind `SpeculationStats`."""
+    """The running totals from which `SpeculationStats` is made."""
 
     drafted: int = 0
     target_only_steps: int = 0
@@ -41,7 +41,7 @@ class SequenceCounters:
     accepted_copied: int = 0
 
     def judged(self, depth: int, accepted: int, *, copied: bool) -> None:
-        """A proposal of `depth` drafts was verified."""
+        """Record that a proposal of `depth` drafts was verified."""
         self.verified.append(depth)
         self.accepted.append(accepted)
         if copied:
@@ -51,21 +51,7 @@ class SequenceCounters:
 
 @dataclass
 class Sequence:
-    """A request from its arrival to its end; while it waits, its slot is NO_SLOT.
-
-    tokens: prompt and committed tokens; the last one is the anchor once decoding. computed: positions whose KV rows are
-    valid; while decoding it is len(tokens) - 1, because the anchor's row is computed together with the drafts.
-    round counts the steps of this request that sample, from 1, and keys its random numbers: no two steps share a key.
-    lane: the acceptance rule to the request's end. In the match lane its numbers are keyed by position alone.
-    edits: what its rows are edited with, behind some of the committed tokens; `edit_state` brings it up to all of them.
-    prefill_end: positions to compute before it decodes: its prompt, or all its tokens after a preemption or after
-    forced tokens; `catching_up` says that it is the latter. cached_tokens: of its prompt, once it has had a slot.
-    dictation: its state behind the committed tokens. lost_hit: its last slot could not get its cached prefix.
-    loading: it sits out while its prefix comes from the disk.
-
-    With a recurrent target, marks: the positions ahead, ascending, whose state the prefix cache wants. last_taps: of
-    the computed positions behind the last whole block, on their way to or from that cache. lost_state: a pass failed.
-    """
+    """A request from its arrival to its end. While it waits, its slot is NO_SLOT."""
 
     request: GenerateRequest
     slot: int
@@ -73,12 +59,18 @@ class Sequence:
     text: TextStream
     seed: int
     tokens: list[int]
+    """The prompt and the committed tokens. During decoding, the last one is the anchor."""
     context_limit: int
     edits: EditState | None = None
+    """The state of the logit edits. It may lag the committed tokens, until `edit_state` updates it."""
     dictation: Dictation | None = None
+    """The state of the server's forced tokens, after all committed tokens."""
     lane: Lane = Lane.RATIO
+    """The acceptance mode, which never changes. In the match mode, random numbers are keyed by position alone."""
     computed: int = 0
+    """The number of valid KV entries. During decoding it excludes the anchor, which is computed with the drafts."""
     round: int = 0
+    """The number of the current sampling step, from 1. It keys the random numbers, so no two steps share a key."""
     lease: DraftLease | None = None
     copier: Copier | None = None
     prediction: Prediction | None = None
@@ -86,14 +78,23 @@ class Sequence:
     counters: SequenceCounters = field(default_factory=SequenceCounters)
     arrival: int = 0
     prefill_end: int = 0
+    """The number of tokens to compute before decoding: the prompt, or all tokens after a preemption or forced tokens.
+    """
     catching_up: bool = False
+    """Whether the current prefill computes tokens that a grammar has forced."""
     cached_tokens: int | None = None
+    """The number of prompt tokens that the prefix cache had, once that is known."""
     prompt_logprobs: list[TokenLogprob] = field(default_factory=list)
     checkpoints: list[int] = field(default_factory=list)
+    """The upcoming positions at which the prefix cache wants the recurrent state, in ascending order."""
     last_taps: Taps | None = None
+    """The taps after the last whole block, on their way to or from a cached recurrent state."""
     lost_state: bool = False
+    """Whether the slot's recurrent state is invalid, because a pass has failed or a load is incomplete."""
     lost_hit: bool = False
+    """Whether the cached prefix could not be brought into the last slot, so that the next attempt takes no hit."""
     loading: bool = False
+    """Whether the request is blocked while its prefix is loaded from disk."""
 
     @property
     def prompt_length(self) -> int:
@@ -114,7 +115,7 @@ class Sequence:
 
     @property
     def max_hit_tokens(self) -> int:
-        """The most positions that it may take from the prefix cache: none whose logits it needs."""
+        """The most tokens that the request may take from the prefix cache. It computes those whose logits it needs."""
         return 0 if self.scores_prompt or self.lost_hit else len(self.tokens) - 1
 
     @property
@@ -132,9 +133,9 @@ class Sequence:
         return Keys(seed=self.seed, generation=0, round=self.round)
 
     def edit_state(self) -> EditState | None:
-        """The edits of the row behind the last committed token; None when this request asks for none.
+        """Return the logit edits for the next token, or None if the request has none.
 
-        Made from `tokens`, which hold committed tokens only: no draft that was judged can be left in it.
+        They are made from `tokens`, which holds only committed tokens, so no rejected draft can leave a trace.
         """
         state = self.edits
         if state is not None:
@@ -144,29 +145,31 @@ class Sequence:
         return state
 
     def depth_limit(self) -> int:
-        """Drafts that could still be committed together with the token that always comes."""
+        """Return how many drafts could still be committed, beside the one token that every round yields."""
         return max(0, min(self.text.remaining - 1, self.context_limit - len(self.tokens) - 1))
 
     def stats(self) -> SpeculationStats:
-        c = self.counters
+        counters = self.counters
         lane = "none" if self.lease is None and self.copier is None else self.lane.name.lower()
         return SpeculationStats(
             lane,
-            len(c.verified),
-            c.drafted,
-            sum(c.verified),
-            sum(c.accepted),
-            c.target_only_steps,
-            tuple(c.verified),
-            tuple(c.accepted),
-            c.forced,
+            len(counters.verified),
+            counters.drafted,
+            sum(counters.verified),
+            sum(counters.accepted),
+            counters.target_only_steps,
+            tuple(counters.verified),
+            tuple(counters.accepted),
+            counters.forced,
             self.prediction.counts() if self.prediction else (0, 0),
-            (c.copied, c.accepted_copied),
+            (counters.copied, counters.accepted_copied),
         )
 
     def suspend(self) -> None:
-        """It has lost its slot. Its rounds go on counting, so no random number is used twice."""
-        self.slot, self.computed, self.prefill_end = NO_SLOT, 0, len(self.tokens)
+        """Reset what belonged to the lost slot. The rounds go on counting, so no random number is used twice."""
+        self.slot = NO_SLOT
+        self.computed = 0
+        self.prefill_end = len(self.tokens)
         self.catching_up = False
         self.last_accepted = None
         self.lost_state = False
@@ -182,8 +185,8 @@ class Sequence:
         run = drafted[:accepted]
         run.append(token)
         if self.edits is not None:
-            run += self._forced_behind(run)
-        pushed = None if self.text.put_off(run) else self.text.push(run)
+            run += self._find_forced_tokens(run)
+        pushed = None if self.text.try_defer(run) else self.text.push(run)
         if pushed is not None:
             del run[pushed.kept_count :]
         self.tokens += run
@@ -194,10 +197,10 @@ class Sequence:
             self.counters.forced += len(run) - accepted - 1
             self.prefill_end = len(self.tokens)
         if pushed is None:
-            return lambda: self._delta(Pushed(len(run), self.text.say()), run, accepted, logprobs)
-        return self._delta(pushed, run, accepted, logprobs)
+            return lambda: self._build_delta(Pushed(len(run), self.text.decode_deferred()), run, accepted, logprobs)
+        return self._build_delta(pushed, run, accepted, logprobs)
 
-    def _delta(self, pushed: Pushed, kept: list[int], accepted: int, logprobs: tuple[TokenLogprob, ...]) -> Delta:
+    def _build_delta(self, pushed: Pushed, kept: list[int], accepted: int, logprobs: tuple[TokenLogprob, ...]) -> Delta:
         scores = tuple(self.prompt_logprobs)
         self.prompt_logprobs.clear()
         from_draft = ((True,) * accepted + (False,) * len(kept))[: len(kept)]
@@ -206,8 +209,8 @@ class Sequence:
             pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, self.cached_tokens or 0
         )
 
-    def _forced_behind(self, run: list[int]) -> list[int]:
-        """Any row would give these tokens, so none is waited for; but their logprobs would need the rows."""
+    def _find_forced_tokens(self, run: list[int]) -> list[int]:
+        """Return the tokens that the grammar forces after `run`. They need no logits, unless logprobs are requested."""
         params = self.request.params
         if params.grammar is None or params.logprobs is not None or (state := self.edit_state()) is None:
             return []
@@ -221,65 +224,68 @@ def new_sequence(
     tokenizer: EngineTokenizer,
     vocab: int,
     max_context: int,
-    copies: CopySettings | None = None,
+    lookup_settings: CopySettings | None = None,
     suppressed: Iterable[int] = (),
 ) -> Sequence:
-    """Raises ValueError for a request that the endpoint should not have let through."""
-    p = request.params
+    """Make the sequence of a request. Raises ValueError for one that the endpoint should not have let through."""
+    params = request.params
     prompt = request.prompt_ids
     if not 0 < len(prompt) < max_context:
         raise ValueError(f"the prompt has {len(prompt)} tokens: it must have 1 to {max_context - 1}")
     if not 0 <= min(prompt) <= max(prompt) < vocab:
         raise ValueError(f"the prompt has a token id outside the vocabulary of {vocab}")
-    if min(p.max_tokens, p.logprobs or 0, p.prompt_logprobs or 0) < 0:
+    if min(params.max_tokens, params.logprobs or 0, params.prompt_logprobs or 0) < 0:
         raise ValueError("max_tokens, logprobs and prompt_logprobs must not be negative")
-    budget = replace(p, max_tokens=min(p.max_tokens, max_context - len(prompt)))
+    budget = replace(params, max_tokens=min(params.max_tokens, max_context - len(prompt)))
     sequence = Sequence(
         request=request,
         slot=NO_SLOT,
-        policy=sampling_policy(p),
+        policy=sampling_policy(params),
         text=TextStream(tokenizer, budget, tokenizer.eos_ids),
-        seed=request_seed(p.seed, request.choice),
+        seed=request_seed(params.seed, request.choice),
         tokens=list(prompt),
         context_limit=max_context,
-        lane=choose_lane(request.lane, p.temperature, seeded=p.seed is not None),
+        lane=choose_lane(request.lane, params.temperature, seeded=params.seed is not None),
         edits=first_edits(request, tokenizer.eos_ids, vocab, suppressed),
-        dictation=p.dictation,
+        dictation=params.dictation,
         prefill_end=len(prompt),
     )
     if predicted := request.prediction:
         if not 0 <= min(predicted) <= max(predicted) < vocab:
             raise ValueError(f"the prediction has a token id outside the vocabulary of {vocab}")
         sequence.prediction = Prediction(predicted, sequence.tokens, len(prompt))
-    if request.speculate and copies is not None and (copies.own_text or predicted):
-        sequence.copier = Copier(copies, sequence.tokens, len(prompt), sequence.prediction)
+    if request.speculate and lookup_settings is not None and (lookup_settings.own_text or predicted):
+        sequence.copier = Copier(lookup_settings, sequence.tokens, len(prompt), sequence.prediction)
     sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
     return sequence
 
 
 def sampling_policy(params: SamplingParams) -> SamplingPolicy:
-    """How this request's edited rows are processed. Raises PolicyError."""
+    """Return how the request's edited logits become a distribution. Raises PolicyError."""
     return SamplingPolicy(params.temperature, params.top_k, params.top_p, params.min_p)
 
 
 def first_edits(
     request: GenerateRequest, eos_ids: Iterable[int], vocab: int, suppressed: Iterable[int] = ()
 ) -> EditState | None:
-    """The edits of this request's first row, None when it asks for none. Raises PolicyError.
+    """Return the logit edits for the request's first token, or None if it has none. Raises PolicyError.
 
-    suppressed: the target's rows lack these tokens already, but a grammar may force one without a row.
+    The target's logits already exclude the `suppressed` tokens, but a grammar could force one without any logits.
     """
-    p = request.params
+    params = request.params
+    bad_words = params.bad_words
+    if params.grammar is not None:
+        bad_words = (*bad_words, *((token,) for token in suppressed))
     edits = LogitEdits(
-        logit_bias=p.logit_bias,
-        presence_penalty=p.presence_penalty,
-        frequency_penalty=p.frequency_penalty,
-        repetition_penalty=p.repetition_penalty,
-        min_tokens=p.min_tokens,
-        ending_ids=(*(() if p.ignore_eos else eos_ids), *p.stop_token_ids),
-        bad_words=p.bad_words if p.grammar is None else (*p.bad_words, *((token,) for token in suppressed)),
-        allowed_token_ids=p.allowed_token_ids,
-        grammar=p.grammar,
+        logit_bias=params.logit_bias,
+        presence_penalty=params.presence_penalty,
+        frequency_penalty=params.frequency_penalty,
+        repetition_penalty=params.repetition_penalty,
+        min_tokens=params.min_tokens,
+        ending_ids=(*(() if params.ignore_eos else eos_ids), *params.stop_token_ids),
+        bad_words=bad_words,
+        allowed_token_ids=params.allowed_token_ids,
+        grammar=params.grammar,
     )
     return first_state(edits, request.prompt_ids, vocab)
 

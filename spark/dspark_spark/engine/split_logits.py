@@ -1,4 +1,4 @@
-"""Logits that lie elsewhere: on a GPU, or on several ranks, which is all that the engine knows of those."""
+"""The interface of logits that are not in host memory, because they are on a GPU or sharded across ranks."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ Round: TypeAlias = tuple[Sequence, Proposal | None, int]
 
 
 class SplitLogits(ABC):
-    """Stands in for the array of a `ForwardResult` until the next pass."""
+    """A proxy for the logits array of a `ForwardResult`. It is valid until the next pass."""
 
     @abstractmethod
     def __getitem__(self, index: int | slice) -> SplitLogits | Logits:
-        """A slice moves nothing; an index fetches that row."""
+        """Return a view for a slice, which copies nothing, or fetch the row of an index."""
 
     @abstractmethod
     def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
-        """Fetches all rows."""
+        """Fetch all rows."""
 
     @abstractmethod
     def judge(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
-        """By slot, what `acceptance` would decide on whole rows. A request with a faulty row gets no verdict."""
+        """Return what `acceptance` would decide on whole rows, by slot. Faulty logits give no verdict."""

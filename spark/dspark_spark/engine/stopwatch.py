@@ -1,4 +1,4 @@
-"""Where a round's time goes: laps of one turn, and totals since the last `take`.
+"""Where a round's time goes: laps of one engine step, and totals since the last `take`.
 
 The engine thread runs it; `take` may come from another thread (the benchmark's).
 """
@@ -9,9 +9,9 @@ import threading
 
 
 class Stopwatch:
-    """Reads no clock: `advance` tells it the time. Laps of the same name add up. Seconds.
+    """Adds up seconds by the name of their lap. It reads no clock, since `advance` tells it the time.
 
-    lap: what the time until the next `advance` is charged to; None charges nothing.
+    The time until the next `advance` is charged to `lap`, unless that is None.
     """
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Stopwatch:
         return seconds - moved
 
     def end(self) -> dict[str, float]:
-        """The laps of this turn."""
+        """End the step, and return its laps."""
         with self._lock:
             for name, seconds in self._laps.items():
                 self._totals[name] = self._totals.get(name, 0.0) + seconds
@@ -51,7 +51,7 @@ class Stopwatch:
         return laps
 
     def take(self) -> tuple[int, dict[str, float]]:
-        """Turns and summed laps since the last take."""
+        """Return the number of steps and their summed laps since the last call."""
         with self._lock:
             result = (self._rounds, self._totals)
             self._rounds = 0

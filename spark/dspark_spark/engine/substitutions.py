@@ -1,7 +1,7 @@
-"""Tokens that the target may choose, and in whose place a grammar or a dictation has another committed.
+"""Replaces a token that the target has chosen with one that the server forces, or that a grammar substitutes.
 
-The text ends at such a token for this round. What is committed is a function of a text that has the target's law, so
-it is the same with and without drafts.
+The round ends at such a token. What is committed is a function of a text that has the target's distribution, so it is
+the same with and without drafts.
 """
 
 from __future__ import annotations
@@ -14,18 +14,21 @@ from dspark_spark.engine.sequence import Sequence
 
 
 def apply_forced_tokens(state: Dictation | None, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
-    """How many drafts to commit, and the token behind them."""
+    """End the round at its first forced token. Return how many drafts to commit, and the token after them."""
     for index, chosen in enumerate((*drafts[:accepted], token)):
         if state is None:
             break
-        if (dictated := state.instead(chosen)) != chosen:
-            return index, dictated
+        if (forced := state.instead(chosen)) != chosen:
+            return index, forced
         state = state.after(chosen)
     return accepted, token
 
 
 def apply_substitution(sequence: Sequence, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
-    """How many drafts to commit, and the token behind them. Raises GrammarError for a stand-in that is banned."""
+    """End the round at the grammar's first substitution. Return how many drafts to commit, and the token after them.
+
+    Raises GrammarError if the substituted token is banned.
+    """
     state = sequence.edit_state()
     grammar = None if state is None else state.grammar
     if state is None or grammar is None:

@@ -1,5 +1,4 @@
-"""From committed token ids to text that may be shown: detokenising, stop strings, stop tokens, EOS and the
-budget.
+"""Turns committed token ids into text: detokenizing, stop strings, stop tokens, EOS and `max_tokens`.
 
 Purpose: a speculative round commits 1..k+1 tokens at once, and a stop may lie anywhere inside them.
 `TextStream` looks at them one by one, as if they had come one by one, and says how many of them count.
@@ -106,7 +105,10 @@ class StopScanner:
     """
 
     def __init__(self, stops: Iterable[str], include: bool = False) -> None:
-        """include: release the match too. Raises ValueError for an empty string, which would match everywhere."""
+        """Set up the scanner, which with `include` releases the match too.
+
+        Raises ValueError for an empty stop string, which would match everywhere.
+        """
         self._include = include
         ordered = sorted(stops, key=len, reverse=True)
         if "" in ordered:
@@ -145,17 +147,16 @@ class StopScanner:
 
 
 class Pushed(NamedTuple):
-    """What became of the tokens of one push.
-
-    kept_count: how many of the pushed tokens count (in ids, text and usage); the rest come after the end:
-    drop them. text: to be released now. finish_reason: FINISH_STOP, FINISH_LENGTH or None. stop_reason: the
-    stop string or stop token id that matched; None for EOS and for FINISH_LENGTH.
-    """
+    """The result of pushing tokens into a `TextStream`."""
 
     kept_count: int
+    """The number of pushed tokens that count in ids, text and usage. The caller drops the rest, which follow the end.
+    """
     text: str
+    """The text to release now."""
     finish_reason: str | None = None
     stop_reason: str | int | None = None
+    """The stop string or stop token id that matched. It is None for EOS and for FINISH_LENGTH."""
 
 
 class TextStream:
@@ -170,7 +171,7 @@ class TextStream:
     def __init__(
         self, tokenizer: ByteTokenizer, params: SamplingParams, eos_ids: Iterable[int], already: int = 0
     ) -> None:
-        """`already`: tokens of this request that were counted before, for a stream that is rebuilt."""
+        """Start a stream. One that is rebuilt gets the number of tokens that were `already` counted."""
         self._detokenizer = IncrementalDetokenizer(tokenizer, params.shown_tokens)
         self._scanner = StopScanner(params.stop, params.include_stop_str_in_output)
         self._scope = params.stop_scope() if params.stop and params.stop_scope else None
@@ -183,27 +184,30 @@ class TextStream:
         self.token_count = already
         """Tokens that count so far."""
         self.finished = False
-        self._unsaid: list[int] = []
+        self._deferred_ids: list[int] = []
 
     @property
     def remaining(self) -> int:
         """Tokens that the budget still allows; a draft needs no more positions than this."""
         return self._max_tokens - self.token_count
 
-    def put_off(self, token_ids: Sequence[int]) -> bool:
-        """Count these tokens if none can end the text. Their text then comes from `say`, or with the next release."""
+    def try_defer(self, token_ids: Sequence[int]) -> bool:
+        """Count these tokens without decoding them, if none can end the text. Return whether that was so.
+
+        Their text then comes from `decode_deferred`, or with the next release.
+        """
         count = self.token_count + len(token_ids)
         if self.finished or self._has_stops or count >= self._max_tokens or not self._ending_ids.isdisjoint(token_ids):
             return False
         self.token_count = count
-        self._unsaid += token_ids
+        self._deferred_ids += token_ids
         return True
 
-    def say(self) -> str:
-        """The text that has been put off."""
-        unsaid = self._unsaid
-        self._unsaid = []
-        return self._detokenizer.push_all(unsaid) if unsaid else ""
+    def decode_deferred(self) -> str:
+        """Return the text of the deferred tokens."""
+        deferred_ids = self._deferred_ids
+        self._deferred_ids = []
+        return self._detokenizer.push_all(deferred_ids) if deferred_ids else ""
 
     def push(self, token_ids: Sequence[int]) -> Pushed:
         """Take the tokens of one round, in order. Raises RuntimeError once the text has ended."""
@@ -212,9 +216,9 @@ class TextStream:
         if not self._max_tokens:
             self.finished = True
             return Pushed(0, "", FINISH_LENGTH)
-        if self.put_off(token_ids):
-            return Pushed(len(token_ids), self.say())
-        released = [self.say()]
+        if self.try_defer(token_ids):
+            return Pushed(len(token_ids), self.decode_deferred())
+        released = [self.decode_deferred()]
         for kept_count, token_id in enumerate(token_ids, start=1):
             step = self._take(token_id)
             released.append(step.text)
@@ -229,7 +233,7 @@ class TextStream:
         if self.finished:
             return ""
         self.finished = True
-        return self._end(self.say(), FINISH_LENGTH, None).text
+        return self._end(self.decode_deferred(), FINISH_LENGTH, None).text
 
     def _take(self, token_id: int) -> Pushed:
         self.token_count += 1
@@ -247,7 +251,7 @@ class TextStream:
         return Pushed(1, text)
 
     def _scan(self, text: str, is_last: bool) -> tuple[str, str | None]:
-        """As `StopScanner.push`, but a stop string lies within a stretch in which it counts."""
+        """Scan text as `StopScanner.push` does, but match only within the spans in which stop strings count."""
         if self._scope is None:
             return self._scanner.push(text)
         released = ""

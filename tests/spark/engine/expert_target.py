@@ -18,7 +18,7 @@ from dspark_spark.engine.events import Submit
 
 VOCAB, ACTIVE, STEP_S = 8192, 8, 0.02
 EXPERT_SHARE, ROW_SHARE = 0.71, 0.04
-"""Of a pass with one row: reading its experts, and the arithmetic that each further row adds."""
+"""The shares of a one-token pass: reading its experts, and the arithmetic that each further token adds."""
 
 
 class Words:
@@ -42,7 +42,7 @@ def chosen(experts, slot, token):
 
 
 class ExpertTarget:
-    """passes: the rows of each. scripts: whole texts by their first token."""
+    """A mock MoE target. `passes` has the size of each pass, and `scripts` whole texts by their first token."""
 
     def __init__(self, experts):
         self.experts, self.now_s, self.passes, self.scripts = experts, 0.0, [], {}
@@ -57,7 +57,7 @@ class ExpertTarget:
         pass
 
     def seconds(self, rows):
-        """rows: pairs of slot and token."""
+        """Return the time of a pass over `rows`, which are pairs of slot and token."""
         read = len(set().union(*(chosen(self.experts, *row) for row in rows)))
         return STEP_S * (1 + EXPERT_SHARE * (read / ACTIVE - 1) + ROW_SHARE * (len(rows) - 1))
 
@@ -86,7 +86,7 @@ class Served:
             pass
 
     def seconds(self, conversations, speculate):
-        """For these pairs of prompt and answer at once, from sending to the end."""
+        """Time these pairs of prompt and answer together, from sending to the end."""
         began, events = self.target.now_s, []
         for number, (prompt, answer) in enumerate(conversations):
             prompt = (VOCAB - 1 - number, *prompt)

@@ -136,7 +136,7 @@ def test_the_metric_follows_verified_proposals_only() -> None:
 def test_a_drafter_that_is_never_right_raises_it_on_the_production_path(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It drafts one token only, which the request has banned; answers are right all the same."""
+    """The worker drafts one token only, which the request has banned; answers are right all the same."""
     banned = int(parts.draft_ids[0])
     honest = build_rig(parts).answer([3, 14, 15], max_tokens=100, logit_bias={banned: -100.0})
     rig = build_rig(parts)

@@ -79,7 +79,7 @@ def test_a_request_starts_with_what_its_lane_has_seen() -> None:
 # -- plans -----------------------------------------------------------------------------------------------------
 
 
-def test_free_rows_are_filled_and_dear_ones_are_not() -> None:
+def test_free_rows_are_filled_and_expensive_ones_are_not() -> None:
     assert planner(flat).plan({0: (Lane.RATIO, DEPTH), 1: (Lane.RATIO, 2)}, 2) == {0: DEPTH, 1: 2}
     assert planner(steep).plan({0: (Lane.RATIO, DEPTH), 1: (Lane.RATIO, 2)}, 2) == {0: 0, 1: 0}
 
@@ -128,12 +128,12 @@ def test_the_budget_goes_to_the_requests_whose_drafts_survive() -> None:
     assert planned[0] > planned[1]
 
 
-def dear(rows: int) -> float:
+def expensive(rows: int) -> float:
     return 0.010 + 0.004 * rows
 
 
 def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, requests=1, prefill_s=0.0):
-    """Depths of so many turns on a machine whose steps are `dear`, and their speed against the target alone."""
+    """Depths of so many turns on a machine whose steps are `expensive`, and their speed against the target alone."""
     depths, tokens, seconds = [], 0, 0.0
     for _ in range(count):
         made.begin_step(requests, frozenset({lane}))
@@ -142,27 +142,30 @@ def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, reques
             made.record_acceptance(slot, lane, depth, min(depth, accepted))
         rows, got = requests + sum(planned.values()), sum(1 + min(depth, accepted) for depth in planned.values())
         asked_s = draft_s if rows > requests else None
-        made.timed(StepTiming(rows, got, dear(rows) + prefill_s, 0.0, asked_s, prefill_s > 0))
+        made.timed(StepTiming(rows, got, expensive(rows) + prefill_s, 0.0, asked_s, prefill_s > 0))
         depths.append(planned[0])
-        tokens, seconds = tokens + got, seconds + dear(rows) + draft_s * (rows > requests)
-    return depths, tokens / seconds * dear(requests) / requests
+        tokens += got
+        seconds += expensive(rows)
+        if rows > requests:
+            seconds += draft_s
+    return depths, tokens / seconds * expensive(requests) / requests
 
 
 @pytest.mark.parametrize("requests", [1, 4, 16])
 @pytest.mark.parametrize(("accepted", "draft_s"), [(0, 0.001), (0, 0.01), (1, 0.015), (DEPTH, 0.08)])
 def test_drafting_that_gains_nothing_costs_a_percent(requests, accepted, draft_s) -> None:
-    assert turns(planner(dear, 16), 6000, accepted=accepted, draft_s=draft_s, requests=requests)[1] > 0.985
+    assert turns(planner(expensive, 16), 6000, accepted=accepted, draft_s=draft_s, requests=requests)[1] > 0.985
 
 
 def test_a_slow_drafter_is_not_asked_and_is_tried_again_when_it_is_quick() -> None:
-    made = planner(dear)
+    made = planner(expensive)
     assert turns(made, 20, draft_s=0.2)[0][-10:] == [0] * 10
     assert turns(made, 1500)[0][-100:] == [DEPTH] * 100
 
 
 def test_turns_with_a_prompt_are_booked_without_its_time() -> None:
-    assert turns(planner(dear), 30, prefill_s=1.0)[0][-1] == DEPTH
-    assert turns(planner(dear), 30, prefill_s=1.0, draft_s=0.2)[0][-1] == 0
+    assert turns(planner(expensive), 30, prefill_s=1.0)[0][-1] == DEPTH
+    assert turns(planner(expensive), 30, prefill_s=1.0, draft_s=0.2)[0][-1] == 0
 
 
 @pytest.mark.parametrize("requests", [1, 4, 16])
@@ -175,7 +178,7 @@ def test_an_empty_plan_stands_ever_longer(requests) -> None:
 
 
 def test_a_plan_stands_for_some_turns_while_the_same_requests_decode(monkeypatch) -> None:
-    made = planner(dear)
+    made = planner(expensive)
     turns(made, 20)
     monkeypatch.setattr(made, "_choose_depths", Mock(wraps=made._choose_depths))
     assert set(turns(made, 5 * MAX_PLAN_AGE_STEPS)[0]) == {DEPTH}
@@ -188,7 +191,7 @@ def test_a_plan_stands_for_some_turns_while_the_same_requests_decode(monkeypatch
 
 
 def test_two_groups_that_take_turns_keep_a_plan_each(monkeypatch) -> None:
-    made, groups = planner(dear), [{0: (Lane.RATIO, DEPTH)}, {1: (Lane.RATIO, 2)}]
+    made, groups = planner(expensive), [{0: (Lane.RATIO, DEPTH)}, {1: (Lane.RATIO, 2)}]
     turns(made, 20)
     made.forget(0)
     monkeypatch.setattr(made, "_choose_depths", Mock(wraps=made._choose_depths))
@@ -200,7 +203,7 @@ def test_two_groups_that_take_turns_keep_a_plan_each(monkeypatch) -> None:
 
 
 def test_a_plan_for_other_requests_ends_that_of_those_among_them(monkeypatch) -> None:
-    made, alone = planner(dear), {0: (Lane.RATIO, DEPTH)}
+    made, alone = planner(expensive), {0: (Lane.RATIO, DEPTH)}
     turns(made, 20)
     made.forget(0)
     monkeypatch.setattr(made, "_choose_depths", Mock(wraps=made._choose_depths))
@@ -210,7 +213,7 @@ def test_a_plan_for_other_requests_ends_that_of_those_among_them(monkeypatch) ->
 
 
 def test_plans_that_are_made_ahead_follow_acceptance_and_hold_no_step_up(monkeypatch) -> None:
-    made, depths = planner(dear), []
+    made, depths = planner(expensive), []
     turns(made, 20)
     monkeypatch.setattr(made, "_choose_depths", Mock(wraps=made._choose_depths))
     for _ in range(3 * MAX_PLAN_AGE_STEPS):
@@ -250,22 +253,22 @@ def test_drafts_for_several_requests_are_not_tried_for_a_trace(requests, row_sha
 
 
 def test_one_stall_does_not_stop_drafting() -> None:
-    made = planner(dear)
+    made = planner(expensive)
     turns(made, 3)
     turns(made, 1, draft_s=5.0)
     assert min(turns(made, 20)[0]) > 0
 
 
 def test_stalls_that_come_again_and_again_do() -> None:
-    made = planner(dear)
+    made = planner(expensive)
     depths = [turns(made, 1, draft_s=0.001 if turn % 10 else 0.8)[0][0] for turn in range(200)]
     assert max(depths[50:]) == 0
 
 
 def test_a_stall_in_sampling_is_forgotten() -> None:
-    made = planner(dear)
+    made = planner(expensive)
     turns(made, 50)
-    made.timed(StepTiming(5, 5, dear(5), 2.0, 0.001))
+    made.timed(StepTiming(5, 5, expensive(5), 2.0, 0.001))
     assert turns(made, 20)[0][-1] == DEPTH
 
 
@@ -274,7 +277,7 @@ def test_free_rows_are_filled_beyond_the_profiled_ones() -> None:
 
 
 def test_each_kind_of_load_rests_by_itself() -> None:
-    made = planner(dear, 4)
+    made = planner(expensive, 4)
     assert turns(made, 30, draft_s=0.2)[0][-1] == 0
     assert turns(made, 30, lane=Lane.GREEDY)[0][-1] == DEPTH
     assert turns(made, 30, requests=4)[0][-1] == DEPTH
@@ -282,13 +285,13 @@ def test_each_kind_of_load_rests_by_itself() -> None:
 
 
 def test_drafts_that_are_paid_for_count_in_the_time_of_a_round() -> None:
-    made = planner(dear)
+    made = planner(expensive)
     turns(made, 10, draft_s=0.007)
-    assert made.curve(1).seconds(2) == pytest.approx(dear(2) + 0.007)
+    assert made.curve(1).seconds(2) == pytest.approx(expensive(2) + 0.007)
 
 
 def test_drafting_that_does_not_pay_rests_and_is_tried_ever_more_rarely() -> None:
-    tried = [turn for turn, depth in enumerate(turns(planner(dear), 6000, accepted=0, draft_s=0.01)[0]) if depth]
+    tried = [turn for turn, depth in enumerate(turns(planner(expensive), 6000, accepted=0, draft_s=0.01)[0]) if depth]
     trials = [turn for before, turn in pairwise([-9, *tried]) if turn > before + 1]
     pauses = [later - earlier for earlier, later in pairwise(trials)]
     assert len(trials) >= 4
@@ -297,7 +300,7 @@ def test_drafting_that_does_not_pay_rests_and_is_tried_ever_more_rarely() -> Non
 
 
 def test_drafting_that_pays_again_comes_back() -> None:
-    made = planner(dear)
+    made = planner(expensive)
     turns(made, 60, accepted=0, draft_s=0.01)
     depths, _ = turns(made, 1500)
     assert depths[0] == 0
@@ -311,7 +314,7 @@ def test_where_no_acceptance_would_pay_nothing_is_tried() -> None:
 
 def test_the_log_says_why_drafting_rests(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "dspark_spark.engine.pacing.depth"):
-        turns(planner(dear), 200, accepted=0, draft_s=0.007)
+        turns(planner(expensive), 200, accepted=0, draft_s=0.007)
     assert len(caplog.records) == 1
     assert "a step takes 14.0 ms without drafts, and 25.0 ms with one draft each" in caplog.text
 
@@ -337,7 +340,7 @@ def test_the_time_of_drafting_is_a_line_in_the_depth_that_stalls_do_not_move(bas
     times = DraftTimes()
     for turn in range(40):
         depth = 1 + turn * 5 % 7
-        times.observe(depth, base_s + each_s * depth + (turn % 9 == 0))
+        times.observe(depth, base_s + each_s * depth + (1.0 if turn % 9 == 0 else 0.0))
     assert [times.line().seconds(depth) for depth in (1, 16)] == pytest.approx([base_s + each_s, base_s + 16 * each_s])
 
 

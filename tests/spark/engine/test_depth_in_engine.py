@@ -39,7 +39,7 @@ def test_without_the_option_depths_are_full(parts: Parts) -> None:
     assert stats.drafted > (DEPTH - 1) * stats.rounds
 
 
-def test_where_rows_are_dear_nothing_is_drafted(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_where_rows_are_expensive_nothing_is_drafted(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
     rig = adaptive(parts, steep, monkeypatch)
     plain = build_rig(parts).answer(PROMPT, max_tokens=40)
     reader = rig.answer(PROMPT, max_tokens=40)
@@ -199,7 +199,7 @@ def test_the_engine_measures_itself(parts: Parts) -> None:
 
 
 def test_the_plan_is_made_before_anything_is_drawn(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In every turn: plan, then STEP; and no outcome of a round is recorded between the two."""
+    """Every step plans, and then sends its STEP message. No outcome of a round is recorded between the two."""
     rig = adaptive(parts, flat, monkeypatch)
     events: list[str] = []
     for owner, name in ((DepthPlanner, "plan"), (DepthPlanner, "record_acceptance"), (type(rig.link), "step")):

@@ -31,7 +31,8 @@ def test_the_text_is_the_same_with_and_without_drafts(parts, in_thought, samplin
         for reader in readers:
             assert (reader.ids, scored(reader)) == (plain.ids, plain.ids if "logprobs" in sampling else [])
         origins = [flag for delta in readers[1].deltas for flag in delta.from_draft]
-        cut_within_a_run += budget > 0 and origins[budget - 1 : budget + 1] == [True, False]
+        if budget > 0 and origins[budget - 1 : budget + 1] == [True, False]:
+            cut_within_a_run += 1
     assert cut_within_a_run >= 2
     rig.check_idle()
 

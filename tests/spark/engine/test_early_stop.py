@@ -127,7 +127,7 @@ def test_proposals_are_cut_to_their_first_drafts() -> None:
 
 
 @pytest.mark.parametrize(("lane", "kept"), [(Lane.GREEDY, 3), (Lane.MATCH, 3), (Lane.RATIO, 1)])
-def test_only_the_ratio_lane_must_stop_at_a_dear_row(lane: Lane, kept: int) -> None:
+def test_only_the_ratio_lane_must_stop_at_an_expensive_row(lane: Lane, kept: int) -> None:
     tiles = StepCurve({1: 0.21, 2: 0.29, 3: 0.43, 4: 0.44, 8: 0.76})
     assert depths(cut_whole(tiles, batch_of(1, lane=lane), {0: proposal(1.0, 0.8, 0.95, 0.1)})) == {0: kept}
     assert depths(cut_whole(tiles, batch_of(1, lane=lane), {0: proposal(0.1, 0.1)})) == {0: 0}

@@ -455,7 +455,7 @@ def test_an_engine_that_never_ran_can_be_stopped(rig: Rig) -> None:
 
 
 def test_what_was_drafted_was_verified_or_discarded(rig: Rig) -> None:
-    """With every fourth reply lost on the way: proposals = verified rounds + discards, and tokens likewise."""
+    """Every fourth reply is lost. Still, proposals = verified rounds + discards, and tokens likewise."""
     lost = Counter[str]()
 
     def lose(frame: bytes) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""The planner before a target with experts, whose first rows are dear and whose later ones are cheap."""
+"""The planner before a target with experts, whose first rows are expensive and whose later ones are cheap."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_rows_of_other_requests_do_not_move_the_times_of_one(served):
 
 
 @pytest.mark.parametrize("confidence", [0.3, 0.5, 0.7, 0.8, 0.9, 0.95])
-def test_the_early_stop_comes_near_the_best_depth_though_it_cannot_look_past_a_dear_row(served, confidence):
+def test_the_early_stop_comes_near_the_best_depth_though_it_cannot_look_past_an_expensive_row(served, confidence):
     curve = served.engine.planner.curve(1)
     speeds = [
         tokens / curve.seconds(rows) for rows, tokens in enumerate(accumulate(confidence**n for n in range(8)), 1)

@@ -24,7 +24,7 @@ RULES = [("greedy", "block"), ("match", "block"), ("ratio", "block"), ("ratio", 
 
 
 class Bytes:
-    """Like SentencePiece, it puts a space before a text; and it knows one control token by its spelling."""
+    """A tokenizer that puts a space before a text, as SentencePiece does, and parses one special token."""
 
     eos_ids = (EOS, OTHER_EOS)
 

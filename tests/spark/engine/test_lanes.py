@@ -187,7 +187,7 @@ def test_other_lanes_do_not_promise_that(rig: Rig) -> None:
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
 def test_no_depth_changes_the_text(tiny_pair: TinyPair, depth: int) -> None:
-    """On torch, whose rows must not depend on the block around them either."""
+    """This runs on torch, whose logits must not depend on the block around them either."""
     rig = build_rig(load_parts(tiny_pair.target, tiny_pair.drafter))
     shallow = build_rig(load_parts(tiny_pair.target, tiny_pair.drafter, depth))
     reader = answer(shallow, "match")
@@ -249,7 +249,7 @@ def test_request_groups_do_not_change_the_text(parts: Parts, groups: int) -> Non
 
 
 def test_a_late_drafter_does_not_change_a_seeded_text(parts: Parts) -> None:
-    """It is stopped in the middle of the text and goes on later; nobody named a lane."""
+    """The worker is stopped in the middle of the text and goes on later; nobody named a lane."""
     rig = build_rig(parts, deadline_ms=5)
     reader = ask(rig, "auto", max_tokens=120)
     rig.turns(4)
@@ -293,7 +293,7 @@ def test_no_worker_can_change_the_text(rig: Rig, parts: Parts, monkeypatch: pyte
 
 
 def test_a_worker_without_the_lane_leaves_the_request_target_only(parts: Parts) -> None:
-    """Not negotiated: the request keeps its lane and its text, and is not drafted for."""
+    """A request whose acceptance mode was not negotiated keeps that mode and its text, and is not drafted for."""
     ratio_and_greedy = 1 << (Lane.RATIO - 1) | 1 << (Lane.GREEDY - 1)
     limited = replace(parts, compatibility=replace(parts.compatibility, lanes=ratio_and_greedy))
     rig = build_rig(limited)

@@ -22,7 +22,7 @@ def compiler(parts):
 
 @pytest.fixture
 def masks(monkeypatch):
-    """On the test's own clock a mask takes `cost`; outside the engine's thread it also waits for `gate`."""
+    """Make a mask take `cost` on the test's clock. Outside the engine's thread it also waits for `gate`."""
     seen = SimpleNamespace(cost=0.0, now=0.0, inline=0, aside=0, gate=threading.Event())
     engine, mask_at = threading.current_thread(), guidance._Cursor.mask_at
 

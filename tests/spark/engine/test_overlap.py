@@ -49,7 +49,7 @@ def texts(readers: Sequence[Reader]) -> list[list[int]]:
 
 
 def expected(parts: Parts, **params: Any) -> list[list[int]]:
-    """In one group, undisturbed."""
+    """Return the answers of an undisturbed run with one request group."""
     rig = build_rig(parts)
     readers = ask_all(rig, **params)
     rig.finish(*readers)
@@ -84,7 +84,7 @@ def test_texts_do_not_depend_on_the_groups(parts: Parts, groups: int | None, cou
 
 
 def test_one_is_verified_while_the_other_drafts(rig: Rig, parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In every turn: STEP for those committed in the turn before, and verification of the others."""
+    """Every step asks for the drafts of those that the step before committed, and verifies the others."""
     events: list[tuple[str, tuple[int, ...]]] = []
     step, forward = rig.link.step, parts.model.forward
 

@@ -103,7 +103,7 @@ def law_of(logits, prompt, text, p, matcher):
     seen, penalty = list({*prompt, *text}), p.get("repetition_penalty", 1)
     row[seen] = np.where(row[seen] > 0, row[seen] / penalty, row[seen] * penalty)
     counts = np.bincount(text, minlength=VOCAB) if text else np.zeros(VOCAB)
-    row -= p.get("frequency_penalty", 0) * counts + p.get("presence_penalty", 0) * (counts > 0)
+    row -= p.get("frequency_penalty", 0) * counts + np.where(counts > 0, p.get("presence_penalty", 0), 0)
     if len(text) < p.get("min_tokens", 0):
         row[[EOS, *p["stop_token_ids"]]] = -np.inf
     row[[b for a, b in p.get("bad_words", ()) if text and text[-1] == a]] = -np.inf

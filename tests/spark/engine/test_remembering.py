@@ -55,7 +55,7 @@ def test_working_ahead_changes_no_reply_though_the_memory_grows_meanwhile(siblin
     def replies(ahead):
         rig, _ = remembering(sibling, ahead=ahead)
         rows = []
-        rig.wire.down = lambda frame: rows.extend([frame[-64:]] * (type_of(frame) is MessageType.ROW)) or [frame]
+        rig.wire.down = lambda frame: rows.extend([frame[-64:]] if type_of(frame) is MessageType.ROW else []) or [frame]
         for seed in range(4):
             how = {"temperature": temperature, "top_k": 2}
             readers = [rig.ask(PROMPT, seed=2 * seed + n, max_tokens=16 + 16 * n, **how) for n in range(2)]

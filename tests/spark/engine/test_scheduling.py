@@ -35,7 +35,7 @@ def logprobs(reader):
 
 
 def segments_of(rig, monkeypatch):
-    """Of every pass from now on."""
+    """Record the segments of every pass from now on."""
     passes, forward = [], rig.parts.model.forward
 
     def watched(cache, segments, **options):
@@ -58,7 +58,7 @@ def taps_behind_prompt(rig, reader):
 @pytest.mark.parametrize(("kind", "hit"), [("packed", 80), ("parts", 64)])
 @pytest.mark.parametrize("way", ["taken over", "copied", "restored"])
 def test_a_hit_has_the_bits_taps_and_drafts_of_a_miss(request, monkeypatch, kind, hit, way):
-    earlier = LONG[:90] + text(1, 70 * (way != "taken over"))
+    earlier = LONG[:90] + text(1, 0 if way == "taken over" else 70)
     changes = {"slots": 1, "prefix_cache_gib": 0.01} if way == "restored" else {}
     cold, warm = (rig_of(request.getfixturevalue(kind), **changes) for _ in range(2))
     miss = cold.ask(LONG, logprobs=3)
@@ -73,7 +73,7 @@ def test_a_hit_has_the_bits_taps_and_drafts_of_a_miss(request, monkeypatch, kind
     assert again.last.stats == miss.last.stats
     assert again.last.stats.accepted > 0
     assert warm.total("prefix_cache_hits_total") == hit
-    assert warm.total("prefix_cache_restored_total") == hit * (way == "restored")
+    assert warm.total("prefix_cache_restored_total") == (hit if way == "restored" else 0)
     assert cached(warm, earlier) >= len(earlier) - 32
     warm.check_idle()
 

@@ -1,4 +1,4 @@
-"""From tokens to text: the result may not depend on how tokens are grouped, and no stop is ever shown."""
+"""Detokenized text must not depend on how tokens are grouped, and no stop is ever shown."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def test_plain_rounds() -> None:
     assert text_stream.remaining == 97
 
 
-@pytest.mark.parametrize("release", [TextStream.say, TextStream.flush, lambda text: text.push([EOS]).text])
+@pytest.mark.parametrize("release", [TextStream.decode_deferred, TextStream.flush, lambda text: text.push([EOS]).text])
 def test_text_that_was_put_off_is_released_once(release) -> None:
     text_stream = stream(max_tokens=5)
     runs = [256, 259], [260], [EOS], [258, 258]
-    assert [text_stream.put_off(run) for run in runs] == [True, True, False, False]
-    assert (release(text_stream), text_stream.say()) == ("hello🦜x", "")
+    assert [text_stream.try_defer(run) for run in runs] == [True, True, False, False]
+    assert (release(text_stream), text_stream.decode_deferred()) == ("hello🦜x", "")
 
 
 def test_character_split_over_rounds_waits_for_its_end() -> None:

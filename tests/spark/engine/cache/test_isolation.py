@@ -1,4 +1,4 @@
-"""With room for both, what one scope gets does not depend on what another has sent.
+"""What one scope gets does not depend on what another has sent, as long as the cache can hold both.
 
 Depths are fixed: the planner's rates and times are those of the whole server.
 """
@@ -25,7 +25,7 @@ from tests.state_models import count_rows
 pytestmark = pytest.mark.system
 TURNS, ANSWER = 6, 8
 LETTERS = tuple(range(40, 46))
-"""So few that texts repeat themselves."""
+"""The tokens are so few that texts repeat themselves."""
 ROOM = 2 * TURNS
 """Slots in which no text has to give way."""
 
@@ -98,7 +98,7 @@ def seen(rig, seed, disguise, rows, drafts):
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
 def test_a_scope_cannot_tell_what_another_has_sent(pair, kind, seed, monkeypatch):
-    """With one slot every text is saved and restored, and with many they stay side by side."""
+    """Every text is offloaded and restored if there is one slot. With many, they stay side by side."""
     rows, drafts, commit = count_rows(monkeypatch, PackedNetwork, "run"), [], Sequence.commit
 
     def noted(sequence, drafted, *others):

@@ -52,7 +52,7 @@ def serve(loaded, monkeypatch):
 
 
 class Server(Rig):
-    """replays: a round that is taken back runs its accepted rows again."""
+    """A target that `replays` computes the accepted tokens of a round again after a rollback."""
 
     def __init__(self, model, slots, rows, replays, files):
         settings = plain_settings(slots, 400, CHUNK, enable_prefix_caching=True, prefix_cache_gib=0.1)

@@ -163,7 +163,7 @@ def test_a_state_stays_within_its_salt():
     assert [server.cached(prompt, cache_salt=salt) for salt in "abab"] == [0, 0, 192, 192]
 
     def hits(*others):
-        """Of a scope whose prompt ends with a guess at the other's."""
+        """Return the hits of a scope whose prompt ends with a guess at the other's."""
         server = Server(4)
         for other in others:
             server.answer(other, cache_salt="a")

@@ -108,7 +108,7 @@ def test_the_same_text_alone_with_drafts_after_preemption_and_after_a_hit(models
 def test_a_short_text_serves_any_prefix_as_it_does_without_rings(models, place):
     found = []
     for model in models:
-        server = serve(model, 1 + ("running" in place), prefix_cache_gib=0.1 * ("host" in place))
+        server = serve(model, 2 if "running" in place else 1, prefix_cache_gib=0.1 if "host" in place else 0.0)
         first = server.ask(words(1, 80), max_tokens=12)
         server.turns(3) if "running" in place else server.finish(first)
         if "host" in place:

@@ -30,7 +30,7 @@ FILE = random.Random(1).sample(range(100, 1000), 200)
 
 
 def longest_earlier(text, source):
-    """By trying all: the length of the longest end of `text` that stands in `source`."""
+    """Find by brute force the length of the longest suffix of `text` that occurs in `source`."""
     runs = (
         n for n in range(1, len(text) + 1) for end in range(n, len(source) + 1) if source[end - n : end] == text[-n:]
     )
@@ -237,7 +237,9 @@ def test_a_copy_ends_with_the_budget_and_the_context(packed):
     rig = copying(packed)
     for prompt, length in ((PROMPT, 11), ([n % 200 for n in range(LENGTH - 9)], 9)):
         alone = rig.answer(prompt, speculate=False, max_tokens=length)
-        reader = rig.answer(prompt, max_tokens=length + 100 * (length == 9), prediction=(*alone.ids, 1, 2, 3))
+        reader = rig.answer(
+            prompt, max_tokens=length + 100 if length == 9 else length, prediction=(*alone.ids, 1, 2, 3)
+        )
         assert (reader.ids, reader.finish, reader.last.stats.predicted) == (alone.ids, "length", (length, 3))
         assert reader.last.stats.accepted > 2
 
@@ -292,7 +294,7 @@ def paused_rig(packed, monkeypatch, row_s=0.0):
 
 
 @pytest.mark.parametrize(("row_s", "wanted_looks"), [(0.001, 60), (0.004, 10)])
-def test_a_rest_looks_for_copies_rarely_where_rows_are_dear(packed, monkeypatch, row_s, wanted_looks):
+def test_a_rest_looks_for_copies_rarely_where_rows_are_expensive(packed, monkeypatch, row_s, wanted_looks):
     rig, _, looks = paused_rig(packed, monkeypatch, row_s)
     alone = rig.answer(PROMPT, speculate=False, max_tokens=61)
     unused = next(token for token in range(100, 200) if token not in alone.ids)
@@ -322,7 +324,7 @@ def test_a_rest_of_any_length_loses_no_taps(packed, monkeypatch, rest):
 
 
 @pytest.mark.skipif(native.choice().library is None, reason="it needs the compiled library")
-def test_a_short_copy_from_earlier_answers_is_worth_dear_rows_and_a_long_one_a_workers_round():
+def test_a_short_copy_from_earlier_answers_is_worth_expensive_rows_and_a_long_one_a_workers_round():
     recall = Recall(AnswerMemory(scopes=1, tokens=1024), 999)
 
     def copier(*answer):

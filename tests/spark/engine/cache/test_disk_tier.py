@@ -43,13 +43,13 @@ def serving(folder, rollback=None, limit=1 << 30, weights="weights", slots=2, **
 
 
 def hit(folder, prompt=PROMPT, salt="", **others):
-    """Of a server that starts for this one prompt."""
+    """Return the hit of a server that starts for this one prompt."""
     with serving(folder, **others) as server:
         return server.cached(prompt, cache_salt=salt)
 
 
 def stored(folder, kind=""):
-    """In the order of their positions."""
+    """Return the stored files in the order of their positions."""
     return sorted(folder.glob(f"{kind}*-*"), key=lambda path: int(path.name.split("-")[1]))
 
 
@@ -209,7 +209,7 @@ def test_a_prompt_is_stored_while_its_answer_runs_and_another_server_finds_it(tm
         reader = first.ask(PROMPT, max_tokens=7000)
         while len(reader.ids) < 3 or first.engine.core.disk_tier.has_work:
             first.turns(1)
-        wait_until(lambda: len(second.engine.core.disk_tier._files._names) == 4 + bool(rollback))
+        wait_until(lambda: len(second.engine.core.disk_tier._files._names) == (5 if rollback else 4))
         assert (reader.finish, second.cached(PROMPT)) == (None, HIT)
 
 

@@ -1,0 +1,57 @@
+"""The states of the backoff, step by step."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from dspark_spark.engine.pacing.backoff import Backoff, State
+
+PAGE = Path(__file__).parents[3] / "docs" / "concepts" / "rounds-and-rows.md"
+LETTERS = {State.DRAFTING: "D", State.WATCHING: "W", State.PLAIN: "p", State.BARE: "b", State.DIP: "v"}
+
+
+def states(steps, *, expensive=False):
+    """Return a letter for the state of each step.
+
+    In `steps`, a digit is a load at which drafts do not pay. A `+` before it says that they do, and a `c` after it that
+    the step has a lookup draft.
+    """
+    backoff, seen = Backoff(lambda requests: expensive), ""
+    for pay, requests, copied in re.findall(r"(\+?)(\d)(c?)", steps):
+        backoff.begin_step(int(requests), drafts_pay=bool(pay))
+        if copied:
+            backoff.record_lookup_draft()
+        seen += LETTERS[backoff.state]
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("steps", "expensive", "wanted"),
+    [
+        ("+1" + "1" * 8 + "+1", False, "DWpppppWpD"),
+        ("1" * 8, True, "WbbbbbWb"),
+        ("4" * 18, True, "W" + "b" * 15 + "Wb"),
+        ("1 1 1c 1 1 1", False, "WpWWpp"),
+        ("1c 1c 1 1", True, "WWWb"),
+        ("2 2 +1 +1 +1 +1", False, "WpvvvD"),
+        ("2 +1 +1c 2 +1 +1 +1 2", False, "WvvWvvvW"),
+        ("2 +1 +2", False, "WvD"),
+        ("2 +3", False, "WD"),
+        ("+2 +1", False, "DD"),
+    ],
+)
+def test_transitions(steps, expensive, wanted):
+    assert states(steps, expensive=expensive) == wanted
+
+
+def test_a_step_in_which_nobody_can_draft_ends_a_pause():
+    backoff = Backoff(lambda requests: False)
+    backoff.begin_step(2, drafts_pay=False)
+    backoff.reset(0)
+    backoff.begin_step(1, drafts_pay=True)
+    assert not backoff.is_paused
+
+
+def test_the_manual_has_a_row_for_each_state():
+    assert re.findall(r"^\| `([A-Z]+)` \|", PAGE.read_text(), re.MULTILINE) == [state.name for state in State]
