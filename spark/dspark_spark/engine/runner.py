@@ -112,7 +112,7 @@ class EngineRunner:
                     raise self.failure
                 if not self.turn():
                     self._profile_while_idle()
-                    self._sound_link()
+                    self._ping_while_idle()
                     self.on_idle()
                 elif self.core.planner is not None and self.core.planner.is_profile_check_due:
                     self._publish()
@@ -125,8 +125,8 @@ class EngineRunner:
         finally:
             self._shut_down(end)
 
-    def _sound_link(self) -> None:
-        """Use an idle moment for at most one of the link's pending measurements."""
+    def _ping_while_idle(self) -> None:
+        """Use an idle moment to measure the round trip to at most one worker."""
         for sounding in self.link.soundings if self.link else ():
             if sounding.take(self._is_idle):
                 return

@@ -84,7 +84,7 @@ class StopMatcher:
 
 
 def _fallback_lengths(stop: str) -> list[int]:
-    """For each matched length, the next shorter prefix of `stop` that is also a suffix of that prefix."""
+    """Return the length of the longest proper suffix of each prefix of `stop` that is itself a prefix."""
     fallback = [0] * (len(stop) + 1)
     length = 0
     for index in range(1, len(stop)):
@@ -150,8 +150,7 @@ class Pushed(NamedTuple):
     """The result of pushing tokens into a `TextStream`."""
 
     kept_count: int
-    """The number of pushed tokens that count in ids, text and usage. The caller drops the rest, which follow the end.
-    """
+    """The number of pushed tokens that count in ids, text and usage. The caller drops those after the end."""
     text: str
     """The text to release now."""
     finish_reason: str | None = None

@@ -1,4 +1,4 @@
-"""Adaptive depth in the engine: who is asked for drafts, and what is left undone while drafting rests."""
+"""Adaptive depth in the engine: who is asked for drafts, and what is left undone while speculation is paused."""
 
 from __future__ import annotations
 

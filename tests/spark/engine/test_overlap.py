@@ -388,7 +388,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     monkeypatch.setattr("dspark_spark.engine.engine.cut_proposals", note_cut)
     monkeypatch.setattr(DepthPlanner, "plan", lambda self, limits, rows: {s: min(2, d) for s, (_, d) in limits.items()})
     monkeypatch.setattr(
-        "dspark_spark.engine.pacing.account.DraftAccount.book", lambda self, gain: None
+        "dspark_spark.engine.pacing.account.DraftAccount.record_gain", lambda self, gain: None
     )  # it never rests
     rig.finish(*[rig.ask(PROMPT[i:], max_tokens=12) for i in range(4)])
     assert len(used) > 6

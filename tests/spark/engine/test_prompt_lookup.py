@@ -336,7 +336,7 @@ def test_a_short_copy_from_earlier_answers_is_worth_expensive_rows_and_a_long_on
         copier(1, 2, 3, 4, 100 + ending, *range(10, 30)).finish()
     short, long, unknown = copier(1, 2), copier(1, 2, 3, 4, 5, *range(10, 16)), copier(1, 2, 500)
     assert [
-        (one.may_have_long_match(), one.may_have_long_match(beside_worker=True)) for one in (short, long, unknown)
+        (one.may_have_long_match(), one.may_have_long_match(has_worker=True)) for one in (short, long, unknown)
     ] == [
         (True, False),
         (True, True),
