@@ -6,7 +6,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 from dspark.lab.sim.toy_states import StrictStates
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
@@ -35,7 +35,7 @@ class Watched(Hashing):
 
     def __init__(self, cuts_anywhere, pairs):
         super().__init__(cuts_anywhere)
-        self.description = replace(self.description, pools=True, layout=LAYOUT)
+        self.description = replace(self.description, has_kv_pool=True, layout=LAYOUT)
         self._pairs = pairs
         self.moved, self.calls, self.short = [0], Counter(), lambda: False
 
@@ -43,20 +43,20 @@ class Watched(Hashing):
         self.taken, self.pool = [0] * slots, pool or slots * length
         return super().new_cache(slots, length)
 
-    def copy_rows(self, cache, source, slot, count, start=0):
+    def copy_kv(self, cache, source, slot, count, start=0):
         self._move("copy", count - start)
-        super().copy_rows(cache, source, slot, count, start)
+        super().copy_kv(cache, source, slot, count, start)
         self._write(cache, slot, count)
 
-    def save_rows(self, cache, slot, count, start=0):
+    def save_kv(self, cache, slot, count, start=0):
         self._move("save", count - start)
         assert count <= len(cache[slot])
-        return super().save_rows(cache, slot, count, start)
+        return super().save_kv(cache, slot, count, start)
 
-    def restore_rows(self, cache, copy, slot, count, start=0):
+    def restore_kv(self, cache, copy, slot, count, start=0):
         del cache[slot][start:]
         self._move("restore", count - start)
-        super().restore_rows(cache, copy, slot, count, start)
+        super().restore_kv(cache, copy, slot, count, start)
         self._write(cache, slot, count)
 
     def free_slot(self, cache, slot, keep=0):
@@ -94,9 +94,15 @@ class Server(Rig):
         self.inner = Watched(cuts_anywhere, _STORED_PAIRS if files else set())
         self.model, self.memory = self.inner if rollback is None else StrictStates(self.inner, STATE, rollback), memory
         settings = plain_settings(slots, context, enable_prefix_caching=True, prefix_cache_gib=memory / 2**30, **others)
-        copies = CopySettings(depth=min(depth, rollback or depth), own_text=False) if rollback != 0 else None
+        copies = (
+            PromptLookupSettings(depth=min(depth, rollback or depth), searches_request_text=False)
+            if rollback != 0
+            else None
+        )
         super().__init__(
-            None, EngineRunner(Engine(self.model, Tokens(), settings, copies=copies, files=files), Metrics(8)), None
+            None,
+            EngineRunner(Engine(self.model, Tokens(), settings, lookup_settings=copies, files=files), Metrics(8)),
+            None,
         )
 
     def ask(self, prompt, **params):

@@ -42,7 +42,7 @@ if __name__ == "__main__":
         spawn(self, [__spec__.name if word == fake_cuda.__name__ else word for word in words], *args, **kwargs)
 
     subprocess.Popen.__init__, fake_cuda.FakeCuda = spawn_failing, lambda **machine: gpu
-    device_health.IDLE_S, device_health.DOUBT_S = float(os.environ["IDLE_S"]), 0
+    device_health.IDLE_S, device_health.MIN_PROBE_INTERVAL_S = float(os.environ["IDLE_S"]), 0
     signal.signal(signal.SIGUSR1, lambda *_: gpu.errors.append(out_of_memory()))
     signal.signal(signal.SIGUSR2, lambda *_: setattr(gpu, "is_dead", True))
     fake_cuda.main()

@@ -20,7 +20,7 @@ def start(rig: PoolRig, count: int = COUNT, steps: int = 3, **params: Any) -> li
     """Greedy requests that are being drafted for."""
     readers = [rig.ask(prompt, **{"max_tokens": TOKENS, **params}) for prompt in prompts(count)]
     while any(len(reader.deltas) < steps for reader in readers):
-        rig.engine.turn()
+        rig.engine.step()
     return readers
 
 

@@ -1,7 +1,7 @@
 """A whole speculative path in one thread: engine, link, wire frames, worker, with faults planted on the wire.
 
 `Wire` is the link's transport; its other end is a real `Worker`, which runs whenever a frame arrives. Both ends go by
-`CLOCK`, so heartbeats and deadlines fall into the same turn on every machine. Tests drive `engine.turn()` themselves.
+`CLOCK`, so heartbeats and deadlines fall into the same turn on every machine. Tests drive `engine.step()` themselves.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from torch import Tensor
 from dspark.drafters import draft_model
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
-from dspark.drafters.kind import Drafter, Loading
-from dspark.drafters.reach import window_of
+from dspark.drafters.draft_window import window_of
+from dspark.drafters.kind import Drafter, LoadSettings
 from dspark.models.engines.on_torch.loading import load_embedding, load_target
 from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import speculative
-from dspark.startup.speculative import CopySettings, ResolvedDrafter
+from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
 from dspark_proto import Buffer, Compatibility, HelloParameters, MessageType, spoken_versions
@@ -130,7 +130,7 @@ def with_draft_model(parts: Parts, target: Path, model: Path, depth: int = 6, st
     resolved = speculative.resolve(config, str(target), source.config)
 
     def load(slots: int, length: int) -> Drafter:
-        return draft_model.load(model, source, Loading("cpu", "packed", slots, length, 1, stop_below=stop_below))
+        return draft_model.load(model, source, LoadSettings("cpu", "packed", slots, length, 1, stop_below=stop_below))
 
     identity = resolved.config.compatibility(source, tokenizer_hash(parts.tokenizer))
     return replace(parts, drafter=resolved, compatibility=identity, load=load)
@@ -265,25 +265,25 @@ class Rig:
 
     def laps_take(self, **milliseconds: int) -> None:
         """Put the engine on a clock that moves only in the laps of these names."""
-        core, step, now_ns = self.engine.core, self.engine.core.step, 0
+        core, step, now_ns = self.engine.core, self.engine.core.run_stage, 0
 
         def on_this_clock(events, _real_ns):
             nonlocal now_ns
             now_ns += 1_000_000 * milliseconds.get(core.stopwatch.lap, 0)
             return step(events, now_ns)
 
-        core.step = on_this_clock
+        core.run_stage = on_this_clock
 
     def turns(self, count: int) -> None:
         for _ in range(count):
-            self.engine.turn()
+            self.engine.step()
 
     def finish(self, *readers: Reader, limit: int = 400) -> None:
         """Turn until all have ended. With prefixes on disk a turn may only wait, so a busy machine needs many."""
         for _ in range(60_000 if self.engine.core.disk_tier else limit):
             if all(r.finish for r in readers):
                 return
-            self.engine.turn()
+            self.engine.step()
         raise AssertionError(f"not finished after {limit} turns: {[r.finish for r in readers]}")
 
     def answer(self, prompt: Sequence[int], **params: object) -> Reader:
@@ -307,7 +307,7 @@ class Rig:
     def check_idle(self) -> None:
         """Nothing is held by anybody: the end of every test."""
         assert sorted(self.engine.core.scheduler.free) == list(range(self.engine.settings.slots))
-        assert self.engine.core.rounds.under_way == []
+        assert self.engine.core.rounds.in_flight == []
         check_link_idle(self.link)
 
     def check_books(self) -> None:
@@ -351,7 +351,7 @@ class PoolRig(Rig):
     def check_idle(self) -> None:
         """Nothing is held by anybody, on either side of any wire: the end of every test."""
         assert sorted(self.engine.core.scheduler.free) == list(range(self.engine.settings.slots))
-        assert self.engine.core.rounds.under_way == []
+        assert self.engine.core.rounds.in_flight == []
         assert self.pool._seats == {}
         for worker in self.pool._workers:
             check_link_idle(worker.link)
@@ -390,14 +390,14 @@ def build_pool_rig(
     chosen = wires or [rig.wire, *(Wire(process) for process in workers[1:])]
     rig.wire = chosen[0]
     pool.set_members([rig.member(wire) for wire in chosen])
-    rig.engine.turn()
-    rig.engine.turn()
+    rig.engine.step()
+    rig.engine.step()
     return rig
 
 
 def plain_settings(*sizes: int, **others: object) -> EngineSettings:
     """A fixed depth, one group, no prefix cache and one piece a turn, unless asked for: rounds can then be counted."""
-    plain = {"adaptive_depth": False, "request_groups": 1, "enable_prefix_caching": False, "copy_share": 0}
+    plain = {"adaptive_depth": False, "request_groups": 1, "enable_prefix_caching": False, "transfer_time_share": 0}
     return EngineSettings(*sizes, **(plain | others))
 
 
@@ -419,7 +419,7 @@ def build_rig(
     link_deadline_ms: int | None = None,
     settings: EngineSettings | None = None,
     draft_temperature: float | None = None,
-    copies: CopySettings | None = None,
+    copies: PromptLookupSettings | None = None,
     pass_seconds: Callable[[int], float] | None = None,
     files: PrefixFiles | None = None,
     answers=None,

@@ -7,12 +7,12 @@ from contextlib import suppress
 import psutil
 
 from dspark.models.engines.llama_cpp.rpc import child
-from dspark.models.engines.llama_cpp.rpc.lender import Lender, Lending
+from dspark.models.engines.llama_cpp.rpc.lender import Lender, LenderSettings
 
 
 class BarePort:
     def __init__(self, folder, max_cache_bytes=1 << 30):
-        self.lender = Lender(Lending(1, folder, max_cache_bytes, "cpu"))
+        self.lender = Lender(LenderSettings(1, folder, max_cache_bytes, "cpu"))
         self.is_there = True
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]

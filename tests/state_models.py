@@ -64,7 +64,7 @@ class Hashing:
     def new_cache(self, slots, length, pool=None):
         return [[] for _ in range(slots)]
 
-    def copy_rows(self, cache, source, slot, count, start=0):
+    def copy_kv(self, cache, source, slot, count, start=0):
         cache[slot][start:] = cache[source][start:count]
 
     def free_slot(self, cache, slot, keep=0):
@@ -73,10 +73,10 @@ class Hashing:
     def saved_bytes(self, cache, count):
         return count
 
-    def save_rows(self, cache, slot, count, start=0):
-        return [saved.head(*cache[slot][start:count])]
+    def save_kv(self, cache, slot, count, start=0):
+        return [saved.encode_header(*cache[slot][start:count])]
 
-    def restore_rows(self, cache, copy, slot, count, start=0):
+    def restore_kv(self, cache, copy, slot, count, start=0):
         cache[slot][start:] = np.frombuffer(copy[0], "<i8", count - start).tolist()
 
     def forward(self, cache, segments, *, tap_layers=(), logit_rows=None):

@@ -225,7 +225,7 @@ def imported(path: Path) -> Iterator[str]:
         ("dspark_workers.server", "dspark_spark.build"),
         ("dspark.models.files.gguf_source", "dspark.models.engines.register"),
         ("dspark.models.engines.packed.target", "dspark.models.engines.on_torch.decoder"),
-        ("dspark_spark.chat.thinking", "dspark_spark.http.reply"),
+        ("dspark_spark.chat.reasoning", "dspark_spark.http.reply"),
     ],
 )
 def test_an_import_upwards_or_sideways_is_found(module: str, used: str) -> None:

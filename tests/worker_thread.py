@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 from dspark_proto.transports import Security, open_server
 from dspark_proto.transports.security import NO_SECURITY
-from dspark_workers.server import turn
+from dspark_workers.server import run_step
 from dspark_workers.worker import Worker
 
 
@@ -19,7 +19,7 @@ def serving(worker: Worker, scheme: str = "tcp", security: Security = NO_SECURIT
     def serve() -> None:
         try:
             while not over.is_set():
-                turn(worker, server, 20)
+                run_step(worker, server, 20)
         except Exception as error:
             failures.append(error)
 

@@ -196,13 +196,17 @@ def _restart_with_torch(venv: str, variables: dict[str, str]) -> None:
 
 def main() -> None:
     """Run the command line. A configuration error is printed as one line, without a traceback."""
-    from dspark.process.device_health import memory_explained
+    from dspark.process.device_health import explain_out_of_memory
 
     venv = os.environ.pop(TORCH_SETUP, None)  # removed, so that no child process installs torch too
     variables = dict(os.environ)
     system.prepare_process()
     try:
-        with garbage.whole_process(), memory_explained(), packages.torch_explained("this command, as it is given,"):
+        with (
+            garbage.defer_collection(),
+            explain_out_of_memory(),
+            packages.explain_missing_torch("this command, as it is given,"),
+        ):
             app()
     except (UserError, GroupBrokenError) as error:
         if venv and packages.NEEDS_TORCH in str(error):  # by its text, which may be a worker's

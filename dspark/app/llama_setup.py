@@ -78,9 +78,9 @@ def _installers(*, with_cpu: bool) -> Iterator[Callable[[], bool]]:
 
     For a CPU, compiling comes before the wheel, because it uses all instructions that the processor has.
     """
-    best = llama_install.backend_here()
+    best = llama_install.detect_backend()
     builds = 0
-    for backend in (best, llama_install.second_choice(best)):
+    for backend in (best, llama_install.fallback_backend(best)):
         if backend is None or backend is CPU:
             continue
         yield partial(_install_wheel, backend)
@@ -89,7 +89,7 @@ def _installers(*, with_cpu: bool) -> Iterator[Callable[[], bool]]:
             if backend.can_build():
                 builds += 1
     if with_cpu:
-        if not builds and llama_install.recipe(CPU) != llama_install.recipe(CPU, is_fallback=True):
+        if not builds and llama_install.build_recipe(CPU) != llama_install.build_recipe(CPU, is_fallback=True):
             yield partial(_compile, CPU, is_fallback=False)  # first with the GPU that the user's own CMAKE_ARGS name
             builds += 1
         yield partial(_compile, CPU, is_fallback=builds > 0)
@@ -101,9 +101,9 @@ def _install_wheel(backend: Backend) -> bool:
 
     A wheel that fails the check is removed, or every later start would use it.
     """
-    if (words := llama_install.wheel_recipe(backend)) is None:
+    if (words := llama_install.wheel_command(backend)) is None:
         return False
-    print(f"setup: trying its makers' wheel for {backend.name}: {packages.as_typed(words)}", flush=True)
+    print(f"setup: trying its makers' wheel for {backend.name}: {packages.quote_command(words)}", flush=True)
     if subprocess.run(words).returncode:
         print(f"setup: no wheel came ({llama_install.MIRROR} names a mirror of their index)", file=sys.stderr)
         return False
@@ -137,7 +137,7 @@ def _compile(backend: Backend, *, is_fallback: bool) -> bool:
         return False
     print(f"setup: compiling llama.cpp for {backend.name}, which takes 5 to 30 minutes")
     print(f"setup: {llama_install.command(backend, is_fallback=is_fallback)}", flush=True)
-    variables, words = llama_install.recipe(backend, is_fallback=is_fallback)
+    variables, words = llama_install.build_recipe(backend, is_fallback=is_fallback)
     if failed := subprocess.run(words, env=os.environ | variables).returncode:
         print(f"setup: the build has failed: {GUIDE} says what it needs", file=sys.stderr)
     return not failed

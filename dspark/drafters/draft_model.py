@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from dspark.drafters.blocks.drafter_layouts import LAYOUTS
-from dspark.drafters.kind import Drafter, Loading, Needs
-from dspark.drafters.reach import within_reach
+from dspark.drafters.draft_window import limit_to_window
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 METHOD = "draft_model"
 MAX_DEPTH = 16
-REACH = 768
+DEFAULT_DRAFT_WINDOW = 768
 """The default size of the draft context window.
 
 A larger one adds few accepted drafts. The tokens to recompute after this window slides fit into `ROUND_BACKLOG`, so no
@@ -69,10 +69,10 @@ class ModelSpec:
     target_layer_ids: tuple[int, ...] = ()
     tap_width: int = 0
     max_depth: int = MAX_DEPTH
-    usual_depth: int = 8
-    usual_support: None = None
+    default_depth: int = 8
+    default_support: None = None
     tail: None = None
-    reach: int | None = REACH
+    draft_window: int | None = DEFAULT_DRAFT_WINDOW
 
     @property
     def source(self) -> TargetSource:
@@ -81,17 +81,19 @@ class ModelSpec:
     def footprint(self, options: Options) -> Footprint:
         footprint = self.engine(options).footprint()
         states = footprint.states_per_slot + LINE_STATES
-        pools = footprint.pools and options.ranks == 1
-        return within_reach(self, replace(footprint, states_per_slot=states, pools=pools))
+        pools = footprint.has_kv_pool and options.ranks == 1
+        return limit_to_window(self, replace(footprint, states_per_slot=states, has_kv_pool=pools))
 
     def download(self) -> None:
         with _as_drafter(self.location):
             self.located.download()
 
-    def needs(self, target: TargetOutline) -> Needs:
+    def needs(self, target: TargetOutline) -> RequiredTensors:
         self.download()
         turns = turns_of(register.read_tokenizer(self.source))
-        return Needs(self.source.path, lambda name: not name.startswith((DRAFTER_PREFIX, TOWER_PREFIX)), turns=turns)
+        return RequiredTensors(
+            self.source.path, lambda name: not name.startswith((DRAFTER_PREFIX, TOWER_PREFIX)), turns=turns
+        )
 
     def has_tokens_of(self, target: TargetOutline, tokenizer_hash: bytes) -> bool:
         """Return whether the drafter has the target's vocabulary, so that its drafts need no translation.
@@ -122,7 +124,7 @@ class ModelSpec:
     def engine(self, options: Options) -> ModelEngine:
         """Return the engine that a worker with these options would choose. Raises ModelConfigError."""
         with self.located.files.named():
-            return _engine(self.source, options)
+            return _choose_engine(self.source, options)
 
 
 def names_gguf(where: str) -> bool:
@@ -164,8 +166,8 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
     )
 
 
-def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
-    engine = _engine(open_target(str(location)), loading.options)
+def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
+    engine = _choose_engine(open_target(str(location)), loading.options)
     description = engine.description
     capacity = _slot_capacity(engine, loading)
     with _as_drafter(location):
@@ -173,7 +175,7 @@ def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     translator = _translator(location, engine, tokenizer, target, loading.turns)
     default_stop_below = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
     stop_below = default_stop_below if loading.stop_below is None else loading.stop_below
-    model = _model(engine, loading)
+    model = _load_model(engine, loading)
     drafted = min(description.vocab_size, target.config.vocab_size)
     # Whether the model keeps only sliding windows depends on the capacity, so take the loaded model's description.
     # On a rank, however, that describes only a shard of the vocabulary.
@@ -213,10 +215,10 @@ def sizes(location: Path) -> DecoderConfig:
     return open_target(str(location)).config
 
 
-def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
     assert loading.group is not None
-    engine = _engine(open_target(str(location)), loading.options)
-    ShardedModel(loading.group, _model(engine, loading), engine.description.vocab_size).follow()
+    engine = _choose_engine(open_target(str(location)), loading.options)
+    ShardedModel(loading.group, _load_model(engine, loading), engine.description.vocab_size).follow()
 
 
 def _translator(
@@ -260,18 +262,18 @@ def _differing_tokenizer(location: Path, draft_tokenizer: ChatTokenizer, target:
     )
 
 
-def _engine(source: TargetSource, options: Options) -> ModelEngine:
+def _choose_engine(source: TargetSource, options: Options) -> ModelEngine:
     """Choose the draft model's engine. `--quantization` and `--kv-cache-dtype` apply to the target only."""
     with _as_drafter(source.path):
         return register.choose(source, replace(options, quantization="none", kv_cache_dtype="auto", role="draft model"))
 
 
-def _slot_capacity(engine: ModelEngine, loading: Loading) -> int:
+def _slot_capacity(engine: ModelEngine, loading: LoadSettings) -> int:
     """Return the positions that a slot needs: its context, one round, and a second round for working ahead."""
     return min(loading.length + 2 * (MAX_DEPTH + 1), engine.description.max_context)
 
 
-def _model(engine: ModelEngine, loading: Loading) -> Model:
+def _load_model(engine: ModelEngine, loading: LoadSettings) -> Model:
     """Load this rank's shard of the model."""
     return engine.load(
         _slot_capacity(engine, loading), Share.of(engine.source.config, loading.group) if loading.group else None

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
@@ -35,10 +35,10 @@ class ForeignSpec:
     location: Path
     declared: Compatibility
     max_depth: int = DEPTH_MAX
-    usual_depth: int = 5
-    usual_support: int = 32
+    default_depth: int = 5
+    default_support: int = 32
     tail: None = None
-    reach: int | None = None
+    draft_window: int | None = None
     max_context: int = POSITION_MAX
 
     @property
@@ -104,7 +104,7 @@ def sizes(location: Path) -> NoReturn:
     raise ModelConfigError(f"{location} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
 
 
-def load(location: Path, target: TargetOutline, loading: Loading) -> NoReturn:
+def load(location: Path, target: TargetOutline, loading: LoadSettings) -> NoReturn:
     sizes(location)
 
 

@@ -41,7 +41,7 @@ class ContextError(RuntimeError):
 
 
 class DrafterSpec(Protocol):
-    """All that a verifier knows of a drafter. It is a dataclass in which `reach` is a field."""
+    """All that a verifier knows of a drafter. It is a dataclass in which `draft_window` is a field."""
 
     @property
     def location(self) -> Path:
@@ -63,11 +63,11 @@ class DrafterSpec(Protocol):
     def max_depth(self) -> int: ...
 
     @property
-    def usual_depth(self) -> int:
+    def default_depth(self) -> int:
         """The default number of drafts in a round."""
 
     @property
-    def usual_support(self) -> int | None:
+    def default_support(self) -> int | None:
         """The default size of a draft distribution, or None for as many entries as the temperature needs."""
 
     @property
@@ -75,7 +75,7 @@ class DrafterSpec(Protocol):
         """The sliding window of the network's attention, or None if it attends to its whole context."""
 
     @property
-    def reach(self) -> int | None:
+    def draft_window(self) -> int | None:
         """The size of the draft context `Window`, or None for the whole capacity of a worker's slot."""
 
     @property
@@ -91,12 +91,12 @@ class DrafterSpec(Protocol):
         """Return the identity that verifier and worker compare in HELLO. Raises ModelConfigError."""
 
 
-class Needs(NamedTuple):
+class RequiredTensors(NamedTuple):
     """The tensors that a paired machine must fetch to run a drafter. Headers and tokenizers are always sent."""
 
-    own: Path
+    drafter_path: Path
     """The drafter's folder or GGUF on this disk, which may also be the target's."""
-    of_own: Callable[[str], bool]
+    of_drafter: Callable[[str], bool]
     """A predicate on the names of tensors in the drafter's files."""
     of_target: Callable[[str], bool] = lambda name: False
     """A predicate on the names of tensors in the target's files."""
@@ -110,7 +110,7 @@ class Needs(NamedTuple):
 class Portable(Protocol):
     """A `DrafterSpec` whose drafter can run on a paired machine."""
 
-    def needs(self, target: TargetOutline) -> Needs:
+    def needs(self, target: TargetOutline) -> RequiredTensors:
         """Return the tensors that the other machine needs, and download any that this disk lacks.
 
         Raises ModelConfigError, also to say why the drafter cannot run elsewhere.
@@ -171,7 +171,7 @@ class Chain:
     """The tokens after the slot's context: the anchor, then the drafts so far."""
     remember: bool = False
     """Whether to cache outlooks, because the worker works ahead for this request and may ask for them again."""
-    settled: bool = False
+    work_is_fixed: bool = False
     """Whether sampling has begun in `ratio` mode.
 
     From then on, every outlook must take the same work, whatever the tokens are and whatever is cached. Otherwise some
@@ -186,7 +186,7 @@ class Outlook(NamedTuple):
 
     logits: Logits | None
     """The logits by draft id, before the temperature is applied. If this is None, `token` is drafted outright."""
-    belief: float | None
+    confidence_logit: float | None
     """The log-odds that the draft is accepted if those before it are, or None if the drafter has no estimate."""
     token: int = -1
     ids: NDArray[np.int32] | None = None
@@ -308,7 +308,7 @@ class DeviceDrafter(DrafterSlots, Protocol):
 Drafter: TypeAlias = HostDrafter | DeviceDrafter
 
 
-class Beside(NamedTuple):
+class ColocatedTarget(NamedTuple):
     """The target and its KV cache, for a drafter that runs in the target's process and thread.
 
     `place` takes a drafter slot whose request is waiting for drafts. It returns that request's slot in the target's KV
@@ -321,7 +321,7 @@ class Beside(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Loading:
+class LoadSettings:
     """The settings with which a worker loads its drafter."""
 
     device: str
@@ -330,13 +330,13 @@ class Loading:
     length: int
     """The maximum length of a slot's context, in tokens."""
     threads: int | None = None
-    copy: bool = True
+    favour_repetition: bool = True
     """Whether to favour tokens that repeat an earlier part of the text."""
     group: RankGroup | None = None
     stop_below: float | None = None
     """An override of `DrafterSlots.stop_below`."""
     block_size: int | None = None
-    """The number of drafts in a block, from the spec's `usual_depth`, which is the default, to its `max_depth`."""
+    """The number of drafts in a block, from the spec's `default_depth`, which is the default, to its `max_depth`."""
     work_ahead: bool = False
     """Whether the operator explicitly asked for drafting between rounds."""
     engine: str = AUTO
@@ -345,10 +345,10 @@ class Loading:
     shortlist: int | None = None
     """The number of leading token ids for which an MTP head always computes logits: 0 for all, None for the default."""
     pool: int | None = None
-    """The size of the KV pool that all slots share, in tokens. It applies only if the drafter's footprint `pools`."""
-    beside: Beside | None = None
+    """The size of the KV pool that all slots share, in tokens. It applies only if the drafter's footprint `has_kv_pool`."""
+    beside: ColocatedTarget | None = None
     turns: tuple[str, ...] | None = None
-    """The value of `Needs.turns` on a paired machine, which runs no chat template even if this is empty."""
+    """The value of `RequiredTensors.turns` on a paired machine, which runs no chat template even if this is empty."""
 
     @property
     def options(self) -> Options:
@@ -376,11 +376,11 @@ class Kind(Protocol):
     def read(self, where: str, target: DecoderConfig | TargetSizes) -> DrafterSpec:
         """Describe the drafter, and check it against the target. Its weights may still be on the hub."""
 
-    def load(self, location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+    def load(self, location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
         """Load the drafter on a worker's only rank, or on the leader of its ranks."""
 
     def sizes(self, location: Path) -> Shareable:
         """Return the dimensions of the network that a worker's ranks shard."""
 
-    def follow(self, location: Path, target: TargetOutline, loading: Loading) -> None:
+    def follow(self, location: Path, target: TargetOutline, loading: LoadSettings) -> None:
         """Compute for the leader of `loading.group` until it stops."""

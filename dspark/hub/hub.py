@@ -285,7 +285,7 @@ def _weights_in(listed: Listing) -> list[str]:
     return names if names and not is_stale else [SINGLE]
 
 
-def obstacle(repository: str, *, ask_again: bool) -> HubError | None:
+def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
     """Why a model cannot be downloaded, by one small request.
 
     A refusal, and the silence of a firewall, are remembered for a day, or until the hub's address or the token changes.

@@ -7,7 +7,7 @@ from typing import Any
 ENVIRONMENT = {"TRITON_INTERPRET": "1"}
 
 
-def teach_bf16() -> None:
+def patch_bf16_dot() -> None:
     """Patch the interpreter's `dot`, which would treat the bits of bf16 values as integers."""
     import triton.language as tl
     from triton.runtime.interpreter import InterpreterBuilder

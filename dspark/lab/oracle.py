@@ -12,7 +12,7 @@ Layers:
 
 - *integer semantics* (``allocate``, ``draw``, ``tickets``, ``accepts``, ``residual``, ``pick``, ``verify``):
   what a decision is for given integers, in any number system (mass, total, coin);
-- *distributions* (``acceptance_probability`` .. ``joint_law``): the distribution of what those decisions emit;
+- *distributions* (``acceptance_probability`` .. ``joint_distribution``): the distribution of what those decisions emit;
 - *processors* (``Rules`` .. ``survivors``): which logits a row is made of, and which ids it keeps.
 """
 
@@ -25,7 +25,7 @@ from math import floor
 
 Prefix = tuple[int, ...]
 Distribution = dict[int, Fraction]
-SequenceLaw = dict[Prefix, Fraction]
+SequenceDistribution = dict[Prefix, Fraction]
 Model = Callable[[Prefix], Sequence[Fraction]]
 Outcome = tuple[int, int, str]
 
@@ -192,18 +192,18 @@ def acceptance_probability(q: Fraction, p: Fraction) -> Fraction:
     return min(Fraction(1), p / q)
 
 
-def correction_law(p: Sequence[Fraction], q: Sequence[Fraction]) -> Distribution:
+def correction_distribution(p: Sequence[Fraction], q: Sequence[Fraction]) -> Distribution:
     """Distribution of the token after a rejection: (p - q)+ over the whole vocabulary, normalised."""
     above = [max(target - draft, Fraction(0)) for target, draft in zip(p, q, strict=True)]
     mass = sum(above)
     return {token: share / mass for token, share in enumerate(above) if share}
 
 
-def round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> SequenceLaw:
+def round_distribution(target: Model, draft: Model, prefix: Prefix, depth: int) -> SequenceDistribution:
     """Distribution of the tokens that one round of ``depth`` drafts appends to ``prefix``."""
     if depth == 0:
         return {(token,): p for token, p in enumerate(target(prefix)) if p}
-    distribution: SequenceLaw = {}
+    distribution: SequenceDistribution = {}
     p = target(prefix)
     q = draft(prefix)
     rejected = Fraction(0)
@@ -213,21 +213,21 @@ def round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> Sequen
         accepted = share * acceptance_probability(share, p[token])
         rejected += share - accepted
         if accepted:
-            for rest, probability in round_law(target, draft, (*prefix, token), depth - 1).items():
+            for rest, probability in round_distribution(target, draft, (*prefix, token), depth - 1).items():
                 _add(distribution, (token, *rest), accepted * probability)
     if rejected:
-        for token, probability in correction_law(p, q).items():
+        for token, probability in correction_distribution(p, q).items():
             _add(distribution, (token,), rejected * probability)
     return distribution
 
 
-def joint_law(one_round: Callable[[Prefix], Mapping[Prefix, Fraction]], length: int) -> SequenceLaw:
+def joint_distribution(one_round: Callable[[Prefix], Mapping[Prefix, Fraction]], length: int) -> SequenceDistribution:
     """Joint distribution of the first ``length`` tokens when rounds are composed until that many are committed."""
 
-    def extend(prefix: Prefix) -> SequenceLaw:
+    def extend(prefix: Prefix) -> SequenceDistribution:
         if len(prefix) >= length:
             return {prefix[:length]: Fraction(1)}
-        distribution: SequenceLaw = {}
+        distribution: SequenceDistribution = {}
         for tokens, probability in one_round(prefix).items():
             for sequence, rest in extend(prefix + tokens).items():
                 _add(distribution, sequence, probability * rest)
@@ -236,12 +236,12 @@ def joint_law(one_round: Callable[[Prefix], Mapping[Prefix, Fraction]], length: 
     return extend(())
 
 
-def ancestral_law(target: Model, length: int) -> SequenceLaw:
+def ancestral_distribution(target: Model, length: int) -> SequenceDistribution:
     """Joint distribution of ``length`` tokens of the target alone: what every acceptance mode has to equal."""
-    return joint_law(lambda prefix: {(token,): p for token, p in enumerate(target(prefix)) if p}, length)
+    return joint_distribution(lambda prefix: {(token,): p for token, p in enumerate(target(prefix)) if p}, length)
 
 
-def _add(distribution: SequenceLaw, sequence: Prefix, probability: Fraction) -> None:
+def _add(distribution: SequenceDistribution, sequence: Prefix, probability: Fraction) -> None:
     distribution[sequence] = distribution.get(sequence, Fraction(0)) + probability
 
 
@@ -317,7 +317,7 @@ def match(target: Sequence[Sequence[int]], tokens: Sequence[int], uniform: Calla
     return agreed, sampled[agreed], "bonus" if agreed == len(tokens) else "correction"
 
 
-def match_round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> SequenceLaw:
+def match_round_distribution(target: Model, draft: Model, prefix: Prefix, depth: int) -> SequenceDistribution:
     """Distribution of a round of one-entry rows, in textbook form: accept x with p(x), else p without x, renormalised.
 
     Drafts come from any distribution ``draft``; it changes how long the round is.
@@ -325,12 +325,12 @@ def match_round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> 
     p = target(prefix)
     if depth == 0:
         return {(token,): share for token, share in enumerate(p) if share}
-    distribution: SequenceLaw = {}
+    distribution: SequenceDistribution = {}
     for drafted, q_drafted in enumerate(draft(prefix)):
         if q_drafted == 0:
             continue
         if p[drafted]:
-            for rest, share in match_round_law(target, draft, (*prefix, drafted), depth - 1).items():
+            for rest, share in match_round_distribution(target, draft, (*prefix, drafted), depth - 1).items():
                 _add(distribution, (drafted, *rest), q_drafted * p[drafted] * share)
         if p[drafted] < 1:
             others = normalised([Fraction(0) if token == drafted else share for token, share in enumerate(p)])
@@ -340,17 +340,17 @@ def match_round_law(target: Model, draft: Model, prefix: Prefix, depth: int) -> 
     return distribution
 
 
-def stopped_round_law(
+def stopped_round_distribution(
     target: Model, draft: Model, prefix: Prefix, longest: int, admits: Callable[[Prefix], bool]
-) -> SequenceLaw:
+) -> SequenceDistribution:
     """Distribution of a ratio round that verifies draft k iff ``admits(x_1 .. x_(k-1))``, until the first refusal."""
 
-    def follow(drafts: Prefix) -> SequenceLaw:
+    def follow(drafts: Prefix) -> SequenceDistribution:
         context = prefix + drafts
         p = target(context)
         if len(drafts) == longest or not admits(drafts):
             return {(token,): share for token, share in enumerate(p) if share}
-        distribution: SequenceLaw = {}
+        distribution: SequenceDistribution = {}
         q = draft(context)
         rejected = Fraction(0)
         for token, share in enumerate(q):
@@ -361,7 +361,7 @@ def stopped_round_law(
             if accepted:
                 for rest, probability in follow((*drafts, token)).items():
                     _add(distribution, (token, *rest), accepted * probability)
-        for token, probability in correction_law(p, q).items() if rejected else ():
+        for token, probability in correction_distribution(p, q).items() if rejected else ():
             _add(distribution, (token,), rejected * probability)
         return distribution
 

@@ -3,7 +3,7 @@
 A server pauses speculation where it measures that the target is faster alone. That is always so with tiny models, and
 on a busy machine with any, so a check would verify no drafts. Here depths still follow acceptance and the number of
 requests, and confidences still stop rounds early. Drafting counts as free, even with a draft model, so prompt lookup
-gets the rounds in which it promises more than the drafter. Pauses have a series of their own (`proof.resting`).
+gets the rounds in which it promises more than the drafter. Pauses have a series of their own (`proof.pauses`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class SteadyPlanner(DepthPlanner):
     def __init__(self, depth: int, max_batch_tokens: int, _measure: Callable[[int], float], **options: bool) -> None:
         super().__init__(depth, max_batch_tokens, lambda batch_tokens: 1 + TOKEN_COST * batch_tokens, **options)
 
-    def timed(self, timing: StepTiming) -> None:
+    def record_timing(self, timing: StepTiming) -> None:
         """Ignore the machine's times."""
 
     def _choose_depths(

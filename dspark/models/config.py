@@ -30,9 +30,9 @@ _MAX_SIZE_BY_FIELD = {
 }
 """Limits far above any real model's. Tables and loops of these sizes are made before the tensors are checked."""
 
-REPLAYED_ROWS = 24
+MAX_REPLAY_TOKENS = 24
 """The maximum number of positions by which a recurrent state lags its sequence, so that they can be rolled back."""
-RING_ROWS = 512
+RING_SPARE_TOKENS = 512
 """The positions that a ring buffer holds beyond its sliding window: one prefill chunk, which can be rolled back."""
 
 
@@ -132,7 +132,7 @@ class DeltaNet:
     @property
     def slot_numbers(self) -> int:
         """The number of floats in one slot, over all layers: the states, and the inputs they have yet to absorb."""
-        inputs = (REPLAYED_ROWS + self.convolution - 1) * (self.channels + 2 * self.value_heads)
+        inputs = (MAX_REPLAY_TOKENS + self.convolution - 1) * (self.channels + 2 * self.value_heads)
         return len(self.layers) * (self.value_heads * self.key_dim * self.value_dim + inputs)
 
 
@@ -146,7 +146,7 @@ class LayerSizes:
     window: int
     query_scale: float
     """A factor for the queries, in addition to the usual head_dim ** -0.5."""
-    kept_by: int
+    kv_source_layer: int
     """The layer whose keys and values this layer attends to, which is usually itself."""
     values_from_keys: bool = False
 
@@ -248,14 +248,14 @@ class DecoderConfig:
     @property
     def position_numbers(self) -> int:
         """The number of key elements for one position, over all layers. The values have as many."""
-        return sum(layer.kv_heads * layer.head_dim for layer in self.keepers())
+        return sum(layer.kv_heads * layer.head_dim for layer in self.kv_layers())
 
     def ring_window(self, positions: int) -> int:
         """Return the window of the packed engine's ring buffers for slots of this length, or 0 if it uses none."""
         window = max(self.windows, default=0)
-        return window if positions > window + RING_ROWS and not self.delta_net else 0
+        return window if positions > window + RING_SPARE_TOKENS and not self.delta_net else 0
 
-    def keepers(self, rings: bool = False, *, in_rings: bool = False) -> list[LayerSizes]:
+    def kv_layers(self, rings: bool = False, *, in_rings: bool = False) -> list[LayerSizes]:
         """Return the layers that compute keys and values.
 
         With `rings`, `in_rings` selects either the sliding-window layers or all the others.
@@ -292,7 +292,7 @@ class DecoderConfig:
             )
 
 
-def kept_bytes(layers: Iterable[LayerSizes], number_bytes: int) -> int:
+def kv_bytes_per_token(layers: Iterable[LayerSizes], number_bytes: int) -> int:
     """Return the bytes of KV cache for one position in these layers."""
     scale_bytes = 4 if number_bytes == 1 else 0  # in 8 bits, each head of keys or values has an fp32 scale
     return sum(2 * layer.kv_heads * (layer.head_dim * number_bytes + scale_bytes) for layer in layers)
@@ -310,7 +310,7 @@ def check_sizes(**sizes: int) -> None:
 
 
 @contextmanager
-def naming(path: Path) -> Iterator[None]:
+def add_path_to_errors(path: Path) -> Iterator[None]:
     """Add the model's path to a ModelConfigError from the block, since a server has up to three models."""
     try:
         yield

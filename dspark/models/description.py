@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from dspark.models.config import REPLAYED_ROWS, RING_ROWS, DecoderConfig, TargetSizes, kept_bytes
+from dspark.models.config import MAX_REPLAY_TOKENS, RING_SPARE_TOKENS, DecoderConfig, TargetSizes, kv_bytes_per_token
 
 FINAL_NORM = 0xFFFF
 """The layer number that stands for the tap after the final norm, which is the input of the LM head."""
@@ -35,7 +35,7 @@ class Description(TargetSizes):
     """The bytes that a KV cache takes with any number of slots, for states and entries that belong to no request."""
     cache_grows: bool = False
     """Whether the KV cache takes its memory as sequences grow, rather than all at the start."""
-    pools: bool = False
+    has_kv_pool: bool = False
     """Whether the slots share a KV pool, so that `position_bytes` counts for the `pool` of `new_cache`.
 
     Otherwise it counts for every slot at full length.
@@ -49,14 +49,14 @@ class Description(TargetSizes):
     head_width: int = 0
     """The width of the tap `FINAL_NORM`, for models in which it may differ from `hidden_size`."""
     rollback: int | None = 0
-    """The number of a slot's last positions that a segment may replace, but never below `Segment.firm`.
+    """The number of a slot's last positions that a segment may replace, but never below `Segment.rollback_floor`.
 
     None means any number, regardless of that floor. A segment may always start at 0.
     """
     replays: bool = False
     """Whether a rollback costs a further pass, over the accepted tokens of the round."""
     copies_prefixes: bool = False
-    """Whether a new sequence can reuse any prefix of a slot, either in place or in another slot after `copy_rows`."""
+    """Whether a new sequence can reuse any prefix of a slot, either in place or in another slot after `copy_kv`."""
     saves_prefixes: bool = False
     """Whether the model is a `SavingTarget`, so that a prefix can outlast its slot. It needs `copies_prefixes`."""
     saves_states: bool = False
@@ -64,8 +64,8 @@ class Description(TargetSizes):
     window: int = 0
     """The length of the sliding window, if the state of `saves_states` is just the KV entries in that window.
 
-    While a sequence is no longer than `ring`, a segment may start anywhere. A state that is saved within the first
-    window also serves every earlier position. `Segment.firm` is ignored.
+    While a sequence is no longer than `ring_positions`, a segment may start anywhere. A state that is saved within the first
+    window also serves every earlier position. `Segment.rollback_floor` is ignored.
     """
     layout: str = ""
     """Everything except the weights that the bytes of saved KV entries depend on.
@@ -78,11 +78,11 @@ class Description(TargetSizes):
     That holds if the boundaries never change the bits of a result, or if fixed boundaries would not preserve them
     either.
     """
-    cold_sizes: bool = False
+    needs_warmup: bool = False
     """Whether the first pass of each batch size is slower than later ones, as it is with RPC servers."""
 
     @property
-    def ring(self) -> int:
+    def ring_positions(self) -> int:
         """The number of positions that a slot keeps in its sliding-window layers, or 0 without a `window`."""
         return self.window + (self.rollback or 0) if self.window else 0
 
@@ -102,13 +102,13 @@ class Description(TargetSizes):
         recurrent = config.delta_net
         state_bytes = 4 * recurrent.slot_numbers if recurrent else 0
         window = config.ring_window(positions or config.max_context) if compiled else 0
-        ring_position_bytes = kept_bytes(config.keepers(window > 0, in_rings=True), number_bytes)
+        ring_position_bytes = kv_bytes_per_token(config.kv_layers(window > 0, in_rings=True), number_bytes)
         padded_window = window + -window % PANEL
         rollback = None
         if recurrent:
-            rollback = REPLAYED_ROWS
+            rollback = MAX_REPLAY_TOKENS
         elif window:
-            rollback = RING_ROWS
+            rollback = RING_SPARE_TOKENS
         return cls(
             config.hidden_size,
             config.vocab_size,
@@ -116,11 +116,11 @@ class Description(TargetSizes):
             config.tied_embeddings,
             max_context=config.max_context,
             even_passes=config.experts is None,
-            position_bytes=kept_bytes(config.keepers(window > 0), number_bytes),
-            slot_bytes=state_bytes + (padded_window + RING_ROWS) * ring_position_bytes,
+            position_bytes=kv_bytes_per_token(config.kv_layers(window > 0), number_bytes),
+            slot_bytes=state_bytes + (padded_window + RING_SPARE_TOKENS) * ring_position_bytes,
             saved_state_bytes=state_bytes + (padded_window + PANEL) * ring_position_bytes,
             cache_grows=compiled,
-            pools=compiled,
+            has_kv_pool=compiled,
             eos_ids=config.eos_ids,
             tap_layers=(*range(config.layers), FINAL_NORM),
             rollback=rollback,

@@ -18,11 +18,11 @@ from dspark.system import anonymous_memory
 Bytes: TypeAlias = NDArray[np.uint8]
 Saved: TypeAlias = list[Bytes]
 """Flat arrays of bytes. The first is a header of a few int64 values, and the engine defines the others."""
-PIECE = 256
+TRANSFER_BLOCK = 256
 """The block size of KV transfers, in tokens. A transferred range starts at a multiple of it."""
 
 
-def pool_slack(slots: int, drafts: int, piece: int = PIECE) -> int:
+def pool_slack(slots: int, drafts: int, piece: int = TRANSFER_BLOCK) -> int:
     """Return how many positions a KV pool needs beyond `--kv-cache-tokens`, for rounds of up to `drafts` drafts.
 
     Prompts need none, because they count in full from their admission. Each slot may hold one round's drafts. Running
@@ -31,12 +31,12 @@ def pool_slack(slots: int, drafts: int, piece: int = PIECE) -> int:
     return slots * drafts + piece
 
 
-def head(*numbers: int) -> Bytes:
+def encode_header(*numbers: int) -> Bytes:
     """Encode the header of a `Saved`."""
     return np.array(numbers, "<i8").view(np.uint8)
 
 
-def read_head(saved: Saved, count: int, arrays: int | None = 2) -> list[int]:
+def decode_header(saved: Saved, count: int, arrays: int | None = 2) -> list[int]:
     """Decode a header of `count` numbers.
 
     Raises ValueError if it has another size, or unless `saved` has `arrays` arrays including the header. None allows
@@ -47,21 +47,21 @@ def read_head(saved: Saved, count: int, arrays: int | None = 2) -> list[int]:
     return list(np.frombuffer(saved[0], "<i8").tolist())
 
 
-def check_piece(start: int, count: int, length: int) -> None:
+def check_range(start: int, count: int, length: int) -> None:
     """Raise ValueError unless [start, count) begins at a block boundary and fits a slot of `length` positions."""
-    if start % PIECE or not 0 <= start <= count <= length:
+    if start % TRANSFER_BLOCK or not 0 <= start <= count <= length:
         raise ValueError(f"a slot of {length} positions has no piece from {start} to {count}")
 
 
-def check_saved_piece(first: int, end: int, start: int, count: int) -> None:
+def check_saved_range(first: int, end: int, start: int, count: int) -> None:
     """Raise ValueError unless the saved range [first, end) begins with the requested range [start, count)."""
     if first != start or end < count:
         raise ValueError(f"positions {first} to {end} were saved, not {start} to {count}")
 
 
-def fresh(size: int) -> Bytes:
+def allocate(size: int) -> Bytes:
     """Allocate and commit `size` bytes, for a caller that is about to fill them. Raises MemoryError."""
-    return np.frombuffer(anonymous_memory(size, huge=True, at_once=True), np.uint8) if size else np.empty(0, np.uint8)
+    return np.frombuffer(anonymous_memory(size, huge=True, prefault=True), np.uint8) if size else np.empty(0, np.uint8)
 
 
 def split(data: Bytes, sizes: Sequence[int]) -> list[Bytes]:
@@ -72,15 +72,15 @@ def split(data: Bytes, sizes: Sequence[int]) -> list[Bytes]:
     return [flat[begin:end] for begin, end in pairwise(accumulate(sizes, initial=0))]
 
 
-def shaped(data: Bytes, layouts: Sequence[tuple[tuple[int, ...], np.dtype[Any]]]) -> list[np.ndarray]:
+def split_arrays(data: Bytes, layouts: Sequence[tuple[tuple[int, ...], np.dtype[Any]]]) -> list[np.ndarray]:
     """Split `data` into views with these shapes and dtypes. Raises ValueError unless they cover it exactly."""
     parts = split(data, [math.prod(shape) * dtype.itemsize for shape, dtype in layouts])
     return [part.view(dtype).reshape(shape) for part, (shape, dtype) in zip(parts, layouts, strict=True)]
 
 
-def gathered(parts: Sequence[np.ndarray]) -> Bytes:
+def concatenate(parts: Sequence[np.ndarray]) -> Bytes:
     """Copy the bytes of the arrays into one new buffer, in order. Raises MemoryError."""
-    data = fresh(sum(part.nbytes for part in parts))
-    for destination, part in zip(shaped(data, [(part.shape, part.dtype) for part in parts]), parts, strict=True):
+    data = allocate(sum(part.nbytes for part in parts))
+    for destination, part in zip(split_arrays(data, [(part.shape, part.dtype) for part in parts]), parts, strict=True):
         destination[...] = part
     return data

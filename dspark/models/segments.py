@@ -31,7 +31,7 @@ class Segment:
     slot: int
     start: int
     tokens: Sequence[int]
-    firm: int | None = None
+    rollback_floor: int | None = None
     """The rollback floor: a promise that no later segment of this sequence starts before this position.
 
     The default is `start + 1`, since the first token is usually an anchor, which is never rejected. A target with a
@@ -54,7 +54,7 @@ class ForwardResult:
     """
 
 
-class Head(NamedTuple):
+class TopLogits(NamedTuple):
     """The top-k logits of one position, in descending order. Equal logits may come in any order."""
 
     ids: NDArray[np.int64]
@@ -83,15 +83,15 @@ class DeviceLogits(ABC):
         """
 
     @abstractmethod
-    def whole(self, rows: Sequence[int]) -> Logits:
+    def fetch_rows(self, rows: Sequence[int]) -> Logits:
         """Return these rows in host memory, valid until the next pass. No row is transferred twice."""
 
     @abstractmethod
-    def heads(self, rows: Sequence[int], count: int) -> list[Head]:
+    def top_k(self, rows: Sequence[int], count: int) -> list[TopLogits]:
         """Return the `count` largest logits of each of these rows."""
 
     @abstractmethod
-    def standings(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
+    def rank_tokens(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
         """Return, for each of these rows, the logit of its token and the number of larger logits."""
 
 
@@ -104,14 +104,14 @@ class Target(Protocol):
         """Create a KV cache with `slots` slots of up to `length` positions each.
 
         `pool` is the maximum number of positions in all slots together, by default `slots * length`. With
-        `Description.pools`, the cache takes no more memory than that, and a call that would exceed it may raise
+        `Description.has_kv_pool`, the cache takes no more memory than that, and a call that would exceed it may raise
         MemoryError.
         """
 
-    def copy_rows(self, cache: Any, source: int, slot: int, count: int, start: int = 0) -> None:
+    def copy_kv(self, cache: Any, source: int, slot: int, count: int, start: int = 0) -> None:
         """Copy the KV entries of the positions [start, count) from the slot `source` to `slot`.
 
-        `slot` keeps its earlier positions, and its later ones become invalid. `start` is a multiple of `saved.PIECE`. A
+        `slot` keeps its earlier positions, and its later ones become invalid. `start` is a multiple of `saved.TRANSFER_BLOCK`. A
         long prefix can be copied in several calls, and other slots may run passes between them.
         """
 
@@ -139,21 +139,21 @@ class SavingTarget(Target, Protocol):
     """A target that can offload KV entries to host memory. Its description has `saves_prefixes`."""
 
     def saved_bytes(self, cache: Any, count: int) -> int:
-        """Return the bytes of host memory that `save_rows` takes for `count` positions."""
+        """Return the bytes of host memory that `save_kv` takes for `count` positions."""
 
-    def save_rows(self, cache: Any, slot: int, count: int, start: int = 0) -> Any:
+    def save_kv(self, cache: Any, slot: int, count: int, start: int = 0) -> Any:
         """Copy the KV entries of the positions [start, count) to host memory. May raise MemoryError.
 
-        The rules of `copy_rows` apply to the range. The memory is freed with the last reference to the result.
+        The rules of `copy_kv` apply to the range. The memory is freed with the last reference to the result.
 
         If the description has a `layout`, this result and a saved state are `saved.Saved`. They then fit any KV cache
         with the same weights and layout, in any process, and restoring other bytes raises ValueError.
         """
 
-    def restore_rows(self, cache: Any, saved: Any, slot: int, count: int, start: int = 0) -> None:
-        """Load the positions [start, count) from what `save_rows` returned for the same `start`.
+    def restore_kv(self, cache: Any, saved: Any, slot: int, count: int, start: int = 0) -> None:
+        """Load the positions [start, count) from what `save_kv` returned for the same `start`.
 
-        The slot changes as in `copy_rows`, and `saved` is not modified. Ranges must be restored in ascending order, and
+        The slot changes as in `copy_kv`, and `saved` is not modified. Ranges must be restored in ascending order, and
         `count` must not exceed what was saved. May raise MemoryError.
         """
 
@@ -161,7 +161,7 @@ class SavingTarget(Target, Protocol):
 class RecurrentTarget(Target, Protocol):
     """A target with a state in each slot. Its description has `saves_states`.
 
-    `copy_rows`, `save_rows` and `restore_rows` transfer only the KV entries that it keeps for every position. A slot
+    `copy_kv`, `save_kv` and `restore_kv` transfer only the KV entries that it keeps for every position. A slot
     can continue after those entries only once `restore_state` has been called.
     """
 

@@ -51,7 +51,7 @@ def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]
         return _delta_net_shapes(c.delta_net, d)
     q_rows = c.heads * layer.head_dim
     kv_rows = layer.kv_heads * layer.head_dim
-    keeps = layer.kept_by == index
+    keeps = layer.kv_source_layer == index
     optional = {
         "self_attn.k_proj": keeps and (kv_rows, d),
         "self_attn.v_proj": keeps and not layer.values_from_keys and (kv_rows, d),

@@ -205,13 +205,13 @@ def library() -> ctypes.CDLL | None:
     return STEP.load()
 
 
-def lend_team(members: int | None = None) -> None:
+def share_threads_with_sampling(members: int | None = None) -> None:
     """Let the threads of passes also compute the target's distributions, since they are still awake after a pass."""
     if (native := library()) is not None:
         kernels.share_rows(ctypes.cast(native.dspark_team_run, _POINTER).value or 0, members or threads())
 
 
-def rest() -> None:
+def park_threads() -> None:
     """Put the threads of passes to sleep now, instead of letting them spin for more work first."""
     if (call := _rest_call()) is not None:
         call()
@@ -232,7 +232,7 @@ def padded(count: int) -> int:
 def threads() -> int:
     """Return the number of threads for a pass: what `dspark.app.serving.cores` has set, or else the default."""
     wished = os.environ.get("OMP_NUM_THREADS", "")
-    return int(wished) if wished.isdigit() and int(wished) else topology.usual_threads()
+    return int(wished) if wished.isdigit() and int(wished) else topology.default_threads()
 
 
 def usable_instructions() -> tuple[str, ...]:

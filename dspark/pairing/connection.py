@@ -13,8 +13,8 @@ import sys
 
 import zmq
 
+from dspark.pairing.addresses import HostAddress
 from dspark.pairing.link import Link
-from dspark.pairing.places import Place
 from dspark.pairing.sockets import CallbackSocket, create_link_socket
 from dspark_proto.join.fields import JoinError
 from dspark_proto.transports.dialer import has_name
@@ -30,7 +30,7 @@ class Connection:
     """An attempt to reach the owner of `host_key` at `address`. `keys` are this machine's public and secret key."""
 
     def __init__(
-        self, context: zmq.Context[zmq.Socket[bytes]], keys: tuple[bytes, bytes], host_key: bytes, address: Place
+        self, context: zmq.Context[zmq.Socket[bytes]], keys: tuple[bytes, bytes], host_key: bytes, address: HostAddress
     ) -> None:
         self.address = address
         self.is_refused = False
@@ -50,7 +50,7 @@ class Connection:
         self._monitor = CallbackSocket(monitor, self._on_monitor_event)
         self._connect_task = asyncio.create_task(self._connect(address))
 
-    async def _connect(self, address: Place) -> None:
+    async def _connect(self, address: HostAddress) -> None:
         try:
             # ZeroMQ would resolve a name in its only I/O thread, and so block the attempts at all other addresses.
             if has_name(address.endpoint):
@@ -84,9 +84,9 @@ class Connection:
         self._monitor.close()
 
 
-async def _resolve_name(address: Place) -> Place:
+async def _resolve_name(address: HostAddress) -> HostAddress:
     """Return `address` with an IP address in place of its host name, preferring IPv4."""
     results = await asyncio.get_running_loop().getaddrinfo(address.host, None)
     ipv4_results = [result for result in results if result[0] == socket.AF_INET]
     _, _, _, _, socket_address = (ipv4_results or results)[0]
-    return Place(str(socket_address[0]), address.port)
+    return HostAddress(str(socket_address[0]), address.port)

@@ -18,7 +18,7 @@ import psutil
 import zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from dspark.pairing.places import EVERYWHERE, MAX_LINK_PORT, Place
+from dspark.pairing.addresses import ALL_INTERFACES, MAX_LINK_PORT, HostAddress
 from dspark.process import logs
 
 logger = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ _RESOLVE_TIMEOUT_MS = 3000
 _CLOUD_METADATA_IP = "169.254.169.254"
 
 
-def own_addresses(host: str = EVERYWHERE) -> list[str]:
+def local_addresses(host: str = ALL_INTERFACES) -> list[str]:
     """Return the IPv4 addresses at which other machines may reach a socket that is bound to `host`."""
     interfaces_up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
     ips = set()
@@ -40,15 +40,15 @@ def own_addresses(host: str = EVERYWHERE) -> list[str]:
         for entry in entries:
             if interface in interfaces_up and entry.family == socket.AF_INET and not entry.address.startswith("127."):
                 ips.add(entry.address)
-    return sorted(ips if host in (EVERYWHERE, "::") else ips & {host})
+    return sorted(ips if host in (ALL_INTERFACES, "::") else ips & {host})
 
 
-async def announce(address: Place, get_properties: Callable[[], Mapping[str, str]]) -> None:
+async def announce(address: HostAddress, get_properties: Callable[[], Mapping[str, str]]) -> None:
     """Announce a host until cancelled, and start over whenever its IP addresses or its properties change."""
     await _repeat_forever(lambda: _announce_until_change(address, get_properties))
 
 
-async def search(key: str, value: str, candidates: list[Place]) -> None:
+async def search(key: str, value: str, candidates: list[HostAddress]) -> None:
     """Search until cancelled, and keep in `candidates` the latest hosts whose property `key` has this `value`."""
     await _repeat_forever(lambda: _browse(key, value, candidates))
 
@@ -63,8 +63,8 @@ async def _repeat_forever(work: Callable[[], Awaitable[None]]) -> None:
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _announce_until_change(address: Place, get_properties: Callable[[], Mapping[str, str]]) -> None:
-    ips = own_addresses(address.host)
+async def _announce_until_change(address: HostAddress, get_properties: Callable[[], Mapping[str, str]]) -> None:
+    ips = local_addresses(address.host)
     properties = dict(get_properties())
     async with _open_mdns(ips) as mdns:
         if mdns is not None:
@@ -80,16 +80,16 @@ async def _announce_until_change(address: Place, get_properties: Callable[[], Ma
             )
             broadcast = await mdns.async_register_service(info, cooperating_responders=True)
             await broadcast
-        while ips == own_addresses(address.host) and properties == get_properties():
+        while ips == local_addresses(address.host) and properties == get_properties():
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _browse(key: str, value: str, candidates: list[Place]) -> None:
+async def _browse(key: str, value: str, candidates: list[HostAddress]) -> None:
     """Run one mDNS browser for a limited time, or until this machine's IP addresses change.
 
     A browser queries less and less often, and misses what is announced while the machine sleeps. A new one asks again.
     """
-    ips = own_addresses()
+    ips = local_addresses()
     async with _open_mdns(ips) as mdns, asyncio.TaskGroup() as resolvers:
 
         def on_service(name: str, state_change: zeroconf.ServiceStateChange, **_: object) -> None:
@@ -101,14 +101,14 @@ async def _browse(key: str, value: str, candidates: list[Place]) -> None:
         try:
             for _ in range(_POLLS_PER_BROWSER):
                 await asyncio.sleep(POLL_INTERVAL_S)
-                if ips != own_addresses():
+                if ips != local_addresses():
                     break
         finally:
             if browser is not None:
                 await browser.async_cancel()
 
 
-async def _resolve(mdns: AsyncZeroconf, name: str, key: str, value: str, candidates: list[Place]) -> None:
+async def _resolve(mdns: AsyncZeroconf, name: str, key: str, value: str, candidates: list[HostAddress]) -> None:
     """Add the addresses of the service `name` to `candidates`, if its property `key` has this `value`."""
     with suppress(zeroconf.Error):  # anyone can announce a malformed name
         info = AsyncServiceInfo(SERVICE_TYPE, name)
@@ -118,7 +118,7 @@ async def _resolve(mdns: AsyncZeroconf, name: str, key: str, value: str, candida
         if not info.port or info.port > MAX_LINK_PORT:
             return
         for ip in info.parsed_addresses(zeroconf.IPVersion.V4Only):
-            address = Place(ip, info.port)
+            address = HostAddress(ip, info.port)
             if _is_safe_to_dial(ip) and address not in candidates:
                 candidates.append(address)
                 del candidates[:-MAX_CANDIDATES]

@@ -24,10 +24,10 @@ import zmq
 
 from dspark.errors import UserError
 from dspark.pairing import discovery
+from dspark.pairing.addresses import HostAddress, parse_address
 from dspark.pairing.connection import Connection
 from dspark.pairing.invitation import PairingClient
 from dspark.pairing.link import Link, Service
-from dspark.pairing.places import Place, read_place
 from dspark.pairing.sockets import LoopThread
 from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
 from dspark_proto.join.fields import JoinError, Part
@@ -38,7 +38,7 @@ from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
 
-SEARCH_S = 10.0
+SEARCH_TIMEOUT_S = 10.0
 """How long the guest searches for the host that has a code."""
 SEARCH_AFTER_REFUSAL_S = 2.0
 """How long the search continues after a machine has refused the code, in case that machine was an impostor."""
@@ -55,11 +55,11 @@ _PAIR_AGAIN_HINT = "run `dspark serve --invite` there, and `dspark join CODE` he
 
 
 @dataclass(frozen=True, slots=True)
-class Linked:
+class Connected:
     """The event that the link to the host `name` is up. `is_new` says that this link has completed the pairing."""
 
     name: str
-    place: Place
+    address: HostAddress
     is_new: bool = False
 
 
@@ -71,7 +71,7 @@ class Disconnected:
     reason: str
 
 
-Event = Linked | Disconnected | Task | UserError
+Event = Connected | Disconnected | Task | UserError
 """What a guest reports to its owner. A UserError means that the guest has given up."""
 
 
@@ -85,7 +85,7 @@ class Guest:
         self._dialer = _Dialer(store, services, on_event)
         self._loop = LoopThread()
 
-    def start(self, host: Pairing | Code, given_address: Place | None) -> None:
+    def start(self, host: Pairing | Code, given_address: HostAddress | None) -> None:
         """Pair first if `host` is a code, and keep a link up from then on. `given_address` comes from the user."""
         self._loop.call_soon(self._dialer.start, host, given_address)
 
@@ -124,7 +124,7 @@ class _Dialer:
         self._connections: list[Connection] = []
         self._replaced_at_s = -math.inf
 
-    def start(self, host: Pairing | Code, given_address: Place | None) -> None:
+    def start(self, host: Pairing | Code, given_address: HostAddress | None) -> None:
         self._main_task = asyncio.create_task(self._run(host, given_address))
 
     def set_status(self, status: Status) -> None:
@@ -138,9 +138,9 @@ class _Dialer:
         else:
             self.link.attach(local, service, digest, offset)
 
-    async def _run(self, host: Pairing | Code, given_address: Place | None) -> None:
+    async def _run(self, host: Pairing | Code, given_address: HostAddress | None) -> None:
         self._context = zmq.Context()
-        last_address: Place | None
+        last_address: HostAddress | None
         try:
             if isinstance(host, Code):
                 party, last_address = await self._pair(host, given_address)
@@ -148,8 +148,8 @@ class _Dialer:
                 self._pairing = host
                 party = Party(host.public_key, host.name)
                 if given_address is None and host.typed:
-                    given_address = read_place(host.typed)
-                last_address = read_place(host.reached) if host.reached else None
+                    given_address = parse_address(host.typed)
+                last_address = parse_address(host.reached) if host.reached else None
             await self._keep_connected(party, given_address, last_address)
         except UserError as error:
             self._on_event(error)
@@ -161,10 +161,10 @@ class _Dialer:
                 connection.close()
             self._context.destroy()  # `term` would wait forever for the socket of a half-constructed connection
 
-    async def _pair(self, code: Code, given_address: Place | None) -> tuple[Party, Place]:
+    async def _pair(self, code: Code, given_address: HostAddress | None) -> tuple[Party, HostAddress]:
         """Return the identity and the address of the host that knows `code`, or raise UserError."""
         client = PairingClient(code, self._identity)
-        deadline_s = time.monotonic() + SEARCH_S
+        deadline_s = time.monotonic() + SEARCH_TIMEOUT_S
         async with _discover("invitation", str(code.number), enabled=given_address is None) as discovered:
             while time.monotonic() < deadline_s:
                 candidates = [given_address] if given_address else list(discovered)
@@ -182,7 +182,9 @@ class _Dialer:
         )
         raise UserError(client.failure or not_found)
 
-    async def _keep_connected(self, host: Party, given_address: Place | None, last_address: Place | None) -> None:
+    async def _keep_connected(
+        self, host: Party, given_address: HostAddress | None, last_address: HostAddress | None
+    ) -> None:
         """Connect, run the link until it ends, and repeat. Raises UserError when a retry cannot help."""
         first_link_deadline_s = time.monotonic() + FIRST_LINK_TIMEOUT_S
 
@@ -211,7 +213,7 @@ class _Dialer:
                 raise UserError(f"the code is right, but the link to {last_address} fails: {reason}")
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _dial(self, host: Party, addresses: list[Place]) -> Connection | None:
+    async def _dial(self, host: Party, addresses: list[HostAddress]) -> Connection | None:
         """Dial all `addresses` at once, and return the first connection whose peer proves to have the host's key."""
         winner = None
         self._connections.clear()
@@ -236,7 +238,7 @@ class _Dialer:
             self._report_disconnected(host, "it does not answer: start `dspark serve` there")
         return None
 
-    async def _run_link(self, host: Party, connection: Connection, given_address: Place | None) -> JoinError:
+    async def _run_link(self, host: Party, connection: Connection, given_address: HostAddress | None) -> JoinError:
         """Run a link over `connection`, and return the reason why it ended."""
 
         def on_message(message: Part) -> None:
@@ -259,7 +261,7 @@ class _Dialer:
             self.link = None
             link.end(ByeError("leaving"), Bye(reason="leaving"))
 
-    def _on_hello(self, host: Party, address: Place, given_address: Place | None) -> None:
+    def _on_hello(self, host: Party, address: HostAddress, given_address: HostAddress | None) -> None:
         """Store the pairing and the host's addresses. The HELLO shows that the host has stored its side."""
         is_new = self._pairing is None
         try:
@@ -274,7 +276,7 @@ class _Dialer:
                 self._store.update(self._pairing)
             except UserError as error:
                 logger.warning("cannot save the address of %s for the next start: %s", stored.name, error)
-        self._on_event(Linked(stored.name, address, is_new))
+        self._on_event(Connected(stored.name, address, is_new))
 
     def _check_not_revoked(self) -> None:
         if self._pairing is not None and not self._store.has(self._pairing):
@@ -313,9 +315,9 @@ class _Dialer:
 
 
 @asynccontextmanager
-async def _discover(key: str, value: str, *, enabled: bool) -> AsyncIterator[list[Place]]:
+async def _discover(key: str, value: str, *, enabled: bool) -> AsyncIterator[list[HostAddress]]:
     """Yield a list that mDNS fills in the background, with the hosts whose property `key` has this `value`."""
-    candidates: list[Place] = []
+    candidates: list[HostAddress] = []
     if not enabled:
         yield candidates
         return

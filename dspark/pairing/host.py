@@ -27,8 +27,8 @@ import zmq
 from dspark import system
 from dspark.errors import UserError
 from dspark.pairing import codes, discovery, invitation
+from dspark.pairing.addresses import HostAddress
 from dspark.pairing.link import Link, Service
-from dspark.pairing.places import Place
 from dspark.pairing.sockets import CallbackSocket, LoopThread, create_link_socket
 from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
 from dspark.process import logs
@@ -41,7 +41,7 @@ from dspark_proto.join.task import Task
 logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.5
-ARRIVAL_S = 30.0
+FIRST_CONNECT_TIMEOUT_S = 30.0
 """The time within which a guest must connect to the link's port, after it has proved that it knows the code."""
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 """The endpoint at which ZeroMQ asks whether a client may connect (the ZeroMQ Authentication Protocol, RFC 27)."""
@@ -60,7 +60,7 @@ class GuestState:
     status: Status = field(default_factory=Status)
     round_trip_ms: float | None = None
     disconnect_reason: str | None = None
-    offers: tuple[str, ...] = ()
+    last_services: tuple[str, ...] = ()
     """The services that it offered on its latest link, which may have been before this process started."""
 
 
@@ -76,13 +76,13 @@ class Host:
     def __init__(
         self,
         store: Store,
-        address: Place,
+        address: HostAddress,
         services: Mapping[str, Service],
         on_change: Callable[[], None] = lambda: None,
         *,
         invite: bool = False,
     ) -> None:
-        self.place = address
+        self.address = address
         self._loop = LoopThread()
         self._server = _LinkServer(store, address, services, on_change)
         try:
@@ -109,7 +109,7 @@ class Host:
         """Send `task` to all connected guests, and to each one that connects later."""
         self._loop.call_soon(self._server.set_task, task)
 
-    def excuse(self, key: bytes, reason: str) -> None:
+    def exclude_from_drafting(self, key: bytes, reason: str) -> None:
         """Exclude a guest from drafting. In place of each later task, it gets an empty one that gives `reason`."""
         self._loop.call_soon(self._server.exclusion_reasons.update, {key: reason})
 
@@ -153,7 +153,7 @@ class _LinkServer:
     """The implementation of `Host`. Its methods run in the links' thread, and its dicts are keyed by public key."""
 
     def __init__(
-        self, store: Store, address: Place, services: Mapping[str, Service], on_change: Callable[[], None]
+        self, store: Store, address: HostAddress, services: Mapping[str, Service], on_change: Callable[[], None]
     ) -> None:
         self.snapshot: tuple[GuestState, ...] = ()
         """An immutable copy of the guests' states, which other threads read without a lock."""
@@ -245,7 +245,7 @@ class _LinkServer:
 
         assert self._invitation is not None
         guest = self._invitation.guest
-        deadline_s = time.monotonic() + ARRIVAL_S
+        deadline_s = time.monotonic() + FIRST_CONNECT_TIMEOUT_S
         while self._pending_guest is not None and time.monotonic() < deadline_s:
             await asyncio.sleep(0.1)
 
@@ -278,7 +278,7 @@ class _LinkServer:
         for key, pairing in self._pairings.items():
             round_trip_ms = self._links[key].round_trip_ms if key in self._links else None
             state = self._states.get(key) or GuestState(pairing.name, key)
-            self._states[key] = replace(state, round_trip_ms=round_trip_ms, offers=pairing.offers)
+            self._states[key] = replace(state, round_trip_ms=round_trip_ms, last_services=pairing.offers)
         self._publish_snapshot()
 
     def _publish_snapshot(self) -> None:
@@ -339,7 +339,7 @@ class _LinkServer:
     def _on_message(self, key: bytes, ip: str, message: Part) -> None:
         name = self._states[key].name
         if isinstance(message, Hello):
-            self._states[key] = GuestState(name, key, ip, message.services, offers=message.services)
+            self._states[key] = GuestState(name, key, ip, message.services, last_services=message.services)
             if self._pairings[key].offers != message.services:
                 with suppress(UserError):  # at worst, the next start does not wait for this guest as a lender
                     self._store.update(self._pairings[key].model_copy(update={"offers": message.services}))
@@ -359,7 +359,7 @@ class _LinkServer:
             return  # the pairing has been revoked
 
         reason = _explain_disconnect(error)
-        self._states[key] = GuestState(state.name, key, disconnect_reason=reason, offers=state.offers)
+        self._states[key] = GuestState(state.name, key, disconnect_reason=reason, last_services=state.last_services)
         # The log groups repeated lines by their cause. `reason` would not do, because it may quote the guest.
         cause = error.reason if isinstance(error, ByeError) else "fault"
         extra = logs.event("guest_left", guest=state.name, cause=cause)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from dspark.errors import UserError
-from dspark.pairing.places import Place
+from dspark.pairing.addresses import HostAddress
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError
 from dspark_proto.join.messages import Refuse
@@ -39,7 +39,7 @@ def _write_frame(writer: asyncio.StreamWriter, frame: bytes) -> None:
     writer.write(len(frame).to_bytes(2, "little") + frame)
 
 
-async def listen(invitation: Invitation, address: Place, on_guess: Callable[[str], None]) -> asyncio.Server:
+async def listen(invitation: Invitation, address: HostAddress, on_guess: Callable[[str], None]) -> asyncio.Server:
     """Start the host's server on the invitation port of `address`. Raises OSError if the port cannot be bound.
 
     `on_guess` is called with the client's IP address after each guess at the code, whether right or wrong.
@@ -78,7 +78,7 @@ class PairingClient:
         self._code = code
         self._identity = identity
         self._tries_left = pairing.TRIES
-        self._connected_addresses: set[Place] = set()
+        self._connected_addresses: set[HostAddress] = set()
         self._tried_host_keys: set[bytes] = set()
 
     @property
@@ -86,7 +86,7 @@ class PairingClient:
         """Whether any address has accepted a connection."""
         return bool(self._connected_addresses)
 
-    async def try_address(self, address: Place) -> Party | None:
+    async def try_address(self, address: HostAddress) -> Party | None:
         """Return the host at `address` if it knows the code, and else None. Raises UserError when no tries are left."""
         if address in self._connected_addresses:
             return None
@@ -125,7 +125,7 @@ class PairingClient:
         return exchange.confirmed(await _read_frame(reader))
 
 
-def _explain_unreachable(address: Place, error: OSError) -> str:
+def _explain_unreachable(address: HostAddress, error: OSError) -> str:
     if isinstance(error, ConnectionRefusedError):
         return f"{address.host} has no open invitation. A code is good once, and for ten minutes: {_NEW_CODE_HINT}"
     why = error.strerror or "no answer"
@@ -133,7 +133,7 @@ def _explain_unreachable(address: Place, error: OSError) -> str:
     return f"{address.host}: {why}: check the address, and open TCP ports {ports} in its firewall"
 
 
-def _explain_refusal(address: Place, refusal: Refuse) -> str:
+def _explain_refusal(address: HostAddress, refusal: Refuse) -> str:
     compare_hint = "compare it with that machine's screen"
     match refusal.reason:
         case "version":

@@ -35,7 +35,7 @@ from dspark_proto.join.fields import Name
 
 logger = logging.getLogger(__name__)
 
-FOLDER = "DSPARK_PAIRINGS"
+FOLDER_VARIABLE = "DSPARK_PAIRINGS"
 _NOTE_SUFFIX = ".note"
 _NOTE_FIELDS = {"typed", "reached", "offers"}
 Role = Literal["host", "guest"]
@@ -76,7 +76,7 @@ def machine_name() -> str:
 
 def default_folder() -> Path:
     config_folder = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "dspark", "pairings")
-    return Path(os.path.expanduser(os.environ.get(FOLDER) or config_folder))
+    return Path(os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or config_folder))
 
 
 def _is_missing(path: Path) -> bool:
@@ -218,5 +218,5 @@ class Store:
             system.PrivateFolder(self.folder).close()
             yield
         except OSError as error:
-            remedy = f"make it yours alone, or name another folder in {FOLDER}"
+            remedy = f"make it yours alone, or name another folder in {FOLDER_VARIABLE}"
             raise UserError(f"{self.folder}: {error.strerror}: {remedy}") from None

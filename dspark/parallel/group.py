@@ -24,7 +24,7 @@ from dspark.native import step_library
 from dspark.parallel import shared_memory
 from dspark.parallel.connection import Connection, OutOfStepError
 from dspark.parallel.heartbeats import STOPPED, Heartbeats
-from dspark.parallel.rendezvous import Meeting
+from dspark.parallel.rendezvous import Membership
 from dspark.parallel.system import System
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class RankGroup:
     """
 
     def __init__(
-        self, meeting: Meeting, load_deadline_s: float, step_deadline_s: float, system: System | None = None
+        self, meeting: Membership, load_deadline_s: float, step_deadline_s: float, system: System | None = None
     ) -> None:
         self.rank = meeting.rank
         self.size = len(meeting.hosts)
@@ -122,7 +122,7 @@ class RankGroup:
                 self._leading = True
                 self._next_step()
                 for connection in self._work:
-                    self._over(connection, connection.send, plan)
+                    self._transfer(connection, connection.send, plan)
             yield
         except Exception as error:
             self.heartbeats.end(f"{self.heartbeats.name(self.rank)} failed: {type(error).__name__}: {error}")
@@ -153,7 +153,7 @@ class RankGroup:
             while (has_come := selector.select(_IDLE_S)) or not self.leaving or self.heartbeats.draining:
                 if has_come:
                     self._next_step()
-                    yield self._over(leader, partial(leader.receive, limit=_MAX_PLAN_BYTES), decoder)
+                    yield self._transfer(leader, partial(leader.receive, limit=_MAX_PLAN_BYTES), decoder)
                 else:
                     self.on_idle()
 
@@ -228,15 +228,15 @@ class RankGroup:
         views = [part.data for part in parts.reshape(self.size, -1).view(np.uint8)]
         sends_first = self.rank > 0 or len(views[0]) <= _SOCKET_BUFFER_BYTES
         for connection in self._work if sends_first else ():
-            self._over(connection, connection.send_array, views[self.rank])
+            self._transfer(connection, connection.send_array, views[self.rank])
         for rank, view in enumerate(views):
             if rank != self.rank:
                 connection = self._work[0 if self.rank else rank - 1]
-                self._over(connection, connection.receive_array, view)
+                self._transfer(connection, connection.receive_array, view)
         for connection in () if self.rank else self._work:
             for rank in range(1 if sends_first else 0, self.size):
                 if rank != connection.peer:
-                    self._over(connection, connection.send_array, views[rank])
+                    self._transfer(connection, connection.send_array, views[rank])
 
     def _vote(self, vote: bool) -> bool:
         """Wait for all ranks, and return whether all voted True. This uses TCP, where the load deadline applies."""
@@ -267,7 +267,7 @@ class RankGroup:
 
     # Failure.
 
-    def _over(self, connection: Connection, transfer: Callable[[Any, int], Result], what: object) -> Result:
+    def _transfer(self, connection: Connection, transfer: Callable[[Any, int], Result], what: object) -> Result:
         try:
             return transfer(what, self.step)
         except OutOfStepError as error:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from dspark.parallel.connection import Connection
-from dspark.parallel.rendezvous import Meeting
+from dspark.parallel.rendezvous import Membership
 from dspark.parallel.system import System
 
 STOPPED = "rank 0 was stopped"
@@ -25,7 +25,7 @@ _DRAINING_BEAT = b"\r"
 class Heartbeats:
     """Watches the other ranks, and ends the group if one is silent for longer than `silence_s`."""
 
-    def __init__(self, meeting: Meeting, silence_s: float, system: System) -> None:
+    def __init__(self, meeting: Membership, silence_s: float, system: System) -> None:
         self.silence_s = silence_s
         self.draining = False
         """Whether rank 0 is finishing its last requests. The other ranks learn it from the next heartbeat."""

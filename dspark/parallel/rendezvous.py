@@ -34,7 +34,7 @@ _RETRY_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Applicant:
+class RankInfo:
     """One rank's settings for the rendezvous. `facts` must be equal on all ranks, and have names that users know."""
 
     rank: int
@@ -45,7 +45,7 @@ class Applicant:
 
 
 @dataclass(frozen=True, slots=True)
-class Meeting:
+class Membership:
     """The result of the rendezvous: each rank's host name, and the connections for work and for heartbeats.
 
     Rank 0 has connections to all other ranks, in rank order. Each other rank has one of each kind, to rank 0.
@@ -111,7 +111,7 @@ def _listen_by_name(name: str, port: int) -> socket.socket:
     return socket.create_server(("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both)
 
 
-def gather(listener: socket.socket, me: Applicant, check: Callable[[], None] = lambda: None) -> Meeting:
+def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = lambda: None) -> Membership:
     """Wait on rank 0 until all other ranks have joined. `check` is polled, and may raise to abort the wait.
 
     Raises UserError for ranks that differ, GroupBrokenError that names those that did not come.
@@ -147,11 +147,11 @@ def gather(listener: socket.socket, me: Applicant, check: Callable[[], None] = l
     for connection, hello in arrived.values():
         with suppress(OSError):  # the heartbeats will report it
             connection.send(_Answer(_proof(me, 0, hello.nonce), hosts))
-    return Meeting(0, epoch, hosts, *([arrived[rank, kind][0] for rank in others] for kind in (False, True)))
+    return Membership(0, epoch, hosts, *([arrived[rank, kind][0] for rank in others] for kind in (False, True)))
 
 
 def _greet(
-    accepted: socket.socket, epoch: str, me: Applicant, greeted: queue.SimpleQueue[tuple[Connection, _Hello]]
+    accepted: socket.socket, epoch: str, me: RankInfo, greeted: queue.SimpleQueue[tuple[Connection, _Hello]]
 ) -> None:
     nonce = secrets.token_bytes(16)
     try:
@@ -170,7 +170,7 @@ def _greet(
         _refuse(connection, UserError("--secret-file: rank 0 has another secret, or none: give all ranks the same"))
 
 
-def _admit(connection: Connection, hello: _Hello, arrived: _Arrived, me: Applicant) -> None:
+def _admit(connection: Connection, hello: _Hello, arrived: _Arrived, me: RankInfo) -> None:
     for gone in [key for key, (earlier, _) in arrived.items() if _has_left(earlier)]:
         arrived.pop(gone)[0].socket.close()
     key = hello.rank, hello.for_heartbeats
@@ -204,11 +204,11 @@ def _refuse(connection: Connection, error: Exception) -> None:
         connection.send(_Answer(refusal=str(error), is_temporary=isinstance(error, GroupBrokenError)))
 
 
-def _proof(me: Applicant, prover: int, nonce: bytes) -> bytes:
+def _proof(me: RankInfo, prover: int, nonce: bytes) -> bytes:
     return hmac.digest(me.secret, b"dspark rank %d " % prover + nonce, "sha256")
 
 
-def join(address: str, port: int, me: Applicant) -> Meeting:
+def join(address: str, port: int, me: RankInfo) -> Membership:
     """Connect another rank to rank 0, retrying until the deadline. Raises the same errors as `gather`."""
     until = time.monotonic() + me.deadline_s
     while True:
@@ -223,7 +223,7 @@ def join(address: str, port: int, me: Applicant) -> Meeting:
             time.sleep(_RETRY_S)
 
 
-def _apply(address: str, port: int, me: Applicant, until: float) -> Meeting:
+def _apply(address: str, port: int, me: RankInfo, until: float) -> Membership:
     nonce = secrets.token_bytes(16)
     connections = []
     with ExitStack() as opened:
@@ -241,4 +241,4 @@ def _apply(address: str, port: int, me: Applicant, until: float) -> Meeting:
             if not hmac.compare_digest(answer.proof, _proof(me, 0, nonce)):
                 raise UserError(f"--master-addr {address}: whoever listens there lacks the secret: give rank 0's")
         opened.pop_all()
-    return Meeting(me.rank, challenge.epoch, answer.hosts, connections[:1], connections[1:])
+    return Membership(me.rank, challenge.epoch, answer.hosts, connections[:1], connections[1:])

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 ALARM = "certificate_ending"
 NOTICE = timedelta(days=30)
-LOOK_EVERY_S = 60.0
+CHECK_INTERVAL_S = 60.0
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.S)
 _SEQUENCE = 0x30
@@ -47,7 +47,7 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
     return found
 
 
-def first_end(files: TlsFiles) -> tuple[datetime, Path] | None:
+def earliest_expiry(files: TlsFiles) -> tuple[datetime, Path] | None:
     """Return the earliest expiry among this side's certificates and authorities, and the file that has it."""
     ends: list[tuple[datetime, Path]] = []
     for path in (files.certificate, files.ca):
@@ -66,7 +66,7 @@ def warning(end: datetime, whose: object) -> str | None:
 
 
 @contextmanager
-def watched(files: TlsFiles | None, alarms: Alarms) -> Iterator[None]:
+def watch_expiry(files: TlsFiles | None, alarms: Alarms) -> Iterator[None]:
     """Keep the alarm, and a gauge of the earliest end, up to date for the block's duration."""
     if files is None:
         yield
@@ -77,12 +77,12 @@ def watched(files: TlsFiles | None, alarms: Alarms) -> Iterator[None]:
     stop = threading.Event()
 
     def check() -> None:
-        if found := first_end(files):
+        if found := earliest_expiry(files):
             gauge.set(found[0].timestamp())
             alarms.set(ALARM, warning(*found))
 
     def check_periodically() -> None:
-        while not stop.wait(LOOK_EVERY_S):
+        while not stop.wait(CHECK_INTERVAL_S):
             check()
 
     check()

@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 IDLE_S = 5.0
 """How long a device may be idle before it is probed, so that no request has to discover a failure."""
-DOUBT_S = 0.1
+MIN_PROBE_INTERVAL_S = 0.1
 """The minimum time between two probes. Each synchronizes the device, and a full worker refuses steps all the time."""
 
 
@@ -61,7 +61,7 @@ def if_memory_allows(transfer: Callable[..., object], *arguments: object) -> Any
 
 
 @contextmanager
-def memory_explained() -> Iterator[None]:
+def explain_out_of_memory() -> Iterator[None]:
     """Turn an out-of-memory error of torch in the block into a UserError that names the remedies."""
     try:
         yield
@@ -96,7 +96,7 @@ def check(device: str) -> None:
 
 
 @contextmanager
-def blamed(device: str) -> Iterator[None]:
+def probe_on_error(device: str) -> Iterator[None]:
     """Probe `device` if the block raises an exception, and raise DeviceFailedError instead if the device has failed."""
     try:
         yield
@@ -116,13 +116,13 @@ class DeviceWatch:
         self._successes = self._failures = 0
         self._probed_at_s = self._alive_at_s = now_s()
 
-    def look(self, successes: int = 0, failures: int = 0) -> None:
+    def poll(self, successes: int = 0, failures: int = 0) -> None:
         """Probe the device if that is due. Call it in every step, with running totals. Raises DeviceFailedError."""
         now = self._now_s()
         if successes != self._successes:
             self._successes = successes
             self._alive_at_s = now
-        is_suspect = failures != self._failures and now - self._probed_at_s >= DOUBT_S
+        is_suspect = failures != self._failures and now - self._probed_at_s >= MIN_PROBE_INTERVAL_S
         if is_suspect or now - self._alive_at_s >= IDLE_S:
             self._failures = failures
             self._probed_at_s = now

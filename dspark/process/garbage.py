@@ -16,7 +16,7 @@ _LOADING_THRESHOLD = 20_000
 
 
 @contextmanager
-def whole_process() -> Iterator[None]:
+def defer_collection() -> Iterator[None]:
     """Collect rarely while a command starts, and skip the collection at exit. Wrap the whole command in this.
 
     Collecting would take a fifth of the import time, and as long again at exit.
@@ -35,7 +35,7 @@ def _skip_final_collection() -> None:
 
 
 @contextmanager
-def only_new_objects() -> Iterator[None]:
+def freeze_existing_objects() -> Iterator[None]:
     """Freeze all existing objects during the block, so that the collector scans only new ones.
 
     A full collection would walk through every module and the tokenizer, and stall all streams for 80 ms or more. The

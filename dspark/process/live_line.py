@@ -81,7 +81,7 @@ def repeated(act: Callable[[], object]) -> Iterator[None]:
 
 
 @contextmanager
-def shown(text: Callable[[], str]) -> Iterator[None]:
+def show(text: Callable[[], str]) -> Iterator[None]:
     """Keep `text()` on the screen for the block's duration, if standard output is a terminal and the log is text."""
     if not sys.stdout.isatty() or logs.is_json():
         yield

@@ -10,7 +10,7 @@ from typing import Any
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
-def cards() -> list[dict[str, Any]]:
+def list_gpus() -> list[dict[str, Any]]:
     """Return the `index`, the `uuid`, and the `total` and `free` bytes of VRAM of each GPU.
 
     Both sizes are None for a GPU that shares the host's memory, as on a DGX Spark.
@@ -37,4 +37,4 @@ def names_in(setting: str) -> list[str]:
 
 def visible() -> list[str]:
     """Return the indices or UUIDs of the GPUs that this process may use, in CUDA's order."""
-    return names_in(os.environ[VISIBLE]) if VISIBLE in os.environ else [card["index"] for card in cards()]
+    return names_in(os.environ[VISIBLE]) if VISIBLE in os.environ else [card["index"] for card in list_gpus()]

@@ -38,7 +38,7 @@ def pip(verb: str, *words: str) -> list[str]:
 _ONLY_OF_PIP = ("--no-warn-conflicts", "--yes")
 
 
-def as_typed(words: Sequence[str]) -> str:
+def quote_command(words: Sequence[str]) -> str:
     """Quote a command for the user's shell. Windows' shells have no single quotes, and also interpret < and >."""
     if system.IS_POSIX:
         return shlex.join(words)
@@ -46,7 +46,7 @@ def as_typed(words: Sequence[str]) -> str:
 
 
 def install_command(*words: str) -> str:
-    return as_typed(pip("install", *words))
+    return quote_command(pip("install", *words))
 
 
 def torch_command() -> str:
@@ -73,7 +73,7 @@ def need_torch(what: str) -> None:
 
 
 @contextmanager
-def torch_explained(what: str) -> Iterator[None]:
+def explain_missing_torch(what: str) -> Iterator[None]:
     """An import of torch that fails in the block becomes UserError."""
     try:
         yield

@@ -11,7 +11,7 @@ from dspark.system import termination_signals
 
 
 @contextmanager
-def left_on_signals() -> Iterator[None]:
+def exit_on_signals() -> Iterator[None]:
     """Raise SystemExit in the block when a termination signal arrives, so that the caller can stop its children."""
 
     def leave(number: int, frame: object) -> None:

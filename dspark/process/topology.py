@@ -32,7 +32,7 @@ class Core(NamedTuple):
     speed: float = 1
 
 
-def usual_threads() -> int:
+def default_threads() -> int:
     """Return the default number of compute threads, which is one for each of the fastest cores.
 
     A CPU quota caps it, because more threads would only be throttled in the middle of a matrix product.

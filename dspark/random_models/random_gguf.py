@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from dspark.errors import UserError
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
-from dspark.process.signals import left_on_signals
+from dspark.process.signals import exit_on_signals
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
 from dspark.random_models.published_sizes import MODELS, Model
@@ -102,7 +102,7 @@ def write(file: Path, model: Model, mix: str, log: Callable[[str], None], *, hol
         tokenizer = _tokenizer(model)
         blocks = RandomBlocks()
         done = 0
-        with left_on_signals():
+        with exit_on_signals():
             try:
                 _write_header(part, model, mix, tokenizer)
                 with part.open("r+b") as out:
@@ -154,7 +154,7 @@ def _tokenizer(model: Model) -> GgufTokenizer:
     """Return the embedded target's tokenizer, which gives realistic token counts, padded with made-up words."""
     base = GgufFile(embedded_gguf()).tokenizer()
     if model.thinks:
-        markers = list(tiny_hybrid.MARKS)
+        markers = list(tiny_hybrid.MARKERS)
         roles = base.token_types + [gguf.TokenType.USER_DEFINED] * len(markers)
         base = replace(base, tokens=base.tokens + markers, token_types=roles, chat_template=tiny_hybrid.TEMPLATE)
     words = [f"\u0120w{token}" for token in range(len(base.tokens), model.vocab)]

@@ -22,7 +22,7 @@ from dspark.models.files.weight_files import SINGLE
 from dspark.random_models.pair_tokenizer import pair_tokenizer
 
 SPECIALS = ("<|endoftext|>", "<|im_end|>", "<|im_start|>")
-MARKS = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<tool_response>", "</tool_response>")
+MARKERS = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<tool_response>", "</tool_response>")
 """The markers that are one token each, but decode to visible text."""
 TEMPLATE = r"""
 {%- set last = namespace(question=0) %}
@@ -206,7 +206,7 @@ def _write_tokenizer(directory: Path, vocab_size: int) -> None:
     """256 bytes, the specials, the marks, and fillers."""
     tokenizer = pair_tokenizer(sorted(pre_tokenizers.ByteLevel.alphabet()), [])
     tokenizer.add_special_tokens(list(SPECIALS))
-    tokenizer.add_tokens(list(MARKS))
+    tokenizer.add_tokens(list(MARKERS))
     tokenizer.add_special_tokens([f"<|extra{n}|>" for n in range(vocab_size - tokenizer.get_vocab_size())])
     tokenizer.save(str(directory / "tokenizer.json"))
     (directory / "tokenizer_config.json").write_text(json.dumps({"chat_template": TEMPLATE, "eos_token": SPECIALS[1]}))

@@ -82,7 +82,7 @@ class CompiledGrammar(Grammar, Protocol):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class StandIn:
+class SubstitutedToken:
     """The state after a sampled token that the engine replaces with `token`.
 
     Any later drafts of the round are verified against `state`, and then dropped.

@@ -172,12 +172,12 @@ class EditState:
         outside = grammar is not None and not grammar.allowed()[token]
         return outside or (forbidden is not None and bool(forbidden[token])) or token in self._banned()
 
-    def forced(self, most: int) -> list[int]:
+    def forced(self, max_tokens: int) -> list[int]:
         """The next tokens, as long as the grammar allows only one and nothing bans it; none after an end."""
         tokens: list[int] = []
         state = self
         with suppress(GrammarError):  # it comes again when that row is edited
-            while len(tokens) < most and state.grammar is not None and not state.grammar.costly:
+            while len(tokens) < max_tokens and state.grammar is not None and not state.grammar.costly:
                 allowed = state.grammar.allowed()
                 token = int(allowed.argmax())
                 if np.count_nonzero(allowed) != 1 or state.bans(token):

@@ -46,19 +46,19 @@ def owner_of(slot: int, size: int) -> int:
     return slot % size
 
 
-def judge(group: Group, slots: Sequence[int], judge_one: Callable[[int], Verdict]) -> list[Outcome]:
+def verify_requests(group: Group, slots: Sequence[int], verify_one: Callable[[int], Verdict]) -> list[Outcome]:
     """Outcomes of all requests, in the order of ``slots``, on all ranks.
 
     Args:
         slots: the slot of every request of this step, equal on all ranks; may be empty.
-        judge_one: verifies the request at an index of ``slots``; called for this rank's requests only, in order.
+        verify_one: verifies the request at an index of ``slots``; called for this rank's requests only, in order.
     """
     reasons: dict[int, Refusal] = {}
     mine = np.zeros((len(slots), 3), dtype=np.int64)
     owners = [owner_of(slot, group.size) for slot in slots]
     for index, owner in enumerate(owners):
         if owner == group.rank:
-            mine[index] = _judged(judge_one, index, reasons)
+            mine[index] = _judged(verify_one, index, reasons)
     gathered = group.all_gather(mine)
     return [_outcome(gathered[owner, index], owner, reasons.get(index)) for index, owner in enumerate(owners)]
 

@@ -12,10 +12,10 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.startup.memory_use import Memory
-from dspark.startup.pair import Described
+from dspark.startup.pair import DescribedTarget
 
 
-def admit(target: Described, installed: Memory) -> None:
+def admit(target: DescribedTarget, installed: Memory) -> None:
     """Raise ModelConfigError, with a remedy, if the target's weights exceed the installed memory."""
     engine = target.engine
     footprint = engine.footprint()

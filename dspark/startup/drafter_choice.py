@@ -34,7 +34,14 @@ from dspark.models.description import Description
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.startup.siblings import Sibling, sibling_of, small_models
-from dspark.startup.speculative import SHIPPED, SUFFIX, TRAINING_HINT, NoDrafterError, SpeculativeConfig, model_mark
+from dspark.startup.speculative import (
+    SHIPPED,
+    SUFFIX,
+    TRAINING_HINT,
+    NoDrafterError,
+    SpeculativeConfig,
+    model_fingerprint,
+)
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import TargetOutline, open_outline
 
@@ -69,7 +76,7 @@ def choose(
     *,
     has_workers: bool | None = None,
     outline: TargetOutline | None = None,
-    beside: ModelEngine | None = None,
+    target_engine: ModelEngine | None = None,
 ) -> tuple[SpeculativeConfig, DrafterSpec | None]:
     """Choose a verifier's drafter, and tell the user through `say`.
 
@@ -91,13 +98,13 @@ def choose(
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted, None
     try:
-        model, spec = _usual(
+        model, spec = _find_default_drafter(
             target_name,
             _Reporter(say, _DRAFTER_OPTION),
             outline,
             chosen_separately=bool(has_workers),
             without_workers=has_workers is False,
-            target_engine=beside,
+            target_engine=target_engine,
         )
         return wanted.model_copy(update={"model": model}), spec
     except DraftModelUnavailableError as error:
@@ -109,7 +116,7 @@ def choose(
     return wanted.model_copy(update={"method": SUFFIX}), None
 
 
-def usual_drafter(
+def default_drafter(
     target_name: str,
     option: str,
     say: Callable[[str], None] = _say_nothing,
@@ -120,17 +127,19 @@ def usual_drafter(
 
     Messages quote `option` as the way to name another drafter. `outline` is the target, if it is already open.
     """
-    name, _ = _usual(target_name, _Reporter(say, option), outline, revision=revision, chosen_separately=True)
+    name, _ = _find_default_drafter(
+        target_name, _Reporter(say, option), outline, revision=revision, chosen_separately=True
+    )
     return name
 
 
 def needs_worker(wanted: SpeculativeConfig, target_name: str, target: TargetOutline) -> bool:
     """Return whether `choose` would pick a drafter that runs in a worker, even for a verifier without workers."""
     if wanted.method or wanted.model or not wanted.enabled:
-        return wanted.enabled and not wanted.copies_only
+        return wanted.enabled and not wanted.is_prompt_lookup
     if deepseek_v4.inside(target_name, None, target):
         return True
-    return sibling_of(target) is not None or model_mark(target) in SHIPPED or has_mtp_head(target_name, target)
+    return sibling_of(target) is not None or model_fingerprint(target) in SHIPPED or has_mtp_head(target_name, target)
 
 
 def has_mtp_head(target_name: str, target: TargetOutline) -> bool:
@@ -143,7 +152,7 @@ def cached_name(model: Sibling) -> str | None:
     return next(filter(hub.is_cached, model.names), None)
 
 
-def _usual(
+def _find_default_drafter(
     target_name: str,
     reporter: _Reporter,
     outline: TargetOutline | None,
@@ -162,7 +171,7 @@ def _usual(
 
     # 2. A DSpark drafter that ships with dspark.
     target = outline or open_outline(target_name)
-    shipped = SHIPPED.get(model_mark(target))
+    shipped = SHIPPED.get(model_fingerprint(target))
     if shipped is not None:
         reporter.announce("the bundled DSpark drafter for this model")
         return str(shipped), None
@@ -184,16 +193,16 @@ def _usual(
     *preferred, last_resort = _list_draft_models(target, reporter.option, only_sibling=without_workers)
     for model in preferred:
         try:
-            return _small_model(model, target, reporter, chosen_separately)
+            return _read_draft_model(model, target, reporter, chosen_separately)
         except DraftModelUnavailableError as error:
             reporter.say(f"warning: trying another draft model, because {error}")
-    return _small_model(last_resort, target, reporter, chosen_separately)
+    return _read_draft_model(last_resort, target, reporter, chosen_separately)
 
 
 def _read_requested_mtp_head(target_name: str, target: TargetOutline, say: Callable[[str], None]) -> DrafterSpec:
     """Read the MTP head that the user has asked for. A missing or unusable head is an error here."""
-    if finding.may_bring(mtp.METHOD, target):
-        graph = on_llama_cpp.inside(mtp.METHOD, target_name, target)
+    if finding.may_bundle(mtp.METHOD, target):
+        graph = on_llama_cpp.read_bundled(mtp.METHOD, target_name, target)
         say(f"{_DRAFTS_COME_FROM} the {graph.words}")
         return graph
     head = mtp.inside(target_name, target)
@@ -239,9 +248,9 @@ def _find_llama_cpp_drafter(
     methods = finding.METHODS if target_engine else (mtp.METHOD,)
     for method in methods:
         try:
-            if finding.may_bring(method, target, apart=target_engine is None):
-                spec = on_llama_cpp.inside(method, target_name, target, revision)
-                return spec.put_beside(target_engine) if target_engine else spec
+            if finding.may_bundle(method, target, apart=target_engine is None):
+                spec = on_llama_cpp.read_bundled(method, target_name, target, revision)
+                return spec.colocate_with(target_engine) if target_engine else spec
         except NoHeadError:
             continue
         except ModelConfigError as error:
@@ -259,7 +268,7 @@ def _list_draft_models(target: TargetOutline, option: str, *, only_sibling: bool
     return candidates
 
 
-def _small_model(
+def _read_draft_model(
     model: Sibling, target: TargetOutline, reporter: _Reporter, retry_hub: bool
 ) -> tuple[str, DrafterSpec]:
     """Read a draft model and check its tokenizer. Return its name and spec, or raise DraftModelUnavailableError."""
@@ -284,7 +293,7 @@ def _find_downloadable_name(model: Sibling, retry_hub: bool) -> str:
     for name in model.names:
         if Path(name).exists() or not hub.NAME.fullmatch(name):
             return name
-        failure = hub.obstacle(name, ask_again=retry_hub)
+        failure = hub.download_obstacle(name, ask_again=retry_hub)
         if failure is None:
             return name
         reasons.append(f"{name} cannot be downloaded ({failure})")

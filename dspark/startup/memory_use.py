@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dspark.models.engines.footprint import Footprint, Offload, Part
+from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 
 GIB = 1 << 30
 MARGIN_BYTES = GIB
@@ -59,8 +59,10 @@ def gpu_usage(model: Footprint, shape: CacheShape) -> Usage:
 def host_usage(model: Footprint, shape: CacheShape) -> Usage:
     """Return what the model takes of the host's RAM, which includes its layers on a GPU with unified memory."""
     on_gpus = _gpu_part(model)
-    dedicated_share = model.offload.apart if model.offload else 1
-    on_host = Part(model.weight_bytes - on_gpus.weight_bytes * dedicated_share, 1 - on_gpus.cache * dedicated_share)
+    dedicated_share = model.offload.dedicated_fraction if model.offload else 1
+    on_host = OffloadedPart(
+        model.weight_bytes - on_gpus.weight_bytes * dedicated_share, 1 - on_gpus.kv_fraction * dedicated_share
+    )
     usage = _usage(model, on_host, shape, device_count=1)
     saved_state_bytes = shape.slots * model.states_per_slot * model.saved_state_bytes
     return Usage(usage.weight_bytes, usage.kv_bytes + saved_state_bytes)
@@ -72,14 +74,14 @@ def cached_tokens(model: Footprint, shape: CacheShape) -> int:
     A step may exceed the KV pool by a few hundred tokens, which the margins cover.
     """
     all_slots_tokens = shape.slots * min(shape.context_tokens, model.max_context)
-    return min(all_slots_tokens, shape.pool_tokens) if model.pools else all_slots_tokens
+    return min(all_slots_tokens, shape.pool_tokens) if model.has_kv_pool else all_slots_tokens
 
 
 def gpu_overhead_bytes(model: Footprint) -> float:
     """Return the VRAM that the model's process takes in addition to weights and KV cache."""
     if not _gpu_part(model).weight_bytes:
         return 0
-    return model.margins * MARGIN_BYTES * _gpu_count(model)
+    return model.vram_overhead_share * MARGIN_BYTES * _gpu_count(model)
 
 
 def usable_vram_bytes(offload: Offload) -> float:
@@ -97,19 +99,23 @@ def _gpu_count(model: Footprint) -> int:
     return len(model.offload.gpus) if model.offload else 1
 
 
-def _gpu_part(model: Footprint) -> Part:
+def _gpu_part(model: Footprint) -> OffloadedPart:
     """Return the part of the model that the GPUs hold. Until the planner has placed the layers, all of them count."""
     offload = model.offload
     if offload:
         return offload.parts[-1 if offload.layers is None else offload.layers]
-    return Part(model.weight_bytes, 1) if model.on_gpu else Part()
+    return OffloadedPart(model.weight_bytes, 1) if model.on_gpu else OffloadedPart()
 
 
-def _usage(model: Footprint, part: Part, shape: CacheShape, device_count: int) -> Usage:
-    bytes_per_token = part.cache * model.position_bytes
-    if part.cache:
+def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_count: int) -> Usage:
+    bytes_per_token = part.kv_fraction * model.position_bytes
+    if part.kv_fraction:
         bytes_per_token += device_count * model.score_bytes
     # A context that is shorter than the sliding window fills only part of the window's ring buffer.
-    ring_share = min(shape.context_tokens, model.max_context, model.ring) / model.ring if model.ring else 1
-    state_bytes = part.cache * (shape.slots * model.slot_bytes * ring_share + model.spare_bytes)
+    ring_share = (
+        min(shape.context_tokens, model.max_context, model.ring_positions) / model.ring_positions
+        if model.ring_positions
+        else 1
+    )
+    state_bytes = part.kv_fraction * (shape.slots * model.slot_bytes * ring_share + model.spare_bytes)
     return Usage(part.weight_bytes, state_bytes + cached_tokens(model, shape) * bytes_per_token)

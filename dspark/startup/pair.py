@@ -17,11 +17,11 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
 from dspark.startup.speculative import (
     SUFFIX,
-    CopySettings,
     NoDrafterError,
+    PromptLookupSettings,
     ResolvedDrafter,
     SpeculativeConfig,
-    copy_settings,
+    prompt_lookup_settings,
     read_drafter,
 )
 from dspark.targets.outline import SourceOutline
@@ -30,7 +30,7 @@ from dspark_proto.limits import DEPTH_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class Described:
+class DescribedTarget:
     """A target with the engine that will compute it."""
 
     located: LocatedTarget
@@ -42,7 +42,7 @@ class Described:
 class Pair:
     """A target and its drafter, before any weights are loaded."""
 
-    target: Described
+    target: DescribedTarget
     speculative: SpeculativeConfig
     """The --speculative-config, completed with dspark's choice of method and model."""
     drafter: ResolvedDrafter | None
@@ -77,16 +77,16 @@ class Pair:
     def tokenizer(self) -> ChatTokenizer:
         return self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
 
-    def lookup_settings(self, beside_drafter: bool) -> CopySettings | None:
+    def lookup_settings(self, beside_drafter: bool) -> PromptLookupSettings | None:
         """Return the settings of prompt lookup, limited to the depth that the engine can roll back."""
-        settings = copy_settings(self.speculative, beside_drafter)
+        settings = prompt_lookup_settings(self.speculative, beside_drafter)
         if settings is None:
             return None
         return replace(settings, depth=min(settings.depth, _max_depth(self.engine)))
 
 
 def find_pair(
-    target: Described,
+    target: DescribedTarget,
     requested: SpeculativeConfig,
     say: Callable[[str], None],
     *,
@@ -116,7 +116,7 @@ def find_pair(
         say,
         has_workers=has_workers,
         outline=target.outline,
-        beside=engine if may_share_process else None,
+        target_engine=engine if may_share_process else None,
     )
     try:
         drafter = read_drafter(chosen, name, engine.description, outline=target.outline, spec=spec)
@@ -160,12 +160,14 @@ def _place_drafter(
     may_share_process = may_use_llama and local_workers == 1
     if isinstance(spec, GraphSpec):
         if may_share_process:
-            return spec if spec.beside else spec.put_beside(engine)
-        spec.check_apart()
+            return spec if spec.beside else spec.colocate_with(engine)
+        spec.check_runs_in_worker()
     elif may_use_llama and isinstance(spec, MtpSpec):
         try:
-            llama_spec = replace(on_llama_cpp.read(str(spec.location), engine.description), reach=spec.reach)
-            return llama_spec.put_beside(engine) if may_share_process else llama_spec
+            llama_spec = replace(
+                on_llama_cpp.read(str(spec.location), engine.description), draft_window=spec.draft_window
+            )
+            return llama_spec.colocate_with(engine) if may_share_process else llama_spec
         except NoHeadError:
             return spec  # the head is in a safetensors checkpoint, which llama.cpp does not read
         except ModelConfigError as error:

@@ -449,7 +449,7 @@ def _describe_layers(requested: Footprint, placed: Footprint) -> GpuLayers | Non
     return GpuLayers(
         offloaded=placed.offload.layers,
         total=len(placed.offload.parts) - 1,
-        device_names=placed.offload.place,
+        device_names=placed.offload.device_names,
         is_planned=requested.offload.layers is None,
     )
 
@@ -467,7 +467,7 @@ def _enlarge_pool(layout: _Layout, shape: CacheShape) -> CacheShape:
     requested_tokens = layout.request.kv_cache_tokens
     all_slots_tokens = shape.slots * shape.context_tokens
     max_tokens = min(all_slots_tokens, given_or(requested_tokens, all_slots_tokens))
-    if not layout.target.pools:  # every slot has its own memory, which step 3 has counted
+    if not layout.target.has_kv_pool:  # every slot has its own memory, which step 3 has counted
         return shape._replace(pool_tokens=max_tokens)
     step_tokens = max(1024, max_tokens // 1024)
     sizes = [*range(shape.context_tokens, max_tokens, step_tokens), max_tokens]

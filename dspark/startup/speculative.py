@@ -5,7 +5,7 @@ The option takes the JSON that vLLM takes, and docs/guides/drafters.md describes
     {"method": "draft_model", "model": "ORG/NAME", "num_speculative_tokens": 5}
 
 `SpeculativeConfig` is what the user asked for. Its method is either a kind of drafter that runs in a worker, or prompt
-lookup (`ngram` or `suffix`), which the verifier does itself. `ResolvedDrafter` and `CopySettings` are what the engine
+lookup (`ngram` or `suffix`), which the verifier does itself. `ResolvedDrafter` and `PromptLookupSettings` are what the engine
 gets.
 
 Invariant: with `num_speculative_tokens` 0 the target runs alone, and no drafter is read, loaded or validated.
@@ -22,9 +22,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
+from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, with_draft_window
 from dspark.drafters.kind import DrafterSpec, drafts_in_passes
 from dspark.drafters.mtp import kind as mtp
-from dspark.drafters.reach import LEAST_REACH, with_reach
 from dspark.drafters.register import METHODS, kind_of
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.files.stored_tensor import as_floats
@@ -38,9 +38,9 @@ SHIPPED = {
     "3b87f8e27335e67fc08f159cabfd2d18f205d6c5b225a6f978153552bf01d559": EMBEDDED_DRAFTER,
     "63e40617963ad8b07a0bf9125bb2e52a362cfea38a508106af0371e21ec836fd": DEFAULT_DRAFTER,
 }
-"""The drafters that ship with dspark, keyed by the `model_mark` of their target."""
+"""The drafters that ship with dspark, keyed by the `model_fingerprint` of their target."""
 
-USUAL_SUPPORT = 32
+DEFAULT_SUPPORT = 32
 """The default support of a draft distribution, which is the number of its entries that a worker sends.
 
 At low temperatures, 32 entries give nearly the acceptance of the whole vocabulary (`dspark bench acceptance`).
@@ -53,10 +53,10 @@ DENSE = int(SupportPolicy.DENSE)
 
 NGRAM = "ngram"
 SUFFIX = "suffix"
-COPY_METHODS = (NGRAM, SUFFIX)
+PROMPT_LOOKUP_METHODS = (NGRAM, SUFFIX)
 """The methods of vLLM that dspark serves by prompt lookup."""
-_ALL_METHODS = (*METHODS, *COPY_METHODS)
-_METHODS_WITHOUT_MODEL = (*COPY_METHODS, mtp.METHOD)
+_ALL_METHODS = (*METHODS, *PROMPT_LOOKUP_METHODS)
+_METHODS_WITHOUT_MODEL = (*PROMPT_LOOKUP_METHODS, mtp.METHOD)
 _METHOD_BY_FIELD_PREFIX = {"prompt_lookup_": NGRAM, "suffix_decoding_": SUFFIX}
 
 TRAINING_HINT = "`dspark train --help` says how to make one"
@@ -120,18 +120,18 @@ class SpeculativeConfig(BaseModel):
             if given and self.method != method:
                 raise ValueError(f'{given[0]}: it belongs to "method": "{method}"')
         for name in ("model", "draft_temperature", "draft_support", "draft_reach"):
-            if self.copies_only and getattr(self, name) is not None:
+            if self.is_prompt_lookup and getattr(self, name) is not None:
                 raise ValueError(f"{name}: the method {self.method} is prompt lookup, which has none: leave it out")
-        if self.draft_reach and self.draft_reach < LEAST_REACH:
-            raise ValueError(f"draft_reach: give at least {LEAST_REACH}, or 0 for the whole text")
+        if self.draft_reach and self.draft_reach < MIN_DRAFT_WINDOW:
+            raise ValueError(f"draft_reach: give at least {MIN_DRAFT_WINDOW}, or 0 for the whole text")
         if self.prompt_lookup_min and self.prompt_lookup_max and self.prompt_lookup_min > self.prompt_lookup_max:
             raise ValueError("prompt_lookup_min: it is larger than prompt_lookup_max")
         return self
 
     @property
-    def copies_only(self) -> bool:
+    def is_prompt_lookup(self) -> bool:
         """Whether the method is prompt lookup, which needs no worker."""
-        return self.method in COPY_METHODS
+        return self.method in PROMPT_LOOKUP_METHODS
 
     @property
     def enabled(self) -> bool:
@@ -179,45 +179,45 @@ class ResolvedDrafter:
             return 1
         if self.draft_support is not None:
             return self.draft_support
-        return WIDE_SUPPORT if temperature >= WIDE_TEMPERATURE else USUAL_SUPPORT
+        return WIDE_SUPPORT if temperature >= WIDE_TEMPERATURE else DEFAULT_SUPPORT
 
 
 @dataclass(frozen=True, slots=True)
-class CopySettings:
+class PromptLookupSettings:
     """The settings of prompt lookup, which drafts what followed an earlier match of the latest tokens."""
 
     depth: int = DEPTH_MAX
     """The maximum number of draft tokens in a round."""
-    own_text: bool = True
+    searches_request_text: bool = True
     """Whether the request's prompt and output are searched. Its `prediction` is always followed."""
-    shortest: int = 2
+    min_match_tokens: int = 2
     """The minimum length of a match, in tokens."""
-    longest: int = DEPTH_MAX
+    max_match_tokens: int = DEPTH_MAX
     """The length beyond which a match counts as no better."""
     drafts_per_token: float | None = None
     """The maximum number of draft tokens for each token of the match, or None for no limit."""
-    least_survival: float = 0.1
+    min_acceptance_probability: float = 0.1
     """The probability of acceptance below which a draft ends, if the depth is fixed."""
 
 
-def copy_settings(speculative: SpeculativeConfig, beside_drafter: bool) -> CopySettings | None:
+def prompt_lookup_settings(speculative: SpeculativeConfig, beside_drafter: bool) -> PromptLookupSettings | None:
     """Return the settings of prompt lookup for a config, or None if speculation is off.
 
     `beside_drafter` says whether prompt lookup may take over rounds from a drafter in a worker.
     """
     if not speculative.enabled:
         return None
-    defaults = CopySettings()
+    defaults = PromptLookupSettings()
     tree_depth = speculative.suffix_decoding_max_tree_depth
-    max_match_tokens = speculative.prompt_lookup_max or tree_depth or defaults.longest
+    max_match_tokens = speculative.prompt_lookup_max or tree_depth or defaults.max_match_tokens
     min_probability = speculative.suffix_decoding_min_token_prob
-    return CopySettings(
+    return PromptLookupSettings(
         depth=min(speculative.num_speculative_tokens or defaults.depth, tree_depth or defaults.depth),
-        own_text=speculative.copies_only or beside_drafter,
-        shortest=speculative.prompt_lookup_min or min(defaults.shortest, max_match_tokens),
-        longest=max_match_tokens,
+        searches_request_text=speculative.is_prompt_lookup or beside_drafter,
+        min_match_tokens=speculative.prompt_lookup_min or min(defaults.min_match_tokens, max_match_tokens),
+        max_match_tokens=max_match_tokens,
         drafts_per_token=speculative.suffix_decoding_max_spec_factor,
-        least_survival=defaults.least_survival if min_probability is None else min_probability,
+        min_acceptance_probability=defaults.min_acceptance_probability if min_probability is None else min_probability,
     )
 
 
@@ -245,7 +245,7 @@ def _explain_first_problem(error: ValidationError) -> str:
             return f"{field}: {problem['msg']}"
 
 
-def model_mark(target: TargetOutline | str) -> str:
+def model_fingerprint(target: TargetOutline | str) -> str:
     """Return a fingerprint of a trained model: the SHA-256 of its final norm's weights in fp32.
 
     Training changes these weights, while converters and quantisers keep them. So a directory and every GGUF made from
@@ -258,7 +258,7 @@ def model_mark(target: TargetOutline | str) -> str:
 
 def shipped_drafter(target_name: str, option: str, outline: TargetOutline | None = None) -> Path:
     """Return the directory of the drafter that ships for a target, or raise a NoDrafterError that suggests `option`."""
-    directory = SHIPPED.get(model_mark(outline or target_name))
+    directory = SHIPPED.get(model_fingerprint(outline or target_name))
     if directory is None:
         raise NoDrafterError(f"no drafter ships for this target: name one with {option}; {TRAINING_HINT}")
     return directory
@@ -296,19 +296,19 @@ def read_drafter(
         spec: the drafter, if the caller has already read it.
         revision: the target's revision on the hub.
     """
-    if not speculative.enabled or speculative.copies_only:
+    if not speculative.enabled or speculative.is_prompt_lookup:
         return None
     location = speculative.model or _implied_drafter(speculative.method, target_name, outline, revision)
     if spec is None:
         spec = kind_of(location, speculative.method).read(location, target)
-    spec = with_reach(spec, speculative.draft_reach)
-    depth = speculative.num_speculative_tokens or spec.usual_depth
+    spec = with_draft_window(spec, speculative.draft_reach)
+    depth = speculative.num_speculative_tokens or spec.default_depth
     if depth > spec.max_depth:
         raise ModelConfigError(
             f"--speculative-config: num_speculative_tokens {depth} is more than this drafter drafts: "
             f"use {spec.max_depth} or less"
         )
-    support = DENSE if speculative.draft_support == "dense" else speculative.draft_support or spec.usual_support
+    support = DENSE if speculative.draft_support == "dense" else speculative.draft_support or spec.default_support
     return ResolvedDrafter(spec, depth, speculative.draft_temperature, support, speculative.rejection_sample_method)
 
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
 
+from dspark.drafters.draft_window import max_cached_taps, max_running_taps
 from dspark.drafters.mtp import companion
-from dspark.drafters.reach import cached_taps, held_taps
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, Options
@@ -19,7 +19,7 @@ from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
 from dspark.startup import admission, memory
 from dspark.startup.memory_use import GIB, Memory
-from dspark.startup.pair import Described, Pair, find_pair
+from dspark.startup.pair import DescribedTarget, Pair, find_pair
 from dspark.startup.plan import NO_DRAFTER, DrafterCost, DrafterFallback, GpuLayers, Plan, make_plan
 from dspark.startup.request import MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
@@ -32,20 +32,20 @@ Say = Callable[[str], None]
 _BF16_BYTES = 2
 
 
-def describe(located: LocatedTarget, options: Options) -> Described:
+def describe(located: LocatedTarget, options: Options) -> DescribedTarget:
     """Choose the first engine that accepts the target's files. Raises ModelConfigError if none does."""
     with located.files.named():
         engine = register.choose(located.source, options)
         outline = SourceOutline(located.source, engine.description, awaited=located.files)
-        if outline.gguf is not None and companion.is_one(outline.gguf):
+        if outline.gguf is not None and companion.is_companion(outline.gguf):
             raise ModelConfigError(f"{located.name} is an MTP head and no model: name its model, and this as --drafter")
         if not located.files.is_whole:
             outline.tokenizer()  # an unsupported tokenizer is refused now, and not after the download
-    return Described(located, engine, outline)
+    return DescribedTarget(located, engine, outline)
 
 
 def choose(
-    target: Described,
+    target: DescribedTarget,
     requested: SpeculativeConfig,
     say: Say,
     *,
@@ -88,7 +88,7 @@ def fit(
         free = memory.memory_for([target, *workers], pair.engine.options.device, device_count)
 
     @cache
-    def int8_target() -> Described | None:
+    def int8_target() -> DescribedTarget | None:
         return _describe_with_int8_kv_cache(pair.target)
 
     def int8_footprint() -> Footprint | None:
@@ -132,10 +132,10 @@ def _drafter_cost(
         tap_bytes_per_token *= device_count
 
     max_tap_tokens = None
-    if spec.reach:
-        max_tap_tokens = held_taps(spec, target.max_context)
+    if spec.draft_window:
+        max_tap_tokens = max_running_taps(spec, target.max_context)
         if caches_prefixes:  # the mean of both kinds, since the bytes per token were doubled
-            finished_tokens = cached_taps(spec, target.max_context, pair.engine.description.saves_states)
+            finished_tokens = max_cached_taps(spec, target.max_context, pair.engine.description.saves_states)
             max_tap_tokens = (max_tap_tokens + finished_tokens) // 2
 
     # The bundled DSpark drafters are tiny, and an MTP head in the target's file shares the target's matrices.
@@ -151,7 +151,7 @@ def _drafter_cost(
     )
 
 
-def _describe_with_int8_kv_cache(target: Described) -> Described | None:
+def _describe_with_int8_kv_cache(target: DescribedTarget) -> DescribedTarget | None:
     """Describe the target again with an 8-bit KV cache. Return None if it cannot have one."""
     engine = target.engine
     # Ranks on other nodes start from their own command lines, and would not learn of the change.
@@ -173,7 +173,7 @@ def _explain_dropped_drafter(pair: Pair, workers: Sequence[Footprint]) -> str:
     )
 
 
-def admit(target: Described, device_count: int = 1) -> None:
+def admit(target: DescribedTarget, device_count: int = 1) -> None:
     """Refuse a hub model that could never fit, before its download. `fit` includes this check."""
     if not target.located.files.is_whole:
         engine = target.engine
@@ -181,7 +181,7 @@ def admit(target: Described, device_count: int = 1) -> None:
         admission.admit(target, installed)
 
 
-def download_target(target: Described) -> Described:
+def download_target(target: DescribedTarget) -> DescribedTarget:
     """Download the target's weights, and describe it again from the complete files. Raises ModelConfigError."""
     if target.located.files.is_whole:
         return target

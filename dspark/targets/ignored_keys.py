@@ -48,17 +48,17 @@ def of_sampling(config: Mapping[str, Any], obeyed: Container[str], target_config
     ]
 
 
-def of_tokenizer(file: GgufContainer, *, by_llama_cpp: bool, fills_gaps: bool) -> list[str]:
+def of_tokenizer(file: GgufContainer, *, by_llama_cpp: bool, has_fim_tokens: bool) -> list[str]:
     """Return the ignored tokenizer keys of a GGUF.
 
-    `by_llama_cpp` says that llama.cpp reads the vocabulary. `fills_gaps` says that the special tokens for
+    `by_llama_cpp` says that llama.cpp reads the vocabulary. `has_fim_tokens` says that the special tokens for
     fill-in-the-middle were found by their spelling.
     """
     model = file.optional("tokenizer.ggml.model", "")
 
     def is_ignored(key: str) -> bool:
         if _FIM_KEYS.fullmatch(key):
-            return not fills_gaps
+            return not has_fim_tokens
         if key == "tokenizer.ggml.add_bos_token":
             return model == "gemma4" and not file.required(key)
         if _TOKENIZER.fullmatch(key) or (by_llama_cpp and key.startswith("tokenizer.ggml.")):

@@ -21,7 +21,7 @@ from dspark.hub.model_files import CONFIGS, IDENTITY, VOCABULARIES, ModelFiles, 
 from dspark.hub.model_files import weights_identity as weights_identity
 from dspark.hub.partial_model import PartialModel
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, naming, read_json
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, integer, read_json
 from dspark.models.engines.register import read_tokenizer
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import gguf_paths
@@ -133,7 +133,7 @@ class DirectoryOutline:
             if isinstance(raw.get(part), dict):
                 raw = {key: raw[key] for key in raw.keys() & {"tie_word_embeddings"}} | raw[part]
         raw = {**families.defaults_of(stated), **raw}
-        with naming(file):
+        with add_path_to_errors(file):
             hidden, vocab, layers = (_size(raw, names, file) for names in _SIZES)
             return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")), gemma)
 
@@ -213,7 +213,7 @@ def _size(raw: Mapping[str, Any], names: tuple[str, ...], file: Path) -> int:
     raise ModelConfigError(f"{file} does not state the text model's {names[0]}: add the field")
 
 
-def is_among(target: TargetOutline, names: Collection[str]) -> Callable[[str], bool]:
+def tensor_filter(target: TargetOutline, names: Collection[str]) -> Callable[[str], bool]:
     """Whether `stored` reads a tensor of the target's files for one of these names."""
     if isinstance(target, SourceOutline) and target.gguf is not None:
         return lambda tensor: tensor.startswith(_in_gguf(names))

@@ -15,7 +15,7 @@ from pathlib import Path
 from dspark.hub import hub, hub_cache, ollama
 from dspark.hub.model_files import ModelFiles, weights_identity
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, naming, read_json
+from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors, merged_ids, read_json
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.families.family import Family, Fields
@@ -50,7 +50,7 @@ class DirectorySource:
 
     @cached_property
     def config(self) -> DecoderConfig:
-        with naming(self.path):
+        with add_path_to_errors(self.path):
             config = replace(families.from_hf(self._stated), eos_ids=self._eos_ids())
             # A wrapper and its text model each say whether they are tied, and published ones contradict each other.
             return replace(config, tied_embeddings=HEAD not in self._raw()) if self._wrapped else config
@@ -61,7 +61,7 @@ class DirectorySource:
     def _eos_ids(self) -> tuple[int, ...]:
         """Chat models often end a turn with a token that only the second file names."""
         files = (self.path / name for name in ("config.json", "generation_config.json"))
-        with naming(self.path):
+        with add_path_to_errors(self.path):
             stated = [read_json(file) for file in files if file.is_file()]
             stated += [raw["text_config"] for raw in stated if isinstance(raw.get("text_config"), dict)]
             return reduce(merged_ids, (raw.get("eos_token_id") for raw in stated), ())

@@ -3,7 +3,7 @@
 `SELF_WRITTEN` are held-out instructions of the drafter's own corpus: the target wrote them, like those that it was
 trained on (every complete instruction of the held-out conversations, in corpus order). `PROMPTS` are model-written
 after what people ask, which is another distribution and the harder one. The sets `code` and `edit` are in
-`code_prompts`. `FOREIGN` and `THOUGHTS` are model-written too.
+`code_prompts`. `FOREIGN` and `REASONING_PROMPTS` are model-written too.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ FOREIGN = (
 )
 """Chinese and Hindi in turn, of which the small drafters know little."""
 
-THOUGHTS = (
+REASONING_PROMPTS = (
     "A shop raises a price by 20 % and later cuts it by 20 %. Is it the same as before?",
     "Should I rent or buy a flat if I expect to move in four years?",
     "How many handshakes are there if each of twelve people greets each of the others once?",
@@ -146,7 +146,7 @@ PROMPT_SETS = {
     "code": NEW_CODE,
     "edit": tuple(edit.prompt for edit in EDITS),
     "foreign": FOREIGN,
-    "thoughts": THOUGHTS,
+    "thoughts": REASONING_PROMPTS,
 }
 PREDICTIONS = {edit.prompt: edit.file for edit in EDITS}
 """The `prediction` of each editing prompt: the text that a client expects the answer to mostly keep."""
@@ -155,4 +155,4 @@ PREDICTIONS = {edit.prompt: edit.file for edit in EDITS}
 def chat(question: str) -> dict[str, object]:
     """The fields of a request that asks it."""
     messages = [{"role": "user", "content": question}]
-    return {"messages": messages, "chat_template_kwargs": {"enable_thinking": question in THOUGHTS}}
+    return {"messages": messages, "chat_template_kwargs": {"enable_thinking": question in REASONING_PROMPTS}}

@@ -92,8 +92,8 @@ class _Rows(NamedTuple):
         return _Rows(*(part[rows] for part in self))
 
 
-def corpus_text(answers: Sequence[Conversation], most: int = served.MAX_TOKENS) -> NDArray[np.int32]:
-    """The answers' tokens without their repeats, `most` at most. Prompts are not in it."""
+def corpus_text(answers: Sequence[Conversation], max_tokens: int = served.MAX_TOKENS) -> NDArray[np.int32]:
+    """The answers' tokens without their repeats, `max_tokens` at most. Prompts are not in it."""
     text = array("i")
     for answer in answers:
         tokens = answer.tokens.tolist()
@@ -105,9 +105,9 @@ def corpus_text(answers: Sequence[Conversation], most: int = served.MAX_TOKENS) 
             elif text and text[-1] != BREAK:
                 text.append(BREAK)
             seen.add(run)
-        if len(text) >= most:
+        if len(text) >= max_tokens:
             break
-    return np.array(text[:most], np.int32)
+    return np.array(text[:max_tokens], np.int32)
 
 
 def fit(

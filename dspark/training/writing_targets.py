@@ -23,7 +23,7 @@ class Rows(NamedTuple):
 
 def _steps(tokens: Sequence[int], positions: Sequence[int]) -> list[Segment]:
     pairs = enumerate(zip(positions, tokens, strict=True))
-    return [Segment(slot, position, (token,), firm=position + 1) for slot, (position, token) in pairs]
+    return [Segment(slot, position, (token,), rollback_floor=position + 1) for slot, (position, token) in pairs]
 
 
 class PackedWriting:

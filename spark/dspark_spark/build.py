@@ -17,15 +17,15 @@ from dspark.parallel.group import RankGroup
 from dspark.process import packages
 from dspark.startup.pair import Pair
 from dspark.startup.plan import check_context
-from dspark.startup.speculative import CopySettings, ResolvedDrafter
+from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
 from dspark.targets.outline import TargetOutline
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
-from dspark_spark.drafting.choice.machines import Joined, Machines, OwnDrafter
-from dspark_spark.drafting.connect import open_beside_own, open_links
+from dspark_spark.drafting.choice.machines import LocalDrafter, MemberSync, PairedMachine
+from dspark_spark.drafting.connect import open_links, open_with_local_drafter
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
-from dspark_spark.drafting.member_maker import MemberMaker, OwnWorker
+from dspark_spark.drafting.member_maker import InProcessDrafter, MemberMaker
 from dspark_spark.drafting.workers_file import WorkersWatch
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine, EngineSettings
@@ -51,8 +51,8 @@ class SparkSettings:
     """The addresses of workers."""
     workers_file: Path | None = None
     """A file of workers that replaces `workers`, and is watched while the verifier runs."""
-    local_drafter: OwnDrafter | None = None
-    list_paired_machines: Callable[[], Sequence[Joined]] | None = None
+    local_drafter: LocalDrafter | None = None
+    list_paired_machines: Callable[[], Sequence[PairedMachine]] | None = None
     draft_deadline_ms: int = 1000
     security: Security = NO_SECURITY
     allow_v1: bool = False
@@ -86,7 +86,7 @@ class Spark:
     model_name: str
     facts: dict[str, object]
     """Everything that can change an answer, for `/version` and the system fingerprint."""
-    watch: WorkersWatch | Machines | None = None
+    watch: WorkersWatch | MemberSync | None = None
     """The thread that follows the workers file, or the machines that come and go."""
     group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they change no text
 
@@ -100,11 +100,11 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     drafter = pair.drafter if settings.has_remote_workers or settings.local_drafter else None
     # Only the depth planner can tell when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
     lookup = pair.lookup_settings(drafter is not None and settings.prompt_lookup and settings.engine.adaptive_depth)
-    lookup_depth = lookup.depth if lookup and lookup.own_text else 0
+    lookup_depth = lookup.depth if lookup and lookup.searches_request_text else 0
     depth = drafter.depth if drafter else lookup_depth
     tokenizer = pair.tokenizer().with_template(settings.chat_template) if settings.chat_template else pair.tokenizer()
     answers = _open_answers(pair, settings, lookup)
-    files = _prefix_files(pair, settings)
+    files = _open_prefix_files(pair, settings)
     drafts, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
     slot_tokens = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
     if group is None:
@@ -112,10 +112,12 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     else:
         model = group_target.lead(group, target.source.config, settings.tp_sampler, target.load, slot_tokens)
     metrics = Metrics(depth)
-    core = Engine(model, tokenizer, settings.engine, drafter, drafts, copies=lookup, answers=answers, files=files)
-    if isinstance(settings.local_drafter, OwnWorker):
+    core = Engine(
+        model, tokenizer, settings.engine, drafter, drafts, lookup_settings=lookup, answers=answers, files=files
+    )
+    if isinstance(settings.local_drafter, InProcessDrafter):
         try:
-            settings.local_drafter.load(model, core.cache.rows, core.scheduler.place_of)
+            settings.local_drafter.load(model, core.cache.kv_cache, core.scheduler.locate_session)
         except ModelConfigError as error:
             for opened in filter(None, (answers, files, drafts)):
                 opened.close()
@@ -144,7 +146,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     return Spark(engine, tokenizer, metrics, target.source.name, facts, watch, group_facts)
 
 
-def _open_answers(pair: Pair, settings: SparkSettings, lookup: CopySettings | None) -> EarlierAnswers | None:
+def _open_answers(pair: Pair, settings: SparkSettings, lookup: PromptLookupSettings | None) -> EarlierAnswers | None:
     """Open the memory of earlier answers, or return None if neither the verifier nor its workers may keep any.
 
     A user who turns the prefix cache off may want requests to share nothing, so then workers remember only on request.
@@ -154,11 +156,15 @@ def _open_answers(pair: Pair, settings: SparkSettings, lookup: CopySettings | No
     is_asked = bool(settings.remember_answers or folder or max_requests)
     if not (is_asked or settings.engine.enable_prefix_caching):
         return None
-    memory = AnswerMemory(max_requests) if is_asked and lookup and lookup.own_text and max_requests != 0 else None
+    memory = (
+        AnswerMemory(max_requests)
+        if is_asked and lookup and lookup.searches_request_text and max_requests != 0
+        else None
+    )
     return EarlierAnswers(memory, pair.engine.description.vocab_size, folder, pair.outline.identity() if folder else "")
 
 
-def _prefix_files(pair: Pair, settings: SparkSettings) -> PrefixFiles | None:
+def _open_prefix_files(pair: Pair, settings: SparkSettings) -> PrefixFiles | None:
     """Open the prefix cache's folder, if there is one.
 
     Its files are bound to a digest of all weights. The handshake's digest covers only the ends of the weight files, and
@@ -175,7 +181,7 @@ def _prefix_files(pair: Pair, settings: SparkSettings) -> PrefixFiles | None:
 
 def _connect_drafters(
     settings: SparkSettings, drafter: ResolvedDrafter, source: TargetOutline, tokenizer: ChatTokenizer
-) -> tuple[DraftLink | DraftPool, WorkersWatch | Machines | None]:
+) -> tuple[DraftLink | DraftPool, WorkersWatch | MemberSync | None]:
     maker = MemberMaker(
         source,
         tokenizer,
@@ -184,8 +190,8 @@ def _connect_drafters(
         settings.engine.slots,
         settings.draft_deadline_ms,
         settings.allow_v1,
-        settings.local_drafter if isinstance(settings.local_drafter, OwnWorker) else None,
+        settings.local_drafter if isinstance(settings.local_drafter, InProcessDrafter) else None,
     )
     if settings.local_drafter or settings.list_paired_machines:
-        return open_beside_own(maker, settings.local_drafter, settings.workers, settings.list_paired_machines)
+        return open_with_local_drafter(maker, settings.local_drafter, settings.workers, settings.list_paired_machines)
     return open_links(maker, settings.workers_file or settings.workers)

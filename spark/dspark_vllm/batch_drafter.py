@@ -151,7 +151,7 @@ class BatchDrafter:
             self._verdicts = []
             for (drafts, kept, rejected), times in verdicts.items():
                 tally.asked(drafts, times)
-                tally.judged(min(drafts, kept - 1 + rejected), min(drafts, kept - 1), times=times)
+                tally.count_verified(min(drafts, kept - 1 + rejected), min(drafts, kept - 1), times=times)
             tally.discards.update(link.discards)
             link.discards.clear()
             if tally != Tally():

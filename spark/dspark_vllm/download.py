@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dspark.models.engines.on_torch.staging import Staging, room
+from dspark.models.engines.on_torch.staging import Staging, aligned_bytes
 from dspark_vllm.requests import Computed
 
 TAILS_BYTES = 16 << 20
@@ -45,7 +45,9 @@ class Download:
         """Take the memory that a step with these taps will take: on the device, only that for a conversion to bf16."""
         if self.copies and taps and len(taps[0]) > self._rehearsed and not self.under_way:
             self._rehearsed = rows = len(taps[0])
-            size = room(*[tap.nbytes for tap in [tap.bfloat16() for tap in taps]], *[8 * max(rows, slots + 1)] * 6)
+            size = aligned_bytes(
+                *[tap.nbytes for tap in [tap.bfloat16() for tap in taps]], *[8 * max(rows, slots + 1)] * 6
+            )
             self._reserve(size if self._reach is None else min(size, TAILS_BYTES))
 
     def start(self, batch: Any, taps: Sequence[Tensor], sampled: Tensor, rejected: Tensor, anchors: Tensor) -> None:
@@ -58,7 +60,7 @@ class Download:
             numbers.append(batch.query_start_loc[: batch.num_reqs + 1])
         parts: Sequence[Tensor] = numbers + [tap[first:end].bfloat16() for first, end in self._spans for tap in taps]
         if self._done is not None:
-            self._reserve(room(*[part.nbytes for part in parts]))
+            self._reserve(aligned_bytes(*[part.nbytes for part in parts]))
             parts = self._staging.start_download(*parts)
             self._done.record()
         self._numbers = parts[: len(numbers)]

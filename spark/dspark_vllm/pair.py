@@ -10,8 +10,8 @@ from torch import Tensor
 
 from dspark.errors import UserError
 from dspark.models.segments import FINAL_NORM
-from dspark.startup.drafter_choice import usual_drafter
-from dspark.startup.speculative import COPY_METHODS, ResolvedDrafter, SpeculativeConfig, resolve
+from dspark.startup.drafter_choice import default_drafter
+from dspark.startup.speculative import PROMPT_LOOKUP_METHODS, ResolvedDrafter, SpeculativeConfig, resolve
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_vllm.options import Options, field_names, parse
 
@@ -48,8 +48,8 @@ def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair
     name, revision = (options.target, None) if options.target else (model.model, model.revision)
     with field_names():
         target = open_outline(name, options.digest_whole_files, revision)
-        where = options.drafter or spec.model or usual_drafter(name, _OTHERWISE, say, revision, target)
-        if where in COPY_METHODS:
+        where = options.drafter or spec.model or default_drafter(name, _OTHERWISE, say, revision, target)
+        if where in PROMPT_LOOKUP_METHODS:
             raise UserError(f'{where} is no drafter for a worker: give vLLM its own "method": "{where}"')
         wanted = SpeculativeConfig(
             model=where,

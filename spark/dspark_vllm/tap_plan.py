@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from dspark.drafters.draft_window import positions_read
 from dspark.drafters.kind import DrafterSpec
-from dspark.drafters.reach import positions_read
 from dspark_spark.drafting.connect import GIB
 from dspark_spark.drafting.tap_store import BLOCK
 

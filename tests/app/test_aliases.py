@@ -92,7 +92,7 @@ def test_sentences_name_options_that_exist_and_hide_none():
     offered = {flag for name in command_line.ROLES for flag in command_line.options_of(ROOT.commands[name])}
     named = {flag for text in aliases.INSTEAD.values() for flag in re.findall(r"--[a-z-]+", re.sub("`.*?`", "", text))}
     assert named - offered == set()
-    assert [flag for flag in aliases.INSTEAD if aliases.own_name(flag, offered)] == []
+    assert [flag for flag in aliases.INSTEAD if aliases.canonical_flag(flag, offered)] == []
     everywhere = {flag for _, command in walk(ROOT) for flag in command_line.options_of(command)}
     assert aliases.OTHER_NAMES.keys() - everywhere == set()
 

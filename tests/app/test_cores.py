@@ -17,7 +17,7 @@ CORES = len(os.sched_getaffinity(0))
 @pytest.fixture(autouse=True)
 def usual_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever this machine has."""
-    monkeypatch.setattr(topology, "usual_threads", lambda: 24)
+    monkeypatch.setattr(topology, "default_threads", lambda: 24)
 
 
 @pytest.mark.parametrize(

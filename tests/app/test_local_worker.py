@@ -280,7 +280,7 @@ def test_own_workers_that_failed_to_start_together_start_once_each(monkeypatch: 
     started, failures = [], [BlockingIOError()]
     monkeypatch.setattr(LocalWorker, "start", start)
     monkeypatch.setattr(LocalWorker, "private_bytes", lambda worker: 0)
-    own = local_worker.OwnWorkers(workers := [supervised(restart=True) for _ in range(2)])
+    own = local_worker.LocalWorkers(workers := [supervised(restart=True) for _ in range(2)])
     own.stop()
     with pytest.raises(BlockingIOError):
         own.start()

@@ -69,7 +69,7 @@ def test_options_reach_the_worker(monkeypatch):
     http, remembering = changed(WorkerHttp), changed(Remembering)
     settings = worker_setup.worker_settings(MODEL, DRAFTING, LINK, http, Path("d"), "tcp://a:1", 1, remembering)
     assert_arrived(settings, MODEL, DRAFTING, LINK, http, remembering)
-    assert settings.length == MODEL.max_context
+    assert settings.max_context == MODEL.max_context
 
 
 def test_options_reach_the_endpoint():

@@ -81,7 +81,7 @@ def test_make_serve_installs_it_and_starts_again_only_once(monkeypatch, error, s
     done = []
     monkeypatch.setenv(cli.TORCH_SETUP, "venv")
     monkeypatch.setattr(cli, "app", fail)
-    monkeypatch.setattr(cli.garbage, "whole_process", nullcontext)
+    monkeypatch.setattr(cli.garbage, "defer_collection", nullcontext)
     monkeypatch.setattr(cli.interrupts, "ignore", lambda: None)
     monkeypatch.setattr(subprocess, "run", lambda w: done.append(w[1:]) or subprocess.CompletedProcess(w, status))
     monkeypatch.setattr(os, "execve", lambda _, words, variables: done.append(cli.TORCH_SETUP in variables))

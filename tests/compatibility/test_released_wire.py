@@ -23,7 +23,7 @@ from dspark_proto.messages import Close, Context, Open, Ping, Step
 from dspark_proto.negotiation import spoken_versions
 from dspark_proto.transports import Security, open_client, open_server
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
-from dspark_workers.server import turn
+from dspark_workers.server import run_step
 from dspark_workers.worker import Worker
 from tests.compatibility import stored_state, surface
 from tests.compatibility.record_wire import (
@@ -168,7 +168,7 @@ def test_a_peer_before_wire_2_2_and_one_with_the_final_norm_part_at_hello(tmp_pa
         drafting = ("--worker", server.endpoint, "--speculative-config", PAIR.speculative())
         with started(release, "spark", *MACHINE, "--port", "0", *drafting) as url:
             client, body = httpx.Client(base_url=url, timeout=300, trust_env=False), {"prompt": "hi", "max_tokens": 4}
-            wait_until(lambda: turn(worker, server, 20) or "bad_version" in client.get("/ready").text)
+            wait_until(lambda: run_step(worker, server, 20) or "bad_version" in client.get("/ready").text)
             assert client.post("/v1/completions", json=body).is_success
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from dspark.drafters.blocks import dspark_checkpoint
-from dspark.drafters.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
 from dspark.errors import UserError
 from dspark.models.engines.packed import native_support, weights
 from dspark.models.segments import Segment
@@ -67,7 +67,7 @@ def serve(case, folder):
 
 def draft(case, folder, target):
     spec = dspark_checkpoint.read(str(folder), target.config)
-    drafter = dspark_checkpoint.load(folder, target, Loading("cpu", "packed", len(_POLICIES), 16))
+    drafter = dspark_checkpoint.load(folder, target, LoadSettings("cpu", "packed", len(_POLICIES), 16))
     sampler, drafts = sampler_for(drafter, spec.vocab_size, 16)[0], []
     for slot, policy in enumerate(_POLICIES):
         *text, anchor = case.random.choices([0, 1, 2, 3, spec.vocab_size - 1], k=9)

@@ -58,7 +58,7 @@ def install(folder):
 
     def matrix(panels, name, *arguments, **options):
         tensor = panels._stored[name]
-        object.__setattr__(tensor, "held", np.array(tensor.data))
+        object.__setattr__(tensor, "storage", np.array(tensor.data))
         memory = _on_heap(step.dspark_step_matrix_bytes(weights.packed_kind(tensor), *tensor.shape))
         vars(panels).setdefault("apart", []).append(memory)
         panels._offsets[name] = weights.address_of(memory) - panels.base

@@ -88,9 +88,9 @@ def test_nan_that_an_earlier_request_left_reaches_no_later_one(gpu, copied, save
     assert np.isfinite(failed[:12]).all()
     assert np.isnan(failed[-1]).all()
     if saved:
-        model.restore_rows(cache, model.save_rows(cache, 1, 5), 2, 5)
+        model.restore_kv(cache, model.save_kv(cache, 1, 5), 2, 5)
     else:
-        model.copy_rows(cache, 1, 2, 5)
+        model.copy_kv(cache, 1, 2, 5)
     assert np.array_equal(model.forward(cache, later).logits, wanted)
 
 
@@ -98,10 +98,10 @@ def test_rows_are_saved_on_the_host_and_come_back(gpu):
     model = model_on("cuda")
     cache = model.new_cache(2, 16)
     model.forward(cache, [Segment(0, 0, [5, 6, 7, 8]), Segment(1, 0, [1, 2, 3, 4])])
-    saved = model.save_rows(cache, 0, 4)
+    saved = model.save_kv(cache, 0, 4)
     assert {type(part) for part in saved} == {np.ndarray}
     wanted = model.forward(cache, [Segment(0, 3, [2])]).logits.copy()
-    model.restore_rows(cache, saved, 1, 3)
+    model.restore_kv(cache, saved, 1, 3)
     assert np.array_equal(model.forward(cache, [Segment(1, 3, [2])]).logits, wanted)
 
 

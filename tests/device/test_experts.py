@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 
 from dspark.app.doctor import device_check
 from dspark.app.doctor.drafted_rounds import GREEDY, DraftedRounds
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.models.config import Experts
 from dspark.models.engines.engine import Options
@@ -62,7 +62,7 @@ def test_a_copied_prefix_serves_every_layer(gpu, config):
     model = TorchTarget(network(config, "cuda"))
     cache = model.new_cache(2, 16)
     wanted = model.forward(cache, [Segment(0, 0, range(12))]).logits[9:].copy()
-    model.copy_rows(cache, 0, 1, 9)
+    model.copy_kv(cache, 0, 1, 9)
     np.testing.assert_allclose(model.forward(cache, [Segment(1, 9, range(9, 12))]).logits, wanted, atol=1e-4)
 
 
@@ -149,7 +149,7 @@ def test_a_draft_model_with_experts_drafts_in_graphs(gpu, published_gpt_oss):
     folder, chains = published_gpt_oss[0], []
     outline, kind = open_outline(str(folder)), kind_of(str(folder))
     for device in "cpu", "cuda":
-        loading = Loading(device, "fp32", slots=1, length=32, stop_below=0.0)
+        loading = LoadSettings(device, "fp32", slots=1, length=32, stop_below=0.0)
         rounds = DraftedRounds(kind.load(folder, outline, loading), kind.read(str(folder), outline.config), loading)
         rounds.open(0, 9)
         chains.append(rounds.draft([(0, 4, GREEDY)])[0].chain.tokens)

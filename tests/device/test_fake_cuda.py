@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from dspark.lab.fake_cuda import Counts, FakeCuda
-from dspark.models.engines.on_torch.staging import Staging, room
+from dspark.models.engines.on_torch.staging import Staging, aligned_bytes
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_hooks_see_every_thread_and_can_repeat_a_call(gpu):
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_staging_takes_one_upload_and_one_wait(gpu, device):
-    staging = Staging(device, room(3, 48, 0), room(3, 12))
+    staging = Staging(device, aligned_bytes(3, 48, 0), aligned_bytes(3, 12))
     gpu.reset()
     for turn in range(2):
         flags, numbers, _ = staging.upload(np.ones(3, bool), np.arange(6).reshape(3, 2).T + turn, np.empty((0, 2)))

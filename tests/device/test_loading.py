@@ -14,7 +14,7 @@ from dspark.app.serving import process_setup
 from dspark.drafters import draft_model
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
 from dspark.models.engines.shares import Share
@@ -60,7 +60,7 @@ LOADERS = {
     "target": lambda pair, source, **how: load_for_serving(source, **how),
     "drafter": lambda pair, source, **how: load_drafter(StoredDrafter(pair.drafter), source, **how),
     "draft model": lambda pair, source, device, dtype, max_positions: draft_model.load(
-        pair.target, source, Loading(device, dtype, 1, max_positions, 1)
+        pair.target, source, LoadSettings(device, dtype, 1, max_positions, 1)
     ),
 }
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from dspark.app.doctor import device_check
-from dspark.models.config import REPLAYED_ROWS
+from dspark.models.config import MAX_REPLAY_TOKENS
 from dspark.models.engines.on_torch import recurrence
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.on_torch.target import TorchTarget
@@ -55,7 +55,7 @@ def test_a_rejection_at_every_position(run):
 
 
 def test_the_longest_rollback_behind_several_chunks(run):
-    run(0, 126, wrong=REPLAYED_ROWS)
+    run(0, 126, wrong=MAX_REPLAY_TOKENS)
     with pytest.raises(ValueError, match="not for 125"):
         run(125, 127)
     run(126, 128)
@@ -116,12 +116,12 @@ def test_a_new_text_takes_nothing_from_a_spoiled_slot(run):
 
 def test_a_saved_state_goes_on_in_any_slot(model, run):
     run(0, 40, wrong=4)
-    state, rows = model.save_state(run.cache, 0, 38), model.save_rows(run.cache, 0, 38)
+    state, rows = model.save_state(run.cache, 0, 38), model.save_kv(run.cache, 0, 38)
     assert state[1].nbytes == model.description.saved_state_bytes
     run(40, 70)
     run(0, 38, slot=1)
-    model.copy_rows(run.cache, 0, 1, 38)
-    model.restore_rows(run.cache, rows, 2, 38)
+    model.copy_kv(run.cache, 0, 1, 38)
+    model.restore_kv(run.cache, rows, 2, 38)
     with pytest.raises(ValueError, match="slot 1"):
         run(38, 41, slot=1)
     for slot in range(3):
@@ -133,7 +133,7 @@ def test_on_a_cpu_drafts_change_no_bit():
     """With sizes that fill no vector of any processor."""
     model = target("cpu", replace(CONFIG, delta_net=replace(CONFIG.delta_net, key_dim=12, value_dim=20)))
     cache = model.new_cache(2, 64)
-    model.forward(cache, [Segment(0, 0, TEXT[:40], firm=40), Segment(1, 0, TEXT[:40])])
+    model.forward(cache, [Segment(0, 0, TEXT[:40], rollback_floor=40), Segment(1, 0, TEXT[:40])])
     alone = [model.forward(cache, [Segment(0, at, TEXT[at : at + 1])]).logits.copy() for at in range(40, 55)]
     for start, end in (40, 41), (41, 50), (50, 55):
         found = model.forward(cache, [Segment(1, start, TEXT[start:end] + WRONG[:4])]).logits[:-4]

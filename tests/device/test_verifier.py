@@ -62,9 +62,9 @@ def assert_same(found, wanted, tolerance):
 
 
 def test_greedy_requests_fetch_no_row_and_say_what_the_cpu_says(gpu, tiny_pair, parts):
-    wanted, fetched, whole = answers(parts, parts.model, GREEDY), [], TorchLogits.whole
+    wanted, fetched, whole = answers(parts, parts.model, GREEDY), [], TorchLogits.fetch_rows
     assert 0 < wanted[0][0][3].accepted < wanted[0][0][3].verified
-    with patch.object(TorchLogits, "whole", lambda self, rows: fetched.extend(rows) or whole(self, rows)):
+    with patch.object(TorchLogits, "fetch_rows", lambda self, rows: fetched.extend(rows) or whole(self, rows)):
         assert_same(answers(parts, load(tiny_pair)[0], GREEDY), wanted, 1e-4)
     assert fetched == []
 
@@ -131,7 +131,9 @@ def test_two_ranks_say_what_one_cpu_says(gpu, tiny_pair, parts, sampler):
     with leading(2, lambda group: group_target.follow(group, config, sampler, share)) as group:
         model = group_target.lead(group, config, sampler, share, 512)
         assert_same(answers(parts, model, requests), answers(parts, parts.model, requests), 1e-4)
-        with patch.object(TorchLogits, "whole", lambda self, rows: rows and pytest.fail("a greedy row was fetched")):
+        with patch.object(
+            TorchLogits, "fetch_rows", lambda self, rows: rows and pytest.fail("a greedy row was fetched")
+        ):
             assert len(answers(parts, model, [{}])[0][0][0]) == 10
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple, NoReturn
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, Drafter, Loading, Outlook
+from dspark.drafters.kind import Chain, Drafter, LoadSettings, Outlook
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
@@ -36,10 +36,10 @@ class BigramSpec:
     target_layer_ids: tuple[int, ...] = ()
     tap_width: int = 0
     max_depth: int = 8
-    usual_depth: int = 3
-    usual_support: None = None
+    default_depth: int = 3
+    default_support: None = None
     tail: int = 1
-    reach: int | None = None
+    draft_window: int | None = None
     max_context: int = POSITION_MAX
 
     def footprint(self, options: Options) -> Footprint:
@@ -88,7 +88,7 @@ class BigramDrafter:
     def begin(self, chains: Sequence[Chain]) -> None: ...
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
-        return (Outlook(self._table[chain.tokens[-1]], belief=None) for chain in chains)
+        return (Outlook(self._table[chain.tokens[-1]], confidence_logit=None) for chain in chains)
 
 
 class Sizes(NamedTuple):
@@ -109,7 +109,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> BigramSpec:
     return BigramSpec(Path(where), target.vocab_size)
 
 
-def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     return BigramDrafter(np.load(location / TABLE))
 
 
@@ -117,5 +117,5 @@ def sizes(location: Path) -> Sizes:
     return Sizes()
 
 
-def follow(location: Path, target: TargetOutline, loading: Loading) -> NoReturn:
+def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> NoReturn:
     raise ModelConfigError(f"{location} is a table, which ranks cannot share: give --tensor-parallel-size 1")

@@ -28,7 +28,7 @@ def test_a_registered_kind_drafts_and_changes_no_text(tiny_pair, tmp_path, monke
     drafter = speculative.resolve(config, target.name, target.config)
     identity = drafter.config.compatibility(target, tokenizer_hash(parts.tokenizer))
     # Length 0 is a worker's default: it plans its context from the kind's sizes.
-    worker = server.build(server.WorkerSettings("tcp://127.0.0.1:0", str(tiny_pair.target), tmp_path, length=0))
+    worker = server.build(server.WorkerSettings("tcp://127.0.0.1:0", str(tiny_pair.target), tmp_path, max_context=0))
     rig = build_rig(replace(parts, drafter=drafter, compatibility=identity), worker=worker)
 
     assert rig.answer(PROMPT).ids == text

@@ -34,7 +34,7 @@ server = open_server(sys.argv[1], Security(psk_file=Path(sys.argv[2])))
 stub = StubDrafter(Layout("sparse", 32, 1000), 2)
 print("ready", flush=True)
 while True:
-    stub.turn(server)
+    stub.step(server)
 """
 VERIFIER_PROGRAM = """
 import sys, time

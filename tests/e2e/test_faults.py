@@ -49,13 +49,13 @@ class Pace:
     seconds: float = 0.0
 
     def __post_init__(self) -> None:
-        turn = self.engine.turn
+        turn = self.engine.step
 
         def paced() -> bool:
             time.sleep(self.seconds)
             return turn()
 
-        self.engine.turn = paced  # type: ignore[method-assign]
+        self.engine.step = paced  # type: ignore[method-assign]
 
 
 @dataclass

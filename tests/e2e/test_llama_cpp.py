@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from dspark.lab.proof.chi_square import chi_square, merged_cells
-from dspark.lab.proof.target_law import Sampling, target_law
+from dspark.lab.proof.target_distribution import Sampling, target_distribution
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.segments import Segment
@@ -123,7 +123,7 @@ def test_a_second_turn_finds_the_first_answer_in_the_cache(tmp_path, rows_run, a
 def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path, rows_run):
     target, small = (write_gguf(tmp_path / f"{noise}.gguf", "mamba", noise=noise) for noise in (0, 0.03))
     prompt, sampling = [3, 14, 15, 92], Sampling(SamplingPolicy(1.0, top_k=3))
-    law = target_law(Path(target), prompt, sampling, 3)
+    law = target_distribution(Path(target), prompt, sampling, 3)
     with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
         assert engine_of(client) == "llama.cpp"
         check_greedy_text(client)

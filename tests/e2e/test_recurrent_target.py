@@ -16,7 +16,7 @@ import pytest
 from dspark.native import step_library
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_stranger, write_target_with_head
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from tests.processes import child
@@ -70,7 +70,13 @@ def plain(parts):
 def test_greedy_text_is_the_same_with_every_source_of_drafts(parts, target, plain, tmp_path, source, caching):
     if write := {"draft model": write_sibling, "translated": write_stranger}.get(source):
         parts = with_draft_model(parts, target, write(tmp_path / "small", target))
-    rig = rig_of(parts, caching, copies=CopySettings(shortest=1, least_survival=0.01) if source == "copies" else None)
+    rig = rig_of(
+        parts,
+        caching,
+        copies=PromptLookupSettings(min_match_tokens=1, min_acceptance_probability=0.01)
+        if source == "copies"
+        else None,
+    )
     rig.wire.connected = source != "copies"
     readers = chats(rig)
     assert [reader.ids for reader in readers] == plain
@@ -80,7 +86,11 @@ def test_greedy_text_is_the_same_with_every_source_of_drafts(parts, target, plai
 
 @pytest.mark.parametrize("caching", CACHING)
 def test_greedy_text_is_the_same_with_a_rejection_at_every_position(parts, caching):
-    rig, prompt, met = rig_of(parts, caching, copies=CopySettings(own_text=False)), list(range(10, 60)), set()
+    rig, prompt, met = (
+        rig_of(parts, caching, copies=PromptLookupSettings(searches_request_text=False)),
+        list(range(10, 60)),
+        set(),
+    )
     rig.wire.connected = False
     text = rig.answer(prompt, max_tokens=60, speculate=False).ids
     for wrong in range(10, 45):

@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing
 import httpx
 import pytest
 
-from dspark.pairing.places import PORT
+from dspark.pairing.addresses import DEFAULT_PORT
 from dspark.pairing.store import Store, fingerprint
 from tests.launcher.hosts import Network
 from tests.manual.blocks import commands_in
@@ -29,16 +29,16 @@ UNHURRIED = """
 from dspark.pairing import guest
 from dspark_proto.join import session
 from dspark_spark.drafting.choice import rules
-guest.SEARCH_S, session.SILENCE_S = 60, 4
+guest.SEARCH_TIMEOUT_S, session.SILENCE_S = 60, 4
 rules.TRIED_BELOW = rules.KEPT_BELOW = 0
 """
 """No measured time may decide who drafts, or whether a machine is found. A lost one is missed sooner."""
 IMPOSTOR = """
 import sys, time
-from dspark.pairing import codes, host, places, store
+from dspark.pairing import addresses, codes, host, store
 codes.new_code = lambda: codes.Code(int(sys.argv[1]), ("no", "guess"))
 host.fingerprint = lambda key: sys.argv[2]
-held = host.Host(store.Store(), places.Place("10.77.0.3", 7000), {}, invite=True)
+held = host.Host(store.Store(), addresses.HostAddress("10.77.0.3", 7000), {}, invite=True)
 print("announcing", flush=True)
 time.sleep(600)
 """
@@ -137,8 +137,8 @@ def nobody_else_pairs(machines, code):
     wrong = f"{number}-{first}-{'wolf' if second == 'zebra' else 'zebra'}"
     assert "tries left: 2" in machines.run(machines.laptop, f"dspark join 10.77.0.1 {wrong}", 2)
 
-    listener = machines.third.submit(socket.create_server, ("10.77.0.3", PORT + 1)).result()
-    relay = machines.third.submit(spoil_pairing, listener, ("10.77.0.1", PORT + 1), 2)
+    listener = machines.third.submit(socket.create_server, ("10.77.0.3", DEFAULT_PORT + 1)).result()
+    relay = machines.third.submit(spoil_pairing, listener, ("10.77.0.1", DEFAULT_PORT + 1), 2)
     assert "something on the way changes" in machines.run(machines.laptop, f"dspark join 10.77.0.3 {code}", 2)
     relay.result()
     assert [machines.store(host).pairings() for host in (machines.desktop, machines.laptop, machines.third)] == [[]] * 3
@@ -183,7 +183,7 @@ def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):
     machines.the_laptop_drafts()
 
     assert re.fullmatch(r"laptop +joins this machine.*", machines.run(desktop, PAIRINGS))
-    assert str(PORT) in machines.open_ports(desktop)
+    assert str(DEFAULT_PORT) in machines.open_ports(desktop)
     machines.run(desktop, REVOKE)
     assert "has revoked the pairing" in ended(joined, int(re.search(r"RestartPreventExitStatus=(\d+)", PAGE)[1]))
     wait_until(lambda: not machines.open_ports(desktop))

@@ -94,7 +94,7 @@ def test_queries_and_their_gate_stay_in_the_file(directory):
     for name in "q_proj", "gate_proj":
         tensor = stored[f"model.layers.3.self_attn.{name}.weight"]
         assert not tensor.paired
-        assert not tensor.held.matrix(1).flags.writeable  # a view of the mapped file
+        assert not tensor.storage.matrix(1).flags.writeable  # a view of the mapped file
 
 
 def test_a_ggufs_list_of_layers_goes_before_its_interval(directory, tmp_path):

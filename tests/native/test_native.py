@@ -209,10 +209,10 @@ def test_a_target_row_has_the_same_bits_in_any_number_of_threads(monkeypatch, vo
         expected = [target_row(row, SamplingPolicy(0.7)).tobytes() for row in rows]
     monkeypatch.setattr(kernels, "_team", kernels._team)
     for threads in (1, 2, 3, 40):
-        step_library.lend_team(threads)
+        step_library.share_threads_with_sampling(threads)
         assert kernels._team[1] == threads
         assert [kernels.target_row(row, 0.7).tobytes() for row in rows] == expected
-        step_library.rest()
+        step_library.park_threads()
 
 
 def test_target_rows_that_the_kernel_does_not_take() -> None:

@@ -20,7 +20,7 @@ from dspark_proto import spoken_versions
 from dspark_proto.transports import Security, endpoint, open_client, open_server, zmq, zmq_monitor
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.monitoring.metrics import Metrics
-from dspark_workers.server import turn
+from dspark_workers.server import run_step
 from tests.link_keys import Keys
 from tests.processes import wait_until
 from tests.scribe import with_scribe
@@ -46,7 +46,7 @@ def serving(parts, scheme, security=OPEN, names=None, worker=None):
 
     def loop():
         while not over.is_set():
-            turn(worker, server, 20)
+            run_step(worker, server, 20)
 
     with closing(open_server(address, security)) as server:
         worker.log.follow(server)
@@ -226,13 +226,13 @@ def test_a_running_verifier_takes_new_keys(parts, own_keys, scheme, monkeypatch)
 
 
 def test_the_alarm_follows_the_certificates_file(own_keys, monkeypatch):
-    monkeypatch.setattr(certificates, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(certificates, "CHECK_INTERVAL_S", 0.01)
     files, alarms = own_keys.tls_of("expired", "future").tls, Metrics(1).alarms
-    with certificates.watched(files, alarms):
+    with certificates.watch_expiry(files, alarms):
         assert "expired.pem ended on 2020-02-01 00:00 UTC" in alarms.raised["certificate_ending"]
         renew(own_keys, "expired", "future")
         wait_until(lambda: not alarms.raised)
-    assert certificates.first_end(files)[0] == datetime(2091, 1, 1, tzinfo=UTC)
+    assert certificates.earliest_expiry(files)[0] == datetime(2091, 1, 1, tzinfo=UTC)
     assert certificates.warning(datetime.now(UTC) + timedelta(days=29), "it")
     assert not certificates.warning(datetime.now(UTC) + timedelta(days=31), "it")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.lab.chaos.soak_report import Sample, as_text, judge
+from dspark.lab.chaos.soak_report import Sample, as_text, evaluate
 
 
 def day(leak_kib=0, fade=0.0, restart=None, alarm="drafts_resting", proposals=1000):
@@ -15,9 +15,9 @@ def day(leak_kib=0, fade=0.0, restart=None, alarm="drafts_resting", proposals=10
 
 
 def test_a_flat_day_passes_unless_a_request_failed():
-    assert as_text(judge(day(), {})).count("█" * 24) == 2
-    assert judge(day(), {})["ok"]
-    assert not judge(day(), {"503": 1})["ok"]
+    assert as_text(evaluate(day(), {})).count("█" * 24) == 2
+    assert evaluate(day(), {})["ok"]
+    assert not evaluate(day(), {"503": 1})["ok"]
 
 
 @pytest.mark.parametrize(
@@ -31,9 +31,9 @@ def test_a_flat_day_passes_unless_a_request_failed():
     ],
 )
 def test_each_fault_is_found(fault, said):
-    (problem,) = judge(day(**fault), {})["problems"]
+    (problem,) = evaluate(day(**fault), {})["problems"]
     assert problem.startswith(said)
 
 
 def test_a_soak_that_is_interrupted_at_once_has_a_verdict():
-    assert as_text(judge(day()[:1], {})).endswith("NOT all right")
+    assert as_text(evaluate(day()[:1], {})).endswith("NOT all right")

@@ -9,9 +9,9 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from dspark.pairing.guest import Guest, Linked
+from dspark.pairing.addresses import HostAddress
+from dspark.pairing.guest import Connected, Guest
 from dspark.pairing.host import Host
-from dspark.pairing.places import Place
 from dspark.pairing.store import Store
 from dspark_proto.join.messages import DRAFTS
 
@@ -29,7 +29,7 @@ def until(condition):
 def free_place():
     """Two ports in a row, below those that the system hands out by itself."""
     while True:
-        place = Place("127.0.0.1", random.SystemRandom().randrange(20000, 30000))
+        place = HostAddress("127.0.0.1", random.SystemRandom().randrange(20000, 30000))
         with suppress(OSError), socket.create_server(place), socket.create_server((place.host, place.port + 1)):
             return place
 
@@ -88,7 +88,7 @@ class Machines:
     def paired(self, host_services=None, guest_services=None):
         host = self.host(host_services, invite=True)
         joiner = self.join(host.code, services=guest_services)
-        assert joiner.next(Linked).is_new
+        assert joiner.next(Connected).is_new
         until(lambda: host.guests and host.guests[0].address)
         return host, joiner
 

@@ -11,7 +11,7 @@ from dspark.app.serving import placement
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp.rpc import servers, wire
-from dspark.pairing.guest import Linked
+from dspark.pairing.guest import Connected
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
@@ -33,7 +33,7 @@ def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
     def described(host, **changes):
         return borrowing.describe(replace(machine, **changes), place, host, Joining())[0]
 
-    with lending.services(Lend(), machine) as unasked, lending.services(Lend(lend=True), machine) as services:
+    with lending.open_services(Lend(), machine) as unasked, lending.open_services(Lend(lend=True), machine) as services:
         host, drafter = machines.paired(guest_services=unasked)
         assert described(host) == machine
         drafter.guest.close()
@@ -47,7 +47,7 @@ def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
             assert described(host) == machine
             free[0] = 1 << 20
             monkeypatch.setattr(
-                borrowing, "say", lambda line: "waiting" in line and machines.join(services=services).next(Linked)
+                borrowing, "say", lambda line: "waiting" in line and machines.join(services=services).next(Connected)
             )
             spread_over = described(host)
             servers.close_all()
@@ -64,7 +64,7 @@ def test_a_lent_gpu_gets_no_drafter_and_the_first_machine_says_what_it_does(mach
     monkeypatch.setattr(spread, "divide", lambda *_: next(divisions))
     monkeypatch.setattr(borrowing, "say", said.append)
     monkeypatch.setattr(borrowing, "RETRY_INTERVAL_S", 0)
-    with lending.services(Lend(lend=True), machine) as services:
+    with lending.open_services(Lend(lend=True), machine) as services:
         host, lender = machines.paired(guest_services=services)
         name, arguments = host.guests[0].name, (machine, placement.place(Ranks()), host, Joining(lenders=1))
         assert borrowing.describe(*arguments)[0].rpc == ""
@@ -93,7 +93,7 @@ def test_options_of_lending_that_cannot_be_had_name_the_remedy(tmp_path, monkeyp
     monkeypatch.setenv("DSPARK_LLAMA_CPP", "0")
     with (
         pytest.raises(UserError, match="--lend: DSPARK_LLAMA_CPP=0"),
-        lending.services(Lend(lend=True), ModelOptions()),
+        lending.open_services(Lend(lend=True), ModelOptions()),
     ):
         pass
     with pytest.raises(UserError, match="--secret-file is for `dspark join HOST --lend`"):

@@ -13,11 +13,11 @@ from huggingface_hub import constants
 from dspark.app.joining import fetching, task_cache, task_runner
 from dspark.app.joining.task_cache import GIB, TaskCache
 from dspark.app.options.settings import ModelOptions
-from dspark.pairing.guest import Linked
-from dspark.pairing.places import Place
+from dspark.pairing.addresses import HostAddress
+from dspark.pairing.guest import Connected
 from tests.proto.join_tasks import CONTENT, file, heard, piece
 
-HOST = Linked("first", Place("127.0.0.1"))
+HOST = Connected("first", HostAddress("127.0.0.1"))
 INDEX = "model.safetensors.index.json"
 
 

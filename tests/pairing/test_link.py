@@ -9,8 +9,8 @@ from contextlib import suppress
 
 import pytest
 
-from dspark.pairing.guest import Disconnected, Linked
-from dspark.pairing.places import Place
+from dspark.pairing.addresses import HostAddress
+from dspark.pairing.guest import Connected, Disconnected
 from dspark_proto.join.messages import DRAFTS, PIECE, WINDOW_BYTES, Status
 from dspark_proto.join.task import Task
 from tests.pairing.conftest import dial, echo, says_back, until
@@ -120,8 +120,8 @@ def test_a_relay_reads_nothing_and_a_changed_bit_or_a_removed_frame_ends_the_lin
     machines.second.update(known.model_copy(update={"reached": None}))
     tap = Tap(machines.place)
     with tap.listener:
-        joiner = machines.join(place=Place(*tap.listener.getsockname()), services={DRAFTS: echo})
-        joiner.next(Linked)
+        joiner = machines.join(place=HostAddress(*tap.listener.getsockname()), services={DRAFTS: echo})
+        joiner.next(Connected)
         with dial(first) as rounds:
             assert says_back(rounds, b"a user's text" * 50)
             assert len(tap.seen) > 1300
@@ -130,4 +130,4 @@ def test_a_relay_reads_nothing_and_a_changed_bit_or_a_removed_frame_ends_the_lin
             rounds.sendall(b"x" * 1000)
             until(lambda: tap.spoils is None)
             assert not says_back(rounds)
-        joiner.next(Linked)
+        joiner.next(Connected)

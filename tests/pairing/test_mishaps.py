@@ -15,9 +15,9 @@ import zmq
 
 from dspark.errors import UserError
 from dspark.pairing import discovery, guest, host, invitation, sockets
-from dspark.pairing.guest import Linked
+from dspark.pairing.addresses import HostAddress
+from dspark.pairing.guest import Connected
 from dspark.pairing.link import Link
-from dspark.pairing.places import Place
 from dspark.pairing.store import Store
 from dspark.process.logs import Repeats
 from dspark_proto.join import messages as m
@@ -50,7 +50,7 @@ async def test_impostors_can_make_a_guest_compute_with_its_code_three_times_at_m
     servers = [await asyncio.start_server(offer, "127.0.0.1", 0) for _ in range(9)]
     with suppress(UserError):
         for server in servers:
-            await client.try_address(Place("127.0.0.1", server.sockets[0].getsockname()[1] - 1))
+            await client.try_address(HostAddress("127.0.0.1", server.sockets[0].getsockname()[1] - 1))
     for server in servers:
         server.close()
     assert len(computed) == min(keys, 3)
@@ -69,7 +69,7 @@ async def test_an_invitation_on_all_of_ipv6_takes_ipv4_too_as_the_link_does(monk
         return {found[0] for found in socket.getaddrinfo(name, port, flags=socket.AI_PASSIVE)}
 
     monkeypatch.setattr(asyncio, "start_server", families)
-    assert socket.AF_INET in await invitation.listen(Invitation(CODE, OWN, 0), Place("::"), print)
+    assert socket.AF_INET in await invitation.listen(Invitation(CODE, OWN, 0), HostAddress("::"), print)
 
 
 async def test_streams_that_were_closed_with_bytes_unread_are_bounded_and_end_with_the_link():
@@ -113,7 +113,7 @@ async def test_a_socket_that_has_broken_costs_its_own_stream():
 
 def test_a_check_or_an_observer_that_raises_stops_nothing(machines):
     first = machines.host(on_change=failing, invite=True)
-    machines.join(first.code, services={m.DRAFTS: echo}).next(Linked)
+    machines.join(first.code, services={m.DRAFTS: echo}).next(Connected)
     until(lambda: first.guests and first.guests[0].round_trip_ms)
     checks = [bool, failing]
     with dial(first, lambda connected: checks.pop()(connected)) as refused:
@@ -149,7 +149,7 @@ def test_a_hello_that_was_held_up_on_an_old_connection_does_not_end_the_guest(ma
     _, joiner = machines.paired()
     with bare_guest(machines) as late:
         Session(late.send, [], 0, is_host=False)
-        joiner.next(Linked)
+        joiner.next(Connected)
 
 
 def test_a_guest_that_is_closed_just_as_its_call_is_answered_ends(machines, monkeypatch):
@@ -184,14 +184,16 @@ def test_a_name_that_is_slow_to_resolve_does_not_hold_up_the_last_address(machin
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)
     try:
-        assert machines.join(place=Place("localhost", machines.place.port)).next(Linked).place == machines.place
+        assert (
+            machines.join(place=HostAddress("localhost", machines.place.port)).next(Connected).address == machines.place
+        )
     finally:
         is_over.set()
 
 
 def test_a_host_is_reached_by_its_name(machines):
-    named = Place("localhost", machines.place.port)
-    assert machines.join(machines.host(invite=True).code, named).next(Linked).place == named
+    named = HostAddress("localhost", machines.place.port)
+    assert machines.join(machines.host(invite=True).code, named).next(Connected).address == named
 
 
 def test_a_call_that_meets_the_end_of_the_loop_neither_hangs_nor_raises_elsewhere(monkeypatch):
@@ -279,11 +281,13 @@ def test_two_first_starts_at_once_get_one_key(machines, monkeypatch):
     assert [machines.first.keys] == theirs
 
 
-@pytest.mark.parametrize("work", [lambda: discovery.announce(Place("pc"), dict), lambda: discovery.search("", "", [])])
+@pytest.mark.parametrize(
+    "work", [lambda: discovery.announce(HostAddress("pc"), dict), lambda: discovery.search("", "", [])]
+)
 async def test_mdns_begins_again_after_an_error(monkeypatch, work):
     looks = []
     monkeypatch.setattr(discovery, "POLL_INTERVAL_S", 0)
-    monkeypatch.setattr(discovery, "own_addresses", lambda *_: looks.append(1) or failing())  # so it sends nothing
+    monkeypatch.setattr(discovery, "local_addresses", lambda *_: looks.append(1) or failing())  # so it sends nothing
     task = asyncio.create_task(work())
     while len(looks) < 3 and not task.done():
         await asyncio.sleep(0)

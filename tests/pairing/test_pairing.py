@@ -13,9 +13,9 @@ from dspark.app.joining import inviting
 from dspark.app.options.settings import Joining
 from dspark.errors import UserError
 from dspark.pairing import codes, host
-from dspark.pairing.guest import Disconnected, Linked
-from dspark.pairing.places import Place, read_place
-from dspark.pairing.store import FOLDER, Store
+from dspark.pairing.addresses import HostAddress, parse_address
+from dspark.pairing.guest import Connected, Disconnected
+from dspark.pairing.store import FOLDER_VARIABLE, Store
 from dspark_proto.join import pairing
 from dspark_proto.join.pairing import Code
 from tests.pairing.conftest import free_place, until
@@ -42,19 +42,19 @@ def test_a_code_leaves_each_other_s_keys_and_later_starts_need_none(machines):
     first.close()
     assert "stopped" in joiner.next(Disconnected).reason
     first = machines.host()
-    assert not joiner.next(Linked).is_new
+    assert not joiner.next(Connected).is_new
     assert first.code is None
     assert not listens(machines.place.host, machines.place.invitation_port)
 
     joiner.guest.close()
     until(lambda: first.guests[0].disconnect_reason == "dspark was stopped there")
-    assert machines.join().next(Linked).place == machines.place
+    assert machines.join().next(Connected).address == machines.place
 
 
 def test_a_used_code_pairs_nobody_else(machines):
     first = machines.host(invite=True)
     code = first.code
-    machines.join(code).next(Linked)
+    machines.join(code).next(Connected)
     third = Store(machines.folder / "third")
     assert "--invite` again" in str(machines.join(code, store=third).next(UserError))
     assert (len(machines.first.pairings()), third.pairings()) == (1, [])
@@ -81,7 +81,7 @@ def test_noise_and_silent_clients_cost_no_try(machines):
     assert "another number" in str(machines.join(other).next(UserError))
     with socket.create_connection(address):
         assert "tries left: 2" in str(machines.join(wrong(first.code)).next(UserError))
-        machines.join(first.code).next(Linked)
+        machines.join(first.code).next(Connected)
 
 
 def test_an_old_code_is_refused_and_the_ports_close(machines, monkeypatch):
@@ -94,7 +94,7 @@ def test_an_old_code_is_refused_and_the_ports_close(machines, monkeypatch):
 
 @pytest.mark.parametrize("changed", range(4))
 def test_a_relay_that_changes_a_bit_ends_without_a_pairing(machines, monkeypatch, changed):
-    monkeypatch.setattr(host, "ARRIVAL_S", 0.0)
+    monkeypatch.setattr(host, "FIRST_CONNECT_TIMEOUT_S", 0.0)
     first, middle = machines.host(invite=True), free_place()
     listener = socket.create_server((middle.host, middle.invitation_port))
     passing = threading.Thread(
@@ -110,7 +110,7 @@ def test_a_relay_that_changes_a_bit_ends_without_a_pairing(machines, monkeypatch
 
 def test_a_guest_that_the_host_revokes_is_told_and_forgets(machines, monkeypatch):
     _, joiner = machines.paired()
-    monkeypatch.setenv(FOLDER, str(machines.first.folder))
+    monkeypatch.setenv(FOLDER_VARIABLE, str(machines.first.folder))
     name = machines.first.pairings()[0].name
     assert f"{name}  joins this machine" in CliRunner().invoke(cli.app, ["pairings"]).output
     assert "is revoked" in CliRunner().invoke(cli.app, ["pairings", "--revoke", name]).output
@@ -150,12 +150,12 @@ def test_another_machine_at_the_host_s_address_gets_no_link(machines):
 
 def test_a_second_join_on_one_machine_ends_the_first(machines):
     _, earlier = machines.paired()
-    machines.join().next(Linked)
+    machines.join().next(Connected)
     assert "run only one" in str(earlier.next(UserError))
 
 
 def test_without_invitation_and_pairing_nothing_listens_or_is_written(machines, monkeypatch):
-    monkeypatch.setenv(FOLDER, str(machines.first.folder))
+    monkeypatch.setenv(FOLDER_VARIABLE, str(machines.first.folder))
     with inviting.hosting(Joining(join_listen=str(machines.place)), {}) as opened:
         assert opened is None
         assert not listens(*machines.place)
@@ -164,7 +164,7 @@ def test_without_invitation_and_pairing_nothing_listens_or_is_written(machines, 
 
 @pytest.mark.parametrize("offset", [0, 1])
 def test_a_port_in_use_is_named(machines, monkeypatch, offset):
-    monkeypatch.setenv(FOLDER, str(machines.first.folder))
+    monkeypatch.setenv(FOLDER_VARIABLE, str(machines.first.folder))
     hosting = inviting.hosting(Joining(True, str(machines.place)), {})
     taken = socket.create_server((machines.place.host, machines.place.port + offset))
     with taken, pytest.raises(UserError, match=r"--join-listen .* end the program"), hosting:
@@ -217,8 +217,14 @@ def test_the_words_are_as_many_as_the_odds_assume():
 
 def test_addresses():
     typed = ["pc", "10.0.0.7:9", "tcp://pc.local:9", "fd00::7", "[fd00::7]:9"]
-    places = [Place("pc"), Place("10.0.0.7", 9), Place("pc.local", 9), Place("fd00::7"), Place("fd00::7", 9)]
-    assert [read_place(one) for one in typed] == [read_place(str(one)) for one in places] == places
+    places = [
+        HostAddress("pc"),
+        HostAddress("10.0.0.7", 9),
+        HostAddress("pc.local", 9),
+        HostAddress("fd00::7"),
+        HostAddress("fd00::7", 9),
+    ]
+    assert [parse_address(one) for one in typed] == [parse_address(str(one)) for one in places] == places
     for bad in ("", "pc:0", "pc:65535", "a;b:1", "ipc:///x", "pc:http"):
         with pytest.raises(UserError, match="is not an address"):
-            read_place(bad)
+            parse_address(bad)

@@ -14,12 +14,12 @@ from huggingface_hub import constants
 
 from dspark.app.joining import fetching, task_files, task_runner
 from dspark.app.joining.joined import JoinClient
-from dspark.app.joining.offering import Offer
+from dspark.app.joining.offering import TaskPublisher
 from dspark.app.joining.task_cache import TaskCache
 from dspark.app.options.settings import Drafting, ModelOptions, Remembering
 from dspark.app.serving import standalone
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.drafters.mtp.stored import head_of, with_ends
+from dspark.drafters.mtp.stored import head_of, with_shared_matrices
 from dspark.hub import hub_api
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.random_models import tiny_hybrid
@@ -50,11 +50,11 @@ class Two:
 
     def serve(self, target, speculative, options=OPTIONS, **drafting):
         self._serving.close()
-        options, self.offer = replace(options, target=str(target)), Offer()
+        options, self.offer = replace(options, target=str(target)), TaskPublisher()
         self.pair = standalone.open_pair(options, json.dumps(speculative), lambda line: None)
         is_new = not self._machines.first.pairings()
         self.host = self._serving.enter_context(closing(self._machines.host({PIECE: self._counted}, invite=is_new)))
-        offered = self.offer.made_to(
+        offered = self.offer.publish(
             self.host, standalone.resolve_model(options, self.pair), Drafting(**drafting), Remembering()
         )
         self._serving.enter_context(offered)
@@ -143,14 +143,14 @@ def assert_matches(two, worker):
     """HELLO is the verifier's, and no tensor that the worker reads is a hole."""
     spec, outline, whole = two.pair.drafter.config, two.pair.outline, "--digest-whole-files" in worker
     target, drafter = worker["--target"], worker["--drafter"]
-    settings = WorkerSettings("tcp://127.0.0.1:1", target, drafter, length=64, slots=1, digest_whole_files=whole)
+    settings = WorkerSettings("tcp://127.0.0.1:1", target, drafter, max_context=64, slots=1, digest_whole_files=whole)
     wanted = spec.compatibility(outline, tokenizer_hash(outline.tokenizer()))
     settings = replace(settings, draft_turns=tuple(json.loads(worker["--draft-turns"])))
     assert build(replace(settings, dtype="packed")).parameters.compatibility == wanted
 
     def read(target, drafter):
         if drafter.startswith("mtp:"):
-            return with_ends(head_of(open_outline(drafter.removeprefix("mtp:"))), open_outline(target))
+            return with_shared_matrices(head_of(open_outline(drafter.removeprefix("mtp:"))), open_outline(target))
         if spec.tap_width:
             return StoredDrafter(Path(drafter)).with_embedding(open_outline(target))
         return dict(open_target(drafter).stored())

@@ -10,8 +10,8 @@ from dspark.errors import GroupBrokenError
 from dspark.parallel.heartbeats import STOPPED
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
-from dspark_spark.chat.thinking import Phase, Place, Thinking, ThinkingTokens
-from dspark_spark.chat.thought_budget import thought_budget
+from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phase, RequestReasoning
+from dspark_spark.chat.reasoning_budget import make_reasoning_budget
 from dspark_spark.ranks import group_target, judging
 from dspark_spark.ranks.rank import Rank
 from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
@@ -77,7 +77,11 @@ def test_a_request_with_nothing_left_fails_alone_as_on_one_rank(tiny_pair, parts
 
 
 def test_a_thought_ends_at_its_budget_as_on_one_rank_without_drafts(tiny_pair, parts):
-    budget = {"dictation": thought_budget(Thinking(ThinkingTokens(parts.tokenizer), Place(Phase.THOUGHT)), 4, False)}
+    budget = {
+        "token_forcer": make_reasoning_budget(
+            RequestReasoning(MarkerReasoningParser(parts.tokenizer), MarkerState(Phase.REASONING)), 4, False
+        )
+    }
     requests = [budget, {"temperature": 0.3, "lane": "match", **budget}]
     wanted = [ids for ids, *_ in answers(parts, [{"speculate": False, **fields} for fields in requests])]
     assert [parts.tokenizer.decode(ids[4:13]) for ids in wanted] == ["\n</think>"] * 2

@@ -19,7 +19,7 @@ from tests.parallel.threads import groups_of, needs_native, on_all
 from tests.processes import wait_until
 
 OWN = [pytest.param("shm", marks=needs_native), "tcp"]
-LEADER = rendezvous.Applicant(0, 2, {"--dtype": "fp32"}, 120, b"secret")
+LEADER = rendezvous.RankInfo(0, 2, {"--dtype": "fp32"}, 120, b"secret")
 FOLLOWER = replace(LEADER, rank=1)
 
 

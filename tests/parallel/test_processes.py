@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from dspark.app.serving.local_worker import free_port
-from dspark.lab.chaos.processes import Child, family
+from dspark.lab.chaos.processes import Child, process_tree
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.conftest import TinyPair
 from tests.parallel.threads import needs_native
@@ -73,7 +73,7 @@ def in_mid_stream(url, max_tokens=50_000):
 
 
 def child_of(parent, word):
-    (pid,) = [pid for pid in family(parent.pid) if word in Path(f"/proc/{pid}/cmdline").read_text().split("\0")]
+    (pid,) = [pid for pid in process_tree(parent.pid) if word in Path(f"/proc/{pid}/cmdline").read_text().split("\0")]
     return pid
 
 

@@ -10,7 +10,7 @@ from dspark.drafters import draft_model
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.sharded import ShardedNetwork
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.drafters.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel
@@ -91,8 +91,8 @@ def test_a_draft_model_on_ranks_gives_the_logits_of_one(tmp_path, size, dtype, w
 
     def share(group):
         with own_library(tmp_path / str(group.rank)):
-            loading = Loading("cpu", dtype, 2, 64, 1, group=group)
-            return draft_model._model(draft_model._engine(source, loading.options), loading)
+            loading = LoadSettings("cpu", dtype, 2, 64, 1, group=group)
+            return draft_model._load_model(draft_model._choose_engine(source, loading.options), loading)
 
     def work(group):
         try:
@@ -107,5 +107,5 @@ def test_a_draft_model_on_ranks_gives_the_logits_of_one(tmp_path, size, dtype, w
         shares = [share(group) for group in groups]
         found = on_all(groups, work)[0]
     np.testing.assert_allclose(
-        found, logits(draft_model.load(model, source, Loading("cpu", dtype, 2, 64, 1))), atol=within
+        found, logits(draft_model.load(model, source, LoadSettings("cpu", dtype, 2, 64, 1))), atol=within
     )

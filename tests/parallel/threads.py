@@ -26,7 +26,7 @@ def groups_of(size, backend="auto", deadline_s=120, device="cpu"):
     address = listener.getsockname()
 
     def form(rank):
-        me = rendezvous.Applicant(rank, size, {}, 120)
+        me = rendezvous.RankInfo(rank, size, {}, 120)
         group = RankGroup(rendezvous.join(*address, me) if rank else rendezvous.gather(listener, me), 120, deadline_s)
         group.connect(backend, device)
         return group

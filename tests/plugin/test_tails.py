@@ -19,7 +19,7 @@ from tests.plugin.runner import FILLERS, Runner
 
 TAIL, ROW_BYTES = 24, 256
 TEXT = random.Random(0).choices(range(100), k=150)
-V41 = SimpleNamespace(tail=128, reach=None, max_depth=7, tap_width=15_360)
+V41 = SimpleNamespace(tail=128, draft_window=None, max_depth=7, tap_width=15_360)
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ def test_only_an_error_that_stays_is_the_end_of_a_device():
 def test_a_dead_device_gets_the_blame(is_dead, raised, seen):
     with FailingCuda() as gpu:
         gpu.is_dead = is_dead
-        with pytest.raises(seen), device_health.blamed("cuda"):
+        with pytest.raises(seen), device_health.probe_on_error("cuda"):
             raise raised
 
 
@@ -51,7 +51,7 @@ def test_good_rounds_pay_nothing_and_failures_and_idleness_are_looked_into(monke
     monkeypatch.setattr(device_health, "check", lambda device: asked.append(now))
     watch = device_health.DeviceWatch("cuda", lambda: now)
     for now in range(20):
-        watch.look(successes=now)
+        watch.poll(successes=now)
     for now, failures in ((20, 1), (20.01, 2), (20.5, 2), (21, 2), (25, 2), (26, 2)):  # noqa: B007
-        watch.look(19, failures)
+        watch.poll(19, failures)
     assert asked == [20, 20.5, 26]

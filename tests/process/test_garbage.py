@@ -16,7 +16,7 @@ def test_old_objects_are_not_walked_until_the_server_has_ended_in_any_way():
         return any(found is old for found in gc.get_objects())
 
     def serve():
-        with garbage.only_new_objects():
+        with garbage.freeze_existing_objects():
             raise RuntimeError(f"walked: {walked()}")
 
     with pytest.raises(RuntimeError, match="walked: False"):
@@ -30,9 +30,9 @@ def test_a_command_collects_seldom_while_it_loads_and_as_usual_once_it_serves():
         _kept = [[] for _ in range(10_000)]
         return sum(generation["collections"] for generation in gc.get_stats()) - before
 
-    with garbage.whole_process():
+    with garbage.defer_collection():
         assert collections() <= 1
-        with garbage.only_new_objects():
+        with garbage.freeze_existing_objects():
             assert collections() >= 4
 
 

@@ -83,7 +83,7 @@ def test_a_mac_counts_its_performance_cores_and_a_quota_bounds_all(monkeypatch, 
     monkeypatch.setattr("dspark.system.sysctl", lambda name: numbers.get(name, 0))
     for quota, wanted in ((None, threads), (3, 3)):
         monkeypatch.setattr(topology, "cpu_quota", lambda quota=quota: quota)
-        assert topology.usual_threads() == wanted
+        assert topology.default_threads() == wanted
 
 
 def test_a_mac_is_asked_for_numbers_and_for_its_processor(monkeypatch):

@@ -7,8 +7,8 @@ from fractions import Fraction
 
 import numpy as np
 
-from dspark.lab.oracle import Prefix, SequenceLaw
-from dspark.lab.proof.toys import verdict_law
+from dspark.lab.oracle import Prefix, SequenceDistribution
+from dspark.lab.proof.toys import verdict_distribution
 from dspark.sampling.dyadic import Row
 from dspark.sampling.tickets import Grid
 from dspark.sampling.verify import verify_ratio
@@ -16,14 +16,14 @@ from dspark.sampling.verify import verify_ratio
 Depth = Callable[[Prefix], int]
 
 
-def admitted_law(grid: Grid, p: list[int], q: list[int], depth_of: Depth, longest: int) -> SequenceLaw:
+def admitted_law(grid: Grid, p: list[int], q: list[int], depth_of: Depth, longest: int) -> SequenceDistribution:
     """Law of one round over position-independent rows; ``depth_of(drafts)`` says how many are verified."""
     row = Row(np.arange(len(q), dtype=np.int32), np.array(q))
-    law: SequenceLaw = {}
+    law: SequenceDistribution = {}
     for drafts in np.ndindex(*[len(q)] * longest):
         share = Fraction(int(np.prod([q[token] for token in drafts])), grid.mass**longest)
         kept = drafts[: depth_of(drafts)]
-        verdicts = verdict_law(
+        verdicts = verdict_distribution(
             lambda draws, kept=kept: verify_ratio(  # type: ignore[misc]
                 lambda _: np.array(p), [row] * len(kept), kept, 0, draws, grid
             ),
@@ -35,7 +35,7 @@ def admitted_law(grid: Grid, p: list[int], q: list[int], depth_of: Depth, longes
     return law
 
 
-def first_token(law: SequenceLaw, vocab: int) -> list[Fraction]:
+def first_token(law: SequenceDistribution, vocab: int) -> list[Fraction]:
     return [sum((p for tokens, p in law.items() if tokens[0] == v), Fraction(0)) for v in range(vocab)]
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from dspark.lab import oracle
 from dspark.lab.proof.block_steps import expected_accepted, production_block
-from dspark.lab.proof.toys import Toy, proposals, verdict_law
+from dspark.lab.proof.toys import Toy, proposals, verdict_distribution
 from dspark.sampling.block_verification import Branch, verify_block
 from dspark.sampling.dyadic import MASS, Int64s, Row, RowError, RowFault, greedy_row
 from dspark.sampling.philox import Domain
@@ -62,7 +62,7 @@ def test_the_papers_example_accepts_11_ninths_and_token_by_token_10_ninths() -> 
     assert expected_accepted(toy, 2, block=False) == Fraction(10, 9)
     seen = Fraction(0)
     for case, share in proposals(toy, (), 2):
-        law = verdict_law(lambda draws, case=case: production_block(case, draws), toy.grid.coin)
+        law = verdict_distribution(lambda draws, case=case: production_block(case, draws), toy.grid.coin)
         seen += share * sum(chance * verdict.accepted for verdict, chance in law.items())
     assert seen == Fraction(11, 9)
 

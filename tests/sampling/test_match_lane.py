@@ -15,7 +15,16 @@ from hypothesis import strategies as st
 from dspark.lab import oracle
 from dspark.lab.oracle import Prefix
 from dspark.lab.proof.tier0 import GREEDY, ONE_ENTRY, PLAIN, TOP_K, TOP_P
-from dspark.lab.proof.toys import SMALL, Case, Step, Toy, joint_law, proposals, round_law, verdict_law
+from dspark.lab.proof.toys import (
+    SMALL,
+    Case,
+    Step,
+    Toy,
+    joint_distribution,
+    proposals,
+    round_distribution,
+    verdict_distribution,
+)
 from dspark.sampling.dyadic import Int64s, Row, draw
 from dspark.sampling.philox import POSITION_NOISE_ROUND, Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, target_row
@@ -48,17 +57,17 @@ def _name(toy: Toy) -> str:
 @pytest.mark.parametrize("toy", TOYS, ids=_name)
 @pytest.mark.parametrize("depth", [0, 1, 2])
 def test_joint_law_of_three_tokens_is_the_targets(toy: Toy, depth: int) -> None:
-    assert joint_law(toy, depth, 3, match) == oracle.ancestral_law(toy.p, 3)
+    assert joint_distribution(toy, depth, 3, match) == oracle.ancestral_distribution(toy.p, 3)
 
 
 def test_joint_law_at_depth_three() -> None:
     toy = Toy("depth 3", SMALL)
-    assert joint_law(toy, 3, 3, match) == oracle.ancestral_law(toy.p, 3)
+    assert joint_distribution(toy, 3, 3, match) == oracle.ancestral_distribution(toy.p, 3)
 
 
 def test_joint_law_at_depth_four() -> None:
     toy = Toy("depth 4", SMALL, vocab=2)
-    assert joint_law(toy, 4, 4, match) == oracle.ancestral_law(toy.p, 4)
+    assert joint_distribution(toy, 4, 4, match) == oracle.ancestral_distribution(toy.p, 4)
 
 
 @pytest.mark.parametrize("toy", TOYS, ids=_name)
@@ -66,8 +75,8 @@ def test_one_round_is_the_textbook_round_of_one_entry_rows(toy: Toy) -> None:
     """Accept x with p(x), else p without x: the emitted run, its length included, has that law."""
     for prefix in [(), (0,), (1, 2)]:
         for depth in (0, 1, 2):
-            wanted = oracle.match_round_law(toy.p, toy.q, prefix, depth)
-            assert round_law(toy, prefix, depth, match) == wanted
+            wanted = oracle.match_round_distribution(toy.p, toy.q, prefix, depth)
+            assert round_distribution(toy, prefix, depth, match) == wanted
 
 
 def test_the_first_draft_is_accepted_as_often_as_both_choose_it() -> None:
@@ -75,7 +84,7 @@ def test_the_first_draft_is_accepted_as_often_as_both_choose_it() -> None:
     for toy in (PLAIN, TOP_K):
         accepted = Fraction(0)
         for case, share in proposals(toy, (), 1):
-            law = verdict_law(lambda draws, case=case: match(case, draws), toy.grid.coin)  # type: ignore[misc]
+            law = verdict_distribution(lambda draws, case=case: match(case, draws), toy.grid.coin)  # type: ignore[misc]
             accepted += share * sum(p for verdict, p in law.items() if verdict.accepted)
         assert accepted == sum(p * q for p, q in zip(toy.p(()), toy.q(()), strict=True))
 
@@ -116,7 +125,7 @@ def cut_by(rule: Rule, step: Step) -> Step:
 @pytest.mark.parametrize("toy", [PLAIN, TOP_K], ids=_name)
 @pytest.mark.system
 def test_rules_that_read_the_drafts_keep_the_law(toy: Toy, rule: Rule) -> None:
-    assert joint_law(toy, 2, 3, cut_by(rule, match)) == oracle.ancestral_law(toy.p, 3)
+    assert joint_distribution(toy, 2, 3, cut_by(rule, match)) == oracle.ancestral_distribution(toy.p, 3)
 
 
 @pytest.mark.parametrize("rule", PEEKING)
@@ -125,7 +134,10 @@ def test_the_same_rules_break_the_ratio_lane(rule: Rule) -> None:
     def ratio(case: Case, draws: Draws) -> Verdict:
         return verify_ratio(case.tickets_at, case.rows, case.tokens, case.anchor_position, draws, case.grid)
 
-    broken = [joint_law(toy, 2, 3, cut_by(rule, ratio)) != oracle.ancestral_law(toy.p, 3) for toy in (PLAIN, TOP_K)]
+    broken = [
+        joint_distribution(toy, 2, 3, cut_by(rule, ratio)) != oracle.ancestral_distribution(toy.p, 3)
+        for toy in (PLAIN, TOP_K)
+    ]
     assert any(broken)
 
 
@@ -138,11 +150,11 @@ Decide = Callable[[Prefix], dict[Verdict, Fraction]]
 
 def in_ratio(drafts: Prefix) -> dict[Verdict, Fraction]:
     rows = [Q] * len(drafts)
-    return verdict_law(lambda draws: verify_ratio(lambda _: P, rows, drafts, 0, draws, COINS), COINS.coin)
+    return verdict_distribution(lambda draws: verify_ratio(lambda _: P, rows, drafts, 0, draws, COINS), COINS.coin)
 
 
 def in_match(drafts: Prefix) -> dict[Verdict, Fraction]:
-    return verdict_law(lambda draws: verify_match(lambda _: P, drafts, 0, draws, COINS), COINS.coin)
+    return verdict_distribution(lambda draws: verify_match(lambda _: P, drafts, 0, draws, COINS), COINS.coin)
 
 
 def second_token_is_zero(decide: Decide, *, position_only: bool) -> Fraction:

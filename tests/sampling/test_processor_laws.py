@@ -27,7 +27,7 @@ from dspark.lab.proof.edited_toys import (
     with_rows,
     without_rollback,
 )
-from dspark.lab.proof.toys import Step, Toy, joint_law
+from dspark.lab.proof.toys import Step, Toy, joint_distribution
 from dspark.sampling.grammar import GrammarError
 
 
@@ -55,13 +55,15 @@ def name(toy: Toy) -> str:
 @pytest.mark.parametrize("depth", [0, 1, 2, 3])
 @pytest.mark.system
 def test_joint_law_of_four_tokens_is_the_oracles(toy: EditedToy, depth: int) -> None:
-    assert joint_law(toy, depth, 4, production_step) == oracle.ancestral_law(toy.p, 4)
+    assert joint_distribution(toy, depth, 4, production_step) == oracle.ancestral_distribution(toy.p, 4)
 
 
 def is_killed(step: Step, toy: EditedToy) -> bool:
     """Whether the law of a wrong step differs, or the grammar meets a token that it had not allowed."""
     try:
-        return any(joint_law(toy, depth, 4, step) != oracle.ancestral_law(toy.p, 4) for depth in (1, 2))
+        return any(
+            joint_distribution(toy, depth, 4, step) != oracle.ancestral_distribution(toy.p, 4) for depth in (1, 2)
+        )
     except GrammarError:
         return True
 
@@ -70,14 +72,14 @@ def is_killed(step: Step, toy: EditedToy) -> bool:
 def test_the_edits_matter_and_depend_on_the_text(toy: EditedToy) -> None:
     """Else the laws above would prove nothing about states."""
     plain = Toy("unedited", toy.grid, toy.vocab, toy.support, toy.policy)
-    assert oracle.ancestral_law(toy.p, 2) != oracle.ancestral_law(plain.p, 2)
+    assert oracle.ancestral_distribution(toy.p, 2) != oracle.ancestral_distribution(plain.p, 2)
     frozen = with_rows(lambda case, states, i: production_row(toy, case.prefix + case.tokens[:i], states.at(0)))
     assert is_killed(frozen, toy)
 
 
 @pytest.mark.parametrize("toy", [GRAMMAR, EVERYTHING, COLD], ids=name)
 def test_no_text_leaves_the_grammar(toy: EditedToy) -> None:
-    for text in joint_law(toy, 3, 3, production_step):
+    for text in joint_distribution(toy, 3, 3, production_step):
         assert all(text[i] in bracket_followers(text[:i]) for i in range(len(text)))
 
 

@@ -10,7 +10,7 @@ from dspark.sampling.collectives import Group
 from dspark.sampling.dyadic import RowError, RowFault, draw, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import LogitsError, SamplingPolicy, target_row
-from dspark.sampling.request_shards import Refused, judge, owner_of
+from dspark.sampling.request_shards import Refused, owner_of, verify_requests
 from dspark.sampling.tickets import ResidualIdentityError, TicketError
 from dspark.sampling.verify import Kind, Verdict, verify_ratio
 
@@ -36,7 +36,7 @@ def test_split_requests_are_judged_as_if_they_were_not(size: int, slots: list[in
             judged[group.rank].append(slots[index])
             return verdicts[slots[index]]
 
-        return judge(group, slots, judge_one)
+        return verify_requests(group, slots, judge_one)
 
     assert LocalGroup(size).run(work) == [[verdicts[slot] for slot in slots]] * size
     assert judged == [[slot for slot in slots if owner_of(slot, size) == rank] for rank in range(size)]
@@ -64,7 +64,7 @@ def test_a_refused_request_ends_alone(refusal: Exception) -> None:
                 raise refusal
             return verdict
 
-        return judge(group, [0, 1, 2], judge_one)
+        return verify_requests(group, [0, 1, 2], judge_one)
 
     assert LocalGroup(2).run(work) == [
         [verdict, Refused(1, None), verdict],
@@ -77,4 +77,4 @@ def test_a_bug_in_judging_ends_all_ranks() -> None:
         raise KeyError(index)
 
     with pytest.raises(GroupError, match="rank 1 of 2 failed: KeyError"):
-        LocalGroup(2).run(lambda group: judge(group, [1], judge_one))
+        LocalGroup(2).run(lambda group: verify_requests(group, [1], judge_one))

@@ -74,4 +74,4 @@ def test_appendix_a_early_stop_and_fixed_depths_are_exact(rule: Depth) -> None:
 def test_oracle_agrees_on_the_unbiased_round() -> None:
     law = admitted_law(APPENDIX_A, TARGET, DRAFT, lambda _: 2, 2)
     p, q = [Fraction(7, 10), Fraction(3, 10)], [Fraction(1, 2)] * 2
-    assert law == oracle.round_law(lambda _: p, lambda _: q, (), 2)
+    assert law == oracle.round_distribution(lambda _: p, lambda _: q, (), 2)

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 
 from dspark.lab import oracle
 from dspark.lab.fixed_depth import FixedDepth
-from dspark.lab.oracle import Prefix, SequenceLaw
-from dspark.lab.proof.admission_laws import (
+from dspark.lab.oracle import Prefix, SequenceDistribution
+from dspark.lab.proof.admission_rules import (
     ALONE,
     CURVE,
     FIRST,
@@ -34,7 +34,7 @@ from dspark.lab.proof.admission_laws import (
     saturated,
     verdicts_of,
 )
-from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, proposals, verdict_law
+from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, proposals, verdict_distribution
 from dspark.sampling.stopping_rules import (
     EarlyStop,
     FixedBudget,
@@ -59,9 +59,9 @@ def verdicts(case: Case) -> dict[Verdict, Fraction]:
     return verdicts_of(case.toy, case.prefix, case.tokens)
 
 
-def stopped_round(toy: Toy, prefix: Prefix, longest: int, rule: StoppingRule, head: Confidence) -> SequenceLaw:
+def stopped_round(toy: Toy, prefix: Prefix, longest: int, rule: StoppingRule, head: Confidence) -> SequenceDistribution:
     """Law of one round behind an admission rule."""
-    law: SequenceLaw = {}
+    law: SequenceDistribution = {}
     for case, share in proposals(toy, prefix, longest):
         (depth,) = admit(rule, [confidences_of(case, head)], ALONE)
         for verdict, chance in verdicts(cut_to(case, depth)).items():
@@ -70,9 +70,9 @@ def stopped_round(toy: Toy, prefix: Prefix, longest: int, rule: StoppingRule, he
     return law
 
 
-def stopped_law(toy: Toy, longest: int, length: int, rule: StoppingRule, head: Confidence) -> SequenceLaw:
+def stopped_law(toy: Toy, longest: int, length: int, rule: StoppingRule, head: Confidence) -> SequenceDistribution:
     """Joint law of ``length`` tokens of such rounds."""
-    return oracle.joint_law(cache(lambda prefix: stopped_round(toy, prefix, longest, rule, head)), length)
+    return oracle.joint_distribution(cache(lambda prefix: stopped_round(toy, prefix, longest, rule, head)), length)
 
 
 @dataclass(frozen=True)
@@ -105,12 +105,12 @@ def _name(thing: object) -> str:
 @pytest.mark.parametrize("head", HEADS, ids=_name)
 @pytest.mark.parametrize("toy", [PLAIN, COLD], ids=_name)
 def test_joint_law_is_the_targets_under_every_stopping_rule(toy: Toy, head: Confidence, rule: StoppingRule) -> None:
-    assert stopped_law(toy, 2, 3, rule, head) == oracle.ancestral_law(toy.p, 3)
+    assert stopped_law(toy, 2, 3, rule, head) == oracle.ancestral_distribution(toy.p, 3)
 
 
 def test_early_stop_at_depth_three() -> None:
     toy = Toy("depth 3", SMALL)
-    assert stopped_law(toy, 3, 3, EarlyStop(CURVE), erratic) == oracle.ancestral_law(toy.p, 3)
+    assert stopped_law(toy, 3, 3, EarlyStop(CURVE), erratic) == oracle.ancestral_distribution(toy.p, 3)
 
 
 @pytest.mark.parametrize("head", HEADS, ids=_name)
@@ -127,10 +127,10 @@ def test_a_stopped_round_is_the_oracles(head: Confidence) -> None:
             scores = oracle.throughput(1, product[1:], sps)  # type: ignore[arg-type]
             return scores[-1] > scores[-2]
 
-        wanted = oracle.stopped_round_law(PLAIN.p, PLAIN.q, prefix, 2, improves)
+        wanted = oracle.stopped_round_distribution(PLAIN.p, PLAIN.q, prefix, 2, improves)
         assert stopped_round(PLAIN, prefix, 2, EarlyStop(CURVE), head) == wanted
-        fixed = oracle.stopped_round_law(PLAIN.p, PLAIN.q, prefix, 2, lambda drafts: True)
-        assert fixed == oracle.round_law(PLAIN.p, PLAIN.q, prefix, 2)
+        fixed = oracle.stopped_round_distribution(PLAIN.p, PLAIN.q, prefix, 2, lambda drafts: True)
+        assert fixed == oracle.round_distribution(PLAIN.p, PLAIN.q, prefix, 2)
     lengths = {len(tokens) for tokens in stopped_round(PLAIN, (), 2, EarlyStop(CURVE), erratic)}
     assert len(lengths) > 1
 
@@ -151,10 +151,10 @@ def test_a_rule_over_past_outcomes_keeps_the_joint_law() -> None:
     """The state of the composition is (prefix, outcome of the round before)."""
 
     @cache
-    def law(prefix: Prefix, past: tuple[PastRound, ...]) -> SequenceLaw:
+    def law(prefix: Prefix, past: tuple[PastRound, ...]) -> SequenceDistribution:
         if len(prefix) >= 3:
             return {prefix[:3]: Fraction(1)}
-        found: SequenceLaw = {}
+        found: SequenceDistribution = {}
         for case, share in proposals(PLAIN, prefix, 2):
             (depth,) = admit(AsLastTime(), [confidences_of(case, overlap)], ALONE, [past])
             for verdict, chance in verdicts(cut_to(case, depth)).items():
@@ -163,7 +163,7 @@ def test_a_rule_over_past_outcomes_keeps_the_joint_law() -> None:
                     found[tokens] = found.get(tokens, Fraction(0)) + share * chance * rest
         return found
 
-    assert law((), ()) == oracle.ancestral_law(PLAIN.p, 3)
+    assert law((), ()) == oracle.ancestral_distribution(PLAIN.p, 3)
 
 
 # -- appendix A ------------------------------------------------------------------------------------------------
@@ -223,7 +223,7 @@ def test_a_free_rule_gives_three_quarters_in_the_ratio_lane_and_a_half_in_the_ma
         def run(draws: Draws, kept: Prefix = kept) -> Verdict:
             return verify_match(lambda _: np.array(uniform), kept, 0, draws, grid)
 
-        for verdict, share in verdict_law(run, grid.coin).items():
+        for verdict, share in verdict_distribution(run, grid.coin).items():
             law[(*kept[: verdict.accepted], verdict.token)[0]] += share / vocab
     assert law == [Fraction(1, vocab)] * vocab
 
@@ -267,7 +267,7 @@ def pair_law(depths_of: Depths, head: Confidence, length: int) -> dict[Both, Fra
 
 
 def independent(length: int) -> dict[Both, Fraction]:
-    one, two = (oracle.ancestral_law(toy.p, length) for toy in PAIR)
+    one, two = (oracle.ancestral_distribution(toy.p, length) for toy in PAIR)
     return {(a, b): p * q for a, p in one.items() for b, q in two.items()}
 
 

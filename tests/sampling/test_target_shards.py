@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from dspark.lab import oracle
 from dspark.lab.local_group import GroupError, LocalGroup
 from dspark.lab.oracle import Prefix
-from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, joint_law
+from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, joint_distribution
 from dspark.sampling import processors, verify
 from dspark.sampling.collectives import Group
 from dspark.sampling.dyadic import Float32s, Int64s, Row, RowError, RowFault, greedy_row, sparse_row
@@ -511,8 +511,8 @@ TOYS = [
 @pytest.mark.system
 def test_joint_law_of_sharded_verification(toy: ShardedToy, depth: int, length: int) -> None:
     """Every rank explores all draws in step with the others; all find the target's law, with ``==``."""
-    laws = on_shards(toy.shards, lambda group: joint_law(toy, depth, length, sharded_step(group, toy)))
-    assert laws == [oracle.ancestral_law(toy.p, length)] * (len(toy.shards.bounds) - 1)
+    laws = on_shards(toy.shards, lambda group: joint_distribution(toy, depth, length, sharded_step(group, toy)))
+    assert laws == [oracle.ancestral_distribution(toy.p, length)] * (len(toy.shards.bounds) - 1)
 
 
 def test_every_ticket_and_coin_of_a_round() -> None:

@@ -6,7 +6,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.shapes import target_shapes
-from dspark.startup.pair import Described, Pair
+from dspark.startup.pair import DescribedTarget, Pair
 
 GIB = 1 << 30
 LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, False)
@@ -22,4 +22,4 @@ def engine(config=LLAMA_8B, device="cuda", dtype="bf16"):
 def pair_of(engine, drafter=None, speculative=None, is_named=True):
     """As `steps.choose` gives it for files on this disk."""
     located = SimpleNamespace(files=SimpleNamespace(is_whole=True))
-    return Pair(Described(located, engine, None), speculative, drafter, is_named)
+    return Pair(DescribedTarget(located, engine, None), speculative, drafter, is_named)

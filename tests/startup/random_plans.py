@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from dspark.errors import UserError
 from dspark.models.engines.device import RAM, RPC, Device
 from dspark.models.engines.engine import Options
-from dspark.models.engines.footprint import Footprint, Offload, Part
+from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup import pair as pairs
 from dspark.startup import plan as plans
 from dspark.startup import spread, steps
@@ -25,7 +25,7 @@ def random_footprint(random, max_gib, gpus, on_gpu):
     offload = None
     if gpus:
         layers = random.randint(2, 40)
-        parts = [Part(0.95 * weight_bytes * count / layers, count / layers) for count in range(layers + 1)]
+        parts = [OffloadedPart(0.95 * weight_bytes * count / layers, count / layers) for count in range(layers + 1)]
         split = random.choice([(), (), (3, 1)])
         offload = Offload(gpus, parts, random.choice([None, None, None, random.randint(0, layers)]), split)
     state_bytes = random.choice([0, 0, 1 << 26, 1 << 29])
@@ -36,15 +36,15 @@ def random_footprint(random, max_gib, gpus, on_gpu):
         slot_bytes=state_bytes,
         saved_state_bytes=state_bytes,
         spare_bytes=random.choice([0, 1 << 25]),
-        ring=random.choice([0, 4096]),
+        ring_positions=random.choice([0, 4096]),
         cache_grows=random.random() < 0.4,
-        pools=random.random() < 0.7,
+        has_kv_pool=random.random() < 0.7,
         cache_is_cleared=random.random() < 0.4,
         score_bytes=random.choice([0, 4096]),
         table_bytes=random.choice([0, 0, 4096]),
         states_per_slot=random.choice([0, 0, 2]),
         on_gpu=on_gpu,
-        margins=random.choice([1, 0.25]),
+        vram_overhead_share=random.choice([1, 0.25]),
         offload=offload,
     )
 
@@ -67,14 +67,14 @@ def random_pair(random):
         engine = SimpleNamespace(
             name="e", dtype="packed", options=options, description=description, footprint=lambda: footprint
         )
-        return pairs.Described(located, engine, None)
+        return pairs.DescribedTarget(located, engine, None)
 
     steps.describe = describe
     worker = random_footprint(random, 3, random.choice([gpus, []]), on_gpu)
     spec = SimpleNamespace(
         footprint=lambda options: worker,
         tap_width=random.choice([0, 4096]),
-        reach=random.choice([None, 2048]),
+        draft_window=random.choice([None, 2048]),
         target_layer_ids=(),
         beside=random.random() < 0.4,
         is_inside=random.random() < 0.6,
@@ -134,8 +134,8 @@ def plan_case(random):
 
 if __name__ == "__main__":
     pairs.GraphSpec = SimpleNamespace
-    steps.held_taps = lambda spec, context: 2048
-    steps.cached_taps = lambda spec, context, has_states: 6144
+    steps.max_running_taps = lambda spec, context: 2048
+    steps.max_cached_taps = lambda spec, context, has_states: 6144
     for seed in range(10_000):
         try:
             print(seed, *plan_case(Random(seed)))

@@ -10,13 +10,13 @@ import pytest
 
 from dspark.drafters import draft_model, foreign
 from dspark.drafters.blocks import dspark_checkpoint
-from dspark.drafters.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.models.config import ModelConfigError, TargetSizes
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.random_models.tiny_pair import write_target
 from dspark.startup import drafter_choice, siblings
-from dspark.startup.speculative import EMBEDDED_DRAFTER, CopySettings, copy_settings, parse, resolve
+from dspark.startup.speculative import EMBEDDED_DRAFTER, PromptLookupSettings, parse, prompt_lookup_settings, resolve
 from dspark.targets.identity import token_map_hash, tokenizer_hash
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
@@ -56,14 +56,19 @@ def test_what_does_not_fit_is_refused_by_name(tiny_pair, config, message):
 
 def test_vllms_fields_become_the_settings_of_prompt_lookup():
     def settings(beside=False, **config):
-        return copy_settings(parse(json.dumps(config)), beside)
+        return prompt_lookup_settings(parse(json.dumps(config)), beside)
 
     ngram = settings(model="ngram", num_speculative_tokens=5, prompt_lookup_min=3, prompt_lookup_max=4)
-    assert ngram == CopySettings(depth=5, shortest=3, longest=4)
+    assert ngram == PromptLookupSettings(depth=5, min_match_tokens=3, max_match_tokens=4)
     fields = {"max_tree_depth": 24, "max_spec_factor": 2.0, "min_token_prob": 0.3, "max_cached_requests": 0}
     suffix = settings(method="suffix", **{f"suffix_decoding_{name}": value for name, value in fields.items()})
-    assert suffix == CopySettings(depth=24, longest=24, drafts_per_token=2.0, least_survival=0.3)
-    assert (settings(method="dspark").own_text, settings(True, method="dspark").own_text) == (False, True)
+    assert suffix == PromptLookupSettings(
+        depth=24, max_match_tokens=24, drafts_per_token=2.0, min_acceptance_probability=0.3
+    )
+    assert (settings(method="dspark").searches_request_text, settings(True, method="dspark").searches_request_text) == (
+        False,
+        True,
+    )
     assert settings(method="ngram", num_speculative_tokens=0) is None
 
 
@@ -77,7 +82,7 @@ def test_vocabularies_may_be_padded_differently(tmp_path, target_size, model_siz
     for folder in {target, model} - {smaller}:
         shutil.copy(smaller / "tokenizer.json", folder)
     assert (identity(target, model).vocab_size, identity(target, model).tap_layers) == (target_size, ())
-    drafter = draft_model.load(model, open_target(str(target)), Loading("cpu", "fp32", 1, 16))
+    drafter = draft_model.load(model, open_target(str(target)), LoadSettings("cpu", "fp32", 1, 16))
     drafter.open(0, None)
     drafter.add_tokens(0, 0, [5, target_size - 1])
     chains = [Chain(0, 1, DraftPolicy(0, 1, Lane.GREEDY), [target_size - 1])]
@@ -119,7 +124,7 @@ def test_a_sibling_comes_next_and_one_line_says_so(tiny_pair, tmp_path, monkeypa
     config, (line,) = chosen(tiny_pair.target, '{"num_speculative_tokens": 3}')
     assert (config.model, config.num_speculative_tokens) == (str(tmp_path / "small"), 3)
     assert all(part in line for part in (config.model, "1,234 MB", "--drafter ORG/NAME"))
-    assert drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter") == config.model
+    assert drafter_choice.default_drafter(str(tiny_pair.target), "--drafter") == config.model
 
 
 @pytest.fixture
@@ -135,7 +140,7 @@ def test_without_a_sibling_a_model_with_other_tokens_drafts(tiny_pair, universal
     if sibling:
         with_sibling(monkeypatch, sibling)
     config, said = chosen(tiny_pair.target)
-    assert config.model == universal_model == drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter")
+    assert config.model == universal_model == drafter_choice.default_drafter(str(tiny_pair.target), "--drafter")
     assert f"the draft model {universal_model} (a download of 7 MB)" in said[-1]
     assert any(line.startswith("warning") for line in said) == bool(sibling)
 
@@ -143,7 +148,7 @@ def test_without_a_sibling_a_model_with_other_tokens_drafts(tiny_pair, universal
 def test_a_verifier_without_workers_keeps_prompt_lookup_for_such_a_target(tiny_pair, universal_model):
     said = []
     config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), said.append, has_workers=False)
-    assert (config.copies_only, "needs a --worker" in said[0]) == (True, True)
+    assert (config.is_prompt_lookup, "needs a --worker" in said[0]) == (True, True)
     assert not drafter_choice.needs_worker(parse("{}"), str(tiny_pair.target), open_outline(str(tiny_pair.target)))
 
 
@@ -169,7 +174,7 @@ def gated(hub, monkeypatch):
 
 
 def test_a_gated_sibling_gives_way_to_its_mirror(tiny_pair, gated):
-    assert drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter") == "open/Small"
+    assert drafter_choice.default_drafter(str(tiny_pair.target), "--drafter") == "open/Small"
     open_target("open/Small")
     gated.asked.clear()
     config, (line,) = chosen(tiny_pair.target)
@@ -208,7 +213,7 @@ def connected(server):
 
 def test_without_a_sibling_prompt_lookup_drafts(tiny_pair):
     config, (line,) = chosen(tiny_pair.target)
-    assert config.copies_only
+    assert config.is_prompt_lookup
     assert "dspark train" in line
 
 

@@ -13,8 +13,8 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, standalone, unused_gpu
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.drafters.kind import Loading
-from dspark.drafters.reach import with_reach
+from dspark.drafters.draft_window import with_draft_window
+from dspark.drafters.kind import LoadSettings
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.footprint import Footprint
@@ -84,7 +84,9 @@ def test_on_torch_the_context_comes_before_the_slots(memory_gib, tokens, slots):
     assert sizes_of(plan) == (tokens, slots, None)
 
 
-POOLED = Footprint(max_context=131072, weight_bytes=8 * GIB, position_bytes=128 << 10, cache_grows=True, pools=True)
+POOLED = Footprint(
+    max_context=131072, weight_bytes=8 * GIB, position_bytes=128 << 10, cache_grows=True, has_kv_pool=True
+)
 """8,192 tokens take a GiB."""
 
 
@@ -125,11 +127,11 @@ def test_no_plan_takes_more_than_there_is_or_less_with_more_memory():
     random = Random(0)
     for _ in range(200):
         sizes = {"position_bytes": random.randrange(1, 1 << 19), "slot_bytes": random.choice([0, GIB // 8, GIB // 2])}
-        own = replace(POOLED, pools=random.random() < 0.5, cache_grows=random.random() < 0.5, **sizes)
+        own = replace(POOLED, has_kv_pool=random.random() < 0.5, cache_grows=random.random() < 0.5, **sizes)
         own = replace(own, saved_state_bytes=own.slot_bytes)
         less, more = sorted(random.uniform(10, 100) * GIB for _ in range(2))
         small, large = (make_plan(own, Memory(m), MemoryRequest()) for m in (less, more))
-        positions = (own.pools and small.kv_pool_tokens) or small.slots * small.context.tokens
+        positions = (own.has_kv_pool and small.kv_pool_tokens) or small.slots * small.context.tokens
         cache = positions * own.position_bytes + small.slots * own.slot_bytes
         assert own.weight_bytes + cache + small.prefix_cache_gib * GIB <= less
         assert small.context.tokens <= large.context.tokens
@@ -195,9 +197,9 @@ def test_a_worker_takes_the_drafters_own(monkeypatch):
     own = dspark_checkpoint.read(str(EMBEDDED_DRAFTER), open_target("embedded").config)
 
     def tokens(length, free, reach=0):
-        spec = with_reach(own, reach)
+        spec = with_draft_window(own, reach)
         monkeypatch.setattr(memory, "free_memory", lambda device, total: free)
-        return plan_drafter(spec, Loading("cpu", "packed", 16, length), chooses_context=not length).context.tokens
+        return plan_drafter(spec, LoadSettings("cpu", "packed", 16, length), chooses_context=not length).context.tokens
 
     assert [tokens(0, 64 * GIB), tokens(0, 1), tokens(100, 1)] == [8192, 2048, 100]
     assert tokens(0, 64 * GIB, reach=None) == 256
@@ -215,7 +217,7 @@ def test_a_worker_on_a_gpu_counts_the_slot_that_takes_the_padding(monkeypatch, s
     """The weights and the margin leave room for 49,152 tokens, and a little more."""
     monkeypatch.setattr(memory, "free_memory", lambda device, total: 23 * GIB)
     spec = SimpleNamespace(footprint=lambda options: engine().footprint())
-    assert plan_drafter(spec, Loading("cuda", "bf16", slots, 0), chooses_context=True).context.tokens == tokens
+    assert plan_drafter(spec, LoadSettings("cuda", "bf16", slots, 0), chooses_context=True).context.tokens == tokens
 
 
 def test_a_drafter_with_a_window_is_bounded_by_its_rotations():

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from dspark.models.engines.device import RAM, RPC, Device
-from dspark.models.engines.footprint import Footprint, Offload, Part
+from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup import spread
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
 from dspark.startup.plan import make_plan
@@ -21,9 +21,11 @@ def device(gib, kind="gpu", backend=RPC):
 
 def model(*gpus):
     """An embedding, 39 layers and a head of 1 GiB each, and 4 GiB of cache for 32,768 tokens."""
-    parts = [Part(n * GIB, max(n - 1, 0) / 39) for n in range(41)]
+    parts = [OffloadedPart(n * GIB, max(n - 1, 0) / 39) for n in range(41)]
     offload = Offload(gpus, parts) if gpus else None
-    return Footprint(max_context=1 << 17, weight_bytes=41 * GIB, position_bytes=1 << 17, pools=True, offload=offload)
+    return Footprint(
+        max_context=1 << 17, weight_bytes=41 * GIB, position_bytes=1 << 17, has_kv_pool=True, offload=offload
+    )
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from dspark.random_models import tiny_hybrid
 from dspark.startup import drafter_choice, steps
 from dspark.startup.memory_use import Memory
 from dspark.startup.siblings import Sibling
-from dspark.startup.speculative import model_mark, parse
+from dspark.startup.speculative import model_fingerprint, parse
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from tests.models.gguf_files import write_gguf
@@ -78,8 +78,8 @@ def test_the_headers_tell_which_drafter_ships_for_a_target(hub, tmp_path, monkey
     if as_gguf:
         write_gguf(original := tmp_path / "m-Q8_0.gguf")
         hub.files = {original.name: original.read_bytes()}
-    assert (model_mark(model_setup.describe(MACHINE).outline), weights(hub)) == (
-        model_mark(open_outline(str(original))),
+    assert (model_fingerprint(model_setup.describe(MACHINE).outline), weights(hub)) == (
+        model_fingerprint(open_outline(str(original))),
         [],
     )
 
@@ -93,7 +93,7 @@ def test_a_context_that_the_target_lacks_is_refused_before_its_download(hub):
 def test_prompt_lookup_replaces_a_chosen_drafter_whose_download_fails(hub, sibling, capsys):
     chosen, named = fitted(), fitted(json.dumps({"model": "org/Small"}))
     hub.answer = lambda request: (403, {}) if "/Small/" in request.path else None
-    assert steps.download(chosen, print).speculative.copies_only
+    assert steps.download(chosen, print).speculative.is_prompt_lookup
     assert "from prompt lookup instead, because the draft model org/Small" in capsys.readouterr().out
     with pytest.raises(ModelConfigError, match="the draft model org/Small"):
         steps.download(named, print)

@@ -70,7 +70,7 @@ def test_a_worker_drafts_a_language_that_the_network_does_not_know(monkeypatch):
                 for lane in (1, 0)
             )
             hits.append(label == (cold.token if cold.logits is None else cold.logits.argmax()))
-            beliefs.append(1 / (1 + np.exp(-cold.belief)))
+            beliefs.append(1 / (1 + np.exp(-cold.confidence_logit)))
             row = np.zeros(VOCAB)
             if sampled.logits is None:
                 row[sampled.token] = 1

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import httpx
 import pytest
 
-from dspark.pairing.store import FOLDER
+from dspark.pairing.store import FOLDER_VARIABLE
 from tests.e2e import roles
 from tests.pairing.conftest import free_place
 from tests.processes import child
@@ -14,7 +14,7 @@ from tests.processes import child
 @pytest.mark.parametrize(("first", "second"), [("Linux", "Windows"), ("Windows", "Linux")])
 def test_a_code_leads_to_drafts_and_the_next_join_needs_none(wine, pair, tmp_path, monkeypatch, first, second):
     def variables(folder):
-        return {FOLDER: f"{folder}/pairings", "HF_ASSETS_CACHE": f"{folder}/assets", "HF_HUB_OFFLINE": "1"}
+        return {FOLDER_VARIABLE: f"{folder}/pairings", "HF_ASSETS_CACHE": f"{folder}/assets", "HF_HUB_OFFLINE": "1"}
 
     @contextmanager
     def on(system, *words):

@@ -78,7 +78,7 @@ def test_the_log_passes_above_the_line_and_nothing_is_left_of_it(monkeypatch, is
     with open(its, "w") as terminal, monkeypatch.context() as patch, open(ours, "rb", 0) as screen:
         patch.setattr(sys, "stdout", terminal)
         patch.setattr(sys, "stderr", terminal)
-        with live_line.shown(lambda: ticks.release() or "a live\x1bline that is too long"):
+        with live_line.show(lambda: ticks.release() or "a live\x1bline that is too long"):
             wait_for_a_drawing()
             sys.stderr.write("log\n")
             print("half", end="")
@@ -95,6 +95,6 @@ def test_the_log_passes_above_the_line_and_nothing_is_left_of_it(monkeypatch, is
 
 def test_a_pipe_gets_no_line(capsys, monkeypatch):
     monkeypatch.setattr(live_line, "repeated", lambda act: pytest.fail("a thread was started"))
-    with live_line.shown(lambda: "live"):
+    with live_line.show(lambda: "live"):
         print("log")
     assert capsys.readouterr().out == "log\n"

@@ -12,7 +12,7 @@ from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.compiled import CompiledBlockDrafter
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.phrases import FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases, obstacle
-from dspark.drafters.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
 from dspark.models.families import from_hf
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.shapes import EMBED
@@ -155,5 +155,5 @@ def test_a_worker_takes_it_for_a_packed_checkpoint_with_phrases(tmp_path, dtype,
     target = tiny_pair.write_packable_target(tmp_path / "target")
     directory = tiny_pair.write_drafter(tmp_path / "drafter", target, confidence_head=confidence_head)
     (directory / PHRASES).write_bytes(random_phrases(np.random.default_rng(0)).packed())
-    drafter = dspark_checkpoint.load(directory, open_outline(str(target)), Loading("cpu", dtype, 1, 32))
+    drafter = dspark_checkpoint.load(directory, open_outline(str(target)), LoadSettings("cpu", dtype, 1, 32))
     assert type(sampler_for(drafter, 288, 16)[0]) is wanted

@@ -16,7 +16,7 @@ from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.blocks.on_device import block_drafter, block_steps
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-from dspark.drafters.kind import DeviceDrafter, Loading
+from dspark.drafters.kind import DeviceDrafter, LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import on_device as model_drafter
 from dspark.lab.fake_cuda import FakeCuda
@@ -57,7 +57,7 @@ def eager(monkeypatch):
 
 
 def loaded(where, target, device, slots=5, length=64, **options):
-    kind, loading = kind_of(str(where)), Loading(device, "fp32", slots, length, **options)
+    kind, loading = kind_of(str(where)), LoadSettings(device, "fp32", slots, length, **options)
     return DraftedRounds(kind.load(where, target, loading), kind.read(str(where), target.config), loading)
 
 
@@ -65,7 +65,7 @@ def random_network(target, device, slots=5, length=64, tokens=(3, 4, 5), **chang
     config = drafter_config(target.config, **changes)
     weights = drafter_weights(config) | {EMBED: torch.randn(288, 64, generator=torch.Generator().manual_seed(0))}
     network = DrafterNetwork(config, {name: weight.to(device) for name, weight in weights.items()})
-    loading = Loading(device, "fp32", slots, length)
+    loading = LoadSettings(device, "fp32", slots, length)
     drafter = blocks.lead(network, config, draft_ids(config).int().numpy(), loading)
     return DraftedRounds(drafter, config, loading, tokens)
 
@@ -100,7 +100,7 @@ def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target
 )
 @pytest.mark.system
 def test_every_form_of_the_network(changes, target, gpu, eager, monkeypatch):
-    monkeypatch.setattr(block_steps, "LEAST_ROWS", 1)  # so that prompts take several uploads
+    monkeypatch.setattr(block_steps, "MIN_UPLOAD_TOKENS", 1)  # so that prompts take several uploads
     assert_same(*(random_network(target, device, **changes).mixed(4, 4) for device in ("cuda", "cpu")))
 
 
@@ -346,7 +346,7 @@ def test_who_insists_on_working_ahead_gets_the_hosts_sampler(target, sibling, gp
 @pytest.mark.system
 def test_two_ranks_on_devices_draft_what_one_host_drafts(tiny_pair, target, gpu):
     def work(group):
-        loading = Loading("cuda", "fp32", 5, 64, group=group)
+        loading = LoadSettings("cuda", "fp32", 5, 64, group=group)
         try:
             if group.rank:
                 return dspark_checkpoint.follow(tiny_pair.drafter, target, loading)

@@ -106,7 +106,7 @@ def test_an_address_that_cannot_be_bound_has_a_remedy(typed, remedy, tmp_path):
 
 
 def test_a_worker_prints_the_command_for_the_other_side(monkeypatch):
-    monkeypatch.setattr(discovery, "own_addresses", lambda: ["172.17.0.1", "192.168.1.7"])
+    monkeypatch.setattr(discovery, "local_addresses", lambda: ["172.17.0.1", "192.168.1.7"])
 
     def command(endpoint, target="org/big", drafter=None):
         settings = WorkerSettings(endpoint, target, drafter, security=Security(psk_file=Path("/home/me/s")))

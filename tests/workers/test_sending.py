@@ -14,7 +14,7 @@ from dspark_proto import Buffer, Lane, MessageType, ProposalReady, SupportPolicy
 from dspark_proto.reply_frames import ReplyFrames
 from dspark_proto.transports.base import PeerFrame
 from dspark_workers.idle_work import STEP_FOLLOWS_NS
-from dspark_workers.server import turn
+from dspark_workers.server import run_step
 from dspark_workers.worker import Worker
 from tests.conftest import TinyPair
 from tests.rig import Parts, load_parts, type_of
@@ -93,7 +93,7 @@ def test_small_replies_to_a_step_leave_in_one_send(parts: Parts) -> None:
     for slot in range(3):
         spark.open(slot, seed=slot)
     server = asked(spark, 0, 1, 2)
-    turn(spark.worker, server, 0)
+    run_step(spark.worker, server, 0)
     assert server.log == [[ROW, COMPLETION] * 3]
     assert set(drafts(delivered(server, spark))) == {0, 1, 2}
 
@@ -104,7 +104,7 @@ def test_each_verifier_has_its_own_send(parts: Parts) -> None:
     for spark in sparks:
         spark.open(0)
     server = Server([sent(spark.connection.step(spark.items(0), 0), spark.name) for spark in sparks])
-    turn(worker, server, 0)
+    run_step(worker, server, 0)
     assert [(peer, len(frames)) for peer, frames in server.sends] == [(b"a", 2), (b"b", 2)]
     for spark in sparks:
         assert set(drafts(delivered(server, spark))) == {0}
@@ -122,7 +122,7 @@ def test_a_large_reply_leaves_while_it_is_made(parts: Parts, monkeypatch: pytest
         return original(self, index, *arguments)
 
     monkeypatch.setattr(ReplyFrames, "fill", fill)
-    turn(spark.worker, server, 0)
+    run_step(spark.worker, server, 0)
     one = [0, [ROW], 1, [ROW], 2, [ROW], 3, [ROW], [COMPLETION]]
     assert server.log == one * 2
     assert set(drafts(delivered(server, spark))) == {0, 1}
@@ -134,7 +134,7 @@ def test_the_rows_of_several_requests_are_not_mixed(parts: Parts) -> None:
     """Rows are packed into memory that all requests share: a reply is filled before the next one is packed."""
     together, alone = dense_spark(parts, 0, 1), dense_spark(parts, 0, 1)
     server = asked(together, 0, 1)
-    turn(together.worker, server, 0)
+    run_step(together.worker, server, 0)
     found = {e.slot: bytes(e.q) for e in delivered(server, together) if isinstance(e, ProposalReady)}
     for slot in (0, 1):
         (event,) = (e for e in alone.step(slot) if isinstance(e, ProposalReady))
@@ -148,7 +148,7 @@ def test_replies_that_are_large_together_leave_in_few_sends(parts: Parts, monkey
         spark.open(slot, seed=slot)
     server = asked(spark, 0, 1, 2, 3)
     monkeypatch.setattr("dspark_workers.worker.LARGE_SEND_BYTES", 3000)
-    turn(spark.worker, server, 0)
+    run_step(spark.worker, server, 0)
     assert server.log == [[ROW, COMPLETION, ROW, COMPLETION, ROW], [COMPLETION], [ROW, COMPLETION]]
     assert set(drafts(delivered(server, spark))) == {0, 1, 2, 3}
 
@@ -159,7 +159,7 @@ def test_nothing_follows_a_gap_and_a_repeated_step_gets_the_whole_reply(parts: P
     spark = dense_spark(parts, 0, 1)
     step = bytes(spark.connection.step(spark.items(0, 1), 0))
     server = Server([sent(step)], refused={lost})
-    turn(spark.worker, server, 0)
+    run_step(spark.worker, server, 0)
     frames = [decode_frame(frame).prefix for _, sent_frames in server.sends for frame in sent_frames]
     # Of both replies nothing more was tried; each round is answered all the same.
     assert [(prefix.slot, prefix.type) for prefix in frames] == [(0, ROW)] * lost
@@ -169,7 +169,7 @@ def test_nothing_follows_a_gap_and_a_repeated_step_gets_the_whole_reply(parts: P
     delivered(server, spark)
 
     again = Server([sent(step)])
-    turn(spark.worker, again, 0)
+    run_step(spark.worker, again, 0)
     assert [len(frames) for _, frames in again.sends] == [10]
     events = delivered(again, spark)
     assert set(drafts(events)) == {0, 1}
@@ -183,13 +183,13 @@ def test_a_peer_out_of_reach_costs_the_others_nothing(parts: Parts) -> None:
     for spark in sparks:
         open_lane(spark, 0, Lane.RATIO, SupportPolicy.DENSE, seed=1)
     server = Server([sent(spark.connection.step(spark.items(0), 0), spark.name) for spark in sparks], refused={1})
-    turn(worker, server, 0)
+    run_step(worker, server, 0)
     assert {peer: sum(p == peer for p, _ in server.sends) for peer in (b"a", b"b")} == {b"a": 1, b"b": 5}
     assert set(drafts(delivered(server, sparks[1]))) == {0}
     delivered(server, sparks[0])
     # In the next turn it is tried again.
     server = Server([sent(sparks[0].connection.ping(1), b"a")])
-    turn(worker, server, 0)
+    run_step(worker, server, 0)
     assert server.log == [[MessageType.PONG]]
 
 
@@ -200,7 +200,7 @@ def test_sending_is_no_part_of_the_time_that_drafting_took(parts: Parts, monkeyp
     spark = dense_spark(parts, 0, 1)
     server = asked(spark, 0, 1)
     server.clock = clock
-    turn(spark.worker, server, 0)
+    run_step(spark.worker, server, 0)
     assert server.tried == 10
     assert clock.now > 0
     assert spark.worker.counters.draft_ns == 0
@@ -220,7 +220,7 @@ def test_a_reply_that_breaks_in_the_middle_fails_its_step_alone(parts: Parts, mo
 
     monkeypatch.setattr(ReplyFrames, "fill", fill)
     server = asked(spark, 0, 1)
-    turn(spark.worker, server, 0)
+    run_step(spark.worker, server, 0)
     events = delivered(server, spark)
     assert set(drafts(events)) == {1}
     assert spark.worker.counters.failed_steps == 1
@@ -245,13 +245,13 @@ def test_a_prompt_is_left_alone_while_its_step_may_follow(parts: Parts, monkeypa
     monkeypatch.setattr("dspark_workers.server.time", SimpleNamespace(monotonic_ns=now))
     monkeypatch.setattr(server, "poll", Mock(return_value=[]))
     assert idle.pending
-    turn(spark.worker, server, 200)
+    run_step(spark.worker, server, 200)
     now.return_value += STEP_FOLLOWS_NS - 1
     idle.on_context(now())  # a steady stream of rows must not put the work off for good
-    turn(spark.worker, server, 200)
+    run_step(spark.worker, server, 200)
     assert idle.pending
     now.return_value += 1
-    turn(spark.worker, server, 200)
+    run_step(spark.worker, server, 200)
     assert not idle.pending
-    turn(spark.worker, server, 200)
+    run_step(spark.worker, server, 200)
     assert [call.args[0] for call in server.poll.call_args_list] == [2, 1, 0, 200]

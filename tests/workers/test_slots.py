@@ -9,8 +9,8 @@ from torch.nn import functional as F
 
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+from dspark.drafters.draft_window import Window
 from dspark.drafters.kind import Chain, ContextError, DraftPolicy
-from dspark.drafters.reach import Window
 from dspark.models.families import from_hf
 from dspark.models.shapes import EMBED
 from dspark.random_models.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights

@@ -101,4 +101,4 @@ def shown(worker: Worker) -> AbstractContextManager[None]:
 
     if os.environ.get(TO_PARENT):
         return live_line.repeated(tell_parent)
-    return live_line.shown(lambda: meter.read().line())
+    return live_line.show(lambda: meter.read().line())

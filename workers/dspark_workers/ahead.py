@@ -66,7 +66,7 @@ class Guesses:
                 guess = [*tokens, int(self._drafter.draft_ids[outlook.logits.argmax()])]
                 yield True
             draft = self._round_after(guess)
-            while draft.grows and not draft.chain.settled:
+            while draft.grows and not draft.chain.work_is_fixed:
                 self._ready.add(tuple(draft.chain.tokens))
                 self._sampler.extend([draft])
                 yield True
@@ -91,7 +91,7 @@ class Guesses:
                     yield rejected * float(share), [*tokens[:kept], rival]
 
     def _outlook(self, tokens: list[int]) -> Outlook | None:
-        chain = replace(self._sent.chain, tokens=tokens, settled=False, ends_below=0.0)
+        chain = replace(self._sent.chain, tokens=tokens, work_is_fixed=False, ends_below=0.0)
         return self._sampler.recalled(self._sent.answer, chain, next(self._drafter.next_logits([chain])))
 
     def _round_after(self, guess: list[int]) -> Draft:
@@ -105,7 +105,7 @@ class Guesses:
         position = sent.anchor_position + len(guess) - 1
         if sent.chain.policy.ids_only:
             keys = replace(keys, round=(position if keys.round == sent.anchor_position else keys.round + 1) % 2**32)
-        return Draft(replace(sent.chain, tokens=list(guess), settled=False), position, keys, answer=sent.answer)
+        return Draft(replace(sent.chain, tokens=list(guess), work_is_fixed=False), position, keys, answer=sent.answer)
 
 
 @lru_cache(maxsize=1024)

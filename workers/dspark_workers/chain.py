@@ -47,7 +47,7 @@ class Proposal:
 class Draft:
     """A proposal under construction. It continues `chain`, whose last token is at `anchor_position`.
 
-    `drawn` counts the drafts without padding, and `most` bounds it. `survival` is the probability that all of
+    `drawn` counts the drafts without padding, and `max_drafts` bounds it. `survival` is the probability that all of
     them are accepted. `error` is what ended the draft, such as a NaN confidence or logits that give no distribution.
     `answer` is set if remembered answers of the request's scope are mixed in.
     """
@@ -55,7 +55,7 @@ class Draft:
     chain: Chain
     anchor_position: int
     keys: Keys
-    most: float = inf
+    max_drafts: float = inf
     answer: Answer | None = None
     proposal: Proposal = field(init=False)
     drawn: int = 0
@@ -88,7 +88,7 @@ class Draft:
         self.add(token, row, confidence)
         self.drawn += 1
         self.survival *= confidence / CONFIDENCE_MAX
-        if self.drawn >= self.most or (self.survival < stop_below and not self.chain.settled):
+        if self.drawn >= self.max_drafts or (self.survival < stop_below and not self.chain.work_is_fixed):
             self.fill()
 
     def expected_length(self, belief: float | None, stop_below: float) -> int:
@@ -119,7 +119,7 @@ class ChainSampler:
         """Finish every draft. A single draft's failure is stored in its `error`; a failure of the drafter is raised."""
         self.drafter.begin([draft.chain for draft in drafts])
         self.finish(drafts)
-        step_library.rest()  # the reply wakes a verifier, which may share these cores
+        step_library.park_threads()  # the reply wakes a verifier, which may share these cores
 
     def finish(self, drafts: Sequence[Draft]) -> None:
         """Draw all tokens of chains that the drafter has begun."""
@@ -157,12 +157,16 @@ class ChainSampler:
             token = ids.item(outlook.logits.argmax())
         else:
             row = self._row(outlook.logits, ids, policy)
-            if policy.ids_only or draft.chain.settled or self._try_fix_length(draft, row, outlook.belief):
+            if (
+                policy.ids_only
+                or draft.chain.work_is_fixed
+                or self._try_fix_length(draft, row, outlook.confidence_logit)
+            ):
                 token = draw(row, draft.word(len(draft.proposal.tokens)))
             else:
                 token = row.ids.item(row.counts.argmax())
                 row = None
-        draft.take(token, row, outlook.belief, self.drafter.stop_below)
+        draft.take(token, row, outlook.confidence_logit, self.drafter.stop_below)
 
     def _try_fix_length(self, draft: Draft, row: Row, belief: float | None) -> bool:
         """Fix the chain's length in `ratio` mode, so that it may draw from `row`. Return False to postpone that.
@@ -174,8 +178,8 @@ class ChainSampler:
         length = draft.expected_length(belief, drafter.stop_below)
         if length > draft.drawn + 1 and (not drafter.even_passes or (drafter.stop_below and row.counts.max() >= SURE)):
             return False
-        draft.most = length
-        draft.chain.settled = True
+        draft.max_drafts = length
+        draft.chain.work_is_fixed = True
         return True
 
     def _row(self, logits: Logits, ids: Int32s, policy: DraftPolicy) -> Row:

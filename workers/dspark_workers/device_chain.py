@@ -23,7 +23,7 @@ from dspark.drafters.answers.recall import Recall
 from dspark.drafters.kind import MATCH_SUPPORT, DeviceDrafter, Shape
 from dspark.drafters.round_buffers import rounded_up
 from dspark.models.engines.on_torch.graphs import Graphs, Mode
-from dspark.models.engines.on_torch.staging import Staging, room
+from dspark.models.engines.on_torch.staging import Staging, aligned_bytes
 from dspark.sampling import device_rows
 from dspark.sampling.dyadic import MASS, Row, RowError, RowFault
 from dspark_workers.chain import Draft
@@ -56,7 +56,7 @@ class DeviceSampler:
         self._ids = torch.tensor(drafter.draft_ids, dtype=torch.int64, device=device)
         words = self._buffers.depth * max(shape.batch * self._result_words(shape) for shape in self._shapes())
         self._results = torch.zeros(words, dtype=torch.int32, device=device)
-        self._staging = Staging(device, down=room(self._results.nbytes))
+        self._staging = Staging(device, down=aligned_bytes(self._results.nbytes))
         self.graphs = Graphs(device)
         started = time.perf_counter()
         if failure := self._capture():
@@ -158,7 +158,7 @@ class DeviceSampler:
             self._recall.stage(drafts, batch)
         results = self._run(Shape(batch, span, width), max(draft.chain.depth for draft in drafts))
         for number, draft in enumerate(drafts):
-            draft.most = self._drafter.took(draft.chain, results[:, number, TOKEN].tolist())
+            draft.max_drafts = self._drafter.took(draft.chain, results[:, number, TOKEN].tolist())
             try:
                 self._finish(draft, results[:, number], width)
             except Exception as error:  # the others still get their drafts
@@ -218,7 +218,7 @@ class DeviceSampler:
 
     def _finish(self, draft: Draft, results: NDArray[np.int32], width: int) -> None:
         ids_only = draft.chain.policy.ids_only or self._entries(draft) == 1
-        draft.chain.settled = not ids_only  # even the time to pack fewer rows would leak the draws
+        draft.chain.work_is_fixed = not ids_only  # even the time to pack fewer rows would leak the draws
         beliefs = results.view(np.float32)[:, BELIEF].tolist()
         for (token, state), belief, row in zip(results[:, :BELIEF].tolist(), beliefs, results[:, ROW:], strict=True):
             if not draft.grows:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from dspark.drafters.kind import Beside, DrafterSpec
+from dspark.drafters.kind import ColocatedTarget, DrafterSpec
 from dspark.models.segments import Target
 from dspark.targets.outline import TargetOutline
 from dspark_proto import Buffer
@@ -22,11 +22,11 @@ from dspark_workers import server
 from dspark_workers.worker import Worker
 
 PlaceOf = Callable[[int], tuple[int, int] | None]
-"""`Beside.place`, by the session of a request."""
+"""`ColocatedTarget.place`, by the session of a request."""
 
 
 class InProcessWorker:
-    """The verifier's `OwnDrafter`. It lives as long as the target whose memory it shares, so `stop` frees nothing."""
+    """The verifier's `LocalDrafter`. It lives as long as the target whose memory it shares, so `stop` frees nothing."""
 
     endpoints = (IN_PROCESS,)
     is_ready = True
@@ -45,7 +45,7 @@ class InProcessWorker:
             leases = (lease for peer in peers.values() for lease in peer.leases.values())
             return next((place_of(one.session) for one in leases if one.state_slot == state_slot), None)
 
-        beside = Beside(target, cache, place)
+        beside = ColocatedTarget(target, cache, place)
         self._worker = server.build_beside(
             self._settings, self._target, self._spec, beside, partial(weakref.finalize, self)
         )
@@ -62,7 +62,7 @@ class InProcessWorker:
 
     def _run_step(self) -> None:
         if (worker := self._worker) is not None:
-            server.turn(worker, self._server, 0)
+            server.run_step(worker, self._server, 0)
 
 
 class _Client:

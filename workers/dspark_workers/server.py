@@ -20,11 +20,11 @@ from dspark import system
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.drafters.draft_model import ModelSpec
-from dspark.drafters.kind import Beside, DrafterSpec, Kind, Loading, drafts_in_passes
+from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, window_of, with_draft_window
+from dspark.drafters.kind import ColocatedTarget, DrafterSpec, Kind, LoadSettings, drafts_in_passes
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
-from dspark.drafters.reach import LEAST_REACH, window_of, with_reach
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.models.engines.engine import Options
@@ -32,7 +32,7 @@ from dspark.parallel.group import RankGroup
 from dspark.process import certificates, device_health, garbage, logs
 from dspark.process.refusals import ModelNames
 from dspark.startup import memory
-from dspark.startup.drafter_choice import usual_drafter
+from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.plan import Plan, make_plan
 from dspark.startup.request import AUTO, Auto, MemoryRequest, given_or
 from dspark.targets.identity import tokenizer_hash
@@ -67,7 +67,7 @@ NO_SHORTLIST = "is no MTP head that dspark computes itself, and only those have 
 class WorkerSettings:
     """The settings of a worker process.
 
-    `slots` is the number of concurrent requests. `length` bounds the positions in a slot, and `AUTO` derives that from
+    `slots` is the number of concurrent requests. `max_context` bounds the positions in a slot, and `AUTO` derives that from
     drafter and memory. `copy` enables prompt lookup. `security` protects the link: an address that other machines
     can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` also serves verifiers of wire version 1, which
     draft greedily and take tokens without distributions. `group` holds the ranks of a sharded drafter. An
@@ -81,7 +81,7 @@ class WorkerSettings:
     dtype: str = "fp32"
     engine: str = "auto"
     slots: int = 16
-    length: int | Auto = 2048
+    max_context: int | Auto = 2048
     kv_cache_tokens: int | Auto = AUTO
     threads: int = 2
     security: Security = field(default_factory=Security)
@@ -103,29 +103,37 @@ class WorkerSettings:
     engine_options: Options = field(default_factory=Options)
 
 
-def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, Loading]:
+def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, LoadSettings]:
     """Return the target, the drafter and how to load it. Raises ModelConfigError if they are incompatible."""
     target = open_outline(settings.target, settings.digest_whole_files, in_parts=True)
     location = str(
-        settings.drafter or usual_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target)
+        settings.drafter or default_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target)
     )
     location = mtp.name_of(settings.target) if location == mtp.METHOD else location
     kind = kind_of(location)
-    if kind is mtp and settings.draft_shortlist is None and on_llama_cpp.takes_over(location, settings.engine_options):
+    if (
+        kind is mtp
+        and settings.draft_shortlist is None
+        and on_llama_cpp.should_run_mtp(location, settings.engine_options)
+    ):
         kind = on_llama_cpp
-    if 0 < (settings.draft_reach or 0) < LEAST_REACH:
-        raise UserError(f"--draft-reach {settings.draft_reach}: give at least {LEAST_REACH}, or 0 for the whole text")
-    spec = with_reach(kind.read(location, target.config), settings.draft_reach)
+    if 0 < (settings.draft_reach or 0) < MIN_DRAFT_WINDOW:
+        raise UserError(
+            f"--draft-reach {settings.draft_reach}: give at least {MIN_DRAFT_WINDOW}, or 0 for the whole text"
+        )
+    spec = with_draft_window(kind.read(location, target.config), settings.draft_reach)
     if settings.draft_shortlist is not None and kind is not mtp:
         raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
     if isinstance(spec, GraphSpec):
-        spec.check_apart()
+        spec.check_runs_in_worker()
     return target, kind, spec, _loading(settings, spec)
 
 
-def _loading(settings: WorkerSettings, spec: DrafterSpec) -> Loading:
-    length = min(given_or(settings.length, spec.max_context), spec.max_context, spec.reach or spec.max_context)
-    return Loading(
+def _loading(settings: WorkerSettings, spec: DrafterSpec) -> LoadSettings:
+    length = min(
+        given_or(settings.max_context, spec.max_context), spec.max_context, spec.draft_window or spec.max_context
+    )
+    return LoadSettings(
         settings.device,
         settings.dtype,
         settings.slots,
@@ -147,13 +155,13 @@ def _loading(settings: WorkerSettings, spec: DrafterSpec) -> Loading:
 def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
     """Validate and return the draft block size, or None for a drafter that drafts token by token."""
     if wanted is None:
-        return None if drafts_in_passes(spec) else spec.usual_depth
+        return None if drafts_in_passes(spec) else spec.default_depth
     if drafts_in_passes(spec):
         what = "an MTP head" if spec.tap_width else "a draft model"
         what = f"llama.cpp's {spec.graph.form.value}" if isinstance(spec, GraphSpec) else what
         raise UserError(f"--draft-block-size {wanted}: {spec.location} is {what}, which has no block: leave it out")
-    if not spec.usual_depth <= wanted <= spec.max_depth:
-        sizes = " to ".join(map(str, sorted({spec.usual_depth, spec.max_depth})))
+    if not spec.default_depth <= wanted <= spec.max_depth:
+        sizes = " to ".join(map(str, sorted({spec.default_depth, spec.max_depth})))
         raise UserError(
             f"--draft-block-size {wanted}: this drafter's blocks have {sizes} drafts: leave it out, and give "
             "the verifier num_speculative_tokens for fewer"
@@ -162,7 +170,7 @@ def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
 
 
 def plan_drafter(
-    spec: DrafterSpec, loading: Loading, *, chooses_context: bool, device_count: int = 1, total: bool = False
+    spec: DrafterSpec, loading: LoadSettings, *, chooses_context: bool, device_count: int = 1, total: bool = False
 ) -> Plan:
     """Plan the drafter's memory, or raise UserError. `device_count` and `total` are passed to `memory_for`."""
     footprint = spec.footprint(loading.options)
@@ -192,9 +200,9 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     option = replace(loading.options, role="draft model").needs_llama
     if option and not isinstance(spec, ModelSpec | GraphSpec):
         logger.warning("%s has no effect: llama.cpp computes GGUFs only, and not %s", option, spec.location)
-    plan = plan_drafter(spec, loading, chooses_context=settings.length is AUTO)
+    plan = plan_drafter(spec, loading, chooses_context=settings.max_context is AUTO)
     # A verifier with the same pool may exceed it by one step of each request.
-    has_pool = plan.is_pool_shared and spec.footprint(loading.options).pools
+    has_pool = plan.is_pool_shared and spec.footprint(loading.options).has_kv_pool
     pool = plan.kv_pool_tokens + loading.slots * STEP_TOKENS if has_pool else None
     context = plan.context
     loading = replace(loading, length=plan.context.tokens, pool=pool)
@@ -205,14 +213,14 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     spec.download()
     if settings.parent_pid is None:  # `serve` has said it
         read = str(context)
-        if context.tokens == spec.reach:
-            read = f"the draft context window is {spec.reach:,} tokens (--draft-reach)"
+        if context.tokens == spec.draft_window:
+            read = f"the draft context window is {spec.draft_window:,} tokens (--draft-reach)"
         logger.info("drafting for the target %s; %s", target.name, read.replace("the model", "the drafter"))
     return _worker(settings, target, kind, spec, loading, at_exit)
 
 
 def build_beside(
-    settings: WorkerSettings, target: TargetOutline, spec: DrafterSpec, beside: Beside, at_exit: AtExit
+    settings: WorkerSettings, target: TargetOutline, spec: DrafterSpec, beside: ColocatedTarget, at_exit: AtExit
 ) -> Worker:
     """Build a worker inside a verifier's process, which has already planned the memory and downloaded the files."""
     if settings.draft_shortlist is not None:
@@ -223,7 +231,12 @@ def build_beside(
 
 
 def _worker(
-    settings: WorkerSettings, target: TargetOutline, kind: Kind, spec: DrafterSpec, loading: Loading, at_exit: AtExit
+    settings: WorkerSettings,
+    target: TargetOutline,
+    kind: Kind,
+    spec: DrafterSpec,
+    loading: LoadSettings,
+    at_exit: AtExit,
 ) -> Worker:
     compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
     parameters = HelloParameters(
@@ -278,12 +291,12 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
     health = Health(settings.slots)
     with (
         served(health, settings.http_host, settings.http_port),
-        certificates.watched(settings.security.tls, health.alarms),
-        device_health.blamed(settings.device),
+        certificates.watch_expiry(settings.security.tls, health.alarms),
+        device_health.probe_on_error(settings.device),
         ExitStack() as files,
     ):
         worker = build(settings, files.callback)
-        with garbage.only_new_objects(), activity.shown(worker):
+        with garbage.freeze_existing_objects(), activity.shown(worker):
             _run(worker, settings, health, on_ready)
 
 
@@ -306,8 +319,8 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
         while not stop.is_set() and _parent_lives(settings.parent_pid):
             if settings.group is not None:
                 settings.group.check()
-            turn(worker, server, IDLE_POLL_MS)
-            device.look(worker.counters.rounds, worker.counters.failed_steps)
+            run_step(worker, server, IDLE_POLL_MS)
+            device.poll(worker.counters.rounds, worker.counters.failed_steps)
             health.last_step_s = time.monotonic()
         health.is_draining = True
         if settings.group is not None:
@@ -339,7 +352,7 @@ def _listen(settings: WorkerSettings) -> ServerTransport:
     return server
 
 
-def turn(worker: Worker, server: ServerTransport, timeout_ms: int) -> None:
+def run_step(worker: Worker, server: ServerTransport, timeout_ms: int) -> None:
     """Run one step: receive frames, extend contexts, draft and reply, then do a slice of background work.
 
     Large replies are sent while drafting continues.
@@ -369,12 +382,12 @@ def _send(worker: Worker, server: ServerTransport, unreachable: set[bytes]) -> N
 def _drain(worker: Worker, server: ServerTransport, abort: threading.Event) -> None:
     worker.drain(DRAIN_MS)
     began = time.monotonic()
-    turn(worker, server, 0)
+    run_step(worker, server, 0)
     while worker.peers and not abort.is_set():
         patience_ms = DRAIN_MS if any(peer.leases for peer in worker.peers.values()) else FAREWELL_MS
         if time.monotonic() - began >= patience_ms / 1000:
             break
-        turn(worker, server, 20)
+        run_step(worker, server, 20)
     held = sum(len(peer.leases) for peer in worker.peers.values())
     text = "drained after %d rounds, %d slots held"
     logger.log(worker.log.routine_level, text, worker.counters.rounds, held, extra=logs.event("drained"))

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from dspark.drafters.draft_window import Window
 from dspark.drafters.kind import ContextError, DrafterSlots
-from dspark.drafters.reach import Window
 from dspark.models.segments import Taps
 
 LONGEST_TEXT = 1 << 21

@@ -21,8 +21,8 @@ import numpy as np
 from dspark.drafters.answers import on_wire
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.drafters.answers.recall import Recall
+from dspark.drafters.draft_window import Window
 from dspark.drafters.kind import Chain, Drafter, DraftPolicy
-from dspark.drafters.reach import Window
 from dspark.sampling.dense import pack_dense_rows
 from dspark.sampling.dyadic import CertainRows, Row, pack_rows
 from dspark.sampling.philox import Keys

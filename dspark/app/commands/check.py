@@ -75,14 +75,14 @@ def _replayer(path: Path) -> Callable[[Report, Security], None]:
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
     from dspark.process.refusals import ModelNames
-    from dspark.startup.drafter_choice import usual_drafter
+    from dspark.startup.drafter_choice import default_drafter
     from dspark.startup.speculative import SpeculativeConfig, resolve
     from dspark.targets.identity import tokenizer_hash
     from dspark.targets.outline import open_outline
 
     source = open_outline(target, digest_whole_files)
     found = resolve(
-        SpeculativeConfig(model=drafter or usual_drafter(target, "--drafter ORG/NAME")), target, source.config
+        SpeculativeConfig(model=drafter or default_drafter(target, "--drafter ORG/NAME")), target, source.config
     )
     assert found is not None
     names = ModelNames(source.name, str(found.directory))

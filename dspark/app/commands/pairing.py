@@ -14,7 +14,7 @@ from dspark.app.options.settings import Lend, Logs, ModelOptions
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
-    from dspark.pairing.places import Place
+    from dspark.pairing.addresses import HostAddress
     from dspark.pairing.store import Pairing, Store
     from dspark_proto.join.pairing import Code
 
@@ -58,23 +58,23 @@ def join(
     is_device_given = device_source is not None and device_source.name != "DEFAULT"
     options = llama_options.apply_defaults(options, is_device_given, is_worker=True)
     arguments = words or []
-    with lending.services(lend, options) as lending_services:
+    with lending.open_services(lend, options) as lending_services:
         store = lending.secret_store(lend, arguments) or Store()
         host, address = _choose_host(store, " ".join(arguments))
         joined.run(store, host, address, options, cache_gib, lending_services)
 
 
-def _choose_host(store: Store, arguments: str) -> tuple[Pairing | Code, Place | None]:
+def _choose_host(store: Store, arguments: str) -> tuple[Pairing | Code, HostAddress | None]:
     """Return the code or the stored pairing that `[HOST] [CODE]` selects, and the host's address if it is given.
 
     Raises UserError if the arguments are malformed, or do not select exactly one host.
     """
     from dspark.pairing import codes
-    from dspark.pairing.places import read_place
+    from dspark.pairing.addresses import parse_address
 
     name_or_address, code = codes.parse_host_and_code(arguments)
     if code is not None:
-        address = read_place(name_or_address) if name_or_address else None
+        address = parse_address(name_or_address) if name_or_address else None
         say(f"pairing with {address.host if address else 'the machine that has this code'}")
         return code, address
 
@@ -83,7 +83,7 @@ def _choose_host(store: Store, arguments: str) -> tuple[Pairing | Code, Place | 
         if host.name == name_or_address:
             return host, None
 
-    address = read_place(name_or_address) if name_or_address else None
+    address = parse_address(name_or_address) if name_or_address else None
     if not hosts:
         raise UserError("this machine is not paired: run `dspark serve --invite` on the other one, and give its code")
     hosts_at_address = [host for host in hosts if address and str(address) in (host.typed, host.reached)]

@@ -83,11 +83,11 @@ def plan(
 
 def _of_drafter(context: typer.Context, target: str) -> tuple[int, int]:
     """Return --tap-bytes and --depth for a target. The weights of a drafter inside it are not downloaded."""
-    from dspark.startup.drafter_choice import usual_drafter
+    from dspark.startup.drafter_choice import default_drafter
     from dspark.startup.speculative import SpeculativeConfig, resolve
     from dspark.targets.outline import open_outline
 
-    named = SpeculativeConfig(model=usual_drafter(target, "--tap-bytes in place of --target"))
+    named = SpeculativeConfig(model=default_drafter(target, "--tap-bytes in place of --target"))
     drafter = resolve(named, target, open_outline(target).config)
     assert drafter is not None
     values = {"tap_bytes": 2 * drafter.config.tap_width, "depth": drafter.depth}

@@ -40,14 +40,14 @@ from dspark.app.serving import (
 )
 from dspark.app.serving.local_worker import QUICKEST_SCHEME
 from dspark.app.serving.model_setup import ResolvedModel
-from dspark.app.serving.placement import Place
+from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.errors import UserError
 from dspark_proto.transports.endpoint import completed
 
 if TYPE_CHECKING:
     from dspark.app.joining.paired_machines import PairedMachines
-    from dspark.startup.pair import Described
+    from dspark.startup.pair import DescribedTarget
     from dspark_spark.requests.defaults import SamplingDefaults
 
 MAX_LOCAL_WORKERS = 16
@@ -209,7 +209,7 @@ def spark(
     model: ModelName = None,
     worker: WorkerAddresses = None,
     workers_file: WorkersFile = None,
-    copy: common.Copy = True,
+    copy: common.PromptLookup = True,
 ) -> None:
     """Run only the verifier: serve a model whose drafts come from workers elsewhere (`dspark worker`).
 
@@ -348,15 +348,15 @@ def _has_pairings() -> bool:
 
 
 def _describe_target(
-    options: ModelOptions, place: Place, paired: PairedMachines | None
-) -> tuple[ModelOptions, Described]:
+    options: ModelOptions, place: RankPlacement, paired: PairedMachines | None
+) -> tuple[ModelOptions, DescribedTarget]:
     """Describe the target. The returned options include any layers that are offloaded to paired machines."""
     if paired is None:
         return options, model_setup.describe(options, place)
     return paired.describe_target(options, place)
 
 
-def _needs_worker(target: Described, speculative: str) -> bool:
+def _needs_worker(target: DescribedTarget, speculative: str) -> bool:
     from dspark.startup.drafter_choice import needs_worker
     from dspark.startup.speculative import parse
 
@@ -371,11 +371,11 @@ def _read_sampling_defaults(model: ResolvedModel, http: Http) -> SamplingDefault
     )
 
 
-def _run_verifier(verifier: Verifier, place: Place, endpoint: endpoints.Endpoint) -> None:
+def _run_verifier(verifier: Verifier, place: RankPlacement, endpoint: endpoints.Endpoint) -> None:
     """Load the target and serve it until a signal: over RPC servers, as rank 0 of a group, or alone."""
     model = verifier.model
     unused_gpu.mention(model.requested, model.pair.engine)
-    if verifier.options.names_workers and model.pair.speculative.copies_only:
+    if verifier.options.names_workers and model.pair.speculative.is_prompt_lookup:
         console.say("warning: prompt lookup needs no drafter, so the workers are not asked")
     model_setup.announce_loading(model)
     if model.pair.engine.options.rpc:

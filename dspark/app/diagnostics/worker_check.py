@@ -217,7 +217,7 @@ def _facts(probe: Probe, names: ModelNames | None) -> dict[str, object]:
 
 
 def _look_at_certificates(report: Report, security: Security, theirs: bytes | None) -> None:
-    own = certificates.first_end(security.tls) if security.tls else None
+    own = certificates.earliest_expiry(security.tls) if security.tls else None
     if own and (warning := certificates.warning(*own)):
         report.warnings.append(warning)
     if theirs:

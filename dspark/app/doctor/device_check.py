@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from dspark.app.doctor.drafted_rounds import DraftedRounds, distance
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.attention import lay_out
@@ -106,7 +106,7 @@ def attention(device: str) -> str:
     for heads, (dtype, tolerance) in itertools.product(
         HEADS, ((torch.float32, FP32_TOLERANCE), (torch.bfloat16, BF16_TOLERANCE))
     ):
-        error, because = attention_apart(device, dtype, *heads)
+        error, because = attention_error(device, dtype, *heads)
         if not error < tolerance:
             raise MismatchError(f"heads of {heads[2]} in {dtype} differ from the CPU's by {error:.1%}")
         ways.add(f"the keys are not split, because {because}" if because else "the keys are split")
@@ -114,7 +114,7 @@ def attention(device: str) -> str:
 
 
 @torch.inference_mode()
-def attention_apart(
+def attention_error(
     device: str, dtype: torch.dtype, heads: int, kv_heads: int, size: int, window: int, has_sinks: bool
 ) -> tuple[float, str | None]:
     """The largest distance of a row from the CPU's, over its norm; and why the keys were not split."""
@@ -168,7 +168,7 @@ def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> 
     """
     model = TargetModel(config, tiny_experts.random_weights(config), device=device, dtype=dtype)
     cache = model.new_cache(2, 16)
-    passes = ([Segment(1, 0, range(9), firm=6), Segment(0, 0, [50])], [Segment(1, 7, [70])])
+    passes = ([Segment(1, 0, range(9), rollback_floor=6), Segment(0, 0, [50])], [Segment(1, 7, [70])])
     return torch.cat([model.forward(cache, segments).logits.float().cpu() for segments in passes])
 
 
@@ -210,7 +210,7 @@ def rounds(target: Path, drafter: Path, device: str) -> str:
     graphs = set()
     for place, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
         # Whole chains: a CPU ends a sampled one by another rule than a GPU, which runs all passes anyway.
-        loading = Loading(place, dtype, slots=5, length=64, stop_below=0.0)
+        loading = LoadSettings(place, dtype, slots=5, length=64, stop_below=0.0)
         drafting = DraftedRounds(kind.load(drafter, outline, loading), spec, loading)
         made.append(drafting.mixed(min(spec.max_depth, DEPTH), 6))
         if isinstance(drafting.sampler, DeviceSampler):

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, Drafter, DrafterSpec, DraftPolicy, Loading
+from dspark.drafters.kind import Chain, Drafter, DrafterSpec, DraftPolicy, LoadSettings
 from dspark.sampling.philox import Keys
 from dspark.sampling.row import MASS
 from dspark_proto import CONFIDENCE_MAX, Lane
@@ -34,7 +34,12 @@ class DraftedRounds:
     """Drives a drafter through made-up rounds. The texts consist of only a few `tokens`, so that they repeat."""
 
     def __init__(
-        self, drafter: Drafter, spec: DrafterSpec, loading: Loading, tokens: Sequence[int] = (3, 4, 5), seed: int = 0
+        self,
+        drafter: Drafter,
+        spec: DrafterSpec,
+        loading: LoadSettings,
+        tokens: Sequence[int] = (3, 4, 5),
+        seed: int = 0,
     ) -> None:
         self.drafter = drafter
         self._tap_width = spec.tap_width

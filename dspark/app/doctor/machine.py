@@ -173,10 +173,10 @@ def _check_device(report: Report, device: str) -> None:
 
 def _check_llama(report: Report, gpu: int) -> None:
     """Its devices, and one of its GPUs against the CPU. It is optional, so only a GPU that goes unused is a finding."""
-    from dspark.app.serving.unused_gpu import why_none
+    from dspark.app.serving.unused_gpu import explain_missing_gpu
     from dspark.models.engines.llama_cpp import library
 
-    has_gpu = llama_install.backend_here() is not llama_install.CPU
+    has_gpu = llama_install.detect_backend() is not llama_install.CPU
     facts = report.llama_cpp
     if obstacle := llama_install.obstacle():
         facts["release"] = obstacle
@@ -192,7 +192,7 @@ def _check_llama(report: Report, gpu: int) -> None:
         facts[one.name] = f"{one.description}, {one.free / 2**30:.1f} of {one.total / 2**30:.1f} GiB free"
     if not (gpus := library.gpus()):
         if has_gpu or llama_install.built_for_gpus():
-            report.findings.append(f"{NO_GPU}: {why_none()}")
+            report.findings.append(f"{NO_GPU}: {explain_missing_gpu()}")
         return
     gpu = min(gpu, len(gpus) - 1)
     _compare_with_cpu(report, gpu, gpus[gpu].name)

@@ -8,7 +8,7 @@ from dspark.app.doctor.machine import Report, engine_options
 from dspark.drafters.blocks import phrases
 from dspark.errors import UserError
 from dspark.hub import cache_digests, gguf_names, hub, hub_cache
-from dspark.models.config import naming, read_json
+from dspark.models.config import add_path_to_errors, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
@@ -92,7 +92,7 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
         )
     if isinstance(engine, DecoderEngine) and path.parent.name != "snapshots":  # a worker's has only some shards
         try:
-            with naming(path):
+            with add_path_to_errors(path):
                 check_target(engine.source.config, dict(engine.source.stored()))
         except UserError as error:
             report.findings.append(str(error))

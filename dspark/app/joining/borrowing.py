@@ -15,27 +15,29 @@ from typing import TYPE_CHECKING
 from dspark.app.console import say
 from dspark.app.options.settings import Joining, ModelOptions
 from dspark.app.serving import model_setup
-from dspark.app.serving.placement import Place
+from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
 from dspark.models.engines.device import RAM, RPC, Device
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, LLAMA
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.pairing.host import ARRIVAL_S, GuestState, Host
+from dspark.pairing.host import FIRST_CONNECT_TIMEOUT_S, GuestState, Host
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
 
 if TYPE_CHECKING:
-    from dspark.startup.pair import Described
+    from dspark.startup.pair import DescribedTarget
 
 POLL_INTERVAL_S = 0.2
 RETRY_INTERVAL_S = 30.0
 """The time after which the same lenders are tried again, since their owners may have freed memory."""
 
 
-def describe(options: ModelOptions, place: Place, host: Host, joining: Joining) -> tuple[ModelOptions, Described]:
+def describe(
+    options: ModelOptions, place: RankPlacement, host: Host, joining: Joining
+) -> tuple[ModelOptions, DescribedTarget]:
     """Describe the target, and wait for lenders if it needs them or --lenders asks for them. Raises UserError.
 
     The returned options say which layers the lenders hold.
@@ -67,13 +69,13 @@ def describe(options: ModelOptions, place: Place, host: Host, joining: Joining) 
     raise UserError(f"{shortage}, and no lender has come: start again with --invite, or take a smaller model")
 
 
-def _may_offload(options: ModelOptions, target: Described, host: Host, joining: Joining) -> bool:
+def _may_offload(options: ModelOptions, target: DescribedTarget, host: Host, joining: Joining) -> bool:
     """Return whether dspark may use lenders unasked: not against a user's placement, nor where llama.cpp cannot."""
     if options.rpc or options.tensor_split or options.n_gpu_layers not in (None, 0, AUTO_LAYERS):
         return False
     if options.engine not in (AUTO, LLAMA) or options.quantization != "none" or target.engine.options.ranks > 1:
         return False
-    lender_may_come = joining.invite or any(MEMORY in guest.offers for guest in host.guests)
+    lender_may_come = joining.invite or any(MEMORY in guest.last_services for guest in host.guests)
     return lender_may_come and target.outline.gguf is not None and not target.engine.footprint().on_gpu
 
 
@@ -96,7 +98,7 @@ def _wait_for_lenders(host: Host, joining: Joining, shortage: str) -> Iterator[l
     while True:
         guests = host.guests
         if host.code:  # a machine that has just used the code appears among the guests a little later
-            arrival_deadline_s = time.monotonic() + ARRIVAL_S
+            arrival_deadline_s = time.monotonic() + FIRST_CONNECT_TIMEOUT_S
         elif not guests and time.monotonic() >= arrival_deadline_s:
             return
         lenders = [guest for guest in guests if MEMORY in guest.services]
@@ -112,15 +114,15 @@ def _wait_for_lenders(host: Host, joining: Joining, shortage: str) -> Iterator[l
 
 
 def _try_lenders(
-    lenders: list[GuestState], options: ModelOptions, place: Place, host: Host, shortage: str
-) -> tuple[ModelOptions, Described] | None:
+    lenders: list[GuestState], options: ModelOptions, place: RankPlacement, host: Host, shortage: str
+) -> tuple[ModelOptions, DescribedTarget] | None:
     """Connect to the lenders and place the layers. If they do not suffice, say why and return None."""
     servers.close_all()
     servers.lenders |= {lender.name: partial(host.open, lender.key, MEMORY) for lender in lenders}
     try:
         # GPUs are sorted last, because llama.cpp gives the output head to the last device.
         names = sorted((lender.name for lender in lenders), key=_lends_gpu)
-    except servers.AwayError as error:
+    except servers.ServerUnreachableError as error:
         say(str(error))
         return None
     with_all_lenders = replace(options, rpc=",".join(names), n_gpu_layers=options.n_gpu_layers or AUTO_LAYERS)
@@ -130,8 +132,8 @@ def _try_lenders(
         return with_all_lenders, target
 
     divided = _divide_layers(target.engine.footprint(), names, options, shortage)
-    used_names = servers.names(divided.rpc) if divided and divided.rpc else []
-    servers.close_all(but=used_names)
+    used_names = servers.parse_names(divided.rpc) if divided and divided.rpc else []
+    servers.close_all(keep=used_names)
     if divided is None:
         return None
     if used_names:
@@ -177,7 +179,7 @@ def _explain_too_little_memory(devices: Sequence[Device]) -> str:
 
 
 def _lends_gpu(name: str) -> bool:
-    return servers.conduit(name).devices[0].kind != RAM
+    return servers.get_proxy(name).devices[0].kind != RAM
 
 
 def _reserve(lenders: list[GuestState], host: Host) -> None:
@@ -185,4 +187,4 @@ def _reserve(lenders: list[GuestState], host: Host) -> None:
     say(f"as lenders do, {' and '.join(lender.name for lender in lenders)} can read and change the texts")
     for lender in lenders:
         if _lends_gpu(lender.name):
-            host.excuse(lender.key, "the plan gives this machine's GPU to the target")
+            host.exclude_from_drafting(lender.key, "the plan gives this machine's GPU to the target")

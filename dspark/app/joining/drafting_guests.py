@@ -6,7 +6,7 @@ from functools import cache
 
 from dspark.pairing.host import GuestState, Host
 from dspark_proto.join.messages import DRAFTS, Phase, Status
-from dspark_spark.drafting.choice.machines import Joined
+from dspark_spark.drafting.choice.machines import PairedMachine
 from dspark_spark.drafting.leases import WorkerStatus
 
 
@@ -21,13 +21,13 @@ class DraftingGuests:
         # Each call of `endpoint_for` opens a new listening socket, and a guest needs only one.
         self._endpoint_for = cache(host.endpoint_for)
 
-    def __call__(self) -> list[Joined]:
+    def __call__(self) -> list[PairedMachine]:
         return [self._describe_guest(guest) for guest in self._host.guests]
 
-    def _describe_guest(self, guest: GuestState) -> Joined:
+    def _describe_guest(self, guest: GuestState) -> PairedMachine:
         if guest.address is None:
             because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
-            return Joined(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
+            return PairedMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
         task = self._host.task
         has_current_task = task is not None and guest.status.task == task.number
@@ -37,7 +37,7 @@ class DraftingGuests:
         error = guest.status.reason if phase == "failed" else None
         status = WorkerStatus(guest.name, "connecting", 0, error, note=note, round_trip_ms=round_trip_ms)
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
-        return Joined(status, endpoint)
+        return PairedMachine(status, endpoint)
 
 
 def _describe_phase(phase: Phase, status: Status) -> str:

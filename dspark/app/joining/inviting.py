@@ -34,7 +34,7 @@ def hosting(
 
 
 def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Callable[[], None]) -> Host | None:
-    from dspark.pairing.places import read_place
+    from dspark.pairing.addresses import parse_address
     from dspark.pairing.store import Store
 
     if joining.join_listen == Joining.OFF:
@@ -42,7 +42,7 @@ def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Cal
             raise UserError(f"--invite needs a port, and --join-listen is {Joining.OFF}: leave one of them out")
         return None
     try:
-        place = read_place(joining.join_listen)
+        place = parse_address(joining.join_listen)
     except UserError as error:
         raise UserError(f"--join-listen {error}") from None
     try:
@@ -70,12 +70,12 @@ def invitation_lines(host: Host) -> list[str]:
     code = host.code
     if code is None:
         return []
-    from dspark.pairing.discovery import own_addresses
-    from dspark.pairing.places import EVERYWHERE, PORT, Place
+    from dspark.pairing.addresses import ALL_INTERFACES, DEFAULT_PORT, HostAddress
+    from dspark.pairing.discovery import local_addresses
 
-    place = host.place
-    addresses = own_addresses() if place.host in (EVERYWHERE, "::") else [place.host]
-    hosts = [address if place.port == PORT else str(Place(address, place.port)) for address in addresses]
+    place = host.address
+    addresses = local_addresses() if place.host in (ALL_INTERFACES, "::") else [place.host]
+    hosts = [address if place.port == DEFAULT_PORT else str(HostAddress(address, place.port)) for address in addresses]
     if place.is_local:
         return [f"On the other machine, run:  dspark join {hosts[0]} {code}"]
     if len(hosts) == 1:

@@ -19,12 +19,12 @@ from dspark.app.joining.task_cache import TaskCache
 from dspark.app.joining.task_runner import DraftTaskRunner
 from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
-from dspark.pairing.guest import Disconnected, Event, Guest, Linked
+from dspark.pairing.addresses import HostAddress
+from dspark.pairing.guest import Connected, Disconnected, Event, Guest
 from dspark.pairing.link import Service
-from dspark.pairing.places import Place
 from dspark.pairing.store import Pairing, Store
 from dspark.process import live_line
-from dspark.process.signals import left_on_signals
+from dspark.process.signals import exit_on_signals
 from dspark_proto.join.messages import DRAFTS, Open, Status
 from dspark_proto.join.pairing import Code
 from dspark_proto.join.task import Task
@@ -36,7 +36,7 @@ PROGRESS_INTERVAL_S = 0.5
 def run(
     store: Store,
     host: Pairing | Code,
-    address: Place | None,
+    address: HostAddress | None,
     options: ModelOptions,
     cache_gib: float,
     extra_services: Mapping[str, Service],
@@ -46,9 +46,9 @@ def run(
     `address` is the host's address if the user gave one. `extra_services` are offered in addition to drafting.
     Raises UserError if the pairing fails or is revoked.
     """
-    with left_on_signals(), closing(JoinClient(store, options, TaskCache(cache_gib), extra_services)) as client:
+    with exit_on_signals(), closing(JoinClient(store, options, TaskCache(cache_gib), extra_services)) as client:
         client.guest.start(host, address)
-        with live_line.shown(client.format_activity):
+        with live_line.show(client.format_activity):
             while True:
                 client.step()
 
@@ -64,7 +64,7 @@ class JoinClient:
         self._reported_at_s = 0.0
         self._options = options
         self._cache = cache
-        self._host: Linked | None = None
+        self._host: Connected | None = None
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self._runner: DraftTaskRunner | None = None
         self._runner_steps: Generator[Status] | None = None
@@ -118,11 +118,11 @@ class JoinClient:
         match event:
             case UserError():
                 raise event
-            case Linked():
+            case Connected():
                 self._host = event
                 if event.is_new:
                     say(f"paired with {event.name}: from now on, `dspark join` needs no code")
-                say(f"joined {event.name} at {event.place.host}")
+                say(f"joined {event.name} at {event.address.host}")
             case Disconnected():
                 say(f"waiting for {event.name}: {event.reason}")
             case Task():

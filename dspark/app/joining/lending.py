@@ -21,7 +21,7 @@ TRUST_WARNING = (
 
 
 @contextmanager
-def services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Service]]:
+def open_services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Service]]:
     """Yield the services that --lend adds to a guest, or none without that option.
 
     Raises UserError if llama.cpp's RPC server is not available.
@@ -30,8 +30,8 @@ def services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Service]]:
         yield {}
         return
     from dspark.models.engines.llama_cpp import llama_install
-    from dspark.models.engines.llama_cpp.rpc import shelf
-    from dspark.models.engines.llama_cpp.rpc.lender import Lender, Lending
+    from dspark.models.engines.llama_cpp.rpc import tensor_cache
+    from dspark.models.engines.llama_cpp.rpc.lender import Lender, LenderSettings
 
     if reason := llama_install.rpc_obstacle():
         raise UserError(f"--lend: {reason}")
@@ -40,7 +40,7 @@ def services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Service]]:
     cache_gib = min(lend.lend_cache_gib, 2**30)  # the option may be infinite
     cache_bytes = int(cache_gib * 2**30)
     say(TRUST_WARNING)
-    with closing(Lender(Lending(threads, shelf.usual_folder(), cache_bytes, device))) as lender:
+    with closing(Lender(LenderSettings(threads, tensor_cache.default_folder(), cache_bytes, device))) as lender:
         yield {MEMORY: lambda request: lender.connect()}
 
 

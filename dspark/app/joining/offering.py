@@ -48,7 +48,7 @@ class _NothingToDraftError(UserError):
     """The server has no drafter that a guest could run. That cannot change while it runs, so there is no retry."""
 
 
-class Offer:
+class TaskPublisher:
     """The publisher of a host's task. Create the `Host` with its `services`, through which guests download pieces."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class Offer:
         self._pieces_by_digest: dict[bytes | None, _PieceLocation] = {}
 
     @contextmanager
-    def made_to(self, host: Host, model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> Iterator[None]:
+    def publish(self, host: Host, model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> Iterator[None]:
         """Publish the task of drafting for `model` in the background, as soon as a guest connects during the block.
 
         The settings are those that a local worker would get.
@@ -121,7 +121,7 @@ class Offer:
         # Open the target again for a moment, as a worker would, because the verifier has released a GGUF's header.
         target_path = pair.outline.path
         needs = spec.needs(open_outline(str(target_path), task_options.digest_whole_files))
-        target_files, drafter_files = task_files.of_pair(target_path, needs, task_options.digest_whole_files)
+        target_files, drafter_files = task_files.describe_files(target_path, needs, task_options.digest_whole_files)
         task = Task.model_validate(
             {
                 "number": 0,

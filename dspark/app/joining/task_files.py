@@ -16,7 +16,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from dspark.drafters.kind import Needs
+from dspark.drafters.kind import RequiredTensors
 from dspark.hub import hub_cache
 from dspark.hub.model_files import IDENTITY, ModelFiles, identity_record
 from dspark.hub.partial_model import places_in
@@ -63,21 +63,21 @@ def hash_range(path: Path, offset: int, size: int) -> bytes:
     return digest.digest()
 
 
-def of_pair(target: Path, needs: Needs, digest_whole_files: bool) -> tuple[Sources, Sources]:
+def describe_files(target: Path, needs: RequiredTensors, digest_whole_files: bool) -> tuple[Sources, Sources]:
     """Return the target's files and the drafter's. The latter are empty if the target's files contain the drafter.
 
     With `digest_whole_files`, a model's identity covers all bytes of its weight files and not only their two ends.
     Raises UserError, OSError or ValueError if a file cannot be read, or exceeds the limits of a task.
     """
-    if needs.own.resolve() == target.resolve():
+    if needs.drafter_path.resolve() == target.resolve():
 
         def is_needed(tensor: str) -> bool:
-            return needs.of_target(tensor) or needs.of_own(tensor)
+            return needs.of_target(tensor) or needs.of_drafter(tensor)
 
         return _describe_model(target, is_needed, digest_whole_files, is_outline=needs.is_head), {}
 
     target_files = _describe_model(target, needs.of_target, digest_whole_files, is_outline=True)
-    drafter_files = _describe_model(needs.own, needs.of_own, digest_whole_files, is_outline=needs.is_head)
+    drafter_files = _describe_model(needs.drafter_path, needs.of_drafter, digest_whole_files, is_outline=needs.is_head)
     return target_files, drafter_files
 
 

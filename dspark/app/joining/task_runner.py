@@ -30,7 +30,7 @@ from dspark.app.serving.local_worker import QUICKEST_SCHEME, READY_PREFIX, Local
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
 from dspark.hub import download
-from dspark.pairing.guest import Linked
+from dspark.pairing.guest import Connected
 from dspark.process import logs
 from dspark.startup.request import AUTO, Auto, given_or
 from dspark_proto.join.fields import shown
@@ -55,7 +55,7 @@ class DraftTaskRunner:
     """
 
     def __init__(
-        self, task: Task, options: ModelOptions, cache: TaskCache, open_stream: OpenStream, host: Linked
+        self, task: Task, options: ModelOptions, cache: TaskCache, open_stream: OpenStream, host: Connected
     ) -> None:
         self.task = task
         self._options = options
@@ -192,7 +192,7 @@ class DraftTaskRunner:
         )
         # The link makes a remote verifier look local, so the worker would not choose to work ahead by itself.
         # On a GPU the choice is left to it, because working ahead would disable its CUDA graphs.
-        force_work_ahead = not self._host.place.is_local and options.device == "cpu"
+        force_work_ahead = not self._host.address.is_local and options.device == "cpu"
         drafting = Drafting(
             copy=not task.options.no_copy,
             work_ahead=WorkAhead.ON if force_work_ahead else WorkAhead.AUTO,

@@ -31,9 +31,11 @@ def is_prompt_lookup(fields: Mapping[str, Any]) -> bool:
     """Return whether a --speculative-config asks for prompt lookup. Its `model` may name the method too."""
     if not (named := fields.get("method") or fields.get("model")):
         return False
-    from dspark.startup.speculative import COPY_METHODS  # it brings numpy, which a launcher does without otherwise
+    from dspark.startup.speculative import (
+        PROMPT_LOOKUP_METHODS,  # it brings numpy, which a launcher does without otherwise
+    )
 
-    return named in COPY_METHODS
+    return named in PROMPT_LOOKUP_METHODS
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,7 @@ class Service:
         return mtp.METHOD if is_mtp else method
 
     @property
-    def copies_only(self) -> bool:
+    def uses_prompt_lookup(self) -> bool:
         """Whether its method is prompt lookup, which needs no worker."""
         return is_prompt_lookup(self.speculative)
 
@@ -257,7 +259,7 @@ class Cluster:
 
     def drafters(self, service: Service) -> list[str]:
         """The named drafters that a service reads: a verifier needs the digests of those that its workers serve."""
-        if service.copies_only:
+        if service.uses_prompt_lookup:
             return []
         configured = service.speculative.get("model") or service.option("--drafter")
         named = [configured, *(self.services[pool].option("--drafter") for pool in service.pools)]

@@ -219,7 +219,7 @@ class _Reader:
         group = self._service(name, kind, section, placements, {"port": 8000}, args=args, lenders=len(lenders))
         if lenders:
             self._add_lenders(group, section, lenders)
-        if group.copies_only:
+        if group.uses_prompt_lookup:
             if pools:
                 raise section.error("workers", "prompt lookup needs no worker: delete this line, or use another method")
             return group

@@ -46,7 +46,7 @@ class Section:
         self.value = value
         self.rest: dict[str, Value] = {}
         for spelled, field in value.fields().items():
-            key = aliases.own_key(spelled)
+            key = aliases.canonical_key(spelled)
             if key in self.rest:
                 raise field.error(f"line {self.rest[key].line} has it too: keep one of them")
             if not key.startswith("x_"):

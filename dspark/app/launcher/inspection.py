@@ -46,7 +46,7 @@ from dspark.process import nvidia
 from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import memory_limits
 from dspark.startup import admission, memory, steps
-from dspark.startup.drafter_choice import usual_drafter
+from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.memory_use import Memory
 from dspark.startup.speculative import SHIPPED
 from dspark.targets.identity import tokenizer_hash
@@ -72,7 +72,7 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
         "cores": cores.choose().threads,
         "gpus": len(visible),
         "visible": visible,
-        "cards": nvidia.cards() if gpus else [],
+        "cards": nvidia.list_gpus() if gpus else [],
         "services": {name: _service(wanted, salt) for name, wanted in services.items()},
     }
 
@@ -162,7 +162,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     # `resources` checks the ranks of a host together, after the download.
     if not located.files.is_whole and not (demands or {}).get("is_spread"):
         ram_bytes = memory.free_memory("cpu", total=True)
-        vram_bytes = max((gpu["total"] or ram_bytes for gpu in nvidia.cards()), default=math.inf)
+        vram_bytes = max((gpu["total"] or ram_bytes for gpu in nvidia.list_gpus()), default=math.inf)
         admission.admit(steps.describe(located, options), Memory(ranks * ram_bytes, ranks * vram_bytes))
     source = located.download()
     weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), demands)
@@ -209,7 +209,7 @@ def _drafters(wanted: Facts) -> dict[str, Facts]:
     if not wanted.get("chooses"):
         return {name: _facts_or_error(_drafter, name, wanted) for name in wanted["drafters"]}
     try:
-        name = usual_drafter(wanted["target"], "a pool's `drafter`; or delete the pool and give the method suffix")
+        name = default_drafter(wanted["target"], "a pool's `drafter`; or delete the pool and give the method suffix")
     except Exception as error:  # as in `_facts_or_error`
         return {"drafter": {"error": str(error)}}
     # Where a shipped one lies differs from host to host, and so may the target's place.
@@ -250,7 +250,7 @@ def _mtp_head(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
 def _on_llama_cpp(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
     target = open_outline(wanted["target"], wanted["whole"], in_parts=wanted["kind"] == WORKER)
     spec = on_llama_cpp.read(name, target.config)
-    spec.check_apart()
+    spec.check_runs_in_worker()
     if wanted["kind"] == WORKER and wanted["ranks"] > 1:
         on_llama_cpp.sizes(spec.location)  # which refuses
     return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}

@@ -123,7 +123,7 @@ class Layout:
         if replica.service.kind == WORKER:
             return {"--listen": self.address(replica), "--http-host": address, "--http-port": ports["http_port"]}
         host = replica.service.option("--host") or address
-        workers = {} if replica.service.copies_only else {"--workers-file": self.workers_file(replica)}
+        workers = {} if replica.service.uses_prompt_lookup else {"--workers-file": self.workers_file(replica)}
         count = replica.service.lenders
         lenders = {"--lenders": count, "--join-listen": self._join_place(replica)} if count else {}
         return {"--host": host, "--port": ports["port"], **workers, **lenders}
@@ -165,7 +165,7 @@ class Layout:
         return flags
 
     def _speculative(self, group: Service, site: Site) -> dict[str, object]:
-        if group.copies_only:
+        if group.uses_prompt_lookup:
             return group.speculative
         if not group.pools:
             return {"method": "dspark", "num_speculative_tokens": 0}
@@ -203,7 +203,7 @@ class Layout:
         if options.pop("--digest-whole-files", None) is not None:
             plugin["digest_whole_files"] = True
         plugin |= {key: config.pop(key) for key in PLUGIN_FIELDS if key in config}
-        if replica.service.copies_only:
+        if replica.service.uses_prompt_lookup:
             options["--speculative-config"] = (json.dumps(replica.service.speculative),)
         elif replica.service.pools and config.get("num_speculative_tokens") != 0:
             config |= {"method": "dspark_remote", "speculator_options": plugin | config.get("speculator_options", {})}

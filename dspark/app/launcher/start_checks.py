@@ -38,7 +38,7 @@ def check_options(service: Service) -> None:
     if int(service.option("--kv-cache-tokens") or service.max_context) < service.max_context:
         raise UserError(f"--kv-cache-tokens: it must hold one request of full length: give {service.max_context}")
     if override := service.option("--override-generation-config"):
-        endpoints.typed_defaults(override)
+        endpoints.parse_override_defaults(override)
     if variables := service.option("--default-chat-template-kwargs"):
         endpoints.check_template_variables(variables)
 
@@ -154,7 +154,7 @@ class Demands:
             elif self.kind == WORKER and isinstance(found.config, mtp.MtpSpec) and self.ranks > 1:
                 raise UserError(mtp.ONE_RANK)
             elif isinstance(found.config, GraphSpec) and (self.kind != WORKER or self.ranks == 1):
-                found.config.check_apart()
+                found.config.check_runs_in_worker()
             elif self.kind == WORKER:
                 check_ranks(kind_of(str(found.directory)).sizes(found.directory), self.ranks)
 
@@ -164,9 +164,9 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
 
     Nothing is downloaded. Raises UserError.
     """
-    from dspark.startup.drafter_choice import cached_name, has_mtp_head, usual_drafter
+    from dspark.startup.drafter_choice import cached_name, default_drafter, has_mtp_head
     from dspark.startup.siblings import small_models
-    from dspark.startup.speculative import SHIPPED, model_mark
+    from dspark.startup.speculative import SHIPPED, model_fingerprint
     from dspark.targets.outline import open_outline
 
     host = service.placements[0][0]
@@ -180,10 +180,10 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     names = cluster.drafters(service)
     if cluster.chooses_drafter(service):
         outline = open_outline(target)
-        is_at_hand = model_mark(outline) in SHIPPED or has_mtp_head(target, outline)
+        is_at_hand = model_fingerprint(outline) in SHIPPED or has_mtp_head(target, outline)
         models = [] if is_at_hand else small_models(outline)
         if not models:
-            demands.check_drafters(target, [usual_drafter(target, "a pool's `drafter`")])
+            demands.check_drafters(target, [default_drafter(target, "a pool's `drafter`")])
         names = [cached_name(model) or model.name for model in models[:1]]
     found = {name: _local_name(cluster, host, name) for name in names}
     demands.check_drafters(target, [where for where in found.values() if where])

@@ -106,7 +106,7 @@ _MIN_SIMILARITY = 0.75
 """The similarity that a suggestion needs. With difflib's default of 0.6, --nnodes would pass for --model."""
 
 
-def own_name(flag: str, offered: Collection[str]) -> str | None:
+def canonical_flag(flag: str, offered: Collection[str]) -> str | None:
     """Return the offered flag that `flag` is or stands for, or None. As in vLLM, `_` may replace `-`."""
     flag = flag if flag in offered else flag.replace("_", "-")
     return next((name for name in (flag, _CANONICAL_NAME.get(flag)) if name in offered), None)
@@ -126,7 +126,7 @@ def as_key(flag: str) -> str:
     return flag.lstrip("-").replace("-", "_")
 
 
-def own_key(key: str) -> str:
+def canonical_key(key: str) -> str:
     """Return dspark's name for a key in a file, with `_` for `-`."""
     flag = as_flag(key)
     return as_key(_CANONICAL_NAME.get(flag, flag))

@@ -43,7 +43,7 @@ def resolve_aliases(context: Any, words: list[str]) -> list[str]:
             flag = glued[1]
             equals = "="
             value = glued[2]
-        canonical = aliases.own_name(flag, offered)
+        canonical = aliases.canonical_flag(flag, offered)
         if canonical is None and flag[:2] not in options:  # else it combines short options, as in -fn5
             context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help-all'}")
         if canonical is None or canonical == flag:
@@ -61,7 +61,7 @@ def hint(context: Any, flag: str) -> str | None:
         if sentence := aliases.instead(flag):
             return sentence
         roles = {name: options_of(context.parent.command.get_command(context, name)) for name in ROLES}
-        roles_with_flag = [f"`dspark {name}`" for name in roles if aliases.own_name(flag, roles[name])]
+        roles_with_flag = [f"`dspark {name}`" for name in roles if aliases.canonical_flag(flag, roles[name])]
         if roles_with_flag:
             sentence = f"it belongs to {' and '.join(roles_with_flag)}"
             if context.command.name == "worker" and flag[2:] in ("host", "port"):

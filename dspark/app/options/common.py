@@ -96,22 +96,22 @@ def _cache_type(value: str | None) -> str | None:
     return value
 
 
-def of_llama(text: str, *flags: str, **settings: Any) -> Any:
+def llama_option(text: str, *flags: str, **settings: Any) -> Any:
     """An option that means what it means in llama.cpp."""
     return typer.Option(*flags, help=text, rich_help_panel="The engine llama.cpp", **settings)
 
 
 def gpu_layers(text: str) -> Any:
-    return of_llama(text, parser=_gpu_layers, metavar="N|all|auto", show_default="auto")
+    return llama_option(text, parser=_gpu_layers, metavar="N|all|auto", show_default="auto")
 
 
 def cache_type(text: str) -> Any:
-    return of_llama(text, callback=_cache_type, metavar="TYPE")
+    return llama_option(text, callback=_cache_type, metavar="TYPE")
 
 
 TensorSplit = Annotated[
     str,
-    of_llama(
+    llama_option(
         "The share of the layers that each GPU gets, such as 3,1.",
         callback=_tensor_split,
         show_default="by their free memory",
@@ -205,7 +205,7 @@ SERVED_CONTEXT_OPTION = typer.Option(
     show_default="the model's own, as far as memory allows",
     help="The context length: the maximum tokens of prompt plus answer, such as 8192 or 8K.",
 )
-Copy = Annotated[
+PromptLookup = Annotated[
     bool,
     typer.Option(
         "--copy/--no-copy",

@@ -111,27 +111,29 @@ class ModelOptions:
     ] = None
     tensor_split: common.TensorSplit = ""
     n_cpu_moe: Annotated[
-        int, common.of_llama("Keep the MoE experts of the first N layers in RAM.", min=0, metavar="N")
+        int, common.llama_option("Keep the MoE experts of the first N layers in RAM.", min=0, metavar="N")
     ] = 0
-    cpu_moe: Annotated[bool, common.of_llama("Keep all MoE experts in RAM.", "--cpu-moe")] = False
+    cpu_moe: Annotated[bool, common.llama_option("Keep all MoE experts in RAM.", "--cpu-moe")] = False
     cache_type_k: Annotated[str, common.cache_type(f"The type of the KV cache's keys: {', '.join(CACHE_TYPES)}.")] = (
         "f16"
     )
     cache_type_v: Annotated[str, common.cache_type("The type of the KV cache's values.")] = "f16"
     flash_attn: Annotated[
-        Literal["auto", "on", "off"], common.of_llama("Whether to use flash attention. Other engines ignore it.")
+        Literal["auto", "on", "off"], common.llama_option("Whether to use flash attention. Other engines ignore it.")
     ] = "auto"
     rpc: Annotated[
         str,
-        common.of_llama(
+        common.llama_option(
             "llama.cpp's RPC servers, with commas between them. Their devices count as GPUs, before this machine's. "
             "Nothing on that link is encrypted or authenticated.",
             metavar="HOST:PORT",
         ),
     ] = ""
     n_gpu_layers_draft: Annotated[int | None, common.gpu_layers("--n-gpu-layers for a draft model.")] = None
-    n_cpu_moe_draft: Annotated[int | None, common.of_llama("--n-cpu-moe for a draft model.", min=0, metavar="N")] = None
-    cpu_moe_draft: Annotated[bool, common.of_llama("--cpu-moe for a draft model.", "--cpu-moe-draft")] = False
+    n_cpu_moe_draft: Annotated[
+        int | None, common.llama_option("--n-cpu-moe for a draft model.", min=0, metavar="N")
+    ] = None
+    cpu_moe_draft: Annotated[bool, common.llama_option("--cpu-moe for a draft model.", "--cpu-moe-draft")] = False
     cache_type_k_draft: Annotated[str | None, common.cache_type("--cache-type-k for a draft model.")] = None
     cache_type_v_draft: Annotated[str | None, common.cache_type("--cache-type-v for a draft model.")] = None
 
@@ -278,7 +280,7 @@ class Drafting:
 
     TITLE: ClassVar[str] = "Speculation"
 
-    copy: common.Copy = True
+    copy: common.PromptLookup = True
     work_ahead: Annotated[
         WorkAhead,
         Option(

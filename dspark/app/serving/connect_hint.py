@@ -23,10 +23,10 @@ def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
     hosts = [bound.host]
     remarks = []
     if bound.host in _EVERYWHERE:
-        from dspark.pairing.discovery import own_addresses
+        from dspark.pairing.discovery import local_addresses
 
         # Containers and virtual machines have their bridges in 172.16/12, which no other machine reaches.
-        hosts = [*sorted(own_addresses(), key=lambda host: host.startswith("172.")), socket.gethostname()]
+        hosts = [*sorted(local_addresses(), key=lambda host: host.startswith("172.")), socket.gethostname()]
     if hosts[1:]:
         remarks.append(f"Instead of {hosts[0]}, you can give {' or '.join(hosts[1:])}. A name outlasts a new address.")
     # Only without a name does `serve` quantise its default model, which is much faster.

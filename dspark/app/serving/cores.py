@@ -44,9 +44,9 @@ class Placement:
 
 
 def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> Placement:
-    """Choose the number of threads: `threads`, or else the user's OMP_NUM_THREADS, or else `topology.usual_threads`."""
+    """Choose the number of threads: `threads`, or else the user's OMP_NUM_THREADS, or else `topology.default_threads`."""
     wished = environment.get("OMP_NUM_THREADS", "")
-    default = int(wished) if wished.isdigit() and int(wished) > 0 else topology.usual_threads()
+    default = int(wished) if wished.isdigit() and int(wished) > 0 else topology.default_threads()
     return Placement(threads or default, tuple(system.allowed_cpus()))
 
 
@@ -70,7 +70,7 @@ def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
         libc.mallopt(_M_TRIM_THRESHOLD, _KEEP_BYTES)
 
 
-def give_buffers_back() -> None:
+def release_freed_buffers() -> None:
     """Release the freed buffers that glibc has kept. A model that loads again would not fit into their holes."""
     getattr(system.c_library(), "malloc_trim", int)(0)
 

@@ -94,12 +94,12 @@ def read_chat_template(file: Path) -> str:
 def check_template_variables(typed: str) -> None:
     """Check the --default-chat-template-kwargs. Raises UserError."""
     if typed != "{}":  # the import is slow
-        from dspark_spark.chat.manner import default_variables
+        from dspark_spark.chat.format_detection import default_variables
 
         default_variables(typed)
 
 
-def typed_defaults(override: str) -> dict[str, object]:
+def parse_override_defaults(override: str) -> dict[str, object]:
     """Parse the --override-generation-config. Raises UserError."""
     from dspark_spark.requests import defaults
 
@@ -122,7 +122,7 @@ def read_sampling_defaults(
     from dspark.targets.generation_config import generation_config as recommended
     from dspark_spark.requests import defaults
 
-    typed = typed_defaults(override)
+    typed = parse_override_defaults(override)
     config = recommended(generation_config, target)
     return defaults.read_defaults(config, f"--generation-config {generation_config}", typed), config
 
@@ -154,14 +154,14 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
     """Return the keys of a GGUF's tokenizer that have no effect."""
     from dspark.models.text.tokenizer import ChatTokenizer
     from dspark.targets import ignored_keys
-    from dspark_spark.http.infill.marks import find_gap_marks
+    from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 
     if target.gguf is None:
         return []
     tokenizer = target.tokenizer()
     by_llama_cpp = type(tokenizer) is not ChatTokenizer
-    fills_gaps = find_gap_marks(tokenizer) is not None
-    return ignored_keys.of_tokenizer(target.gguf.container, by_llama_cpp=by_llama_cpp, fills_gaps=fills_gaps)
+    fills_gaps = find_fim_tokens(tokenizer) is not None
+    return ignored_keys.of_tokenizer(target.gguf.container, by_llama_cpp=by_llama_cpp, has_fim_tokens=fills_gaps)
 
 
 def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapping[str, object]) -> EndpointSettings:
@@ -215,7 +215,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         say(f"warning: {warning}")
     app.router.routes += ui.routes(bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui)
     device = str(spark.facts["device"])
-    spark.engine.on_idle = device_health.DeviceWatch(device).look
+    spark.engine.on_idle = device_health.DeviceWatch(device).poll
     try:
         spark.engine.start()
         if spark.watch is not None:
@@ -223,7 +223,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         if spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
             why = spark.engine.link.last_error or "none is listed or has joined"
             say(f"serving without a worker until there is one: {why}")
-        with certificates.watched(tls, spark.metrics.alarms), garbage.only_new_objects():
+        with certificates.watch_expiry(tls, spark.metrics.alarms), garbage.freeze_existing_objects():
             _listen(app, endpoint, name, bridge.is_alive)
     finally:
         with interrupts.ignored():

@@ -17,7 +17,7 @@ from dspark import __version__
 from dspark.app.options import binding
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, model_setup, ports, process_setup, worker_setup
-from dspark.app.serving.placement import Place
+from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
 from dspark.errors import GroupBrokenError, UserError
 from dspark.process import device_health, logs, packages
@@ -26,7 +26,7 @@ from dspark.startup.request import AUTO
 if TYPE_CHECKING:
     from dspark.app.serving.rank_process import RankProcess
     from dspark.models.engines.engine import ModelEngine
-    from dspark_spark.http.placeholder import StandIn
+    from dspark_spark.http.placeholder import PlaceholderServer
     from dspark_workers.server import WorkerSettings
 
 logger = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ LAST_ANSWERS_S = 1.0
 
 
 def _rank_process(
-    place: Place, options: ModelOptions, secret_file: Path | None, command: list[str], facts: dict[str, str]
+    place: RankPlacement, options: ModelOptions, secret_file: Path | None, command: list[str], facts: dict[str, str]
 ) -> RankProcess:
     """Describe this rank, adding to `facts` those that verifiers and workers both compare. Raises UserError."""
     from dspark.app.serving.rank_process import RankProcess
@@ -72,7 +72,7 @@ def _digest(config: object) -> str:
     return hashlib.sha256(repr(config).encode()).hexdigest()[:16]
 
 
-def run_worker(place: Place, options: ModelOptions, secret_file: Path | None, settings: WorkerSettings) -> None:
+def run_worker(place: RankPlacement, options: ModelOptions, secret_file: Path | None, settings: WorkerSettings) -> None:
     """Run a worker, or one rank of a sharded worker, until it is stopped. Raises GroupBrokenError."""
     if place.size == 1:
         worker_setup.serve_drafts(settings)
@@ -97,7 +97,7 @@ def run_worker(place: Place, options: ModelOptions, secret_file: Path | None, se
         device_count = place.device_count(options.device)
         plan = plan_drafter(spec, loading, chooses_context=True, device_count=device_count, total=not place.owns_group)
         options = replace(options, max_context=plan.context.tokens)
-        settings = replace(settings, length=plan.context.tokens)
+        settings = replace(settings, max_context=plan.context.tokens)
     weights = spec.weights_digest(source.digest_whole_files) if isinstance(spec, CheckpointSpec) else None
     facts = {
         "--target (digest of its weights)": identity.target_identity,
@@ -106,7 +106,7 @@ def run_worker(place: Place, options: ModelOptions, secret_file: Path | None, se
         "--engine": options.engine,
         "--max-context": str(options.max_context),
         "--draft-block-size": str(loading.block_size),
-        "--draft-reach": str(spec.reach or 0),
+        "--draft-reach": str(spec.draft_window or 0),
     }
     del source  # it holds the target's vocabulary
     words = [
@@ -124,7 +124,7 @@ def run_worker(place: Place, options: ModelOptions, secret_file: Path | None, se
 
 
 def _verifier_process(
-    place: Place, options: ModelOptions, engine: ModelEngine, secret_file: Path | None
+    place: RankPlacement, options: ModelOptions, engine: ModelEngine, secret_file: Path | None
 ) -> RankProcess:
     source = engine.source
     facts = {
@@ -139,7 +139,7 @@ def _verifier_process(
     return _rank_process(place, options, secret_file, ["spark", *words], facts)
 
 
-def follow_verifier(place: Place, options: ModelOptions, secret_file: Path | None) -> None:
+def follow_verifier(place: RankPlacement, options: ModelOptions, secret_file: Path | None) -> None:
     """Run a verifier's rank above 0 until rank 0 stops. Raises GroupBrokenError."""
     options = place.share_of(options)
     process_setup.prepare(options)
@@ -150,15 +150,17 @@ def follow_verifier(place: Place, options: ModelOptions, secret_file: Path | Non
         group_target.follow(group, engine.source.config, place.options.tp_sampler, engine.load)
 
 
-def lead_verifier(place: Place, verifier: Verifier, endpoint: endpoints.Endpoint, secret_file: Path | None) -> None:
+def lead_verifier(
+    place: RankPlacement, verifier: Verifier, endpoint: endpoints.Endpoint, secret_file: Path | None
+) -> None:
     """Serve as rank 0 until a signal. While the group restarts, a placeholder server answers 503.
 
     Raises GroupBrokenError when the group breaks and this process cannot start it again.
     """
-    from dspark_spark.http.placeholder import StandIn
+    from dspark_spark.http.placeholder import PlaceholderServer
 
     restarts = place.owns_group and place.options.restart_group
-    placeholder = StandIn(endpoint.sockets, restarts=restarts, origins=endpoint.http.allowed_origins or ())
+    placeholder = PlaceholderServer(endpoint.sockets, restarts=restarts, origins=endpoint.http.allowed_origins or ())
     if not place.owns_group:  # its supervisor may be starting it again, with clients that want to know when to retry
         ports.allow_restart(endpoint.sockets)
         placeholder.start("its ranks are joining and loading the model")
@@ -183,7 +185,7 @@ def lead_verifier(place: Place, verifier: Verifier, endpoint: endpoints.Endpoint
 
 
 def _serve_until_broken(
-    process: RankProcess, verifier: Verifier, endpoint: endpoints.Endpoint, placeholder: StandIn
+    process: RankProcess, verifier: Verifier, endpoint: endpoints.Endpoint, placeholder: PlaceholderServer
 ) -> None:
     """Form a new group, load the model and serve it. Raises GroupBrokenError when a rank fails."""
     from dspark.parallel.heartbeats import STOPPED

@@ -80,8 +80,8 @@ def stop_all(workers: Sequence[LocalWorker]) -> None:
         worker.stop()
 
 
-class OwnWorkers:
-    """The server's local workers, as the `OwnDrafter` that the verifier stops while another machine drafts.
+class LocalWorkers:
+    """The server's local workers, as the `LocalDrafter` that the verifier stops while another machine drafts.
 
     The workers must already have been started.
     """
@@ -120,7 +120,7 @@ class LocalWorker:
         name: the prefix of those lines.
         scheme: the transport that it listens on.
         environment: variables that it gets in addition to those of this process.
-        gives_way: whether to lower its priority, so that it runs mostly while this process waits.
+        low_priority: whether to lower its priority, so that it runs mostly while this process waits.
     """
 
     def __init__(
@@ -132,10 +132,10 @@ class LocalWorker:
         name: str = "worker",
         scheme: str = "tcp",
         environment: Mapping[str, str] | None = None,
-        gives_way: bool = False,
+        low_priority: bool = False,
     ) -> None:
         self._arguments = list(arguments)
-        self._low_priority = gives_way
+        self._low_priority = low_priority
         self._popen_options = {"env": {**os.environ, **environment}} if environment else {}
         self._restart = restart
         self._say = log

@@ -17,8 +17,8 @@ from dspark.process import packages
 from dspark.startup.request import AUTO, MemoryRequest
 
 if TYPE_CHECKING:
-    from dspark.app.serving.placement import Place
-    from dspark.startup.pair import Described, Pair
+    from dspark.app.serving.placement import RankPlacement
+    from dspark.startup.pair import DescribedTarget, Pair
     from dspark.startup.plan import GpuLayers
 
 
@@ -53,7 +53,7 @@ class ResolvedModel:
         return options
 
 
-def describe(options: ModelOptions, place: Place | None = None) -> Described:
+def describe(options: ModelOptions, place: RankPlacement | None = None) -> DescribedTarget:
     """Locate the target and choose its engine, without downloading its weights."""
     from dspark.startup import steps
     from dspark.targets.source import locate
@@ -66,15 +66,15 @@ def describe(options: ModelOptions, place: Place | None = None) -> Described:
     target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
     if target.engine.name == "torch":  # a missing torch is reported now, and not after the download
         chosen_by = f"--engine {options.engine}, --device {options.device}, {engine_options.dtype}"
-        packages.need_torch(f"{options.target} ({target.engine.passed_over or chosen_by})")
+        packages.need_torch(f"{options.target} ({target.engine.choice_reason or chosen_by})")
     return target
 
 
 def resolve(
     options: ModelOptions,
-    target: Described,
+    target: DescribedTarget,
     speculative: str,
-    place: Place | None = None,
+    place: RankPlacement | None = None,
     *,
     workers: int = 0,
     has_workers: bool | None = None,
@@ -96,7 +96,11 @@ def resolve(
 
 
 def fit(
-    options: ModelOptions, pair: Pair, place: Place | None = None, workers: int = 0, has_remote_workers: bool = False
+    options: ModelOptions,
+    pair: Pair,
+    place: RankPlacement | None = None,
+    workers: int = 0,
+    has_remote_workers: bool = False,
 ) -> ResolvedModel:
     """Plan the memory for a pair and its local `workers`."""
     from dspark.startup import steps
@@ -134,7 +138,7 @@ def memory_request(options: ModelOptions) -> MemoryRequest:
     )
 
 
-def open_engine(options: ModelOptions, place: Place | None = None) -> ModelEngine:
+def open_engine(options: ModelOptions, place: RankPlacement | None = None) -> ModelEngine:
     """Download the target and return its engine, without a drafter or a plan, as a rank above 0 needs it."""
     from dspark.startup import steps
 

@@ -17,7 +17,7 @@ _TORCHRUN = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RankPlacement:
     """This process's position in its rank group. Without tensor parallelism it is rank 0 of 1."""
 
     options: Ranks
@@ -63,7 +63,7 @@ class Place:
         return replace(requested, threads=threads, device=device)
 
 
-def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) -> Place:
+def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) -> RankPlacement:
     """Return this process's place. Raises UserError for options that contradict each other or the environment."""
     if all(name in environment for name in _TORCHRUN) and environment["WORLD_SIZE"] != "1":
         systems.need_posix("a rank of torchrun")
@@ -84,7 +84,7 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
         raise UserError(f"--nnodes {nodes}: give every node the address of node 0 as --master-addr")
     local_rank = options.local_rank
     local_size = size // nodes
-    return Place(
+    return RankPlacement(
         options,
         node * local_size + local_rank,
         size,
@@ -96,7 +96,7 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
     )
 
 
-def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> Place:
+def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> RankPlacement:
     def number(name: str, default: str = "") -> int:
         if not (text := environment.get(name, default)).isdecimal():
             raise UserError(f"{name}={text!r} in the environment is not a number: correct or unset it")
@@ -121,6 +121,6 @@ def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> Pla
             raise UserError(f"{flag} {given} contradicts {name}={environment[name]} in the environment: remove one")
     del environment["RANK"]  # or the workers that `serve` starts would take themselves for ranks
     port_is_torchruns = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    return Place(
+    return RankPlacement(
         options, rank, size, local_rank, local_size, address.strip("[]"), port, port_is_torchruns=port_is_torchruns
     )

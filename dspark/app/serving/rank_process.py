@@ -18,7 +18,7 @@ from typing import NoReturn
 from dspark import system
 from dspark.app import console, interrupts
 from dspark.app.options import binding
-from dspark.app.serving.placement import Place
+from dspark.app.serving.placement import RankPlacement
 from dspark.errors import GroupBrokenError, UserError
 from dspark.parallel import rendezvous
 from dspark.parallel.group import RankGroup
@@ -38,7 +38,7 @@ _LEADER_GRACE_S = 4.0
 class RankProcess:
     """Everything that this process needs to join its rank group."""
 
-    place: Place
+    place: RankPlacement
     command: list[str]
     """The words after `dspark` that start another rank of this node, without the group's options."""
     device: str
@@ -66,14 +66,14 @@ class RankProcess:
             stack.callback(left.set)
             group.heartbeats.on_end(lambda why: threading.Thread(target=end_if_stuck, args=[why], daemon=True).start())
             group.on_start = lambda: _on_group_start(group)
-            group.on_idle = device_health.DeviceWatch(self.device).look
-            with group.together(), device_health.blamed(self.device):
+            group.on_idle = device_health.DeviceWatch(self.device).poll
+            with group.together(), device_health.probe_on_error(self.device):
                 if self.device.startswith("cuda") and self.place.local_size < self.place.size:
                     warn_of_memlock()
                 group.connect(options.distributed_backend.value, self.device)
                 yield group
 
-    def _meet(self, stack: ExitStack) -> rendezvous.Meeting:
+    def _meet(self, stack: ExitStack) -> rendezvous.Membership:
         place = self.place
         secret = self.secret
         port = self.place.port
@@ -101,7 +101,7 @@ class RankProcess:
 
         if not place.owns_group and not place.options.local_rank:
             console.say(f"rank {place.rank} of {place.size} waits for the others at {place.address} port {port}")
-        me = rendezvous.Applicant(place.rank, place.size, self.facts, place.options.join_deadline_s, secret)
+        me = rendezvous.RankInfo(place.rank, place.size, self.facts, place.options.join_deadline_s, secret)
         return rendezvous.gather(listener, me, check) if listener else rendezvous.join(place.address, port, me)
 
     @contextmanager

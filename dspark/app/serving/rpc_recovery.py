@@ -15,7 +15,7 @@ from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.process import logs
-from dspark_spark.http.placeholder import StandIn
+from dspark_spark.http.placeholder import PlaceholderServer
 
 logger = logging.getLogger(__name__)
 
@@ -26,10 +26,10 @@ RELOAD_INTERVAL_S = 15.0
 
 def serve(verifier: Verifier, endpoint: Endpoint) -> None:
     """Serve until a signal. An error in the first load ends the command, and later loads are retried."""
-    placeholder = StandIn(
+    placeholder = PlaceholderServer(
         endpoint.sockets, restarts=True, origins=endpoint.http.allowed_origins or (), what="the model"
     )
-    names = servers.names(verifier.model.pair.engine.options.rpc)
+    names = servers.parse_names(verifier.model.pair.engine.options.rpc)
     while True:
         _wait_for_servers(names, placeholder)
         try:
@@ -42,25 +42,25 @@ def serve(verifier: Verifier, endpoint: Endpoint) -> None:
             _report(str(error), placeholder)  # only its text: a traceback would keep the weights
         free_unloaded_model()
         servers.close_all()
-        cores.give_buffers_back()
+        cores.release_freed_buffers()
         time.sleep(pause_s)
 
 
-def _wait_for_servers(names: list[str], placeholder: StandIn) -> None:
+def _wait_for_servers(names: list[str], placeholder: PlaceholderServer) -> None:
     """Wait until every RPC server is connected. One may have left even before the first load, during the download."""
     while True:
-        servers.close_all(but=servers.working())
+        servers.close_all(keep=servers.connected_names())
         try:
             for name in names:
-                servers.conduit(name)
+                servers.get_proxy(name)
             return
-        except servers.AwayError as error:
+        except servers.ServerUnreachableError as error:
             if str(error) != placeholder.reason:
                 _report(str(error), placeholder)
         time.sleep(RECONNECT_INTERVAL_S)
 
 
-def _report(reason: str, placeholder: StandIn) -> None:
+def _report(reason: str, placeholder: PlaceholderServer) -> None:
     logger.error("%s; answering 503, and trying again", reason, extra=logs.event("rpc_lost"))
     if placeholder.is_serving:
         placeholder.reason = reason
@@ -68,9 +68,9 @@ def _report(reason: str, placeholder: StandIn) -> None:
         placeholder.start(reason)
 
 
-def _serve_until_loss(names: list[str], verifier: Verifier, endpoint: Endpoint, placeholder: StandIn) -> None:
+def _serve_until_loss(names: list[str], verifier: Verifier, endpoint: Endpoint, placeholder: PlaceholderServer) -> None:
     """Load the model and serve it. Raises GroupBrokenError when an RPC server is lost."""
-    conduits = [servers.conduit(name) for name in names]
+    conduits = [servers.get_proxy(name) for name in names]
     spark = verifier.load()
     lock = threading.Lock()
     is_draining = False
@@ -90,11 +90,11 @@ def _serve_until_loss(names: list[str], verifier: Verifier, endpoint: Endpoint, 
     try:
         for conduit in conduits:
             conduit.on_loss = on_loss
-            if conduit.lost:
-                on_loss(conduit.lost)
+            if conduit.loss_reason:
+                on_loss(conduit.loss_reason)
         verifier.serve(spark, endpoint.duplicate(on_signal))
     except SystemExit:
-        lost = next((conduit.lost for conduit in conduits if conduit.lost), None)
+        lost = next((conduit.loss_reason for conduit in conduits if conduit.loss_reason), None)
         if not lost:
             raise
         if not is_draining:

@@ -23,32 +23,32 @@ def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
         return None
     on_llama = engine is not None and engine.name == LLAMA
     if on_llama and options.n_gpu_layers not in (None, 0, AUTO_LAYERS):
-        return f"warning: --n-gpu-layers has no effect, since llama.cpp finds no GPU: {why_none()}"
+        return f"warning: --n-gpu-layers has no effect, since llama.cpp finds no GPU: {explain_missing_gpu()}"
     if options.device != "cpu" or (engine is None and options.n_gpu_layers and llama_install.built_for_gpus()):
         return None
     remedies = [] if on_llama else _torch_remedies()
-    if options.n_gpu_layers == AUTO_LAYERS and llama_install.backend_here() is not llama_install.CPU:
+    if options.n_gpu_layers == AUTO_LAYERS and llama_install.detect_backend() is not llama_install.CPU:
         if engine is None or not isinstance(engine.source, GgufSource):
             remedies.append(f"the engine {LLAMA} runs a GGUF on it, as {llama_install.GUIDE} shows")
         elif not llama_install.built_for_gpus():
-            why = llama_install.obstacle() or f"its build is for the CPU: {llama_install.advice()}"
+            why = llama_install.obstacle() or f"its build is for the CPU: {llama_install.install_advice()}"
             remedies.append(f"{LLAMA} would run this GGUF on it, but {why}")
         elif on_llama or not remedies:
             remedies.append(f"give --engine {LLAMA}, after `dspark doctor` has shown that it finds the GPU")
     return f"this machine's GPU is not used: {'; or '.join(remedies)}" if remedies else None
 
 
-def why_none() -> str:
+def explain_missing_gpu() -> str:
     """Explain why the installed llama.cpp lists no GPU."""
     if llama_install.built_for_gpus():
         return f"check the GPU's driver, as {llama_install.GUIDE} says"
-    if llama_install.backend_here() is llama_install.CPU:
+    if llama_install.detect_backend() is llama_install.CPU:
         return "it was built for the CPU, and this machine shows none"
-    return llama_install.advice()
+    return llama_install.install_advice()
 
 
 def _torch_remedies() -> list[str]:
-    if nvidia.visible() in ([], ["-1"]) or not nvidia.cards():
+    if nvidia.visible() in ([], ["-1"]) or not nvidia.list_gpus():
         return []
     if (version := packages.torch_version()) is None:
         return [f"run `{packages.torch_command()}`, then give --device cuda"]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from dspark.app.console import say
 from dspark.app.options.settings import Decoding, Drafting, Link, Remembering, Sampler
 from dspark.app.serving import endpoints, worker_setup
-from dspark.app.serving.local_worker import LocalWorker, OwnWorkers
+from dspark.app.serving.local_worker import LocalWorker, LocalWorkers
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.process.device_health import check_device
 from dspark_proto.transports import Security
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dspark.parallel.group import RankGroup
     from dspark.startup.pair import Pair
     from dspark_spark.build import Spark, SparkSettings
-    from dspark_spark.drafting.choice.machines import Joined
+    from dspark_spark.drafting.choice.machines import PairedMachine
     from dspark_spark.engine.engine import EngineSettings
     from dspark_spark.requests.defaults import SamplingDefaults
 
@@ -56,13 +56,13 @@ class Verifier:
         options: VerifierOptions,
         sampling_defaults: SamplingDefaults,
         local_workers: Sequence[LocalWorker] = (),
-        list_paired_machines: Callable[[], Sequence[Joined]] | None = None,
+        list_paired_machines: Callable[[], Sequence[PairedMachine]] | None = None,
     ) -> None:
         self.model = model
         self.options = options
         self.has_served = False
         self._sampling_defaults = sampling_defaults
-        self._local_workers = OwnWorkers(list(local_workers)) if local_workers else None
+        self._local_workers = LocalWorkers(list(local_workers)) if local_workers else None
         self._starting_workers = list(local_workers)
         self._list_paired_machines = list_paired_machines
 

@@ -47,7 +47,7 @@ def local_workers(
     if pair.drafter is None or count == 0 or not pair.drafts_locally or pair.in_process:
         if not pair.speculative.enabled:
             log("speculation is off (num_speculative_tokens 0): no drafter is loaded")
-        elif pair.speculative.copies_only:
+        elif pair.speculative.is_prompt_lookup:
             log("prompt lookup needs no drafter: no worker is started")
         yield []
         return
@@ -74,7 +74,7 @@ def local_workers(
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     workers = [
         local_worker.LocalWorker(
-            arguments, restart=restart, log=relay, name=name, scheme=scheme, gives_way=has_remote_layers
+            arguments, restart=restart, log=relay, name=name, scheme=scheme, low_priority=has_remote_layers
         )
         for name in names
     ]
@@ -105,7 +105,7 @@ def drafting_for(pair: Pair, drafting: Drafting) -> Drafting:
     """Return the options with the draft context window and the block size that this verifier expects of a worker."""
     drafting = replace(drafting, draft_reach=pair.speculative.draft_reach)
     drafter = pair.drafter
-    if drafter and not drafter.in_passes and drafter.depth > drafter.config.usual_depth:
+    if drafter and not drafter.in_passes and drafter.depth > drafter.config.default_depth:
         return replace(drafting, draft_block_size=drafting.draft_block_size or drafter.depth)
     return drafting
 
@@ -154,7 +154,7 @@ def worker_settings(
         engine=options.engine,
         engine_options=process_setup.engine_options(options),
         slots=given_or(options.slots, WORKER_SLOTS),
-        length=options.max_context,
+        max_context=options.max_context,
         kv_cache_tokens=options.kv_cache_tokens,
         digest_whole_files=options.digest_whole_files,
         copy=drafting.copy,

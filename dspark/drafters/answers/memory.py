@@ -42,7 +42,7 @@ class AnswerMemory:
     """
 
     def __init__(self, max_answers: int | None = None, scopes: int = SCOPES, tokens: int = SCOPE_TOKENS) -> None:
-        self.room = tokens
+        self.scope_capacity = tokens
         self._max_answers = max_answers or tokens
         self.on_change: Callable[[], None] = lambda: None
         # Filled, and so resident from the start: what is remembered later takes no further memory.
@@ -60,7 +60,7 @@ class AnswerMemory:
             row = self.rows[scope] = self.rows.pop(scope) if scope in self.rows else self._allocate_row()
             both = np.concatenate([row.tokens[: row.length], answers])
             starts = np.flatnonzero(both == START)[-self._max_answers :]
-            first = starts[starts >= len(both) - self.room].min(initial=len(both))
+            first = starts[starts >= len(both) - self.scope_capacity].min(initial=len(both))
             row.length = len(both) - int(first)
             row.tokens[: row.length] = both[first:]
         self.on_change()

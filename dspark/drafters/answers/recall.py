@@ -34,7 +34,7 @@ FOUND = np.dtype(
         *((name, kind, CANDIDATES) for name, kind in (("tokens", "i4"), ("boosts", "f4"), ("masses", "f4"))),
     ]
 )
-LEAST_SURVIVAL = 0.1
+MIN_SURVIVAL = 0.1
 """The joint probability of a path's tokens below which the path ends."""
 
 
@@ -95,7 +95,7 @@ class Recall:
         self._address = ctypes.addressof(self._native)
 
     def new_answer(self, scope: int) -> Answer:
-        return Answer(scope, self.memory.room // 4)
+        return Answer(scope, self.memory.scope_capacity // 4)
 
     def learn(self, answer: Answer) -> bool:
         """Remember the answer of a finished request. Return False if it is too short to predict anything."""
@@ -108,7 +108,7 @@ class Recall:
         """Follow the likeliest continuation for up to `depth` tokens, and return a `FOUND` record for each."""
         if not self._point_at(answer, cold):
             return self._found[:0]
-        return self._found[: self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, LEAST_SURVIVAL)]
+        return self._found[: self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, MIN_SURVIVAL)]
 
     def mixed(self, answer: Answer, chain: Chain, outlook: Outlook, ids: NDArray[np.int32]) -> Outlook:
         """Return the drafter's `outlook` with the remembered continuations of `chain` mixed in.
@@ -122,8 +122,8 @@ class Recall:
         if logits.shape != ids.shape:
             raise ValueError(f"{len(ids)} tokens have logits of the shape {logits.shape}")
         mix = self._library.dspark_recall_mix
-        token = mix(self._address, address_of(logits), outlook.belief or 0.0, *tokens.buffer_info())
-        belief = None if outlook.belief is None else self._native.belief
+        token = mix(self._address, address_of(logits), outlook.confidence_logit or 0.0, *tokens.buffer_info())
+        belief = None if outlook.confidence_logit is None else self._native.belief
         return Outlook(self._mixed[: len(ids)] if token < 0 else None, belief, token, outlook.ids)
 
     def compiled(self, answer: Answer, chain: Chain, outlook: int, ids: NDArray[np.int32]) -> int:

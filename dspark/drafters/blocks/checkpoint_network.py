@@ -8,7 +8,7 @@ from dspark.drafters.blocks import packed_drafter
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.shapes import check_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.models.config import naming
+from dspark.models.config import add_path_to_errors
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import Options
 from dspark.models.engines.shares import Share
@@ -32,7 +32,7 @@ def load_drafter(
     DecoderEngine.check_options(options)
     config = checkpoint.config_beside(source)
     stored = checkpoint.with_embedding(source)
-    with naming(checkpoint.directory):
+    with add_path_to_errors(checkpoint.directory):
         check_drafter(config, stored, embedding=True)
     if options.packed and packed_drafter.is_supported(config, max_positions):
         return PackedDrafter(config, stored, max_positions=max_positions, share=share)

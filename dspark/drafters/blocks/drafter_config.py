@@ -14,17 +14,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dspark.drafters.blocks.drafter_layouts import ARCHITECTURE, DFLASH, DFLASH2, GEMMA4, native_fields
-from dspark.drafters.reach import LEAST_REACH
+from dspark.drafters.draft_window import MIN_DRAFT_WINDOW
 from dspark.models import rotary
 from dspark.models.config import (
     DecoderConfig,
     ModelConfigError,
     RopeScaling,
     TargetSizes,
+    add_path_to_errors,
     check_sizes,
     fields_of,
     integer,
-    naming,
     positive,
     read_json,
 )
@@ -130,8 +130,8 @@ class DrafterConfig:
             )
         if not 1 <= self.block_size <= MAX_BLOCK:
             raise ModelConfigError(f"block_size {self.block_size} must lie in [1, {MAX_BLOCK}]")
-        if self.reach is not None and self.reach < LEAST_REACH:
-            raise ModelConfigError(f"reach {self.reach} must be at least {LEAST_REACH}, or left out")
+        if self.reach is not None and self.reach < MIN_DRAFT_WINDOW:
+            raise ModelConfigError(f"reach {self.reach} must be at least {MIN_DRAFT_WINDOW}, or left out")
 
     def _check_markov_head(self) -> None:
         min_rank = 1 if self.confidence_head and self.confidence_with_markov else 0
@@ -392,5 +392,5 @@ def read(directory: Path) -> DrafterConfig:
         raise ModelConfigError(
             f"{directory} has a {MASK_EMBEDDING}, a pickle, which is never loaded: use another drafter"
         )
-    with naming(file):
+    with add_path_to_errors(file):
         return from_json(read_json(file))

@@ -14,16 +14,16 @@ from dspark.drafters.blocks.handshake_name import handshake_name
 from dspark.drafters.blocks.network import BlockNetwork
 from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.drafters.kind import Drafter, Loading, Needs
-from dspark.drafters.reach import within_reach
+from dspark.drafters.draft_window import limit_to_window
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.hub.hub import Located, locate_drafter
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, naming
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors
 from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Share
 from dspark.models.files import safetensors_file
 from dspark.models.files.weight_digests import file_digest
-from dspark.targets.outline import TargetOutline, is_among
+from dspark.targets.outline import TargetOutline, tensor_filter
 from dspark_proto import Compatibility, Dtype
 
 METHOD = "dspark"
@@ -36,10 +36,10 @@ class CheckpointSpec:
     location: Path
     network: DrafterConfig
     files: Located | None = field(default=None, compare=False)
-    reach: int | None = None
+    draft_window: int | None = None
 
     @property
-    def usual_support(self) -> int | None:
+    def default_support(self) -> int | None:
         """The smallest draft distribution that holds all of a selector's candidates."""
         selector = self.network.selector
         return next((width for width in (16, 32, 64, 256) if selector and selector.candidates <= width), None)
@@ -61,7 +61,7 @@ class CheckpointSpec:
         return self.network.block_size
 
     @property
-    def usual_depth(self) -> int:
+    def default_depth(self) -> int:
         return self.network.block_size
 
     @property
@@ -85,20 +85,22 @@ class CheckpointSpec:
             slot_bytes=position_bytes * (config.tail or 0),
             table_bytes=0 if config.tail is None else 8 * config.head_dim,
             cache_grows=options.packed,
-            pools=options.packed and options.ranks == 1 and packed_drafter.is_supported(config, None),
+            has_kv_pool=options.packed and options.ranks == 1 and packed_drafter.is_supported(config, None),
             on_gpu=options.device != "cpu",
         )
-        return within_reach(self, whole)
+        return limit_to_window(self, whole)
 
     def download(self) -> None:
         if self.files:
             self.files.download()
 
-    def needs(self, target: TargetOutline) -> Needs:
+    def needs(self, target: TargetOutline) -> RequiredTensors:
         self.download()
         stored = StoredDrafter(self.location)
         names = {name for file in stored.files for name in safetensors_file.names(file)}
-        return Needs(self.location, names.__contains__, is_among(target, stored.borrowed(target).values()))
+        return RequiredTensors(
+            self.location, names.__contains__, tensor_filter(target, stored.borrowed(target).values())
+        )
 
     def weights_digest(self, whole_files: bool) -> str:
         """Return the digest that ranks compare. Two checkpoints may share a name in HELLO, but not their shards."""
@@ -130,12 +132,12 @@ def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) 
     actual = METHOD if network.markov_rank else "dflash"
     if actual != method:
         raise ModelConfigError(f'the method of the drafter {where} is {actual}, not {method}: leave "method" out')
-    with naming(files.path):
+    with add_path_to_errors(files.path):
         network.check_target(target)
     return CheckpointSpec(files.path, network, files, network.reach)
 
 
-def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     stored = StoredDrafter(location)
     return blocks.lead(_network(stored, target, loading), stored.config, stored.draft_ids, loading, location)
 
@@ -144,12 +146,12 @@ def sizes(location: Path) -> DrafterConfig:
     return drafter_config.read(location)
 
 
-def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
     stored = StoredDrafter(location)
     blocks.follow(_network(stored, target, loading), stored.config, stored.draft_ids, loading)
 
 
-def _network(stored: StoredDrafter, target: TargetOutline, loading: Loading) -> BlockNetwork:
+def _network(stored: StoredDrafter, target: TargetOutline, loading: LoadSettings) -> BlockNetwork:
     """Load this rank's shard of the network."""
     share = Share.of(stored.config, loading.group) if loading.group else None
     return load_drafter(

@@ -17,7 +17,7 @@ from dspark.drafters.blocks.history import LONGEST
 from dspark.drafters.blocks.network import BlockNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.sharded import ShardedNetwork
-from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.kind import Drafter, LoadSettings
 from dspark.models.files.weight_files import PHRASES
 
 if TYPE_CHECKING:
@@ -31,14 +31,16 @@ def lead(
     network: BlockNetwork,
     whole: BlockSizes,
     draft_ids: NDArray[np.int32],
-    loading: Loading,
+    loading: LoadSettings,
     directory: Path | None = None,
 ) -> Drafter:
     """Build the drafter of a worker's only rank, or of its leader.
 
     `network` is this rank's shard, and `whole` has the sizes before sharding. `directory` is searched for phrases.
     """
-    index = _phrases(directory, draft_ids, whole.vocab_size, loading) if directory and loading.copy else None
+    index = (
+        _phrases(directory, draft_ids, whole.vocab_size, loading) if directory and loading.favour_repetition else None
+    )
     if loading.device != "cpu":
         from dspark.drafters.blocks.on_device.block_drafter import DeviceBlockDrafter
 
@@ -48,12 +50,14 @@ def lead(
     if index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
         drafter: BlockDrafter = CompiledBlockDrafter(network, draft_ids, loading.slots, loading.length, index)
     else:
-        drafter = BlockDrafter(network, draft_ids, loading.slots, loading.length, copy=loading.copy, phrases=index)
+        drafter = BlockDrafter(
+            network, draft_ids, loading.slots, loading.length, copy=loading.favour_repetition, phrases=index
+        )
     drafter.pools = loading.pool is not None
     return drafter
 
 
-def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> None:
+def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings) -> None:
     """Compute for the leader until it stops. Raises GroupBrokenError."""
     assert loading.group is not None
     if loading.device != "cpu":
@@ -62,7 +66,9 @@ def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32
         ShardedNetwork(loading.group, network, whole).follow()
 
 
-def _phrases(directory: Path, draft_ids: NDArray[np.int32], vocab: int, loading: Loading) -> phrases.PhraseIndex | None:
+def _phrases(
+    directory: Path, draft_ids: NDArray[np.int32], vocab: int, loading: LoadSettings
+) -> phrases.PhraseIndex | None:
     obstacle = phrases.obstacle() if loading.device == "cpu" else "only a worker on a CPU looks them up"
     if obstacle is None:
         found = phrases.read(directory, vocab)
@@ -72,13 +78,15 @@ def _phrases(directory: Path, draft_ids: NDArray[np.int32], vocab: int, loading:
     return None
 
 
-def _on_device(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> BlockSteps:
+def _on_device(
+    network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings
+) -> BlockSteps:
     """Build the steps for a GPU. The imports are local so that a worker on a CPU does not load torch."""
     from dspark.drafters.blocks.on_device.block_steps import SEARCHED, BlockSteps
     from dspark.drafters.blocks.on_device.sharded_steps import ShardedSteps
     from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 
     assert isinstance(network, TorchBlockNetwork)
-    searched = min(SEARCHED, loading.length + LONGEST) if loading.copy else 0
+    searched = min(SEARCHED, loading.length + LONGEST) if loading.favour_repetition else 0
     arguments = network, whole, draft_ids, loading.slots, loading.length, searched
     return ShardedSteps(loading.group, *arguments) if loading.group else BlockSteps(*arguments)

@@ -8,7 +8,7 @@ from pathlib import Path
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.shapes import draft_ids
-from dspark.models.config import ModelConfigError, TargetSizes, naming
+from dspark.models.config import ModelConfigError, TargetSizes, add_path_to_errors
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_files import listed_weights
@@ -33,7 +33,7 @@ class StoredDrafter:
             if not file.is_file():
                 raise ModelConfigError(f"{directory} has no {file.name}")
         maps = (safetensors_file.integers(file, "d2t") for file in self.files)
-        with naming(directory):
+        with add_path_to_errors(directory):
             self.draft_ids = draft_ids(self.config, next((offsets for offsets in maps if offsets is not None), None))
 
     def tensors(self) -> dict[str, StoredTensor]:

@@ -8,14 +8,14 @@ from pathlib import Path
 from dspark.drafters.blocks.stored_drafter import name_in_target, target_embedding, target_head
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, Entry
-from dspark.drafters.kind import Needs
+from dspark.drafters.kind import RequiredTensors
 from dspark.hub.model_files import ModelFiles
 from dspark.models import shapes
-from dspark.models.config import ModelConfigError, naming, read_json
+from dspark.models.config import ModelConfigError, add_path_to_errors, read_json
 from dspark.models.files import safetensors_file
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
 from dspark.models.files.weight_files import DRAFTER_PREFIX
-from dspark.targets.outline import TargetOutline, is_among
+from dspark.targets.outline import TargetOutline, tensor_filter
 
 _REMEDY = "fetch the checkpoint as DeepSeek publishes it"
 _FOR_A_COPY = (
@@ -34,7 +34,7 @@ class V4Checkpoint:
         self._name = files.repository or files.directory
         places = files.tensors()
         file = files.directory / "config.json"
-        with naming(file):
+        with add_path_to_errors(file):
             stated = read_json(file)
             self.config = config.from_json(stated, tensors.stage_count(places))
         self._remedy = _REMEDY
@@ -59,10 +59,10 @@ class V4Checkpoint:
         """The files that a worker reads, downloaded if need be."""
         return self.files.fetch(sorted(set(self._places.values())))
 
-    def needs(self, target: TargetOutline) -> Needs:
+    def needs(self, target: TargetOutline) -> RequiredTensors:
         self.paths()
         borrowed = [name_in_target(shapes.HEAD if name == HEAD else shapes.EMBED, target) for name in self._of_target]
-        return Needs(self.files.directory, self._places.__contains__, is_among(target, borrowed))
+        return RequiredTensors(self.files.directory, self._places.__contains__, tensor_filter(target, borrowed))
 
     def tensors(self) -> dict[str, RawTensor]:
         """Where they lie in the files. Raises ModelConfigError for one that is missing or misshapen."""

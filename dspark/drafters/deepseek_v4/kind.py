@@ -17,8 +17,8 @@ from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.deepseek_v4 import releases, tensors
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.config import V41, V4Config
-from dspark.drafters.kind import Drafter, Loading, Needs
-from dspark.drafters.reach import within_reach
+from dspark.drafters.draft_window import limit_to_window
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.hub import hub
 from dspark.hub.model_files import described, find_files
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
@@ -50,11 +50,11 @@ class V4Spec:
     target_layer_ids: tuple[int, ...]
     tap_width: int
     max_depth: int
-    usual_depth: int
+    default_depth: int
     tail: int
     max_context: int
-    usual_support: None = None
-    reach: int | None = None
+    default_support: None = None
+    draft_window: int | None = None
 
     def footprint(self, options: Options) -> Footprint:
         """Return a worker's memory, without the KV cache, which is only a small window.
@@ -65,12 +65,12 @@ class V4Spec:
         entries = tensors.table(self.checkpoint.config).values()
         sizes = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}
         weight_bytes = sum(math.prod(one.shape) * sizes[one.format] for one in entries)
-        return within_reach(self, Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu))
+        return limit_to_window(self, Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu))
 
     def download(self) -> None:
         """Do nothing. Only a worker needs the weights, and `sizes` fetches them."""
 
-    def needs(self, target: TargetOutline) -> Needs:
+    def needs(self, target: TargetOutline) -> RequiredTensors:
         return self.checkpoint.needs(target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
@@ -113,7 +113,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> V4Spec:
     )
 
 
-def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     network, whole = _network(location, target, loading)
     return blocks.lead(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
 
@@ -125,7 +125,7 @@ def sizes(location: Path) -> V4Config:
     return checkpoint.config
 
 
-def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
     network, whole = _network(location, target, loading)
     blocks.follow(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
 
@@ -142,7 +142,7 @@ def _checkpoint(where: str) -> V4Checkpoint:
     return V4Checkpoint(files)
 
 
-def _network(location: Path, target: TargetOutline, loading: Loading) -> tuple[V4Network, V4Config]:
+def _network(location: Path, target: TargetOutline, loading: LoadSettings) -> tuple[V4Network, V4Config]:
     """This rank's part, and the sizes of the whole."""
     checkpoint = _checkpoint(str(location))
     stored = checkpoint.with_embedding(target)

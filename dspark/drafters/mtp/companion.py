@@ -33,12 +33,14 @@ def has_head(file: GgufFile) -> bool:
     return any(".nextn." in name for name in file.container.tensors)
 
 
-def is_one(file: GgufFile) -> bool:
+def is_companion(file: GgufFile) -> bool:
     """Whether a GGUF has a head and none of a model's layers."""
     return has_head(file) and not any(name.startswith("blk.0.") for name in file.container.tensors)
 
 
-def of(model: SourceOutline, method: str = _MTP, belongs: Callable[[GgufFile], bool] | None = None) -> GgufFile | None:
+def find_companion(
+    model: SourceOutline, method: str = _MTP, belongs: Callable[[GgufFile], bool] | None = None
+) -> GgufFile | None:
     """Find the model's companion file, and download it if the model has been downloaded. Raises ModelConfigError.
 
     `method` is the prefix of the file's name. `belongs` replaces `is_head_of` as the test of whether a file on disk

@@ -48,7 +48,7 @@ class _Request:
     digest: bytes = EMPTY_DIGEST
     """The digest of the tokens before the window."""
     first_token: int = 0
-    told: int = 0
+    token_count: int = 0
     """The number of tokens that the window has received."""
     expects_cached_prefix: bool = False
     """Whether the KV entries before `first` have yet to be found in the prefix cache."""
@@ -78,8 +78,8 @@ class _NetworkAdapter:
         """Free a slot's KV entries. Only the packed network has a KV pool, so this is never called on torch."""
         cast("PackedMtp", self._network).free_slot(cache, slot, keep)
 
-    def copy_rows(self, cache: Any, source: int, slot: int, count: int) -> None:
-        self._network.copy_rows(cache, source, slot, count)
+    def copy_kv(self, cache: Any, source: int, slot: int, count: int) -> None:
+        self._network.copy_kv(cache, source, slot, count)
 
     def forward(
         self, cache: Any, segments: Sequence[Segment], *, logit_rows: Sequence[int] | None = None
@@ -90,7 +90,7 @@ class _NetworkAdapter:
         for index, (request, segment) in enumerate(pairs):
             request.hidden = hidden[index : index + 1].copy()
             # The last row is computed again if its round is asked for twice.
-            first = min(segment.start + len(segment.tokens), request.told - 1)
+            first = min(segment.start + len(segment.tokens), request.token_count - 1)
             del request.taps[: 2 * self._width * (first - request.first)]
             request.first = first
         return ForwardResult(self._network.logits(self.ids) if logit_rows else _NO_LOGITS, _NO_TAPS)
@@ -108,17 +108,17 @@ class _NetworkAdapter:
 def _head_input(request: _Request, segment: Segment) -> HeadRows:
     is_draft = segment.tokens[0] < 0
     tokens = [~segment.tokens[0]] if is_draft else segment.tokens
-    draft = segment.start - request.told + 1 if is_draft else 0
-    return HeadRows(segment.slot, segment.start, tokens, segment.firm, draft, request.first_token)
+    draft = segment.start - request.token_count + 1 if is_draft else 0
+    return HeadRows(segment.slot, segment.start, tokens, segment.rollback_floor, draft, request.first_token)
 
 
 class _Contexts(ModelContexts):
     """Contexts that tell the adapter which requests each pass is for."""
 
     def __init__(
-        self, adapter: _NetworkAdapter, requests: dict[int, _Request], slots: int, room: int, pool: int | None
+        self, adapter: _NetworkAdapter, requests: dict[int, _Request], slots: int, capacity: int, pool: int | None
     ) -> None:
-        super().__init__(adapter, slots, room, pool=pool)
+        super().__init__(adapter, slots, capacity, pool=pool)
         self._adapter = adapter
         self._requests = requests
 
@@ -132,7 +132,7 @@ class _Contexts(ModelContexts):
 
 
 class MtpDrafter(ModelSlots[None]):
-    """A `HostDrafter` with `slots` contexts, each of at most `room` positions including its drafts.
+    """A `HostDrafter` with `slots` contexts, each of at most `capacity` positions including its drafts.
 
     `shortlist` is the number of leading token ids that always get logits, as in `Shortlists`.
     """
@@ -145,7 +145,7 @@ class MtpDrafter(ModelSlots[None]):
         network: MtpNetwork,
         config: HeadSizes,
         slots: int,
-        room: int,
+        capacity: int,
         stop_below: float,
         shortlist: int | None,
         pool: int | None = None,
@@ -153,17 +153,17 @@ class MtpDrafter(ModelSlots[None]):
         self._requests: dict[int, _Request] = {}
         self._width = config.hidden_size
         self._adapter = _NetworkAdapter(network, config.hidden_size)
-        super().__init__(_Contexts(self._adapter, self._requests, slots, room, pool))
+        super().__init__(_Contexts(self._adapter, self._requests, slots, capacity, pool))
         self.draft_ids = np.arange(config.vocab_size, dtype=np.int32)
         self.stop_below = stop_below
         self.even_passes = config.experts is None
         self._shortlists = Shortlists(config.vocab_size, shortlist)
         self._scratch = np.empty(config.vocab_size, "f4")
-        self._batch_shortlist = self._shortlists.least
+        self._batch_shortlist = self._shortlists.minimal
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
-        self._requests[slot] = _Request(scope, self._shortlists.least)
+        self._requests[slot] = _Request(scope, self._shortlists.minimal)
 
     def close(self, slot: int) -> None:
         super().close(slot)
@@ -197,14 +197,16 @@ class MtpDrafter(ModelSlots[None]):
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
         request = self._requests[slot]
         first -= request.start
-        if tokens and first > request.told:
-            raise ValueError(f"an MTP head needs every token, and those from {request.told} to {first - 1} never came")
-        if new := tokens[request.told - first :]:
-            if not request.told:
+        if tokens and first > request.token_count:
+            raise ValueError(
+                f"an MTP head needs every token, and those from {request.token_count} to {first - 1} never came"
+            )
+        if new := tokens[request.token_count - first :]:
+            if not request.token_count:
                 request.first_token = new[0]
                 self._contexts.open(slot, (request.scope, request.digest, new[0]))
-            self._contexts.text(slot).extend(new if request.told else new[1:])
-            request.told += len(new)
+            self._contexts.text(slot).extend(new if request.token_count else new[1:])
+            request.token_count += len(new)
             self._prefill_queue[slot] = None
 
     def begin(self, chains: Sequence[Chain]) -> None:
@@ -228,8 +230,8 @@ class MtpDrafter(ModelSlots[None]):
 
     def _fits(self, chain: Chain) -> bool:
         request = self._requests[chain.slot]
-        is_ready = request.told > 0 and not request.expects_cached_prefix and chain.slot not in self._unready
-        return is_ready and request.told - 1 + len(chain.tokens) <= self._contexts.room
+        is_ready = request.token_count > 0 and not request.expects_cached_prefix and chain.slot not in self._unready
+        return is_ready and request.token_count - 1 + len(chain.tokens) <= self._contexts.capacity
 
     def _outlook(self, chain: Chain, batch_logits: Logits) -> Outlook:
         shortlist = self._requests[chain.slot].shortlist

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import numpy as np
 
-from dspark.drafters.kind import Drafter, Loading, Needs
+from dspark.drafters.draft_window import limit_to_window
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.mtp import companion, network
 from dspark.drafters.mtp.drafter import MtpDrafter
-from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, needs_of, with_ends
-from dspark.drafters.reach import within_reach
+from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, needs_of, with_shared_matrices
 from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import Options
@@ -55,18 +55,18 @@ class MtpSpec:
     sizes: DecoderConfig
     target_layer_ids: tuple[int, ...] = (FINAL_NORM,)
     max_depth: int = MAX_DEPTH
-    usual_depth: int = 3
-    usual_support: None = None
+    default_depth: int = 3
+    default_support: None = None
     tail: None = None
-    reach: int | None = None
+    draft_window: int | None = None
 
     def footprint(self, options: Options) -> Footprint:
-        return within_reach(self, network.footprint(self.sizes, options))
+        return limit_to_window(self, network.footprint(self.sizes, options))
 
     def download(self) -> None:
         """Do nothing, because a verifier needs only the head's digest."""
 
-    def needs(self, target: TargetOutline) -> Needs:
+    def needs(self, target: TargetOutline) -> RequiredTensors:
         return needs_of(_head(str(self.location), in_parts=not target.digest_whole_files), target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
@@ -99,7 +99,7 @@ def claims(where: str) -> bool:
     path = Path(where).expanduser()
     if "mtp" in where.lower() and is_gguf(path):  # the name spares most files a reading of their header
         with suppress(ModelConfigError):
-            return companion.is_one(GgufFile(path))
+            return companion.is_companion(GgufFile(path))
     return where.startswith(PREFIX)
 
 
@@ -107,12 +107,12 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> MtpSpec:
     return _spec(PREFIX + where.removeprefix(PREFIX), _head(where), target)
 
 
-def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     if loading.group is not None:
         raise ModelConfigError(ONE_RANK)
     head = _head(str(location))
     capacity = min(loading.length + MAX_DEPTH, head.config.max_context)
-    loaded = network.load(head.config, with_ends(head, target), loading.options, capacity)
+    loaded = network.load(head.config, with_shared_matrices(head, target), loading.options, capacity)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
     return MtpDrafter(loaded, head.config, loading.slots, capacity, stop_below, loading.shortlist, loading.pool)
 
@@ -121,7 +121,7 @@ def sizes(location: Path) -> DecoderConfig:
     return _head(str(location)).config
 
 
-def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
     raise ModelConfigError(ONE_RANK)
 
 

@@ -66,7 +66,7 @@ class MtpNetwork(Protocol):
 
     def new_cache(self, slots: int, length: int) -> Any: ...
 
-    def copy_rows(self, cache: Any, source: int, slot: int, count: int) -> None: ...
+    def copy_kv(self, cache: Any, source: int, slot: int, count: int) -> None: ...
 
     def forward(self, cache: Any, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
         """Run one pass, and return the hidden states at the indices `wanted`.
@@ -104,7 +104,7 @@ def footprint(config: DecoderConfig, options: Options) -> Footprint:
         weight_bytes=parameters * (_INT8_WEIGHT_BYTES if is_packed else value_bytes),
         position_bytes=2 * config.position_numbers * value_bytes,
         cache_grows=options.packed,
-        pools=_is_compiled(config, options),
+        has_kv_pool=_is_compiled(config, options),
         on_gpu=options.device != "cpu",
     )
 

@@ -55,7 +55,7 @@ class TorchMtp:
         return KVCache(self._config, slots, length, self._device, self._dtype)
 
     @torch.inference_mode()
-    def copy_rows(self, cache: KVCache, source: int, slot: int, count: int) -> None:
+    def copy_kv(self, cache: KVCache, source: int, slot: int, count: int) -> None:
         cache.copy(source, slot, count)
 
     @torch.inference_mode()

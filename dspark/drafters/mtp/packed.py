@@ -57,7 +57,7 @@ class PackedMtp(PackedNetwork):
         columns = PANEL_COLUMNS[self.panels.code]
         return PackedCache(self.config, slots, length, number_bytes=self._number_bytes, columns=columns)
 
-    def copy_rows(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
+    def copy_kv(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
         cache.copy_rows(source, slot, count)
 
     def free_slot(self, cache: PackedCache, slot: int, keep: int) -> None:

@@ -44,11 +44,11 @@ class Shortlists:
             first = USUAL if vocab_size > 2 * USUAL else 0
         starts = np.arange(0, vocab_size, self._page_size)
         self._ids = np.arange(vocab_size, dtype=np.int32)
-        self.least = self._from_pages((starts < (first or vocab_size)) | (starts > vocab_size - 2 * self._page_size))
+        self.minimal = self._from_pages((starts < (first or vocab_size)) | (starts > vocab_size - 2 * self._page_size))
 
     def after(self, recent: Sequence[int], last: Shortlist) -> Shortlist:
         """Return the shortlist for the token after `recent`. This is the object `last` if nothing has changed."""
-        pages = self.least.pages.copy()
+        pages = self.minimal.pages.copy()
         pages[np.array(recent) // self._page_size] = True
         return last if np.array_equal(pages, last.pages) else self._from_pages(pages)
 

@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from dspark.drafters.kind import Needs
+from dspark.drafters.kind import RequiredTensors
 from dspark.drafters.mtp import companion, mtp_tensors
 from dspark.hub.model_files import CONFIGS, ModelFiles
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, naming, read_json
+from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors, read_json
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import StoredTensor
@@ -22,9 +22,9 @@ from dspark.targets.outline import (
     DirectoryOutline,
     SourceOutline,
     TargetOutline,
-    is_among,
     is_tied,
     path_of,
+    tensor_filter,
     weights_identity,
 )
 
@@ -60,7 +60,7 @@ class CheckpointHead:
 
     def tensors(self) -> dict[str, StoredTensor]:
         names = [name for name in self.files.tensors() if name.startswith(DRAFTER_PREFIX)]
-        with naming(self.files.directory):
+        with add_path_to_errors(self.files.directory):
             return mtp_tensors.in_checkpoint(self.stated, self.files.holding(names))
 
 
@@ -83,7 +83,7 @@ class GgufHead:
     def tensors(self) -> dict[str, StoredTensor]:
         if self.file is self.model.gguf:
             self.model.fetch(self.prefixes)
-        with naming(self.file.path):
+        with add_path_to_errors(self.file.path):
             return mtp_tensors.in_gguf(self.file)
 
 
@@ -101,7 +101,7 @@ def head_of(model: TargetOutline) -> StoredHead:
     return _in_gguf(model, model.gguf) if model.gguf else _in_checkpoint(model, ModelFiles(model.path))
 
 
-def with_ends(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor]:
+def with_shared_matrices(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor]:
     """Return the head's tensors, plus the target's embedding and LM head unless it has its own.
 
     Where the target's are quantised in a way that only another engine reads, they come from the head's model.
@@ -110,15 +110,15 @@ def with_ends(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor
     return tensors | {name: found for name, _, _, found in _shared_matrices(head, tensors, target)}
 
 
-def needs_of(head: StoredHead, target: TargetOutline) -> Needs:
-    """Return the tensors that `with_ends` reads, for a paired machine to fetch."""
+def needs_of(head: StoredHead, target: TargetOutline) -> RequiredTensors:
+    """Return the tensors that `with_shared_matrices` reads, for a paired machine to fetch."""
     shared = list(_shared_matrices(head, head.tensors(), target))
     prefixes = head.prefixes
     of_target, of_model = (
-        is_among(one, [wanted for _, wanted, model, _ in shared if model is one]) for one in (target, head.model)
+        tensor_filter(one, [wanted for _, wanted, model, _ in shared if model is one]) for one in (target, head.model)
     )
     path = head.file.path if isinstance(head, GgufHead) else path_of(head.model)
-    return Needs(path, lambda name: name.startswith(prefixes) or of_model(name), of_target, is_head=True)
+    return RequiredTensors(path, lambda name: name.startswith(prefixes) or of_model(name), of_target, is_head=True)
 
 
 def _shared_matrices(
@@ -169,7 +169,7 @@ def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
     if any(name.startswith(f"{DRAFTER_PREFIX}layers.1.") for name in names):
         raise ModelConfigError(f"the MTP head of {model.name} has several layers, and dspark runs heads of one")
     stated = {**stated, "quantization_config": None}  # it speaks of the target's layers
-    with naming(file):
+    with add_path_to_errors(file):
         return CheckpointHead(model, files, stated, mtp_tensors.head_config(families.from_hf(stated)))
 
 
@@ -177,13 +177,13 @@ def _in_gguf(model: SourceOutline, model_file: GgufFile) -> GgufHead:
     architecture = str(model_file.container.required("general.architecture"))
     if not families.has_mtp(architecture):
         raise _other_family(model.name, architecture, companion.has_head(model_file))
-    file = model_file if companion.has_head(model_file) else companion.of(model)
+    file = model_file if companion.has_head(model_file) else companion.find_companion(model)
     if file is None:
         raise NoHeadError(
             f"{model.name} has no MTP head, neither in its GGUF nor in a file mtp-*.gguf or MTP/*.gguf beside it: make "
             "one with llama.cpp's `convert_hf_to_gguf.py --mtp`, or name the original, as in --drafter mtp:ORG/NAME"
         )
-    with naming(file.path):
+    with add_path_to_errors(file.path):
         config = mtp_tensors.head_config(file.config())
     return GgufHead(model, file, config, "GGUF" if file is model_file else f"companion file {file.path.name}")
 

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator, Sequence
 
 import numpy as np
 
-from dspark.drafters.kind import Beside, Chain, Outlook
+from dspark.drafters.kind import Chain, ColocatedTarget, Outlook
 from dspark.drafters.mtp.network import Hidden, widened
 from dspark.drafters.small_model.drafter import belief
 from dspark.models.engines.llama_cpp.library import DraftContext, TokenSpan
@@ -23,7 +23,7 @@ class Assistant:
     works_ahead = False
     even_passes = True
 
-    def __init__(self, context: DraftContext, beside: Beside, vocab_size: int, stop_below: float) -> None:
+    def __init__(self, context: DraftContext, beside: ColocatedTarget, vocab_size: int, stop_below: float) -> None:
         self._context = context
         self._beside = beside
         self.stop_below = stop_below

@@ -39,7 +39,7 @@ class _Network:
     def free_slot(self, cache: None, slot: int, keep: int = 0) -> None:
         self._context.truncate(slot, keep + self._position_offset if keep else 0)
 
-    def copy_rows(self, cache: None, source: int, slot: int, count: int) -> None:
+    def copy_kv(self, cache: None, source: int, slot: int, count: int) -> None:
         self._context.truncate(slot)
         if self._can_share_prefixes:
             self._context.share(source, slot, 0, count + self._position_offset)
@@ -195,7 +195,7 @@ class EagleDrafter(MtpDrafter):
         A worker without credit may miss tokens. A wrong token only makes the drafts worse.
         """
         request = self._requests[slot]
-        known_end = request.start + request.told
+        known_end = request.start + request.token_count
         if known_end < end:
             tokens = [self._anchors[slot].get(position, 0) for position in range(known_end, end)]
             super().add_tokens(slot, known_end, tokens)

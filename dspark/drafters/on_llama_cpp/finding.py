@@ -42,7 +42,7 @@ class DrafterFile(NamedTuple):
     """The source to download from, if `file` has only its header so far."""
 
 
-def may_bring(method: str, model: TargetOutline, *, apart: bool = False) -> bool:
+def may_bundle(method: str, model: TargetOutline, *, apart: bool = False) -> bool:
     """Return whether the model may bundle a drafter that only llama.cpp can run.
 
     `apart` says that the drafter would run in another process than the model.
@@ -69,7 +69,7 @@ def find_bundled(method: str, model: TargetOutline) -> DrafterFile:
         )
     if method == MTP and graph.form_of(model.gguf) is Form.HEAD:
         return DrafterFile(model.gguf, "GGUF", model)
-    file = companion.of(model, method, _companion_filter(method, model))
+    file = companion.find_companion(model, method, _companion_filter(method, model))
     if file is None or graph.form_of(file) is None:
         raise NoHeadError(
             f"{model.name} has no {drafter_name}, neither in its GGUF nor in a file {method}-*.gguf beside it: "

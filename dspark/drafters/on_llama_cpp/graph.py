@@ -8,7 +8,7 @@ from enum import Enum
 
 import numpy as np
 
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, fields_of, naming
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, fields_of
 from dspark.models.engines.llama_cpp.engine import MTP_ARCHITECTURES
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, Setup
 from dspark.models.files.gguf_source import GgufFile
@@ -151,7 +151,7 @@ def read(file: GgufFile) -> Graph:
         key = f"{architecture}.{key}"
         return int(container.required(key) if default is None else container.optional(key, default))
 
-    with naming(file.path), fields_of("the GGUF metadata"):
+    with add_path_to_errors(file.path), fields_of("the GGUF metadata"):
         hidden = read_int("embedding_length")
         blocks = range(read_int("block_count"))
         depth = MAX_PASSES

@@ -13,13 +13,13 @@ from typing import NoReturn
 
 import numpy as np
 
-from dspark.drafters.kind import Drafter, Loading, Needs
+from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, limit_to_window
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import finding, graph, loading, standalone
 from dspark.drafters.on_llama_cpp.finding import DrafterFile
 from dspark.drafters.on_llama_cpp.graph import Form, Graph
-from dspark.drafters.reach import LEAST_REACH, within_reach
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import LLAMA, ModelEngine, Options
@@ -30,7 +30,7 @@ from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.models.files.weight_digests import file_digest
 from dspark.targets.identity import token_map_hash
-from dspark.targets.outline import TargetOutline, is_among
+from dspark.targets.outline import TargetOutline, tensor_filter
 from dspark_proto import Compatibility, Dtype
 
 METHOD = None
@@ -46,10 +46,10 @@ class GraphSpec:
     graph: Graph
     embedding_bytes: int
     """An upper bound on the size of the target's embedding or LM head."""
-    reach: int | None
+    draft_window: int | None
     beside: ModelEngine | None = None
     """The target's engine, if the drafter runs in the target's process."""
-    usual_support: None = None
+    default_support: None = None
     tail: None = None
 
     @property
@@ -69,7 +69,7 @@ class GraphSpec:
         return self.graph.depth
 
     @property
-    def usual_depth(self) -> int:
+    def default_depth(self) -> int:
         return min(DEFAULT_PASSES, self.graph.depth) if self.in_passes else self.graph.depth
 
     @property
@@ -90,7 +90,7 @@ class GraphSpec:
         """Whether the drafter's weights are loaded as part of the target."""
         return self.beside is not None and loading.is_inside(self.graph, self.beside)
 
-    def check_apart(self) -> None:
+    def check_runs_in_worker(self) -> None:
         """Raise ModelConfigError unless the drafter can run in another process than its target."""
         if self.graph.form is Form.ASSISTANT:
             raise ModelConfigError(
@@ -98,7 +98,7 @@ class GraphSpec:
                 f"`dspark serve --engine {LLAMA}` with one of --workers, or name another drafter"
             )
 
-    def put_beside(self, target: ModelEngine) -> GraphSpec:
+    def colocate_with(self, target: ModelEngine) -> GraphSpec:
         """Return the spec for running in the process of a target on llama.cpp.
 
         Raises ModelConfigError unless llama.cpp can run the two together.
@@ -114,14 +114,14 @@ class GraphSpec:
 
     def footprint(self, options: Options) -> Footprint:
         _require_library(self)
-        return within_reach(self, loading.footprint(self.graph, options, self.beside, self.embedding_bytes))
+        return limit_to_window(self, loading.footprint(self.graph, options, self.beside, self.embedding_bytes))
 
     def download(self) -> None:
         if self.found.located is not None:
             self.found.located.download()
 
-    def needs(self, target: TargetOutline) -> Needs:
-        self.check_apart()
+    def needs(self, target: TargetOutline) -> RequiredTensors:
+        self.check_runs_in_worker()
         self.download()
         drafter = self.graph
         located = self.found.located
@@ -129,8 +129,8 @@ class GraphSpec:
         borrowed = (
             (graph.EMBEDDING, graph.LM_HEAD) if families.has_mtp(drafter.architecture) else drafter.borrowed_tensors
         )
-        of_target = is_among(target, [OUTSIDE_LAYERS[standalone.source_of(name, target)] for name in borrowed])
-        return Needs(
+        of_target = tensor_filter(target, [OUTSIDE_LAYERS[standalone.source_of(name, target)] for name in borrowed])
+        return RequiredTensors(
             located.path if located else drafter.file.path, drafter.reads, of_target, drafter.form is Form.HEAD
         )
 
@@ -156,16 +156,16 @@ def claims(where: str) -> bool:
     """Return whether the name stands for a drafter that only llama.cpp can run."""
     with suppress(ModelConfigError):  # another kind says what is wrong
         if where.startswith(mtp.PREFIX):
-            return finding.may_bring(*finding.open_bundling_model(where))
+            return finding.may_bundle(*finding.open_bundling_model(where))
         if finding.names_bundled(where):
             return True
         if (drafter := finding.find_standalone(where)) and (form := graph.form_of(drafter.file)):
             has_native_mtp = families.has_mtp(graph.architecture_of(drafter.file))
-            return form is not Form.HEAD or (companion.is_one(drafter.file) and not has_native_mtp)
+            return form is not Form.HEAD or (companion.is_companion(drafter.file) and not has_native_mtp)
     return False
 
 
-def takes_over(where: str, options: Options) -> bool:
+def should_run_mtp(where: str, options: Options) -> bool:
     """Return whether a worker with these options runs a drafter of the kind `mtp` on llama.cpp.
 
     It does so whenever it would run the whole model there.
@@ -180,7 +180,7 @@ def takes_over(where: str, options: Options) -> bool:
     return False
 
 
-def inside(method: str, target_name: str, target: TargetOutline, revision: str | None = None) -> GraphSpec:
+def read_bundled(method: str, target_name: str, target: TargetOutline, revision: str | None = None) -> GraphSpec:
     """Return the spec of the drafter that is bundled with a target.
 
     Raises NoHeadError if there is none, and ModelConfigError if it cannot be used.
@@ -193,12 +193,12 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> GraphSpec:
     return _build_spec(where, finding.find(where), target)
 
 
-def load(location: Path, target: TargetOutline, wanted: Loading) -> Drafter:
+def load(location: Path, target: TargetOutline, wanted: LoadSettings) -> Drafter:
     if wanted.group is not None:
         sizes(location)
     spec = read(str(location), target.config)
     if wanted.beside is None:
-        spec.check_apart()
+        spec.check_runs_in_worker()
     _require_library(spec)
     if spec.found.located is not None:
         spec.download()
@@ -213,7 +213,7 @@ def sizes(location: Path) -> NoReturn:
     raise ModelConfigError(f"{LLAMA} computes {location}, on one rank: give its worker --tensor-parallel-size 1")
 
 
-def follow(location: Path, target: TargetOutline, wanted: Loading) -> None:
+def follow(location: Path, target: TargetOutline, wanted: LoadSettings) -> None:
     sizes(location)
 
 
@@ -225,5 +225,5 @@ def _require_library(spec: GraphSpec) -> None:
 def _build_spec(where: str, found: DrafterFile, target: DecoderConfig | TargetSizes) -> GraphSpec:
     drafter = graph.read(found.file)
     drafter.check_target(target)
-    draft_window = LEAST_REACH if drafter.form is Form.ASSISTANT else None  # it reads one tap
+    draft_window = MIN_DRAFT_WINDOW if drafter.form is Form.ASSISTANT else None  # it reads one tap
     return GraphSpec(Path(where), found, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)

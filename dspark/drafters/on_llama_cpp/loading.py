@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.kind import Drafter, LoadSettings
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.kind import STOP_BELOW
 from dspark.drafters.on_llama_cpp import standalone
@@ -16,10 +16,10 @@ from dspark.drafters.on_llama_cpp.blocks import BlockDrafter, block_size
 from dspark.drafters.on_llama_cpp.chained import EagleDrafter, EagleNetwork, HeadNetwork
 from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, MAX_PASSES, Form, Graph
 from dspark.drafters.small_model.drafter import GPU_SLICE
-from dspark.models.config import RING_ROWS
+from dspark.models.config import RING_SPARE_TOKENS
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
-from dspark.models.engines.footprint import Footprint, Offload, Part
+from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.engine import INDEXER_ARCHITECTURES, select_gpus
 from dspark.models.engines.llama_cpp.setup import Setup
@@ -73,7 +73,9 @@ def _max_batch_tokens(graph: Graph) -> int:
     """Return the maximum number of tokens in one pass of the drafter."""
     if not graph.in_passes:
         return max(_BATCH_TOKENS_WITH_LOGITS, block_size(graph))
-    return {Form.HEAD: RING_ROWS, Form.ASSISTANT: _ASSISTANT_BATCH_TOKENS}.get(graph.form, _BATCH_TOKENS_WITH_LOGITS)
+    return {Form.HEAD: RING_SPARE_TOKENS, Form.ASSISTANT: _ASSISTANT_BATCH_TOKENS}.get(
+        graph.form, _BATCH_TOKENS_WITH_LOGITS
+    )
 
 
 def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedding_bytes: int) -> Footprint:
@@ -91,7 +93,7 @@ def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedd
     embedding_is_lm_head = graph.is_head and LM_HEAD not in sizes
     if not embedding_is_lm_head:
         host_tensors.append(EMBEDDING)
-    offloaded = Part(sum(size for name, size in sizes.items() if name not in host_tensors), 1)
+    offloaded = OffloadedPart(sum(size for name, size in sizes.items() if name not in host_tensors), 1)
     gpus = beside.gpus if beside else select_gpus(options)[-1:]
     # To the planner, the whole drafter is a single layer.
     if inside:
@@ -106,15 +108,15 @@ def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedd
         weight_bytes=sum(sizes.values()) if gpus or not inside else 0,  # otherwise the target counts them
         position_bytes=position_bytes,
         slot_bytes=_SPARE_CELLS * position_bytes,
-        pools=True,
+        has_kv_pool=True,
         cache_is_cleared=True,
         score_bytes=4 * _max_batch_tokens(graph) * graph.heads if options.flash_attn == "off" else 0,
-        margins=_VRAM_OVERHEAD_SHARE / len(gpus) if beside and gpus else 1,
-        offload=Offload(gpus, [Part(), offloaded], layers) if gpus else None,
+        vram_overhead_share=_VRAM_OVERHEAD_SHARE / len(gpus) if beside and gpus else 1,
+        offload=Offload(gpus, [OffloadedPart(), offloaded], layers) if gpus else None,
     )
 
 
-def load(graph: Graph, target: TargetOutline, loading: Loading) -> Drafter:
+def load(graph: Graph, target: TargetOutline, loading: LoadSettings) -> Drafter:
     """Load the drafter's weights, and create its context. Raises ModelConfigError."""
     model = _load_model(graph, target, loading)
     slots = loading.slots
@@ -159,7 +161,7 @@ def load(graph: Graph, target: TargetOutline, loading: Loading) -> Drafter:
     return drafter
 
 
-def _load_model(graph: Graph, target: TargetOutline, loading: Loading) -> library.Model:
+def _load_model(graph: Graph, target: TargetOutline, loading: LoadSettings) -> library.Model:
     """Load the drafter's weights. Those of a separate file go to the device that has the target's LM head."""
     setup = setup_of(loading.options)
     beside = loading.beside

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
 from dspark.models.message_ends import message_ends
+from dspark.models.rollback import RollbackTracker
 from dspark.models.segments import ForwardResult, RecurrentTarget, Segment
-from dspark.models.settling import Settling
 from dspark.process.device_health import if_memory_allows
 
 LINE_STATES = 3
@@ -33,7 +33,7 @@ class Model(Protocol):
 
     def new_cache(self, slots: int, length: int) -> Any: ...
 
-    def copy_rows(self, cache: Any, source: int, slot: int, count: int) -> None: ...
+    def copy_kv(self, cache: Any, source: int, slot: int, count: int) -> None: ...
 
     def forward(
         self, cache: Any, segments: Sequence[Segment], *, logit_rows: Sequence[int] | None = None
@@ -74,7 +74,7 @@ class _Context:
 
 
 class ModelContexts:
-    """Runs a model for `slots` contexts, each of at most `room` positions including its drafts.
+    """Runs a model for `slots` contexts, each of at most `capacity` positions including its drafts.
 
     The KV cache has `spare` more lines that no context gets. `rollback`, `window` and `copies_prefixes` come from the
     model's `Description`. `eos_ids` are the tokens that end messages, or None unless the model `saves_states`.
@@ -87,7 +87,7 @@ class ModelContexts:
         self,
         model: Model,
         slots: int,
-        room: int,
+        capacity: int,
         spare: int = 0,
         *,
         rollback: int | None = None,
@@ -96,16 +96,16 @@ class ModelContexts:
         eos_ids: Collection[int] | None = None,
         pool: int | None = None,
     ) -> None:
-        self.room = room
-        self.rollback = room if rollback is None else rollback
+        self.capacity = capacity
+        self.rollback = capacity if rollback is None else rollback
         self._copies_prefixes = copies_prefixes
         self._model = model
         self._pool = pool
         if pool is None:
-            self.cache = model.new_cache(slots + spare, room)
+            self.cache = model.new_cache(slots + spare, capacity)
         else:
-            self.cache = cast(PoolingModel, model).new_cache(slots + spare, room, pool + slots * _DRAFT_MARGIN)
-        self._settling = None if rollback is None else Settling(slots, rollback, window)
+            self.cache = cast(PoolingModel, model).new_cache(slots + spare, capacity, pool + slots * _DRAFT_MARGIN)
+        self._tracker = None if rollback is None else RollbackTracker(slots, rollback, window)
         self._window = window
         self._eos_ids = None if eos_ids is None else frozenset(eos_ids)
         self._lines = [_Line(number) for number in range(slots)]
@@ -210,21 +210,21 @@ class ModelContexts:
         """Return `start` if the line can be rolled back that far, or else the last checkpoint up to it, or 0."""
         return (
             start
-            if self._settling is None or self._settling.allows(line.number, start)
+            if self._tracker is None or self._tracker.allows(line.number, start)
             else _last_checkpoint(line, start)
         )
 
     def _roll_back(self, line: _Line, position: int) -> int:
         """Prepare a pass from `_resume_position`, and return that position, or 0 if its state cannot be restored."""
-        if self._settling is None or self._settling.allows(line.number, position):
+        if self._tracker is None or self._tracker.allows(line.number, position):
             return position
-        self._settling.place(line.number)
+        self._tracker.reset(line.number)
         start = _last_checkpoint(line, position)
         model = cast(RecurrentTarget, self._model)
         if start and not if_memory_allows(model.restore_state, self.cache, line.states[start], line.number):
             start = 0
             line.states = {}
-        self._settling.restored(line.number, start)
+        self._tracker.record_restore(line.number, start)
         return start
 
     def _due_checkpoints(self, context: _Context, line: _Line, start: int) -> list[int]:
@@ -254,10 +254,10 @@ class ModelContexts:
             del self._lines[segment.slot].tokens[segment.start :]
         if self._pool is not None:
             self._evict_for({self._lines[one.slot]: one.start + len(one.tokens) for one in segments})
-        if self._settling is None:
+        if self._tracker is None:
             result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
         else:
-            result = self._run_on_states(self._settling, segments, logit_rows)
+            result = self._run_on_states(self._tracker, segments, logit_rows)
         for segment in segments:
             self._lines[segment.slot].tokens += segment.tokens
         return result
@@ -283,20 +283,22 @@ class ModelContexts:
             if is_free:
                 line.tokens = []
                 line.states = {}
-                if self._settling is not None:
-                    self._settling.place(line.number)
+                if self._tracker is not None:
+                    self._tracker.reset(line.number)
             shortfall -= evictable
             if shortfall <= 0:
                 return
 
-    def _run_on_states(self, settling: Settling, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
-        advances = settling.plan(segments)
+    def _run_on_states(
+        self, tracker: RollbackTracker, segments: Sequence[Segment], logit_rows: list[int]
+    ) -> ForwardResult:
+        advances = tracker.plan(segments)
         for segment in segments:
             line = self._lines[segment.slot]
             line.states = {at: state for at, state in line.states.items() if at <= segment.start}
-            settling.place(segment.slot)  # a pass that fails leaves no state
+            tracker.reset(segment.slot)  # a pass that fails leaves no state
         result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
-        settling.passed(segments, advances)
+        tracker.commit(segments, advances)
         return result
 
     def _assign_line(self, context: _Context) -> _Line:
@@ -311,15 +313,15 @@ class ModelContexts:
             if line is not source or not count:
                 if self._window and count > _last_checkpoint(source, count):
                     self._save_state(source, count)
-                count = count if self._settling is None else _last_checkpoint(source, count)
+                count = count if self._tracker is None else _last_checkpoint(source, count)
                 line.scope = context.scope
                 line.tokens = []
                 line.states = {}
-                if self._settling is not None:
-                    self._settling.place(line.number)
+                if self._tracker is not None:
+                    self._tracker.reset(line.number)
                 if count and self._pool is not None:
                     self._evict_for({source: 0, line: count})
-                if count and if_memory_allows(self._model.copy_rows, self.cache, source.number, line.number, count):
+                if count and if_memory_allows(self._model.copy_kv, self.cache, source.number, line.number, count):
                     line.tokens = context.text[:count]
                     line.states = {at: state for at, state in source.states.items() if at <= count}
                 count = len(line.tokens)
@@ -340,7 +342,7 @@ class ModelContexts:
         also be copied.
         """
         count = _common_length(line.tokens, context.text) if line.scope == context.scope else 0
-        if self._settling is None:
+        if self._tracker is None:
             return count
         return (
             self._resume_position(line, count) if line in self._free or self._window else _last_checkpoint(line, count)

@@ -30,7 +30,7 @@ COLD_BELIEF = (0.35, 1.35)
 SAMPLED_BELIEF = (0.25, 0.76)
 """Offset and slope from the log-odds of the likeliest token to those of acceptance: a logistic fit for SmolLM2-135M
 drafting for the 1.7B, on prompts of no benchmark."""
-SUREST = 8.0
+MAX_LOG_ODDS = 8.0
 """The limit to which log-odds are clamped. Larger ones say no more, and a confidence of 0 would denote a filler."""
 OPENING = 64
 """The tokens at the start of a text that stay, if they take no more than an eighth of a slot."""
@@ -60,7 +60,7 @@ class ModelSlots(Generic[Known]):
 
     def __init__(self, contexts: ModelContexts) -> None:
         self._contexts = contexts
-        self._opening = min(OPENING, contexts.room // 8)
+        self._opening = min(OPENING, contexts.capacity // 8)
         self._remembered: dict[int, _Remembered[Known]] = {}
         self._prefill_queue: dict[int, None] = {}  # slots that may have a backlog, served round-robin
         self._unready: set[int] = set()  # slots whose backlog is too long for this round
@@ -154,12 +154,12 @@ class ModelDrafter(ModelSlots[Outlook]):
             yield outlook
 
     def _recalled(self, chain: Chain) -> Outlook | None:
-        return None if chain.settled else self._remembered[chain.slot].outlooks.get(tuple(chain.tokens))
+        return None if chain.work_is_fixed else self._remembered[chain.slot].outlooks.get(tuple(chain.tokens))
 
     def _fits(self, chain: Chain) -> bool:
         length = len(self._contexts.text(chain.slot)) + len(chain.tokens)
         can_roll_back = len(chain.tokens) - 1 <= self._contexts.rollback
-        return chain.slot not in self._unready and length <= self._contexts.room and can_roll_back
+        return chain.slot not in self._unready and length <= self._contexts.capacity and can_roll_back
 
     def _embeddable(self, tokens: Sequence[int]) -> list[int]:
         """Replace by 0 the ids that only pad the target's vocabulary, since they have no embedding here."""
@@ -171,4 +171,4 @@ def belief(logits: Logits, policy: DraftPolicy, scratch: Logits) -> float:
     np.exp(np.subtract(logits, logits.max(), out=scratch), out=scratch)
     others = float(scratch.sum()) - 1
     offset, slope = COLD_BELIEF if policy.cold else SAMPLED_BELIEF
-    return offset + slope * max(min(-log(max(others, 1e-9)), SUREST), -SUREST)
+    return offset + slope * max(min(-log(max(others, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)

@@ -33,15 +33,17 @@ class DeviceModelDrafter(rules.ModelDrafter):
     eager_because = None
     slice_tokens = rules.GPU_SLICE
 
-    def __init__(self, model: TorchTarget, drafted: int, slots: int, room: int, stop_below: float, depth: int) -> None:
-        contexts = ModelContexts(model, slots, room, spare=1)
+    def __init__(
+        self, model: TorchTarget, drafted: int, slots: int, capacity: int, stop_below: float, depth: int
+    ) -> None:
+        contexts = ModelContexts(model, slots, capacity, spare=1)
         description = model.description
         super().__init__(contexts, description.vocab_size, drafted, stop_below, even_passes=description.even_passes)
         self._network = model.network
         self._spare = slots
         self._cache: KVCache = self._contexts.cache
         self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)
-        self.spans = doublings(SHORTEST_SPAN, room)
+        self.spans = doublings(SHORTEST_SPAN, capacity)
         self._calibrations = torch.tensor([rules.SAMPLED_BELIEF, rules.COLD_BELIEF], device=self.buffers.device)
 
     def ready(self, chains: Sequence[Chain]) -> list[bool]:
@@ -55,7 +57,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         for record, chain, line in zip(records, chains, lines, strict=False):
             text = self._contexts.text(chain.slot)
             (anchor,) = self._embeddable(chain.tokens)
-            depth = min(chain.depth, self._contexts.room - len(text))
+            depth = min(chain.depth, self._contexts.capacity - len(text))
             record[:] = line, len(text), text[-1] if text else anchor, anchor, chain.policy.cold, depth
         return rounded_up(int((records[:, END] + records[:, DEPTH]).max()), self.spans)
 
@@ -87,7 +89,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         )
 
     def took(self, chain: Chain, drafts: Sequence[int]) -> int:
-        count = min(chain.depth, self._contexts.room - len(self._contexts.text(chain.slot)))
+        count = min(chain.depth, self._contexts.capacity - len(self._contexts.text(chain.slot)))
         self._contexts.claim(chain.slot, self._embeddable([*chain.tokens, *drafts][:count]))
         return count
 
@@ -100,6 +102,6 @@ class DeviceModelDrafter(rules.ModelDrafter):
         x = network.run_layers(tokens.flatten(), positions.flatten(), attention, ())[0][width - 1 :: width]
         logits = buffers.logits[: shape.batch].copy_(network.head(x)[0][:, : len(self.draft_ids)])
         others = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
-        odds = -others.clamp(min=1e-9).log().clamp(-rules.SUREST, rules.SUREST)
+        odds = -others.clamp(min=1e-9).log().clamp(-rules.MAX_LOG_ODDS, rules.MAX_LOG_ODDS)
         offset, slope = self._calibrations[buffers.records(shape.batch)[1][:, COLD]].unbind(1)
         buffers.beliefs[: shape.batch].copy_(offset + slope * odds)

@@ -85,7 +85,7 @@ class ShardedModel:
     def new_cache(self, slots: int, length: int) -> None:
         self._lead(_NewCache(slots, length))
 
-    def copy_rows(self, cache: None, source: int, slot: int, count: int) -> None:
+    def copy_kv(self, cache: None, source: int, slot: int, count: int) -> None:
         self._lead(_CopyRows(source, slot, count))
 
     def save_state(self, cache: None, slot: int, position: int) -> _State:
@@ -113,7 +113,7 @@ class ShardedModel:
             case _NewCache(slots, length):
                 self._cache = self._share.new_cache(slots, length)
             case _CopyRows(source, slot, count):
-                self._share.copy_rows(self._cache, source, slot, count)
+                self._share.copy_kv(self._cache, source, slot, count)
             case _SaveState(slot, position, name, gone):
                 self._states = {other: state for other, state in self._states.items() if other not in gone}
                 self._states[name] = cast(RecurrentTarget, self._share).save_state(self._cache, slot, position)

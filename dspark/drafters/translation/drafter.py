@@ -14,7 +14,7 @@ import numpy as np
 
 from dspark.drafters.kind import Chain, Outlook
 from dspark.drafters.small_model.contexts import ModelContexts
-from dspark.drafters.small_model.drafter import ROUND_BACKLOG, SUREST, ModelSlots
+from dspark.drafters.small_model.drafter import MAX_LOG_ODDS, ROUND_BACKLOG, ModelSlots
 from dspark.drafters.translation.next_token import LOOK_AHEAD, Distribution, NextToken, Question, top_probabilities
 from dspark.drafters.translation.view import Translator, View
 
@@ -42,12 +42,12 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         self._views: dict[int, View] = {}
         self._logits = np.full(len(self.draft_ids), -np.inf, np.float32)
         self._likely = list[int]()
-        self._scratch = np.empty(len(translator.own.pieces), np.float32)
+        self._scratch = np.empty(len(translator.draft.pieces), np.float32)
         translator.target.longer_share(b" ")  # sorts the vocabulary, which no round should wait for
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
-        capacity = self._contexts.room
+        capacity = self._contexts.capacity
         capacity -= min(capacity // 2, _TAIL_RESERVE)
         self._views[slot] = View(self._translator, self._contexts.text(slot), capacity, self._opening)
 
@@ -104,10 +104,12 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         view = self._views[chain.slot]
         translator = self._translator
         tail, unfinished = view.tail(chain.tokens)
-        length = len(view.own) + len(tail)
-        if chain.slot in self._unready or not 0 < length < self._contexts.room - LOOK_AHEAD:
+        length = len(view.draft_tokens) + len(tail)
+        if chain.slot in self._unready or not 0 < length < self._contexts.capacity - LOOK_AHEAD:
             return {}
-        position = NextToken(translator.target, translator.own, self._remembered[chain.slot].outlooks, chain.tokens[-1])
+        position = NextToken(
+            translator.target, translator.draft, self._remembered[chain.slot].outlooks, chain.tokens[-1]
+        )
         return (yield from position.estimate(tail, min(unfinished, length - 1), _stop_probability(chain)))
 
     def _answer(self, questions: dict[int, Question]) -> list[int]:
@@ -134,7 +136,9 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         self._logits[self._likely] = [log(probabilities[token]) for token in self._likely]
         best = max(probabilities.values())
         offset, slope = _calibration(chain)
-        return Outlook(self._logits, offset + slope * max(min(log(best / max(1 - best, 1e-9)), SUREST), -SUREST))
+        return Outlook(
+            self._logits, offset + slope * max(min(log(best / max(1 - best, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)
+        )
 
 
 def _calibration(chain: Chain) -> tuple[float, float]:

@@ -42,15 +42,15 @@ _PLAIN = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
 class Frames:
     """Recognizes and translates the frames of one pair of vocabularies.
 
-    `marks` maps each target token that opens a frame to its text. `start` holds the drafter's BOS token, if it has one.
+    `markers` maps each target token that opens a frame to its text. `start` holds the drafter's BOS token, if it has one.
     `turns` is the result of `turns_of`, if another machine has run the drafter's template.
     """
 
     def __init__(self, target: Vocabulary, draft: Vocabulary, turns: Sequence[str] | None = None) -> None:
         self._target = target
         self._draft = draft
-        self.marks = {token: target.controls.get(token, "") for token, piece in enumerate(target.pieces) if not piece}
-        self.marks |= {target.ids[text.encode()]: text for text in _REASONING_MARKERS if text.encode() in target.ids}
+        self.markers = {token: target.controls.get(token, "") for token, piece in enumerate(target.pieces) if not piece}
+        self.markers |= {target.ids[text.encode()]: text for text in _REASONING_MARKERS if text.encode() in target.ids}
         self._draft_controls = {text: token for token, text in draft.controls.items()}
         self._has_reasoning = "<think>" in draft.tokenizer.template_source
         probe = draft.tokenizer.encode("a", add_special=True)
@@ -72,7 +72,7 @@ class Frames:
         """Return whether `token` continues the frame, as a marker, white space, or the name of a role or channel."""
         if len(frame) >= LONGEST_FRAME:
             return False
-        if token in self.marks:
+        if token in self.markers:
             return True
         *before, (marker, text) = self._parts([*frame, token])
         if not text.strip():
@@ -100,8 +100,8 @@ class Frames:
         """Split a frame into its markers, each with the text after it."""
         parts: list[tuple[str, bytes]] = []
         for token in frame:
-            if token in self.marks:
-                parts.append((self.marks[token], b""))
+            if token in self.markers:
+                parts.append((self.markers[token], b""))
             else:
                 parts[-1] = parts[-1][0], parts[-1][1] + self._target.pieces[token]
         return parts

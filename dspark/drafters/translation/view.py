@@ -30,15 +30,15 @@ class Word(NamedTuple):
 class Translator:
     """Splits target tokens into words, and encodes those for the drafter. All slots share one translator."""
 
-    def __init__(self, target: Vocabulary, own: Vocabulary, turns: Sequence[str] | None = None) -> None:
+    def __init__(self, target: Vocabulary, draft: Vocabulary, turns: Sequence[str] | None = None) -> None:
         self.target = target
-        self.own = own
-        self.frames = Frames(target, own, turns)
+        self.draft = draft
+        self.frames = Frames(target, draft, turns)
 
     def words(self, word: Word, tokens: Iterable[int]) -> Iterator[Word]:
         """Continue the unfinished `word` with `tokens`, and yield the resulting words. The last is unfinished."""
         for token in tokens:
-            piece = None if token in self.frames.marks else self.target.pieces[token]
+            piece = None if token in self.frames.markers else self.target.pieces[token]
             if word.text is None and self.frames.goes_on(word.tokens, token):
                 word = Word((*word.tokens, token), None, word.is_first)
             elif word.text and piece and not _is_word_boundary(word.text, piece):
@@ -53,7 +53,7 @@ class Translator:
         """The drafter's tokens of a word."""
         if word.text is None:
             return self.frames.translate(word.tokens, word.is_first)
-        return (*self.frames.start, *self.own.spell(word.text)) if word.is_first else self.own.spell(word.text)
+        return (*self.frames.start, *self.draft.spell(word.text)) if word.is_first else self.draft.spell(word.text)
 
 
 def _is_word_boundary(text: bytes, piece: bytes) -> bool:
@@ -69,24 +69,24 @@ def _is_word_boundary(text: bytes, piece: bytes) -> bool:
 class View:
     """One slot's committed text in the drafter's tokens.
 
-    `own` holds the drafter's tokens for the finished words. If they exceed the capacity, it keeps the first `opening`
-    and the most recent ones. `told` counts the target tokens received, and `untranslated` holds those still waiting.
+    `draft_tokens` holds the drafter's tokens for the finished words. If they exceed the capacity, it keeps the first `opening`
+    and the most recent ones. `target_token_count` counts the target tokens received, and `untranslated` holds those still waiting.
     """
 
-    def __init__(self, translator: Translator, own: list[int], room: int, opening: int = 0) -> None:
-        self.own = own
-        self.told = 0
+    def __init__(self, translator: Translator, draft_tokens: list[int], capacity: int, opening: int = 0) -> None:
+        self.draft_tokens = draft_tokens
+        self.target_token_count = 0
         self.untranslated = list[int]()
         self._translator = translator
-        self._capacity = room
+        self._capacity = capacity
         self._word = Word()
         self._opening = max(opening, len(translator.frames.start))
 
     def add(self, first: int, tokens: Sequence[int]) -> None:
         """Queue target tokens from position `first` on, skipping those that are already known."""
-        new = tokens[self.told - first :]
+        new = tokens[self.target_token_count - first :]
         self.untranslated += new
-        self.told += len(new)
+        self.target_token_count += len(new)
 
     def translate(self, count: int) -> bool:
         """Translate up to `count` queued tokens. Return whether the window slid, which drops about half of it."""
@@ -94,9 +94,9 @@ class View:
         del self.untranslated[:count]
         has_moved = False
         for word in finished:
-            self.own += self._translator.spell(word)
-            if len(self.own) > self._capacity:
-                del self.own[self._opening : self._opening + len(self.own) - self._capacity // 2]
+            self.draft_tokens += self._translator.spell(word)
+            if len(self.draft_tokens) > self._capacity:
+                del self.draft_tokens[self._opening : self._opening + len(self.draft_tokens) - self._capacity // 2]
                 has_moved = True
         return has_moved
 
@@ -109,5 +109,5 @@ class View:
         tail = tuple(token for word in finished for token in self._translator.spell(word))
         if not last.text:
             return (*tail, *self._translator.spell(last)), 0
-        unfinished = self._translator.own.spell_unfinished(last.text)
+        unfinished = self._translator.draft.spell_unfinished(last.text)
         return (*tail, *(self._translator.frames.start if last.is_first else ()), *unfinished), len(unfinished)

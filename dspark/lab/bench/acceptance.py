@@ -108,7 +108,7 @@ def load_pair(target: str, speculative_config: str) -> Pair:
     source = open_target(target)
     config = speculative.parse(speculative_config)
     named = kind_of(config.model, config.method).METHOD if config.model else config.method or dspark_checkpoint.METHOD
-    ships = config.model is not None or speculative.model_mark(target) in speculative.SHIPPED
+    ships = config.model is not None or speculative.model_fingerprint(target) in speculative.SHIPPED
     if config.enabled and not (named == dspark_checkpoint.METHOD and ships):
         raise UserError(
             "`bench acceptance` needs a DSpark checkpoint: name one in --speculative-config, or use `dspark bench spec`"

@@ -12,7 +12,7 @@ from unittest import mock
 
 from dspark.app.doctor.drafted_rounds import GREEDY, DraftedRounds
 from dspark.drafters.deepseek_v4 import kind
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.lab import fake_triton
 from dspark.lab.bench.device import DEPTH, Figure
 from dspark.lab.fake_cuda import FakeCuda
@@ -43,7 +43,7 @@ def figures(folder: Path) -> Iterator[Figure]:
 def _launches(checkpoint: str) -> int:
     """Count the kernel launches of a round that adds three tokens of context."""
     outline = open_outline(checkpoint)
-    loading = Loading("cuda", "bf16", 1, 256)
+    loading = LoadSettings("cuda", "bf16", 1, 256)
     # No graphs: capturing and checking them would take the interpreter ten more rounds.
     with FakeCuda() as gpu, mock.patch.object(DeviceSampler, "_capture", return_value=None):
         drafter = kind.load(Path(checkpoint), outline, loading)
@@ -61,5 +61,5 @@ def _launches(checkpoint: str) -> int:
 
 
 if __name__ == "__main__":
-    fake_triton.teach_bf16()
+    fake_triton.patch_bf16_dot()
     print(_launches(sys.argv[1]))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dspark.app.doctor.drafted_rounds import SPARSE, DraftedRounds
 from dspark.drafters.blocks import dspark_checkpoint
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.lab.bench.device import DEPTH, REQUESTS, Figure
 from dspark.lab.fake_cuda import Counts, FakeCuda
 from dspark.random_models.tiny_pair import write_drafter, write_target
@@ -29,7 +29,7 @@ def figures(folder: Path) -> Iterator[Figure]:
     target = write_target(folder / "drafted for")
     drafter = write_drafter(folder / "drafter", target, layers=5, block_size=DEPTH)
     outline = open_outline(str(target))
-    loading = Loading("cuda", "bf16", REQUESTS, 128)
+    loading = LoadSettings("cuda", "bf16", REQUESTS, 128)
     with FakeCuda() as gpu:
         spec = dspark_checkpoint.read(str(drafter), outline.config)
         rounds = DraftedRounds(dspark_checkpoint.load(drafter, outline, loading), spec, loading)

@@ -23,7 +23,7 @@ from dspark.lab.bench.peer_servers import START_TIMEOUT_S, dspark_child
 from dspark.lab.bench.peers_report import ROUND_TRIPS
 from dspark.lab.bench.remote_pair import Split, split_cores
 from dspark.lab.bench.wire_peers import bound_to
-from dspark.lab.chaos.processes import Child, cpu_seconds, family
+from dspark.lab.chaos.processes import Child, cpu_seconds, process_tree
 from dspark.lab.relay import DelayedLink
 
 
@@ -100,7 +100,7 @@ class FarSide:
         return {} if self._is_lender else {ROUND_TRIPS: self._link.delay(self._spreading.link_ms)}
 
     def cpu_seconds(self) -> float:
-        return sum(map(cpu_seconds, family(self._child.pid)))
+        return sum(map(cpu_seconds, process_tree(self._child.pid)))
 
     def stop(self) -> None:
         self._stack.close()

@@ -30,9 +30,9 @@ from dspark.lab.bench.remote_pair import ServerOnShare, Split, split_cores
 from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.speculation import BenchOptions
 from dspark.lab.bench.wire_peers import bound_to
-from dspark.lab.chaos.processes import cpu_seconds, family
+from dspark.lab.chaos.processes import cpu_seconds, process_tree
 from dspark.lab.relay import DelayedLink
-from dspark.pairing.store import FOLDER, Store
+from dspark.pairing.store import FOLDER_VARIABLE, Store
 from dspark.reports import tables
 
 ALONE = "serve alone"
@@ -58,13 +58,17 @@ class JoinedPair(ServerOnShare):
         guest = Store(folder / "guest")
         host.add("guest", guest.keys[0], GUEST)
         guest.add("host", host.keys[0], "first")
-        self.child.environment[FOLDER] = str(host.folder)
+        self.child.environment[FOLDER_VARIABLE] = str(host.folder)
         super().start()
         with bound_to(self._cores.target):
             link = self._stack.enter_context(DelayedLink(f"tcp://{self._address}"))
         words = ["join", link.endpoint.removeprefix("tcp://"), "--threads", str(len(self._cores.worker))]
         self._guest = dspark_child(f"the second machine of {self.name}", words, "ready to draft")
-        self._guest.environment |= {FOLDER: str(guest.folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
+        self._guest.environment |= {
+            FOLDER_VARIABLE: str(guest.folder),
+            "XDG_CACHE_HOME": str(folder),
+            "HF_HUB_OFFLINE": "1",
+        }
         self._stack.callback(self._guest.stop)
         with bound_to(self._cores.worker):
             self._guest.start()
@@ -84,7 +88,7 @@ class JoinedPair(ServerOnShare):
         return next(dict(worker) for worker in self.facts()["workers"] if worker["address"] == GUEST)
 
     def cpu_seconds(self) -> float:
-        return super().cpu_seconds() + sum(map(cpu_seconds, family(self._guest.pid)))
+        return super().cpu_seconds() + sum(map(cpu_seconds, process_tree(self._guest.pid)))
 
     def stop(self) -> None:
         with self._stack:

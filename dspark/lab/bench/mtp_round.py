@@ -13,7 +13,7 @@ from itertools import pairwise
 from statistics import mean, median
 
 from dspark.app.doctor.drafted_rounds import GREEDY
-from dspark.drafters.kind import Chain, Loading
+from dspark.drafters.kind import Chain, LoadSettings
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
 from dspark.models.segments import FINAL_NORM, Segment, Target
@@ -37,7 +37,7 @@ def run(
     model: Target,
     name: str,
     outline: TargetOutline,
-    loading: Loading,
+    loading: LoadSettings,
     context: int,
     repetitions: int,
     text: Sequence[int],

@@ -103,7 +103,7 @@ def run(
                 engine.groups.forget()
                 case = Case(f"{delay:g}ms_n{requests}", requests)
                 cells[case.name] = runner.measure(case, arms, prompts, WARM_UPS + options.repetitions)
-                result[f"groups_chosen_{case.name}"] = engine.groups.settled(requests)
+                result[f"groups_chosen_{case.name}"] = engine.groups.preferred_groups(requests)
                 if runner.record.differences:
                     raise UserError("\n".join(remarks(runner.record.shared_keys())))
             result |= figures(delay, cells)

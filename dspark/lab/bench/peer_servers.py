@@ -19,8 +19,8 @@ from typing import Any, Protocol
 from dspark.errors import UserError
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
 from dspark.lab.chaos.endpoint_view import EndpointView
-from dspark.lab.chaos.processes import Child, cpu_seconds, family, peak_rss_kib, rss_kib
-from dspark.pairing.store import FOLDER as PAIRINGS
+from dspark.lab.chaos.processes import Child, cpu_seconds, peak_rss_kib, process_tree, rss_kib
+from dspark.pairing.store import FOLDER_VARIABLE as PAIRINGS
 from dspark.training.held_out import chat
 
 START_TIMEOUT_S = 900.0
@@ -119,15 +119,17 @@ class ChildServer(Server):
 
     def resident_mib(self) -> list[float]:
         """Resident memory of the process that listens, then of its descendants."""
-        return [round(rss_kib(pid) / 1024, 1) for pid in family(self.child.pid)]
+        return [round(rss_kib(pid) / 1024, 1) for pid in process_tree(self.child.pid)]
 
     def peak_mib(self) -> float:
         """Return the sum of its processes' peak resident memory."""
-        return round(sum(map(peak_rss_kib, family(self.child.pid))) / 1024, 1)
+        return round(sum(map(peak_rss_kib, process_tree(self.child.pid))) / 1024, 1)
 
     def cpu_seconds(self) -> float:
         """Processor time used so far, descendants included."""
-        return sum(cpu_seconds(pid) for pid in family(self.child.pid)) + (self.far.cpu_seconds() if self.far else 0)
+        return sum(cpu_seconds(pid) for pid in process_tree(self.child.pid)) + (
+            self.far.cpu_seconds() if self.far else 0
+        )
 
     def counters(self) -> dict[str, float]:
         return self.far.counters() if self.far else {}

@@ -21,7 +21,7 @@ from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_LENT, OWN_PREDICTE
 from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
-from dspark.process.topology import usual_threads
+from dspark.process.topology import default_threads
 from dspark.targets.source import EMBEDDED
 from dspark.training.held_out import PROMPT_SETS
 
@@ -86,7 +86,7 @@ class PeersOptions:
     peer_models: Sequence[Path]
     speculative: str
     prompts: Sequence[str]
-    peer_threads: int = field(default_factory=usual_threads)
+    peer_threads: int = field(default_factory=default_threads)
     repetitions: int = 8
     max_tokens: int = 128
     capacity: Capacity = CAPACITY

@@ -71,7 +71,7 @@ def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafte
             for _ in range(repetitions):
                 for run, (requests, delay_ms, deepest) in zip(runs, cases, strict=True):
                     link.delay(delay_ms)
-                    spark.engine.core.rounds.deepest = deepest or depth
+                    spark.engine.core.rounds.max_depth = deepest or depth
                     run.append(_decode(spark, requests, speculate=deepest > 0))
         finally:
             spark.engine.stop()

@@ -24,7 +24,7 @@ from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.lab.fake_vllm import input_batch, request_data
 from dspark.sampling.dyadic import MASS, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
-from dspark.startup.speculative import EMBEDDED_DRAFTER, USUAL_SUPPORT, ResolvedDrafter
+from dspark.startup.speculative import DEFAULT_SUPPORT, EMBEDDED_DRAFTER, ResolvedDrafter
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
 from dspark_spark.drafting.source import DraftSource
@@ -83,11 +83,11 @@ def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Ite
     config = replace(drafter_config.read(EMBEDDED_DRAFTER), vocab_size=VOCAB)
     link = _InstantLink()
     positions = requests * (WINDOW + 2 * BLOCK)
-    drafter = ResolvedDrafter(CheckpointSpec(EMBEDDED_DRAFTER, config), DEPTH, None, USUAL_SUPPORT)
+    drafter = ResolvedDrafter(CheckpointSpec(EMBEDDED_DRAFTER, config), DEPTH, None, DEFAULT_SUPPORT)
     store = TapStore(positions, layers * hidden_size, positions)
     client = DraftClient(drafter, cast(DraftSource, link), store, window=WINDOW)
     logits = torch.full((requests, DEPTH, VOCAB), -math.inf) if rows else None
-    proposer = Proposer(requests, DEPTH, torch.device("cpu"), lambda message: None, logits, USUAL_SUPPORT)
+    proposer = Proposer(requests, DEPTH, torch.device("cpu"), lambda message: None, logits, DEFAULT_SUPPORT)
     running = {str(slot): slot for slot in range(requests)}
     proposer.drafter = BatchDrafter(client, Metrics(DEPTH), running, lambda *_: [], rows=rows)
     for slot in range(requests):

@@ -17,7 +17,7 @@ from dspark.lab.bench.peer_servers import Capacity, DsparkServer
 from dspark.lab.bench.runner import BenchRunner
 from dspark.lab.bench.streamed_completions import Answer
 from dspark.lab.chaos.endpoint_view import Metrics
-from dspark.models.saved import PIECE
+from dspark.models.saved import TRANSFER_BLOCK
 from dspark.reports import tables
 from dspark.training.held_out import SELF_WRITTEN
 
@@ -30,7 +30,7 @@ def run(
 ) -> dict[str, Any]:
     """Send the same prompt of `length` tokens to three servers in sequence, and return the result object."""
     answers: dict[str, Answer] = {}
-    stream_tokens = 64 + 4 * length // PIECE
+    stream_tokens = 64 + 4 * length // TRANSFER_BLOCK
     with tempfile.TemporaryDirectory() as folder:
         words = [*arguments, "--enable-prefix-caching", "--prefix-cache-dir", folder]
         for start in STARTS:

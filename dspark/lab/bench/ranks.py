@@ -15,7 +15,7 @@ from dspark.lab.bench.peer_servers import START_TIMEOUT_S, ChildServer, Server, 
 from dspark.lab.bench.record import median, ratios
 from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.streamed_completions import SILENCE_S, RequestFailed, call
-from dspark.lab.chaos.processes import family
+from dspark.lab.chaos.processes import process_tree
 from dspark.reports import tables
 from dspark.training.held_out import PROMPTS
 
@@ -67,7 +67,9 @@ def _fault(group: ChildServer, number: int) -> dict[str, float]:
     server = group.child
     url = group.url
     body = {"prompt": PROMPTS[0], "max_tokens": 8, "ignore_eos": True}
-    rank = next(pid for pid in family(server.pid) if b"--master-port" in Path(f"/proc/{pid}/cmdline").read_bytes())
+    rank = next(
+        pid for pid in process_tree(server.pid) if b"--master-port" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    )
     began = time.monotonic()
     os.kill(rank, number)
 

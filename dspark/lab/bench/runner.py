@@ -20,7 +20,7 @@ from dspark.lab.bench.cases import Case, Prompts, Request
 from dspark.lab.bench.peer_servers import ChildServer, Server
 from dspark.lab.bench.record import Cores, Record, Repetition
 from dspark.lab.bench.streamed_completions import Answer
-from dspark.process.signals import left_on_signals
+from dspark.process.signals import exit_on_signals
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class BenchRunner(ExitStack):
         self._warm: set[tuple[Server, int, bool]] = set()
 
     def __enter__(self) -> Self:
-        self.enter_context(left_on_signals())
+        self.enter_context(exit_on_signals())
         return self
 
     def start(self, *servers: Server) -> None:

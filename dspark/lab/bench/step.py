@@ -25,7 +25,7 @@ READING = "reading the weights"
 MULTIPLYING = "multiplying 6 rows"
 
 
-def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[str, object]:
+def run(model: Target, context: int, repetitions: int, text: Sequence[int]) -> dict[str, object]:
     """Median milliseconds of each kind of pass after `context` positions of `text`.
 
     Raises UserError for a target on torch.
@@ -45,7 +45,8 @@ def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[st
     for slot in range(STREAMS):
         forward([segment(slot, 0, context)], logit_rows=())
     timed = [
-        {name: _milliseconds(case) for name, case in cases(repetition % STREAMS).items()} for repetition in range(turns)
+        {name: _milliseconds(case) for name, case in cases(repetition % STREAMS).items()}
+        for repetition in range(repetitions)
     ]
     return {
         "instructions": best_instructions(),
@@ -60,7 +61,7 @@ def run(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[st
     }
 
 
-def slowed(model: Target, context: int, turns: int, text: Sequence[int]) -> dict[str, object]:
+def slowed(model: Target, context: int, repetitions: int, text: Sequence[int]) -> dict[str, object]:
     """Passes on two threads, of which one waits after each piece of work as long as that took.
 
     The threads time their own work in the same pass. Shared ideally between speeds of 1 and 1/2, it takes 2/3 of that
@@ -93,7 +94,7 @@ def slowed(model: Target, context: int, turns: int, text: Sequence[int]) -> dict
 
     result: dict[str, object] = {"instructions": best_instructions(), "context": context}
     for name, segment in passes.items():
-        figures = [repetition(segment) for _ in range(turns)]
+        figures = [repetition(segment) for _ in range(repetitions)]
         result |= {f"{key}, {name}": round(median(one[key] for one in figures), 3) for key in figures[0]}
     return result
 
@@ -108,7 +109,7 @@ def _packed(model: Target, context: int) -> PackedTarget:
 
 def _segment(text: Sequence[int], slot: int, start: int, rows: int) -> Segment:
     first = slot * len(text) // STREAMS + start
-    return Segment(slot, start, [text[at % len(text)] for at in range(first, first + rows)], firm=start)
+    return Segment(slot, start, [text[at % len(text)] for at in range(first, first + rows)], rollback_floor=start)
 
 
 def _milliseconds(work: Callable[[], object]) -> float:

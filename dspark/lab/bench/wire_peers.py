@@ -132,7 +132,7 @@ class StubDrafter:
         self._peers: dict[bytes, DrafterConnection] = {}
         self._took_us = 0
 
-    def turn(self, server: ServerTransport) -> None:
+    def step(self, server: ServerTransport) -> None:
         """Answer what has arrived."""
         arrivals = server.poll(_POLL_MS)
         if not arrivals:
@@ -215,7 +215,7 @@ class MemoryClient:
         return True
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
-        self._stub.turn(self._server)
+        self._stub.step(self._server)
         arrived = self._server.down
         self._server.down = []
         return [memoryview(frame) for frame in arrived]
@@ -231,7 +231,7 @@ def _run_stub(layout: Layout, slots: int, scheme: str, cores: list[int], tell: C
         stub = StubDrafter(layout, slots)
         tell.send_bytes(server.endpoint.encode())
         while True:
-            stub.turn(server)
+            stub.step(server)
 
 
 def _run_plain(cores: list[int], tell: Connection) -> None:

@@ -25,7 +25,7 @@ from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair
 from dspark.lab.chaos.processes import Child
 from dspark.lab.chaos.proxy_handle import ProxyHandle
-from dspark.lab.proof.target_law import checked_dtype
+from dspark.lab.proof.target_distribution import checked_dtype
 
 UP_S = 90.0
 

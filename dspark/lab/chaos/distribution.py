@@ -1,6 +1,6 @@
 """Whether the first tokens of the ratio mode, under faults, still follow the target's exact distribution.
 
-The distribution comes from the target alone (`proof.target_law`: no engine, no drafter, no batch); counts are compared
+The distribution comes from the target alone (`proof.target_distribution`: no engine, no drafter, no batch); counts are compared
 with a chi-square test at `ALPHA`.
 """
 
@@ -39,10 +39,10 @@ class DistributionOutcome:
 
 def exact_distribution(target: str) -> Distribution:
     """Joint distribution of the first tokens after `DISTRIBUTION_PROMPT`. Loads the target into this process."""
-    from dspark.lab.proof.target_law import Sampling, target_law
+    from dspark.lab.proof.target_distribution import Sampling, target_distribution
     from dspark.sampling.processors import SamplingPolicy
 
-    return target_law(
+    return target_distribution(
         Path(target), DISTRIBUTION_PROMPT, Sampling(SamplingPolicy(1.0, top_k=DISTRIBUTION_TOP_K)), DISTRIBUTION_TOKENS
     )
 

@@ -17,11 +17,11 @@ class SteadyRules(rules.Rules):
     Next to a tiny target every link would count as slow, and no paired machine would be tried.
     """
 
-    def timed(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
-        super().timed(drafters, 0.0, 1.0, depth, is_lost=is_lost)
+    def record_wait(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
+        super().record_wait(drafters, 0.0, 1.0, depth, is_lost=is_lost)
 
-    def look(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
-        return super().look(now_s, dict.fromkeys(up), leaving)
+    def update(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
+        return super().update(now_s, dict.fromkeys(up), leaving)
 
 
 if __name__ == "__main__":

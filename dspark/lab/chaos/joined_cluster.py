@@ -22,9 +22,9 @@ from dspark.app.serving.local_worker import ReservedPort
 from dspark.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair
-from dspark.lab.chaos.processes import Child, family
+from dspark.lab.chaos.processes import Child, process_tree
 from dspark.lab.relay import RelayThread
-from dspark.pairing.store import FOLDER, Store
+from dspark.pairing.store import FOLDER_VARIABLE, Store
 
 OWN = "own"
 JOINED = "joined"
@@ -66,7 +66,7 @@ class JoinedCluster(Cluster):
 
     def own_pid(self) -> int | None:
         """Return the process id of the local drafter, or None if it is not running."""
-        for pid in family(self.endpoint.pid):
+        for pid in process_tree(self.endpoint.pid):
             with suppress(FileNotFoundError, ProcessLookupError):
                 if b"worker" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
                     return pid
@@ -86,10 +86,10 @@ def running_joined(pair: Pair, slots: int, report: Path, say: Callable[[str], No
         relay = stack.enter_context(closing(RelayThread(port)))
         say("starting the endpoint and the second machine")
         listen = {"--join-listen": f"127.0.0.1:{port}"}
-        endpoint = start_endpoint("serve", pair, listen, slots, report, stack, {FOLDER: str(host.folder)})
+        endpoint = start_endpoint("serve", pair, listen, slots, report, stack, {FOLDER_VARIABLE: str(host.folder)})
         url = endpoint.wait_ready().split()[0]
         command = [*command_of("join", common_options(pair)), f"127.0.0.1:{relay.port}"]
-        environment = {FOLDER: str(guest.folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
+        environment = {FOLDER_VARIABLE: str(guest.folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
         second = Child("joined", command, "ready to draft", report / "joined.log", environment=environment)
         stack.callback(second.stop)
         second.start()

@@ -22,7 +22,7 @@ from dspark.lab.chaos.faults import (
     wait_for,
 )
 from dspark.lab.chaos.joined_cluster import JOINED, OWN, JoinedCluster
-from dspark.lab.chaos.processes import family, process_state
+from dspark.lab.chaos.processes import process_state, process_tree
 
 ACCEPTED = 200
 """Drafts between two changes. A count and no time, or a busy machine would spend the run on starting processes."""
@@ -85,7 +85,7 @@ class Ended(Change):
     status: ClassVar[int]
 
     def inject(self) -> Evidence:
-        self._pids = family(self.cluster.second.pid)
+        self._pids = process_tree(self.cluster.second.pid)
         self.cluster.second.signal(self.sent)
         return {"pids": self._pids}
 

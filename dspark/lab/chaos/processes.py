@@ -192,7 +192,7 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / TICKS_S if fields else 0.0
 
 
-def family(pid: int) -> list[int]:
+def process_tree(pid: int) -> list[int]:
     """A process and all that descend from it, as far as they run now."""
     found = [pid]
     for parent in found:

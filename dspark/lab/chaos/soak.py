@@ -24,7 +24,7 @@ from dspark.errors import UserError
 from dspark.lab.chaos.acceptance import Drafts
 from dspark.lab.chaos.catalogue import PROMPTS
 from dspark.lab.chaos.endpoint_view import Metrics
-from dspark.lab.chaos.soak_report import Sample, judge
+from dspark.lab.chaos.soak_report import Sample, evaluate
 
 SAMPLES = 60
 SAMPLE_MAX_S = 60.0
@@ -164,6 +164,6 @@ def run(plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
             failed = sum(soak.failures.values())
             say(f"{min(1, sample.at_s / plan.seconds):4.0%}: {sample.requests} requests, {failed} failed, {sizes} MiB")
     signal.signal(signal.SIGTERM, before)
-    result = judge(samples, soak.failures) | {"report": str(plan.report)}
+    result = evaluate(samples, soak.failures) | {"report": str(plan.report)}
     (plan.report / "result.json").write_text(json.dumps(result, indent=1) + "\n", "utf-8")
     return result

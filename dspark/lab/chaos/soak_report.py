@@ -35,7 +35,7 @@ class Sample:
         return Drafts(self.proposals, self.accepted)
 
 
-def judge(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str, Any]:
+def evaluate(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str, Any]:
     """The result object; each of its `lines` has at most `POINTS` values, evenly spread over the run."""
     alarms = sorted({name for sample in samples for name in sample.alarms})
     problems = [f"{count} times: {error}" for error, count in failures.items()]

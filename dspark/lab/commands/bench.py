@@ -15,12 +15,12 @@ from typer.models import OptionInfo
 from dspark.app import console
 from dspark.app.options.common import (
     DEFAULT_SPECULATIVE,
-    Copy,
     Device,
     Dtype,
     Json,
     KvCacheDtype,
     MaxContext,
+    PromptLookup,
     Quantization,
     Speculative,
     Target,
@@ -28,7 +28,7 @@ from dspark.app.options.common import (
 )
 from dspark.app.serving import process_setup, standalone
 from dspark.lab.commands.serving_bench import AdaptiveDepth, bench_features, bench_load, bench_prefixes, progress
-from dspark.process.signals import left_on_signals
+from dspark.process.signals import exit_on_signals
 from dspark.random_models.published_sizes import MODELS
 
 
@@ -118,7 +118,7 @@ def _check_arms(speculative: str, *, has_delays: bool, joined: bool, against: bo
         raise typer.BadParameter("two builds are compared with local drafters: leave it out", param_hint="--link-ms")
     if joined and (whole_text or not has_delays):
         raise typer.BadParameter("it needs --link-ms, such as 1,100, and no --whole-text", param_hint="--joined")
-    if whole_text and (against or parse(speculative).copies_only):
+    if whole_text and (against or parse(speculative).is_prompt_lookup):
         raise typer.BadParameter("it needs a drafter in a worker, and no --against", param_hint="--whole-text")
     if not parse(speculative).enabled and not against:
         raise typer.BadParameter("without a drafter there is nothing to compare")
@@ -145,7 +145,7 @@ def bench_spec(
     ] = False,
     max_tokens: Annotated[int, typer.Option(min=8, help="The tokens of each answer.")] = 128,
     max_context: MaxContext = 1024,
-    copy: Copy = True,
+    copy: PromptLookup = True,
     adaptive_depth: AdaptiveDepth = True,
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve` and `spark`, in one string.")] = "",
     as_json: Json = False,
@@ -200,7 +200,7 @@ def bench_report(
 
     if not output.parent.is_dir() or output.is_dir() or not os.access(output.parent, os.W_OK):
         raise typer.BadParameter("name a file in a directory that can be written", param_hint="--output")
-    with left_on_signals():
+    with exit_on_signals():
         page = machine_report.page(target, seconds, progress)
     output.write_text(page, "utf-8")
     typer.echo(f"{page}\nwrote {output}; nothing was sent")
@@ -228,7 +228,7 @@ def bench_step(
 ) -> None:
     """Time the target's passes from packed weights by batch size, beside a plain read of the weights."""
     machine = standalone.prepare_options(target, "cpu", dtype, threads, 1, 16, quantization)
-    from dspark.drafters.kind import Loading
+    from dspark.drafters.kind import LoadSettings
     from dspark.lab.bench import mtp_round, step
     from dspark.lab.bench.perplexity import OWN_TEXT
     from dspark.targets.loading import load_for_serving
@@ -247,7 +247,7 @@ def bench_step(
         max_positions=max_positions,
     )
     if mtp:
-        loading = Loading("cpu", machine.dtype, 1, max_positions, stop_below=0.0, shortlist=draft_shortlist)
+        loading = LoadSettings("cpu", machine.dtype, 1, max_positions, stop_below=0.0, shortlist=draft_shortlist)
         result = mtp_round.run(
             model, target, SourceOutline(source, model.description), loading, context, repetitions, text
         )

@@ -85,7 +85,7 @@ def peers(
     from dspark.lab.bench.far_side import Spreading
     from dspark.lab.bench.llama_servers import IK, LLAMA, Peer
     from dspark.lab.bench.peer_servers import Capacity
-    from dspark.process.topology import usual_threads
+    from dspark.process.topology import default_threads
     from dspark.training.held_out import PROMPT_SETS
 
     if plot:
@@ -97,7 +97,7 @@ def peers(
         peers_benchmark.peer_files(model, peer_model or ()),
         speculative,
         PROMPT_SETS[prompt_set.value],
-        peer_threads or usual_threads(),
+        peer_threads or default_threads(),
         repetitions=repetitions,
         max_tokens=max_tokens,
         capacity=Capacity(slots, max_context),

@@ -120,7 +120,7 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
 @lru_cache(maxsize=1)
 def _tiny_head() -> _Tiny:
     """The MTP head of a tiny Qwen3.5."""
-    from dspark.drafters.kind import Loading
+    from dspark.drafters.kind import LoadSettings
     from dspark.drafters.mtp import kind as mtp
     from dspark.random_models import tiny_hybrid
     from dspark.targets.identity import tokenizer_hash
@@ -131,7 +131,7 @@ def _tiny_head() -> _Tiny:
     spec = mtp.inside(folder.name, target)
 
     def load() -> Any:
-        return mtp.load(Path(mtp.name_of(folder.name)), target, Loading("cpu", "fp32", 4, 512))
+        return mtp.load(Path(mtp.name_of(folder.name)), target, LoadSettings("cpu", "fp32", 4, 512))
 
     facts = Facts(spec.compatibility(target, tokenizer_hash(target.tokenizer())), deterministic=True)
     return _Tiny(load, facts, spec.max_depth)

@@ -13,7 +13,7 @@ from fractions import Fraction
 from typing import Protocol
 
 from dspark.lab.local_group import GroupError
-from dspark.lab.oracle import Prefix, SequenceLaw
+from dspark.lab.oracle import Prefix, SequenceDistribution
 from dspark.lab.proof.subject import Subject
 from dspark.sampling.dyadic import RowError
 from dspark.sampling.grammar import GrammarError
@@ -58,8 +58,8 @@ class DistributionClaim:
 
     name: str
     parts: frozenset[str]
-    seen: Callable[[Subject], SequenceLaw]
-    wanted: Callable[[], SequenceLaw]
+    seen: Callable[[Subject], SequenceDistribution]
+    wanted: Callable[[], SequenceDistribution]
     heads: tuple[int, ...] = (0,)
     cases: int = 1
 
@@ -101,7 +101,7 @@ def parts(*names: str) -> frozenset[str]:
     return frozenset(names)
 
 
-def total_variation(one: SequenceLaw, other: SequenceLaw) -> Fraction:
+def total_variation(one: SequenceDistribution, other: SequenceDistribution) -> Fraction:
     """Half the sum of the absolute differences."""
     return (
         sum((abs(one.get(s, Fraction(0)) - other.get(s, Fraction(0))) for s in one.keys() | other.keys()), Fraction(0))
@@ -109,8 +109,8 @@ def total_variation(one: SequenceLaw, other: SequenceLaw) -> Fraction:
     )
 
 
-def _marginal(distribution: SequenceLaw, place: int) -> SequenceLaw:
-    found: SequenceLaw = {}
+def _marginal(distribution: SequenceDistribution, place: int) -> SequenceDistribution:
+    found: SequenceDistribution = {}
     for sequence, share in distribution.items():
         key: Prefix = sequence[place : place + 1]
         found[key] = found.get(key, Fraction(0)) + share

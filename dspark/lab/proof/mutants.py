@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, source_laws, vllm_admission, zoo
-from dspark.lab.proof.admission_laws import (
+from dspark.lab.proof import block_steps, draft_sources, edited_toys, lanes, shard_steps, vllm_admission, zoo
+from dspark.lab.proof.admission_rules import (
     A_CURVE,
     Memory,
     budget_of_this_round,
@@ -234,42 +234,42 @@ def _sources() -> list[Mutant]:
             "stop looks at its own draw",
             "a chain ends before a draft because that draft is unlikely",
             True,
-            source_laws.stops_at_its_own_draw,
+            draft_sources.stops_at_its_own_draw,
         ),
         _mutant(
             "chain",
             "late if the chain is long",
             "the draws decide how many passes a reply takes, and so whether it is in time",
             True,
-            source_laws.late_if_the_chain_is_long,
+            draft_sources.late_if_the_chain_is_long,
         ),
         _mutant(
             "chain",
             "late if the experts are slow",
             "a pass whose time depends on its token follows a draw",
             True,
-            source_laws.late_if_the_experts_are_slow,
+            draft_sources.late_if_the_experts_are_slow,
         ),
         _mutant(
             "chain",
             "filler declares another row",
             "a filler is verified with a row that it was not drawn from",
             False,
-            source_laws.fillers_with_another_row,
+            draft_sources.fillers_with_another_row,
         ),
         _mutant(
             "ahead",
             "branch chosen by its draw",
             "which prepared branch is sent depends on what was drawn in it",
             False,
-            source_laws.branch_by_its_draw,
+            draft_sources.branch_by_its_draw,
         ),
         _mutant(
             "source",
             "source chosen by a draw",
             "the copy takes the round where the worker has drawn something else",
             True,
-            source_laws.lookup_where_the_worker_differs,
+            draft_sources.lookup_where_the_worker_differs,
         ),
     ]
 
@@ -292,7 +292,7 @@ def _equivalents() -> list[Mutant]:
     found.append(
         _mutant("drawn", "draw in order of probability", f"other tokens, {_SAME}", None, in_order_of_probability)
     )
-    found.append(_mutant("chain", "fillers are verified", "their rows are true", None, source_laws.fillers_as_drafts))
+    found.append(_mutant("chain", "fillers are verified", "their rows are true", None, draft_sources.fillers_as_drafts))
     return found
 
 

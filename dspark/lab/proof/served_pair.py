@@ -30,7 +30,7 @@ from dspark.app.serving import local_worker, standalone
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.lab.chaos.endpoint_view import EndpointView, Metrics
 from dspark.lab.proof.observer import Observer
-from dspark.lab.proof.target_law import checked_dtype
+from dspark.lab.proof.target_distribution import checked_dtype
 
 if TYPE_CHECKING:
     from dspark_spark.build import Spark

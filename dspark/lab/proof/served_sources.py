@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from dspark.lab.proof import resting, tier2, tier3
+from dspark.lab.proof import pauses, tier2, tier3
 from dspark.lab.proof.observer import Observer, best_token_test, neighbour_test, place_test
 from dspark.lab.proof.served_pair import PROMPT, Pair, Served, Worker, serve
-from dspark.lab.proof.target_law import Sampling, target_law
+from dspark.lab.proof.target_distribution import Sampling, target_distribution
 from dspark.lab.proof.tier2 import TIER, Sizes
 from dspark.lab.proof.trials import Evidence
 from dspark.random_models.tiny_pair import LETTERS, byte_tokenizer
@@ -81,11 +81,11 @@ class Run:
             self.series(replace(served, clients=1), AHEAD)
             self.series(served, BESIDE_MODEL)
         with (
-            resting.short_rests(),
-            self._serve(pair, worker, planner=resting.PlannerOnAClock) as served,
-            resting.rested(served, self.evidence, TIER, RESTING.name),
+            pauses.short_pauses(),
+            self._serve(pair, worker, planner=pauses.PlannerOnAClock) as served,
+            pauses.expect_pauses(served, self.evidence, TIER, RESTING.name),
         ):
-            self.series(replace(served, clients=resting.CLIENTS), RESTING)
+            self.series(replace(served, clients=pauses.CLIENTS), RESTING)
 
     def other_tokens(self, pair: Pair, worker: Worker) -> None:
         """Test a draft model with another tokenizer, with so few clients that the worker also works ahead."""
@@ -149,7 +149,7 @@ class Run:
                 served.many(seeds[sizes.short + 1 :: 2], max_tokens=sizes.length, **fields)
                 committed = list(served.observer.committed)
                 samples = tier2.firsts(served.many(seeds[: sizes.short], max_tokens=4, **fields), 3)
-        distribution = target_law(served.pair.target, prompt, sampling, 3)
+        distribution = target_distribution(served.pair.target, prompt, sampling, 3)
         tier2.joint_tests(evidence, TIER, f"{name}: ", samples, distribution, ("chi2",))
         for title, test in _LONG_TESTS.items():
             evidence.test(TIER, f"{name}: {title}", len(committed), partial(test, committed))

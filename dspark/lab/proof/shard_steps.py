@@ -17,8 +17,8 @@ from functools import cache
 import numpy as np
 
 from dspark.lab.local_group import LocalGroup
-from dspark.lab.oracle import Prefix, SequenceLaw
-from dspark.lab.proof.toys import Case, Toy, joint_law
+from dspark.lab.oracle import Prefix, SequenceDistribution
+from dspark.lab.proof.toys import Case, Toy, joint_distribution
 from dspark.sampling import target_shards
 from dspark.sampling.collectives import Group, locate
 from dspark.sampling.dyadic import Int64s
@@ -42,7 +42,9 @@ def production_rank(
     )
 
 
-def sharded_distribution(toy: Toy, bounds: tuple[int, ...], depth: int, length: int, rank: Rank) -> SequenceLaw:
+def sharded_distribution(
+    toy: Toy, bounds: tuple[int, ...], depth: int, length: int, rank: Rank
+) -> SequenceDistribution:
     """Joint distribution that every rank finds, rows made by shards too.
 
     Raises:
@@ -50,7 +52,7 @@ def sharded_distribution(toy: Toy, bounds: tuple[int, ...], depth: int, length: 
     """
     shards = Shards(bounds)
 
-    def work(group: Group) -> SequenceLaw:
+    def work(group: Group) -> SequenceDistribution:
         held = slice(bounds[group.rank], bounds[group.rank + 1])
 
         @cache
@@ -60,7 +62,7 @@ def sharded_distribution(toy: Toy, bounds: tuple[int, ...], depth: int, length: 
         def step(case: Case, draws: Draws) -> Verdict:
             return rank(group, shards, lambda index: part(case.prefix + case.tokens[:index]), case, draws)
 
-        return joint_law(toy, depth, length, step)
+        return joint_distribution(toy, depth, length, step)
 
     distributions = LocalGroup(len(bounds) - 1).run(work)
     if any(distribution != distributions[0] for distribution in distributions):

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, source_laws, toys
-from dspark.lab.proof.admission_laws import FRESH, Depth, Depths, Memory, early_stop, shared_budget
+from dspark.lab.proof import block_steps, draft_sources, edited_toys, lanes, shard_steps, toys
+from dspark.lab.proof.admission_rules import FRESH, Depth, Depths, Memory, early_stop, shared_budget
+from dspark.lab.proof.draft_sources import Reply, TakesLookup
 from dspark.lab.proof.shard_steps import Rank
-from dspark.lab.proof.source_laws import Reply, TakesLookup
 from dspark.lab.proof.toys import Drawn, Step
 from dspark.lab.proof.vllm_admission import Handed
 from dspark.lab.proof.worker_steps import ReadDense, ReadSparse
@@ -49,9 +49,9 @@ class Subject:
     memory: Memory = FRESH
     read_sparse: ReadSparse = validate_reply
     read_dense: ReadDense = validate_dense_reply
-    chain: Reply = source_laws.served_reply
-    ahead: Reply = source_laws.served_reply
-    source: TakesLookup = source_laws.lookup_as_planned
+    chain: Reply = draft_sources.served_reply
+    ahead: Reply = draft_sources.served_reply
+    source: TakesLookup = draft_sources.lookup_as_planned
 
 
 PRODUCTION = Subject()

@@ -15,21 +15,21 @@ from functools import partial
 
 from dspark.lab import oracle
 from dspark.lab.fixed_depth import FixedDepth
-from dspark.lab.oracle import Prefix, SequenceLaw
-from dspark.lab.proof.admission_laws import (
+from dspark.lab.oracle import Prefix, SequenceDistribution
+from dspark.lab.proof.admission_rules import (
     A_CURVE,
     APPENDIX_A,
     Confidence,
     Memory,
     Threshold,
-    admitted_law,
+    admitted_distribution,
     appendix_a_head,
     erratic,
     global_argmax,
     independent_distribution,
     only_zero_head,
     overlap,
-    pair_law,
+    pair_distribution,
     remembering_distribution,
     saturated,
     stopping,
@@ -37,11 +37,20 @@ from dspark.lab.proof.admission_laws import (
 )
 from dspark.lab.proof.block_steps import TINY, exact_block_grid, expected_accepted
 from dspark.lab.proof.claims import Claim, DistributionClaim, FactClaim, first_difference, parts, total_variation
+from dspark.lab.proof.draft_sources import ahead_distribution, chain_distribution, prompt_lookup_distribution
 from dspark.lab.proof.edited_toys import EDITED_TOYS
 from dspark.lab.proof.shard_steps import sharded_distribution
-from dspark.lab.proof.source_laws import ahead_distribution, chain_distribution, prompt_lookup_distribution
 from dspark.lab.proof.subject import Subject
-from dspark.lab.proof.toys import MEDIUM, SMALL, Step, Toy, joint_law, proposals, round_law, verdict_law
+from dspark.lab.proof.toys import (
+    MEDIUM,
+    SMALL,
+    Step,
+    Toy,
+    joint_distribution,
+    proposals,
+    round_distribution,
+    verdict_distribution,
+)
 from dspark.lab.proof.vllm_admission import adaptive_distribution, second_alone
 from dspark.lab.proof.worker_steps import FAULTY_DENSE, FAULTY_SPARSE, SOUND_DENSE, SOUND_SPARSE
 from dspark.sampling.dyadic import RowError, RowFault
@@ -89,14 +98,14 @@ def zoo_claims() -> list[Claim]:
 # --- lanes -----------------------------------------------------------------------------------------------------------
 
 
-def _target(toy: Toy, length: int) -> Callable[[], SequenceLaw]:
-    return lambda: oracle.ancestral_law(toy.p, length)
+def _target(toy: Toy, length: int) -> Callable[[], SequenceDistribution]:
+    return lambda: oracle.ancestral_distribution(toy.p, length)
 
 
 def _lane_claim(lane: str, toy: Toy, depth: int, length: int) -> DistributionClaim:
-    def seen(subject: Subject) -> SequenceLaw:
+    def seen(subject: Subject) -> SequenceDistribution:
         step: Step = getattr(subject, lane)
-        return joint_law(toy, depth, length, step, subject.drawn)
+        return joint_distribution(toy, depth, length, step, subject.drawn)
 
     name = f"{lane}, {toy.name}, depth {depth}: joint distribution of {length} tokens"
     return DistributionClaim(name, parts(lane, "drawn"), seen, _target(toy, length))
@@ -135,7 +144,7 @@ def _rounds() -> Iterator[Claim]:
     for toy in TOYS:
         for prefix in ((), (0,), (1, 2)):
             name = f"{toy.name}, after {list(prefix)}: one round of depth 2"
-            wanted = (oracle.round_law, oracle.match_round_law)
+            wanted = (oracle.round_distribution, oracle.match_round_distribution)
             for lane, distribution in zip(("ratio", "match"), wanted, strict=True):
                 yield DistributionClaim(
                     f"{lane}, {name}",
@@ -151,8 +160,8 @@ def _rounds() -> Iterator[Claim]:
     )
 
 
-def _one_round(lane: str, toy: Toy, prefix: Prefix, subject: Subject) -> SequenceLaw:
-    return round_law(toy, prefix, 2, getattr(subject, lane), subject.drawn)
+def _one_round(lane: str, toy: Toy, prefix: Prefix, subject: Subject) -> SequenceDistribution:
+    return round_distribution(toy, prefix, 2, getattr(subject, lane), subject.drawn)
 
 
 def _acceptance(subject: Subject) -> str | None:
@@ -193,7 +202,7 @@ def _block_gain(_: Subject) -> str | None:
 def _accepted(toy: Toy, step: Step, depth: int = 1) -> Fraction:
     total = Fraction(0)
     for case, share in proposals(toy, (), depth):
-        distribution = verdict_law(lambda draws, case=case: step(case, draws), toy.grid.coin)  # type: ignore[misc]
+        distribution = verdict_distribution(lambda draws, case=case: step(case, draws), toy.grid.coin)  # type: ignore[misc]
         total += share * sum(probability * verdict.accepted for verdict, probability in distribution.items())
     return total
 
@@ -201,7 +210,7 @@ def _accepted(toy: Toy, step: Step, depth: int = 1) -> Fraction:
 def _serving_constants(subject: Subject) -> str | None:
     """Each decision is off by less than 2**-64, and there are at most 12 of them."""
     toy = Toy("standard", STANDARD)
-    distance = total_variation(joint_law(toy, 1, 2, subject.ratio), oracle.ancestral_law(toy.p, 2))
+    distance = total_variation(joint_distribution(toy, 1, 2, subject.ratio), oracle.ancestral_distribution(toy.p, 2))
     return None if distance < Fraction(12, 2**64) else f"total variation {float(distance):.3g}"
 
 
@@ -219,11 +228,13 @@ def _edited(length: int, depths: tuple[int, ...] = (0, 1, 2, 3)) -> Iterator[Dis
             )
 
 
-def _edited_distribution(toy: Toy, depth: int, length: int, subject: Subject) -> SequenceLaw:
-    return joint_law(toy, depth, length, subject.edited)
+def _edited_distribution(toy: Toy, depth: int, length: int, subject: Subject) -> SequenceDistribution:
+    return joint_distribution(toy, depth, length, subject.edited)
 
 
-def _sharded_distribution(toy: Toy, bounds: tuple[int, ...], depth: int, length: int, subject: Subject) -> SequenceLaw:
+def _sharded_distribution(
+    toy: Toy, bounds: tuple[int, ...], depth: int, length: int, subject: Subject
+) -> SequenceDistribution:
     return sharded_distribution(toy, bounds, depth, length, subject.sharded)
 
 
@@ -248,7 +259,7 @@ def _shards(*, few: bool = False) -> Iterator[DistributionClaim]:
         "two shards at the serving constants: one round of depth 1 as over the whole row",
         parts("sharded"),
         lambda subject: sharded_distribution(standard, (0, 1, 3), 1, 1, subject.sharded),
-        lambda: joint_law(standard, 1, 1),
+        lambda: joint_distribution(standard, 1, 1),
     )
 
 
@@ -289,7 +300,7 @@ def _admission() -> Iterator[Claim]:
     yield DistributionClaim(
         "DSpark appendix A: joint distribution of 2 tokens",
         parts("admission"),
-        lambda subject: admitted_law(APPENDIX_A, 2, 2, subject.admission, appendix_a_head),
+        lambda subject: admitted_distribution(APPENDIX_A, 2, 2, subject.admission, appendix_a_head),
         _target(APPENDIX_A, 2),
     )
     for head_name, head in {**_HEADS, "saturated head": saturated}.items():
@@ -327,24 +338,24 @@ def _in_vllm() -> Iterator[DistributionClaim]:
         )
 
 
-def _adaptive_distribution(head: Confidence, seeded: bool, subject: Subject) -> SequenceLaw:
+def _adaptive_distribution(head: Confidence, seeded: bool, subject: Subject) -> SequenceDistribution:
     return adaptive_distribution(subject.handed, head, seeded=seeded)
 
 
-def _admitted_distribution(toy: Toy, head: Confidence, subject: Subject) -> SequenceLaw:
-    return admitted_law(toy, 2, 3, subject.admission, head)
+def _admitted_distribution(toy: Toy, head: Confidence, subject: Subject) -> SequenceDistribution:
+    return admitted_distribution(toy, 2, 3, subject.admission, head)
 
 
-def _admitted_block(toy: Toy, head: Confidence, subject: Subject) -> SequenceLaw:
-    return admitted_law(toy, 2, 3, subject.admission, head, subject.block)
+def _admitted_block(toy: Toy, head: Confidence, subject: Subject) -> SequenceDistribution:
+    return admitted_distribution(toy, 2, 3, subject.admission, head, subject.block)
 
 
-def _stopped_distribution(toy: Toy, head: Confidence, rule: StoppingRule, _: Subject) -> SequenceLaw:
-    return admitted_law(toy, 2, 3, stopping(rule), head)
+def _stopped_distribution(toy: Toy, head: Confidence, rule: StoppingRule, _: Subject) -> SequenceDistribution:
+    return admitted_distribution(toy, 2, 3, stopping(rule), head)
 
 
-def _pair_distribution(head: Confidence, subject: Subject) -> SequenceLaw:
-    return pair_law(subject.shared, head, 2)
+def _pair_distribution(head: Confidence, subject: Subject) -> SequenceDistribution:
+    return pair_distribution(subject.shared, head, 2)
 
 
 # --- sources of drafts without taps ----------------------------------------------------------------------------------
@@ -354,7 +365,7 @@ def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[Distributio
     """Yield the claims about draft sources. Each names only its source's part, as other mutants have cheaper ones."""
     for lane in lanes:
         toy = replace(PLAIN, grid=TINY if lane == "block" else SMALL)
-        distributions: dict[tuple[str, str, int], Callable[[Subject], SequenceLaw]] = {
+        distributions: dict[tuple[str, str, int], Callable[[Subject], SequenceDistribution]] = {
             ("a chain stops by its survival", "chain", 3): partial(_chain, toy, lane, False),
             ("a chain stops, then the early stop", "chain", 3): partial(_chain, toy, lane, True),
             ("a slow chain may be late", "chain", 3): partial(_late_chain, toy, lane, False),
@@ -373,19 +384,19 @@ def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[Distributio
             )
 
 
-def _chain(toy: Toy, lane: str, cut: bool, subject: Subject) -> SequenceLaw:
+def _chain(toy: Toy, lane: str, cut: bool, subject: Subject) -> SequenceDistribution:
     return chain_distribution(toy, subject.chain, getattr(subject, lane), subject.admission if cut else len)
 
 
-def _late_chain(toy: Toy, lane: str, experts: bool, subject: Subject) -> SequenceLaw:
+def _late_chain(toy: Toy, lane: str, experts: bool, subject: Subject) -> SequenceDistribution:
     return chain_distribution(toy, subject.chain, getattr(subject, lane), late=True, experts=experts)
 
 
-def _ahead(toy: Toy, lane: str, slices: int, subject: Subject) -> SequenceLaw:
+def _ahead(toy: Toy, lane: str, slices: int, subject: Subject) -> SequenceDistribution:
     return ahead_distribution(toy, subject.ahead, getattr(subject, lane), slices)
 
 
-def _prompt_lookup(toy: Toy, lane: str, predicted: bool, beside: bool, subject: Subject) -> SequenceLaw:
+def _prompt_lookup(toy: Toy, lane: str, predicted: bool, beside: bool, subject: Subject) -> SequenceDistribution:
     return prompt_lookup_distribution(toy, subject.source, getattr(subject, lane), predicted=predicted, beside=beside)
 
 
@@ -403,7 +414,7 @@ def _other() -> Iterator[Claim]:
     yield FactClaim("faulty dense replies are refused", parts("read_dense"), _dense_refusals, len(FAULTY_DENSE))
 
 
-def _first(distribution: SequenceLaw, vocab: int, place: int = 0) -> list[Fraction]:
+def _first(distribution: SequenceDistribution, vocab: int, place: int = 0) -> list[Fraction]:
     return [sum((p for tokens, p in distribution.items() if tokens[place] == v), Fraction(0)) for v in range(vocab)]
 
 
@@ -416,16 +427,16 @@ def _seed_regressions(_: Subject) -> str | None:
         def keep_zero(chain: Sequence[Fraction]) -> int:
             return int(chain[1])
 
-        biased = _first(admitted_law(toy, 2, 1, keep_zero, only_zero_head), v)
+        biased = _first(admitted_distribution(toy, 2, 1, keep_zero, only_zero_head), v)
         wanted = [Fraction(2 * v - 1, v * v)] + [Fraction(v - 1, v * v)] * (v - 1)
         pairs.append((f"admit only token 0 of {v}", biased, wanted))
-        fixed = _first(admitted_law(toy, 2, 1, stopping(FixedDepth(1)), only_zero_head), v)
+        fixed = _first(admitted_distribution(toy, 2, 1, stopping(FixedDepth(1)), only_zero_head), v)
         pairs.append((f"fixed depth on {v}", fixed, [Fraction(1, v)] * v))
     wrong = [Fraction(17, 20), Fraction(3, 20)]
     right = [Fraction(7, 10), Fraction(3, 10)]
-    search = _first(admitted_law(APPENDIX_A, 2, 1, global_argmax(A_CURVE), appendix_a_head), 2)
+    search = _first(admitted_distribution(APPENDIX_A, 2, 1, global_argmax(A_CURVE), appendix_a_head), 2)
     pairs.append(("appendix A, global search", search, wrong))
-    stops = _first(admitted_law(APPENDIX_A, 2, 1, _early_stop_of_appendix_a, appendix_a_head), 2)
+    stops = _first(admitted_distribution(APPENDIX_A, 2, 1, _early_stop_of_appendix_a, appendix_a_head), 2)
     pairs.append(("appendix A, early stop", stops, right))
     reused, fresh = (remembering_distribution(APPENDIX_A, Memory(same), 2) for same in (True, False))
     pairs.append(("fresh numbers", _first(fresh, 2, 1), right))

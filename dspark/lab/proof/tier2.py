@@ -2,7 +2,7 @@
 
 Invariants: the tests are ``DECLARED``; samples are seeded, but adaptive depths follow the batches that happen to form,
 so only the figures of ``run_fixed`` repeat; every series must show that it was drafted for; the expected distributions
-come from ``target_law`` and from the target rows themselves, not from the path under test. Part of the composition
+come from ``target_distribution`` and from the target rows themselves, not from the path under test. Part of the composition
 root, as ``served_pair``.
 """
 
@@ -27,7 +27,14 @@ from dspark.lab.proof.observer import (
     place_test,
 )
 from dspark.lab.proof.served_pair import PROMPT, SLOTS, Served
-from dspark.lab.proof.target_law import Sampling, TokenDistribution, Tokens, conditional, marginal, target_law
+from dspark.lab.proof.target_distribution import (
+    Sampling,
+    TokenDistribution,
+    Tokens,
+    conditional,
+    marginal,
+    target_distribution,
+)
 from dspark.lab.proof.trials import Evidence, Rate
 from dspark.sampling.logit_edits import LogitEdits
 from dspark.sampling.philox import Domain, Keys
@@ -91,7 +98,7 @@ class Sizes:
 
 def run(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callable[[str], None]) -> None:
     """Tier 2 on a pair that runs with the served settings."""
-    plain = target_law(served.pair.target, PROMPT, PLAIN, 3)
+    plain = target_distribution(served.pair.target, PROMPT, PLAIN, 3)
     log(f"tier 2: {sizes.short} requests over HTTP, ratio lane")
     with drafted(served, evidence, TIER, "ratio over HTTP", sizes.short):
         _ratio(served, plain, request_seeds(seed, 0, sizes.short), evidence)
@@ -201,7 +208,7 @@ def _given(samples: Sequence[Tokens], distribution: TokenDistribution, given: in
 
 
 def _processors(served: Served, seeds: Sequence[int], evidence: Evidence) -> None:
-    distribution = target_law(served.pair.target, PROMPT, PROCESSED, 3)
+    distribution = target_distribution(served.pair.target, PROMPT, PROCESSED, 3)
     samples = firsts(served.many(seeds, max_tokens=4, **PROCESSED.body()), 3)
     joint_tests(evidence, TIER, "processors over HTTP: ", samples, distribution, ("chi2", "G"))
 

@@ -15,7 +15,7 @@ from itertools import islice
 
 from dspark.lab.proof.observer import acceptance_test, likeness_test, neighbour_test, place_test
 from dspark.lab.proof.served_pair import PROMPT, Served
-from dspark.lab.proof.target_law import TokenDistribution, Tokens, target_law
+from dspark.lab.proof.target_distribution import TokenDistribution, Tokens, target_distribution
 from dspark.lab.proof.tier2 import PLAIN, Sizes, firsts, joint_tests, request_seeds
 from dspark.lab.proof.trials import Evidence
 
@@ -43,7 +43,7 @@ DECLARED: tuple[tuple[str, str], ...] = tuple((TIER, name) for name in _TESTS)
 
 def run(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callable[[str], None]) -> None:
     """All of Tier 3 on a running pair whose deadline is ``DEADLINE_MS``."""
-    distribution = target_law(served.pair.target, PROMPT, PLAIN, 3)
+    distribution = target_distribution(served.pair.target, PROMPT, PLAIN, 3)
     seeds = request_seeds(seed, 6, 12)
     undisturbed = served.many_in_lane("match", seeds, 48, 0)
     log(f"tier 3: {sizes.short} requests and {sizes.long} texts while the worker stutters")

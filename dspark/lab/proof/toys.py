@@ -21,7 +21,7 @@ from functools import cache
 import numpy as np
 
 from dspark.lab import oracle
-from dspark.lab.oracle import Prefix, SequenceLaw
+from dspark.lab.oracle import Prefix, SequenceDistribution
 from dspark.sampling.dyadic import Int64s, Row, allocate, softmax64, top_indices
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import SamplingPolicy, process
@@ -151,7 +151,7 @@ class Scripted:
         return self.script[use]
 
 
-def verdict_law(run: Callable[[Draws], Verdict], coin: int) -> dict[Verdict, Fraction]:
+def verdict_distribution(run: Callable[[Draws], Verdict], coin: int) -> dict[Verdict, Fraction]:
     """Exact distribution of a step: every draw is uniform on [0, coin)."""
     distribution: dict[Verdict, Fraction] = {}
 
@@ -228,22 +228,22 @@ def proposals(
     return extend((), (), Fraction(1))
 
 
-def round_law(
+def round_distribution(
     toy: Toy, prefix: Prefix, depth: int, step: Step = production, drawn: Drawn = drawn_from_the_row
-) -> SequenceLaw:
+) -> SequenceDistribution:
     """Exact distribution of what one round appends, with the given verification step."""
-    distribution: SequenceLaw = {}
+    distribution: SequenceDistribution = {}
     for case, share in proposals(toy, prefix, depth, drawn):
-        verdicts = verdict_law(lambda draws, case=case: step(case, draws), toy.grid.coin)  # type: ignore[misc]
+        verdicts = verdict_distribution(lambda draws, case=case: step(case, draws), toy.grid.coin)  # type: ignore[misc]
         for verdict, probability in verdicts.items():
             emitted = (*case.tokens[: verdict.accepted], verdict.token)
             distribution[emitted] = distribution.get(emitted, Fraction(0)) + share * probability
     return distribution
 
 
-def joint_law(
+def joint_distribution(
     toy: Toy, depth: int, length: int, step: Step = production, drawn: Drawn = drawn_from_the_row
-) -> SequenceLaw:
+) -> SequenceDistribution:
     """Exact joint distribution of ``length`` tokens when rounds of ``depth`` are composed."""
-    one_round = cache(lambda prefix: round_law(toy, prefix, depth, step, drawn))
-    return oracle.joint_law(one_round, length)
+    one_round = cache(lambda prefix: round_distribution(toy, prefix, depth, step, drawn))
+    return oracle.joint_distribution(one_round, length)

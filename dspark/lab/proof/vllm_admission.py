@@ -16,8 +16,8 @@ from itertools import product
 from math import prod
 
 from dspark.lab import oracle
-from dspark.lab.oracle import Prefix, SequenceLaw
-from dspark.lab.proof.admission_laws import FIRST, SECOND, Confidence, verdicts_of
+from dspark.lab.oracle import Prefix, SequenceDistribution
+from dspark.lab.proof.admission_rules import FIRST, SECOND, Confidence, verdicts_of
 from dspark.lab.proof.toys import Toy
 from dspark.sampling.stopping_rules import Load, Number, StepCurve, best_budget, survivals
 from dspark_proto import CONFIDENCE_MAX
@@ -37,7 +37,7 @@ def divided(budget: int, chains: Sequence[Sequence[Number]]) -> list[int]:
     return [sum(request == place for _, request in ranked[:budget]) for place in range(len(chains))]
 
 
-def adaptive_distribution(handed: Handed, head: Confidence, *, seeded: bool) -> SequenceLaw:
+def adaptive_distribution(handed: Handed, head: Confidence, *, seeded: bool) -> SequenceDistribution:
     """Return the joint distribution of both requests' first tokens, concatenated.
 
     With ``seeded``, both have one prompt and one seed, and so share their drafts' random numbers at equal positions.
@@ -50,12 +50,12 @@ def adaptive_distribution(handed: Handed, head: Confidence, *, seeded: bool) -> 
         return tuple(map(Fraction, handed(units, seeded)))
 
     @cache
-    def distribution(texts: tuple[Prefix, ...], earlier: Chains) -> SequenceLaw:
+    def distribution(texts: tuple[Prefix, ...], earlier: Chains) -> SequenceDistribution:
         running = [request for request, text in enumerate(texts) if len(text) < LENGTH]
         if not running:
             return {texts[1] if seeded else texts[0] + texts[1]: Fraction(1)}
         budget = best_budget([survivals(earlier[one]) for one in running], Load(len(running), len(running)), _CURVE)
-        found: SequenceLaw = {}
+        found: SequenceDistribution = {}
         for drafts, share in _drafts(toys, texts, shared=seeded and len(texts[0]) == len(texts[1])):
             chains = tuple(map(shown, toys, texts, drafts))
             depths = dict(zip(running, divided(budget, [chains[one] for one in running]), strict=True))
@@ -68,9 +68,9 @@ def adaptive_distribution(handed: Handed, head: Confidence, *, seeded: bool) -> 
     return distribution(((), ()), ((Fraction(1),) * DEPTH,) * 2)
 
 
-def second_alone() -> SequenceLaw:
+def second_alone() -> SequenceDistribution:
     """What `adaptive_distribution` must be for requests with a seed."""
-    return oracle.ancestral_law(FIRST.p, LENGTH)
+    return oracle.ancestral_distribution(FIRST.p, LENGTH)
 
 
 def _drafts(toys: Sequence[Toy], texts: Sequence[Prefix], *, shared: bool) -> Iterator[tuple[list[Prefix], Fraction]]:

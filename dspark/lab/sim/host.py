@@ -27,7 +27,7 @@ from dspark.lab.sim.toy_states import StrictStates
 from dspark.lab.sim.toy_target import ToyTarget, ToyTokenizer, toy_drafter
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.traffic import Traffic
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
@@ -133,7 +133,7 @@ class Host(Process):
             enable_prefix_caching=options.prefix_caching,
             prefix_cache_gib=RAM_TIER_BYTES / 2**30,
             kv_cache_tokens=options.pool,
-            piece=PIECE,
+            transfer_piece_tokens=PIECE,
         )
 
         def pass_seconds(rows: int) -> float:
@@ -141,7 +141,7 @@ class Host(Process):
 
         target = self.ranks.form() if self.ranks else self.target
         drafter = toy_drafter(options)
-        lookup_settings = CopySettings(own_text=options.copies_own_text)
+        lookup_settings = PromptLookupSettings(searches_request_text=options.copies_own_text)
         if options.rollback is not None:
             complain = partial(self._ledger.violate, "wrong_context")
             target = StrictStates(target, STATE_BYTES, options.rollback, complain)
@@ -192,7 +192,7 @@ class Host(Process):
     def _run_stage(self, engine: Engine, stage: Stage, events: Iterable[Event] = ()) -> StageOutput:
         assert engine.stage is stage
         self.target.moved = 0
-        output = engine.step(events, self.clock())
+        output = engine.run_stage(events, self.clock())
         if self.target.moved > PIECE * (URGENT_PIECES + 1 if self._options.pooled else 1):
             self._ledger.violate("not_live", f"{self.name}: all wait for the copy of {self.target.moved} positions")
         if stage in (Stage.ADMIT, Stage.READ):
@@ -231,7 +231,7 @@ class Host(Process):
             if contexts.client.given(lease) != sequence.computed:
                 self._ledger.violate("wrong_context", f"session {lease.session}: taps and cache end apart")
         self._run_stage(engine, Stage.ASK)
-        rounds = [round_ for round_ in (*engine.current_step.due, *engine.rounds.under_way) if round_.asked]
+        rounds = [round_ for round_ in (*engine.current_step.due, *engine.rounds.in_flight) if round_.asked]
         self._asked_ns = {round_: self._asked_ns.get(round_, self._world_clock.now_ns) for round_ in rounds}
         if rounds:
             self._idle_steps = 0
@@ -263,15 +263,15 @@ class Host(Process):
             sequence = outcome.sequence
             proposal = outcome.proposal
             slot = outcome.sequence.slot
-            if sequence.lease is None or (proposal is not None and not proposal.copied):
+            if sequence.lease is None or (proposal is not None and not proposal.from_lookup):
                 self.progress_ns[slot] = self._world_clock.now_ns
             elif proposal is not None:
                 self.excused_ns[slot] = self._world_clock.now_ns
             if proposal is None:
                 continue
             rows = [(tuple(row.ids.tolist()), tuple(row.counts.tolist())) for row in proposal.rows]
-            consumed[slot] = Consumed(None if proposal.copied else generations[slot], proposal.tokens, rows)
-            if sequence.lease is not None and not proposal.copied and self._options.reads_tokens:
+            consumed[slot] = Consumed(None if proposal.from_lookup else generations[slot], proposal.tokens, rows)
+            if sequence.lease is not None and not proposal.from_lookup and self._options.reads_tokens:
                 self._ledger.scoped(
                     sequence.lease.session, sequence.round, self.index, int(sequence.request.cache_salt)
                 )
@@ -283,7 +283,7 @@ class Host(Process):
         for outcome in engine.current_step.outcomes:
             if outcome.proposal is not None:
                 verified = len(outcome.proposal.tokens)
-                cut = 0 if outcome.proposal.copied else self._drawn[outcome.sequence.slot] - verified
+                cut = 0 if outcome.proposal.from_lookup else self._drawn[outcome.sequence.slot] - verified
                 self._ledger.counts.update(verified_drafts=verified, accepted_drafts=outcome.accepted, cut_drafts=cut)
 
     def _watch_quarantines(self) -> None:

@@ -11,7 +11,7 @@ from random import Random
 
 from dspark.lab.sim import faults
 from dspark.lab.sim.randomness import branch
-from dspark.models.config import REPLAYED_ROWS
+from dspark.models.config import MAX_REPLAY_TOKENS
 from dspark.startup.speculative import RejectionMethod
 from dspark_proto import SupportPolicy
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
@@ -99,7 +99,7 @@ class Options:
         """The target's rollback. With a state it is that of dspark's engines, or just what the drafts need."""
         if not self.recurrent or self.ranks > 1:
             return None
-        return REPLAYED_ROWS if self.depth % 2 else self.depth
+        return MAX_REPLAY_TOKENS if self.depth % 2 else self.depth
 
     @property
     def copies_own_text(self) -> bool:

@@ -17,7 +17,7 @@ import dspark_proto.connection_state as state_module
 import dspark_proto.frame as frame_module
 import dspark_proto.replies as replies_module
 import dspark_proto.slots as slots_module
-from dspark.models.settling import Advance, Settling
+from dspark.models.rollback import Advance, RollbackTracker
 from dspark.parallel.connection import Connection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import Heartbeats
@@ -47,7 +47,7 @@ from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.account import DraftAccount
 from dspark_spark.engine.prompt_lookup import choice
-from dspark_spark.engine.prompt_lookup.copier import Prediction
+from dspark_spark.engine.prompt_lookup.proposer import Prediction
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.plans import CopyRows
 from dspark_spark.ranks.rank import Rank
@@ -375,14 +375,14 @@ def _free_copy() -> list[Change]:
 
 
 def _long_hit() -> list[Change]:
-    take = PrefixCache.take
+    take = PrefixCache.allocate
 
     def one_more(self: PrefixCache, sequence: Sequence) -> None:
         take(self, sequence)
         if 0 < sequence.computed < len(sequence.tokens) - 1:
             sequence.computed += 1
 
-    return [(PrefixCache, "take", one_more)]
+    return [(PrefixCache, "allocate", one_more)]
 
 
 def _any_salt() -> list[Change]:
@@ -434,10 +434,10 @@ def _unheld_taps() -> list[Change]:
 
 
 def _no_rollback() -> list[Change]:
-    def take_all(self: Settling, segments: Any) -> list[Advance]:
+    def take_all(self: RollbackTracker, segments: Any) -> list[Advance]:
         return [Advance(one.start, one.start + len(one.tokens)) for one in segments]
 
-    return [(Settling, "plan", take_all), (Settling, "allows", lambda *_: True)]
+    return [(RollbackTracker, "plan", take_all), (RollbackTracker, "allows", lambda *_: True)]
 
 
 def _stateless_hit() -> list[Change]:
@@ -488,7 +488,7 @@ def _ignored_loss() -> list[Change]:
                 what[:] = bytes(len(what))  # whatever lay there would differ from run to run
             return None
 
-    return [(RankGroup, "_over", carry_on), (RankGroup, "check", _nothing)]
+    return [(RankGroup, "_transfer", carry_on), (RankGroup, "check", _nothing)]
 
 
 PLANTS: dict[str, Plant] = {

@@ -25,7 +25,7 @@ from dspark.models.engines.shares import Share
 from dspark.models.segments import Target
 from dspark.parallel.connection import MESSAGE, Connection
 from dspark.parallel.group import RankGroup
-from dspark.parallel.rendezvous import Meeting
+from dspark.parallel.rendezvous import Membership
 from dspark_spark.ranks import group_target
 
 LOAD_DEADLINE_S = 5.0
@@ -130,7 +130,7 @@ class Ranks:
 
     def _group(self, rank: int, *sockets: SimSocket) -> RankGroup:
         work, beats = ([Connection(cast(socket, one), 1 - rank)] for one in sockets)
-        meeting = Meeting(rank, "simulated", ["node0", "node1"], work, beats)
+        meeting = Membership(rank, "simulated", ["node0", "node1"], work, beats)
         group = RankGroup(meeting, LOAD_DEADLINE_S, self._options.rank_deadline_ms / 1000, self._systems[rank])
         group.heartbeats.on_end(self._check_end)
         return group

@@ -95,22 +95,22 @@ class ToyTarget:
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Cache:
         return Cache([[_EMPTY] * length for _ in range(slots)], [0] * slots, pool or slots * length)
 
-    def copy_rows(self, cache: Cache, source: int, slot: int, count: int, start: int = 0) -> None:
+    def copy_kv(self, cache: Cache, source: int, slot: int, count: int, start: int = 0) -> None:
         self._move(count - start)
         self._put(cache, slot, start, cache.rows[source][start:count])
 
     def saved_bytes(self, cache: Cache, count: int) -> int:
         return count * self.description.position_bytes
 
-    def save_rows(self, cache: Cache, slot: int, count: int, start: int = 0) -> Saved:
+    def save_kv(self, cache: Cache, slot: int, count: int, start: int = 0) -> Saved:
         self._move(count - start)
-        return [saved.head(start, count), saved.head(*chain(*cache.rows[slot][start:count]))]
+        return [saved.encode_header(start, count), saved.encode_header(*chain(*cache.rows[slot][start:count]))]
 
-    def restore_rows(self, cache: Cache, copy: Saved, slot: int, count: int, start: int = 0) -> None:
+    def restore_kv(self, cache: Cache, copy: Saved, slot: int, count: int, start: int = 0) -> None:
         self._move(count - start)
-        first, end = saved.read_head(copy, 2)
-        saved.check_saved_piece(first, end, start, count)
-        (rows,) = saved.shaped(copy[1], [((end - start, 2), np.dtype("<i8"))])
+        first, end = saved.decode_header(copy, 2)
+        saved.check_saved_range(first, end, start, count)
+        (rows,) = saved.split_arrays(copy[1], [((end - start, 2), np.dtype("<i8"))])
         self._put(cache, slot, start, list(map(tuple, rows[: count - start].tolist())))
 
     def free_slot(self, cache: Cache, slot: int, keep: int = 0) -> None:

@@ -39,8 +39,8 @@ class ToyView:
     def read(self, token_ids: Buffer) -> int:
         """Take in more tokens. Returns the checksum of all the target's tokens that the worker's own spell."""
         view = self._view
-        pieces = _translator().own.pieces
-        view.add(view.told, array("i", bytes(token_ids)).tolist())
+        pieces = _translator().draft.pieces
+        view.add(view.target_token_count, array("i", bytes(token_ids)).tolist())
         view.translate(len(view.untranslated))
-        text = b"".join(pieces[token] for token in (*view.own, *view.tail(())[0]))
+        text = b"".join(pieces[token] for token in (*view.draft_tokens, *view.tail(())[0]))
         return crc32(array("i", list(text)))

@@ -50,7 +50,7 @@ from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
-from dspark_spark.drafting.pool_members import REST_MAX_S, Member
+from dspark_spark.drafting.pool_members import BACKOFF_MAX_S, Member
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.pacing import account
 
@@ -350,7 +350,7 @@ class World:
         options = self.options
         discards = sum((spark.discards for spark in self.sparks), Counter[str]())
         silence = (SILENT_HEARTBEATS + 1) * options.heartbeat_ms
-        pauses = [RETRY_MAX_S, LOSS_PAUSE_MAX_S, REST_MAX_S, SEED_S]
+        pauses = [RETRY_MAX_S, LOSS_PAUSE_MAX_S, BACKOFF_MAX_S, SEED_S]
         pauses += [QUARANTINE_MAX_S] if discards["audit_failed"] or discards["invalid_row"] else []
         return max(1000 * max(pauses), silence, options.deadline_ms, options.rank_deadline_ms)
 
@@ -437,7 +437,7 @@ class World:
         proposals = sum(spark.proposals for spark in self.sparks)
         options = self.options
         exercised = self.ledger.counts.copy()
-        exercised["moves_by_choice"] = sum(spark.source.takeovers["chosen"] for spark in self.sparks)
+        exercised["moves_by_choice"] = sum(spark.source.failovers["chosen"] for spark in self.sparks)
         alone = options.source is Source.COPIES
         allowed = {
             "adaptive": options.adaptive_depth and not alone,
@@ -478,7 +478,7 @@ def _held_by(spark: Host, slot_count: int) -> list[str]:
     found += [f"request {name} has not ended" for name in spark.traffic.open]
     if spark.engine is None:
         return [*found, "its group of ranks has not formed again"]
-    found += [f"a round of slots {list(round_.asked)} is under way" for round_ in spark.engine.rounds.under_way]
+    found += [f"a round of slots {list(round_.asked)} is under way" for round_ in spark.engine.rounds.in_flight]
     if sorted(spark.engine.scheduler.free) != list(range(slot_count)):
         found.append(f"the engine's free slots are {spark.engine.scheduler.free}")
     if missing := spark.asked - spark.proposals - spark.discards.total() - spark.source.discards.total():

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dspark.models import families
-from dspark.models.config import ModelConfigError, naming
+from dspark.models.config import ModelConfigError, add_path_to_errors
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.shares import Share, check_ranks
 from dspark.models.files.gguf_target import GgufSource
@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 
 class DecoderEngine(ModelEngine):
-    shares = True
+    supports_tensor_parallel = True
 
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
@@ -47,7 +47,7 @@ class DecoderEngine(ModelEngine):
         families.from_hf(raw)
 
     def load(self, positions: int | None = None, share: Share | None = None) -> Target:
-        with naming(self.source.path):
+        with add_path_to_errors(self.source.path):
             _check_for_zeros(self.source)
             return super().load(positions, share)
 
@@ -55,7 +55,7 @@ class DecoderEngine(ModelEngine):
 def _check_for_zeros(source: TargetSource) -> None:
     """Refuse an embedding, final norm or LM head of zeros. In a layer, zeros may be intended, so they only warn."""
     read = target_shapes(source.config)
-    names = zeroed((name, tensor.held) for name, tensor in source.stored() if name in read)
+    names = zeroed((name, tensor.storage) for name, tensor in source.stored() if name in read)
     if vital := [name for name in names if not name.startswith("model.layers.")]:
         raise ModelConfigError(f"{source.name} is damaged, its {vital[0]} is all zeros: copy or download it again")
     if names:

@@ -114,7 +114,7 @@ class Options:
 class ModelEngine(ABC):
     """An engine that has accepted a model's files and options. Its constructor may refuse them, and loads nothing."""
 
-    shares = False
+    supports_tensor_parallel = False
     """Whether the engine supports tensor parallelism, by loading one rank's `Share`."""
     description: Description
     dtype: str
@@ -130,7 +130,7 @@ class ModelEngine(ABC):
     """The llama.cpp devices that may take layers."""
     name = ""
     """The engine's name, which `register` fills in."""
-    passed_over = ""
+    choice_reason = ""
     """The reason why the engines before this one were not chosen, which `register` fills in."""
 
     def __init__(self, source: TargetSource, options: Options) -> None:
@@ -174,8 +174,8 @@ class ModelEngine(ABC):
             spare_bytes=description.spare_bytes,
             saved_state_bytes=description.saved_state_bytes if description.saves_states else 0,
             cache_grows=description.cache_grows,
-            pools=description.pools,
-            ring=description.ring,
+            has_kv_pool=description.has_kv_pool,
+            ring_positions=description.ring_positions,
             on_gpu=self.options.device != "cpu",
         )
 
@@ -184,8 +184,8 @@ class ModelEngine(ABC):
 
         `positions` is the maximum length of a slot, by default the model's context length.
         """
-        if self.passed_over:
-            logger.info("%s runs on the engine %s, because %s", self.source.name, self.name, self.passed_over)
+        if self.choice_reason:
+            logger.info("%s runs on the engine %s, because %s", self.source.name, self.name, self.choice_reason)
         from dspark.models.engines.suppressing import suppressing  # `--help` must not import numpy
 
         suppressed = self.source.suppressed_ids() if self.options.role == "verifier" else ()

@@ -9,11 +9,11 @@ from typing import NamedTuple
 from dspark.models.engines.device import RPC, Device
 
 
-class Part(NamedTuple):
+class OffloadedPart(NamedTuple):
     """The part of a model that the GPUs hold, for one number of offloaded layers."""
 
     weight_bytes: float = 0
-    cache: float = 0
+    kv_fraction: float = 0
     """The fraction of the KV cache that is on the GPUs, from 0 to 1."""
 
 
@@ -22,7 +22,7 @@ class Offload:
     """The ways in which a model's layers can be divided between the host and some GPUs."""
 
     gpus: Sequence[Device]
-    parts: Sequence[Part]
+    parts: Sequence[OffloadedPart]
     """What the GPUs hold for each number of offloaded layers, from none to all."""
     layers: int | None = None
     """The number of layers to offload, or None to let the planner choose."""
@@ -30,14 +30,14 @@ class Offload:
     """Each GPU's share, as in `--tensor-split`. If it is empty, the shares follow the free memory."""
 
     @property
-    def apart(self) -> float:
+    def dedicated_fraction(self) -> float:
         """The fraction of the offloaded bytes that takes no host RAM, because its device has dedicated memory."""
         shares = self.split[: len(self.gpus)] or [max(gpu.free, 1) for gpu in self.gpus]
         unified_share = sum(share for gpu, share in zip(self.gpus, shares, strict=False) if gpu.shares_memory)
         return 1 - unified_share / (sum(shares) or 1)
 
     @property
-    def place(self) -> str:
+    def device_names(self) -> str:
         """A phrase that names the GPUs in a message."""
         return " and ".join(dict.fromkeys(gpu.description if gpu.backend == RPC else "the GPU" for gpu in self.gpus))
 
@@ -52,10 +52,10 @@ class Footprint:
     slot_bytes: int = 0
     spare_bytes: int = 0
     saved_state_bytes: int = 0
-    ring: int = 0
+    ring_positions: int = 0
     """The number of sliding-window positions that `slot_bytes` pays for, or 0. A shorter slot takes less."""
     cache_grows: bool = False
-    pools: bool = False
+    has_kv_pool: bool = False
     cache_is_cleared: bool = False
     """Whether the engine zeroes the whole KV cache at the start.
 
@@ -72,6 +72,6 @@ class Footprint:
     """
     on_gpu: bool = False
     """Whether the whole model is on the GPU that `--device` names."""
-    margins: float = 1
+    vram_overhead_share: float = 1
     """The model's share of a process's VRAM overhead on each GPU, which is all but weights and KV cache."""
     offload: Offload | None = None

@@ -50,7 +50,7 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
             _answers(names, lambda engine_class: engine_class(source, options), reasons, _forcing_option(options))
         )
     engine.name = name
-    engine.passed_over = llama_reason if llama_reason and name == LLAMA else _join_reasons(reasons)
+    engine.choice_reason = llama_reason if llama_reason and name == LLAMA else _join_reasons(reasons)
     return engine
 
 
@@ -90,7 +90,7 @@ def candidates(options: Options, *, here: bool = True) -> list[str]:
     def check(engine_class: type[ModelEngine]) -> None:
         if here:
             engine_class.check_machine()
-        if options.ranks > 1 and not engine_class.shares:
+        if options.ranks > 1 and not engine_class.supports_tensor_parallel:
             engine = f"the engine {LLAMA}, which {options.needs_llama} needs," if options.needs_llama else "the engine"
             raise OutOfScopeError(f"--tensor-parallel-size {options.ranks}: {engine} runs on one rank only: give 1")
         engine_class.check_options(options)

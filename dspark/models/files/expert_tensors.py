@@ -23,9 +23,9 @@ _FLOATS = (Kind.F32, Kind.F16, Kind.BF16)
 
 
 def _matrices(tensor: StoredTensor) -> Callable[[int], np.ndarray]:
-    if isinstance(tensor.held, Stack):
-        return tensor.held.matrix
-    return tensor.held.reshape(*tensor.shape[:2], -1).__getitem__
+    if isinstance(tensor.storage, Stack):
+        return tensor.storage.matrix
+    return tensor.storage.reshape(*tensor.shape[:2], -1).__getitem__
 
 
 def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> StoredTensor:
@@ -37,9 +37,9 @@ def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> St
     rows = len(range(tensor.shape[1])[outputs])
     shape = (count * rows, tensor.shape[2])
     matrix = _matrices(tensor)
-    if rows == tensor.shape[1] and not isinstance(tensor.held, Stack):
-        return replace(tensor, held=tensor.held.reshape(shape[0], -1), shape=shape)
-    return replace(tensor, held=Stack(count, rows, lambda index: matrix(index)[outputs]), shape=shape)
+    if rows == tensor.shape[1] and not isinstance(tensor.storage, Stack):
+        return replace(tensor, storage=tensor.storage.reshape(shape[0], -1), shape=shape)
+    return replace(tensor, storage=Stack(count, rows, lambda index: matrix(index)[outputs]), shape=shape)
 
 
 def outputs_first(tensor: StoredTensor) -> StoredTensor:
@@ -54,7 +54,7 @@ def outputs_first(tensor: StoredTensor) -> StoredTensor:
         with read_once(data := matrix(index)):
             return data.view(item).T.copy().view(np.uint8)
 
-    return replace(tensor, held=Stack(count, outputs, transposed), shape=(count, outputs, inputs))
+    return replace(tensor, storage=Stack(count, outputs, transposed), shape=(count, outputs, inputs))
 
 
 def stacked(tensors: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:

@@ -13,7 +13,7 @@ import gguf
 import numpy as np
 
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, fields_of, naming
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, fields_of
 from dspark.models.families.family import Family
 from dspark.models.files import gguf_config
 from dspark.models.files.gguf_container import GgufContainer
@@ -63,14 +63,14 @@ class GgufFile:
         if "token_embd.weight" not in tensors:
             raise ModelConfigError(f"{self.path} lacks the tensor token_embd.weight: fetch it again")
         vocab = int(tensors["token_embd.weight"].shape[-1])
-        with naming(self.path), fields_of("the GGUF metadata"):
+        with add_path_to_errors(self.path), fields_of("the GGUF metadata"):
             tied = "output.weight" not in tensors
             return TargetSizes(int(hidden), vocab, int(blocks - heads), tied, self._architecture.startswith("gemma"))
 
     def head_width(self) -> int:
         """Return the width of an MTP head's input state. With hyper-connections it has several residual streams."""
         streams = self.container.optional(f"{self._architecture}.hyper_connection.count", 1)
-        with naming(self.path), fields_of("the GGUF metadata"):
+        with add_path_to_errors(self.path), fields_of("the GGUF metadata"):
             return self.sizes().hidden_size * (int(streams) if self._architecture in ("deepseek4", "qwen4exp") else 1)
 
     def outside_layers(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:

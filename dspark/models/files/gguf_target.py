@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from dspark.models.config import DecoderConfig, naming
+from dspark.models.config import DecoderConfig, add_path_to_errors
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import StoredTensor
@@ -30,11 +30,11 @@ class GgufSource:
 
     @cached_property
     def config(self) -> DecoderConfig:
-        with naming(self.path):
+        with add_path_to_errors(self.path):
             return self.file.config()
 
     def tokenizer(self) -> ChatTokenizer:
-        with naming(self.path):
+        with add_path_to_errors(self.path):
             return tokenizers.from_gguf(self.file.tokenizer())
 
     def suppressed_ids(self) -> tuple[int, ...]:

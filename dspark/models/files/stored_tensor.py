@@ -59,7 +59,7 @@ class StoredTensor:
 
     kind: int
     """GGUF's number for the format, which is also used for tensors of other files."""
-    held: np.ndarray | Stack
+    storage: np.ndarray | Stack
     """The data, as uint8 [rows, bytes of a row]."""
     shape: tuple[int, ...]
     paired: bool = False
@@ -70,7 +70,7 @@ class StoredTensor:
     """The scale factor of each row of an NVFP4 matrix."""
 
     def __post_init__(self) -> None:
-        if isinstance(data := self.held, Stack):  # what is read of it is checked as a tensor of its own
+        if isinstance(data := self.storage, Stack):  # what is read of it is checked as a tensor of its own
             return
         in_rows = len(self.shape) != 2 or data.shape[:-1] == self.shape[:1]
         if data.dtype != np.uint8 or data.size != stored_bytes(self.kind, self.shape) or not in_rows:
@@ -81,15 +81,15 @@ class StoredTensor:
     @property
     def data(self) -> np.ndarray:
         """The bytes; those of a stack are copied each time."""
-        return replace(self, held=self.held[:]).data if isinstance(self.held, Stack) else self.held
+        return replace(self, storage=self.storage[:]).data if isinstance(self.storage, Stack) else self.storage
 
     def rows(self, rows: slice) -> StoredTensor:
         """Some rows of a matrix, without a copy unless it is a stack."""
         if len(self.shape) != 2 or rows == slice(None):
             return self
-        data = self.held[rows]
+        data = self.storage[rows]
         factors = None if self.factors is None else self.factors[rows]
-        return replace(self, held=data, shape=(len(data), self.shape[1]), factors=factors)
+        return replace(self, storage=data, shape=(len(data), self.shape[1]), factors=factors)
 
 
 def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:

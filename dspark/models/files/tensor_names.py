@@ -66,7 +66,7 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
         stem, kind = stem.rsplit(".", 1)
     if stem == "linear_attn.dt":  # a GGUF calls it a bias
         kind = "weight"
-    if stem in _KEPT and config.layer(layer).kept_by != layer:  # published, and never read
+    if stem in _KEPT and config.layer(layer).kv_source_layer != layer:  # published, and never read
         return {}
     return {f"model.layers.{layer}.{part_name}.{kind}": part for part_name, part in _split(stem, config, layer).items()}
 
@@ -121,7 +121,7 @@ def _of_queries(config: DecoderConfig, rows: slice) -> dict[str, Part]:
                 "fetch config and weights again"
             )
         by_head = both.data.reshape(heads, 2, size, -1)[:, which]
-        return replace(both, held=Stack(heads, size, by_head.__getitem__), shape=(heads * size, both.shape[1]))
+        return replace(both, storage=Stack(heads, size, by_head.__getitem__), shape=(heads * size, both.shape[1]))
 
     return {"self_attn.q_proj": partial(half, 0), "self_attn.gate_proj": partial(half, 1)}
 

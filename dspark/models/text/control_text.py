@@ -26,7 +26,7 @@ _HTML = re.compile(
 )
 
 
-def marks_among(tokens: Iterable[str], template: str, named: Iterable[object]) -> set[str]:
+def find_markers(tokens: Iterable[str], template: str, named: Iterable[object]) -> set[str]:
     """Return the markers among a vocabulary's user-defined tokens: those that steer a model, such as `<think>`.
 
     The others are ordinary text, which the model has only ever seen as these tokens: runs of spaces, or Gemma's HTML

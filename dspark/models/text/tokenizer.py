@@ -18,7 +18,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from dspark.models.config import ModelConfigError
 from dspark.models.text import gguf_vocabulary, tekken
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
-from dspark.models.text.control_text import ControlText, blank_covers, has_covers, marks_among
+from dspark.models.text.control_text import ControlText, blank_covers, find_markers, has_covers
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
 
@@ -73,7 +73,7 @@ class ChatTokenizer:
         self.named_tokens = dict(special_tokens)
         self.template_source = template
         self.has_chat_template = bool(template)
-        markers = marks_among((added.content for added in self._added.values()), template, special_tokens.values())
+        markers = find_markers((added.content for added in self._added.values()), template, special_tokens.values())
         self._control = ControlText(self.special_texts.values(), markers)
         self._template = ChatTemplate(template, special_tokens, self._control.uncover) if template else None
         self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
@@ -110,7 +110,7 @@ class ChatTokenizer:
         """Ids of the text, in which control tokens count as such."""
         return _encode(self._tokenizer, text, add_special)
 
-    def encode_behind(self, mark: str, text: str) -> list[int]:
+    def encode_after(self, mark: str, text: str) -> list[int]:
         """Ids of a control token and of a text that others wrote, in which control tokens are text."""
         covered = mark + self._control.cover(text)
         return self._encode_covered(covered) if has_covers(covered) else self.encode(covered)

@@ -1,5 +1,5 @@
 /* The stages of a layer with the gated delta rule; `DeltaNet` in dspark/models/config.py says what it computes, and
- * dspark/models/settling.py why a state stays behind its text.
+ * dspark/models/rollback.py why a state stays behind its text.
  *
  * A head's state lies as panels, [value_dim / COLUMNS, key_dim, COLUMNS]. Its columns do not depend on each other, so a
  * panel stays in the first cache while a run of rows goes through it, one after the other. That is little beside the

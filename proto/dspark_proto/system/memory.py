@@ -60,10 +60,10 @@ else:
         return memory
 
 
-def anonymous_memory(size: int, *, huge: bool = False, at_once: bool = False) -> Memory:
+def anonymous_memory(size: int, *, huge: bool = False, prefault: bool = False) -> Memory:
     """Allocate `size` bytes, whose pages take physical memory when they are first written. Raises MemoryError.
 
-    On Linux, two options avoid a page fault for every 4 kB: `huge` asks for transparent huge pages, and `at_once`
+    On Linux, two options avoid a page fault for every 4 kB: `huge` asks for transparent huge pages, and `prefault`
     faults all pages in now.
     """
     if sys.platform == "win32":
@@ -72,7 +72,7 @@ def anonymous_memory(size: int, *, huge: bool = False, at_once: bool = False) ->
         advice = []
         if huge:
             advice.append(mmap.MADV_HUGEPAGE)
-        if at_once:
+        if prefault:
             advice.append(MADV_POPULATE_WRITE)
         return map_anonymous(size, advice=advice)
     else:

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark_spark.chat.markers import split_at_marker
-from dspark_spark.chat.thinking import ANSWER, ParserState, Phase, ReasoningParser, Spans
+from dspark_spark.chat.reasoning import ANSWER, ParserState, Phase, ReasoningParser, Spans
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.chat.tools.grammar import argument_schemas
 from dspark_spark.chat.tools.selection import ToolSelection
@@ -99,7 +99,7 @@ class ChannelState:
     def after_header(self, header: str) -> ParserState:
         if not self.parser.is_for_user(header):
             # The APIs cannot represent reasoning after the answer, so it is dropped.
-            return replace(self, body=Phase.GAP if self.answered else Phase.THOUGHT)
+            return replace(self, body=Phase.GAP if self.answered else Phase.REASONING)
         return ANSWER if self.parser.is_last(header, self) else replace(self, body=Phase.ANSWER, answered=True)
 
 
@@ -146,7 +146,7 @@ class ChannelReasoningParser(ReasoningParser):
 
     def is_reasoning(self, state: ParserState) -> bool:
         return (
-            isinstance(state, ChannelState) and state.body in (Phase.THOUGHT, Phase.GAP) and state.pending != self.end
+            isinstance(state, ChannelState) and state.body in (Phase.REASONING, Phase.GAP) and state.pending != self.end
         )
 
     def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:

@@ -12,7 +12,7 @@ import re
 from collections.abc import Sequence
 
 from dspark_spark.chat.channels import MESSAGE, START, ChannelReasoningParser, ChannelState
-from dspark_spark.chat.thinking import ParserState
+from dspark_spark.chat.reasoning import ParserState
 from dspark_spark.chat.tools.formats import HARMONY
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter

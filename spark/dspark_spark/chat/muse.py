@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dspark_spark.chat.channels import MESSAGE, START, ChannelReasoningParser, ChannelState
-from dspark_spark.chat.thinking import ParserState
+from dspark_spark.chat.reasoning import ParserState
 from dspark_spark.chat.tools.formats import MUSE
 from dspark_spark.chat.tools.grammar import call_rules
 from dspark_spark.chat.tools.selection import ToolSelection

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dspark_spark.chat.markers import as_bytes, from_bytes, split_at_marker
-from dspark_spark.chat.thinking import ANSWER, ParserState, Phase, Place, Spans, Thinking
-from dspark_spark.chat.thought_budget import ReasoningBudget
+from dspark_spark.chat.reasoning import ANSWER, MarkerState, ParserState, Phase, RequestReasoning, Spans
+from dspark_spark.chat.reasoning_budget import ReasoningBudget
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.chat.tools.parser import ToolCallDelta, ToolParser
 from dspark_spark.chat.tools.selection import ToolDefinition, ToolSelection
@@ -36,7 +36,7 @@ class OutputSpec:
 
     calls: ToolCallFormat | None = None
     selection: ToolSelection | None = None
-    reasoning: Thinking | None = None
+    reasoning: RequestReasoning | None = None
     kinds: Mapping[str, xml_values.ParameterKinds] = field(default_factory=dict)
     budget: ReasoningBudget | None = None
 
@@ -95,7 +95,7 @@ class OutputParser:
                 content += span
             elif not self._answering:
                 self.answer_start += len(span)
-                reasoning += span if phase is Phase.THOUGHT else ""
+                reasoning += span if phase is Phase.REASONING else ""
         if self._stray_markers:
             content = self._drop_stray_markers(content, is_last)
         return ParsedDelta(reasoning, content, pieces)
@@ -124,7 +124,9 @@ class OutputParser:
         if self._state is ANSWER:
             return [(Phase.ANSWER, text, is_last)]
         state, found = self._state.after(as_bytes(text), is_last and not ends_turn)
-        has_called = ends_turn and isinstance(state, Place) and state.watch is not None and state.watch.may_be_complete
+        has_called = (
+            ends_turn and isinstance(state, MarkerState) and state.watch is not None and state.watch.may_be_complete
+        )
         more: Spans = []
         if has_called:
             state = ANSWER

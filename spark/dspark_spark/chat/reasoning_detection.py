@@ -13,7 +13,7 @@ from dspark_spark.chat.channels import ChannelReasoningParser
 from dspark_spark.chat.harmony import HarmonyReasoningParser
 from dspark_spark.chat.messages import REASONING_KEY, plain_call
 from dspark_spark.chat.muse import MuseReasoningParser
-from dspark_spark.chat.thinking import GEMMA, MISTRAL, THINK, ReasoningMarkers, ReasoningParser, ThinkingTokens
+from dspark_spark.chat.reasoning import GEMMA, MISTRAL, THINK, MarkerReasoningParser, ReasoningMarkers, ReasoningParser
 from dspark_spark.chat.tools.formats import HARMONY, MUSE
 from dspark_spark.chat.tools.template_adapter import rendered
 from dspark_spark.requests.tokenizer import ChatTokenizer
@@ -39,7 +39,7 @@ def detect_reasoning_parser(
         return MuseReasoningParser(tokenizer)
     if parser_name == "none":
         return None
-    tag_parser = partial(ThinkingTokens, tokenizer, call_tokens=call_tokens)
+    tag_parser = partial(MarkerReasoningParser, tokenizer, call_tokens=call_tokens)
     if in_template >= {GEMMA.opening, GEMMA.close}:
         return tag_parser(GEMMA)
     if parser_name is not None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dspark.drafters.reach import positions_read, window_of
+from dspark.drafters.draft_window import positions_read, window_of
 from dspark.models.segments import FINAL_NORM, Taps
 from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
@@ -73,7 +73,7 @@ class DraftClient:
         spec = drafter.config
         self.taps = None
         if store is not None:
-            draft_window = window_of(spec, spec.reach) if spec.reach else None
+            draft_window = window_of(spec, spec.draft_window) if spec.draft_window else None
             self.taps = KeptContexts(store, window, spec.tail, self.reads_tokens, draft_window, skips_unread)
         self._resumes = self.reads_tokens and store is not None and positions_read(spec) is None
         self.contexts = self.taps or TokenContexts(window)
@@ -154,7 +154,7 @@ class DraftClient:
             self._place(lease)
             self.link.feed(lease)
 
-    def put_aside(self, lease: DraftLease, taps: Taps) -> None:
+    def defer_context(self, lease: DraftLease, taps: Taps) -> None:
         """Defer `context` for a step after which no ask is expected.
 
         This copies the taps twice, but is still cheaper for a small model, since the store runs once for several steps.

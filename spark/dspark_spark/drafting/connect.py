@@ -17,7 +17,7 @@ from dspark_proto.transports import Security, TransportError
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting import workers_file
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
-from dspark_spark.drafting.choice.machines import Joined, Machines, OwnDrafter
+from dspark_spark.drafting.choice.machines import LocalDrafter, MemberSync, PairedMachine
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
@@ -75,7 +75,7 @@ def _tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool) -
 def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
     """How many tokens' taps fit into the memory. Raises UserError if a slot gets too few blocks."""
     row_bytes = 2 * drafter.config.tap_width
-    min_positions = (4 if drafter.config.reach else 2) * BLOCK * slots
+    min_positions = (4 if drafter.config.draft_window else 2) * BLOCK * slots
     positions = int(gib * GIB) // row_bytes
     if positions < min_positions:
         needed = math.ceil(1000 * min_positions * row_bytes / GIB) / 1000
@@ -110,9 +110,12 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
     return pool, WorkersWatch(path, raw, apply, report)
 
 
-def open_beside_own(
-    maker: MemberMaker, own: OwnDrafter | None, named: Sequence[str], joined: Callable[[], Sequence[Joined]] | None
-) -> tuple[DraftLink | DraftPool, Machines | None]:
+def open_with_local_drafter(
+    maker: MemberMaker,
+    own: LocalDrafter | None,
+    named: Sequence[str],
+    joined: Callable[[], Sequence[PairedMachine]] | None,
+) -> tuple[DraftLink | DraftPool, MemberSync | None]:
     """Open the links of `dspark serve`, which may have both a local drafter and remote ones.
 
     `joined` returns the paired machines, and is None if none can join. Without other machines there is nothing to
@@ -127,7 +130,7 @@ def open_beside_own(
         return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in own.endpoints]), None
     pool = DraftPool([], choice=DrafterChoice(has_own=own is not None, in_passes=maker.drafter.in_passes))
     with _named("--worker"):
-        return pool, Machines(pool, own, _members(maker, named), joined or tuple, member_at)
+        return pool, MemberSync(pool, own, _members(maker, named), joined or tuple, member_at)
 
 
 def _members(maker: MemberMaker, addresses: Sequence[str]) -> list[Member]:

@@ -40,9 +40,9 @@ from dspark_spark.drafting.link.guard import contained
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, Handshake, pause_ns
 from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
 from dspark_spark.drafting.link.records import LinkCounts
+from dspark_spark.drafting.link.round_trip import RoundTripProbe
 from dspark_spark.drafting.link.rounds import Rounds
 from dspark_spark.drafting.link.slot_table import SlotTable
-from dspark_spark.drafting.link.sounding import RoundTripProbe
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class DraftLink:
         self.address = endpoint
         counts = counts or LinkCounts()
         self.discards = counts.discards
-        self.takeovers = counts.takeovers
+        self.failovers = counts.failovers
         self.respeculations = counts.respeculations
         self._connection = VerifierConnection(parameters)
         connect = connect or (lambda: client or ZmqClient(endpoint))
@@ -99,7 +99,7 @@ class DraftLink:
         self._events: Dispatcher = Dispatcher(
             channel, self._handshake, self._credit, self._slots, self._rounds, self._liveness
         )
-        self.soundings = (RoundTripProbe(channel, self._events.receive, self.fail),)
+        self.round_trip_probes = (RoundTripProbe(channel, self._events.receive, self.fail),)
 
     @property
     def up(self) -> bool:
@@ -136,9 +136,9 @@ class DraftLink:
         return self._slots.capacity
 
     @property
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """Further requests that the worker takes now."""
-        return self._slots.room
+        return self._slots.free_slots
 
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:

@@ -42,7 +42,7 @@ from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerStatus
 from dspark_spark.drafting.link.liveness import PROBE_MS
 from dspark_spark.drafting.link.records import LinkCounts
-from dspark_spark.drafting.link.sounding import RoundTripProbe
+from dspark_spark.drafting.link.round_trip import RoundTripProbe
 from dspark_spark.drafting.pool_members import Member, PoolWorker, Seat
 
 SLICE_MS = 2
@@ -65,7 +65,7 @@ class DraftPool:
         """Open a link to each member. Raises TransportError for an address or a key that cannot be used."""
         self._counts = counts = LinkCounts()
         self.discards = counts.discards
-        self.takeovers = counts.takeovers
+        self.failovers = counts.failovers
         self.respeculations = counts.respeculations
         self.trouble: str | None = None
         self.choice = choice
@@ -125,12 +125,12 @@ class DraftPool:
             replace(status, drafted=totals.drafted, accepted=totals.accepted)
             if (totals := self._counts.by_worker.get(status.address))
             else status
-            for status in (self.shown if self.choice is None else self.choice.rows(self.shown))
+            for status in (self.shown if self.choice is None else self.choice.statuses(self.shown))
         )
 
     @property
-    def soundings(self) -> list[RoundTripProbe]:
-        return [sounding for worker in self._workers for sounding in worker.link.soundings]
+    def round_trip_probes(self) -> list[RoundTripProbe]:
+        return [probe for worker in self._workers for probe in worker.link.round_trip_probes]
 
     @property
     def reconnects(self) -> int:
@@ -168,7 +168,7 @@ class DraftPool:
             worker.link.listen()
         now = self._now_ns()
         for worker in self._workers:
-            worker.judge(now)
+            worker.update_backoff(now)
         if self.choice is not None and self.choice.apply(self._workers, now):
             for seat in self._seats.values():
                 seat.is_outdated = True
@@ -301,7 +301,7 @@ class DraftPool:
         if worker is None:
             return False
         if seat.last not in (None, worker):
-            self.takeovers[seat.cause] += 1
+            self.failovers[seat.cause] += 1
         seat.worker = seat.last = worker
         worker.link.lease(seat.lease)
         if seat.cause == "chosen":  # it goes on without drafts, and does not wait for the drafter's prefill

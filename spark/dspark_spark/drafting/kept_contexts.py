@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dspark.drafters.reach import Window
+from dspark.drafters.draft_window import Window
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
 from dspark_spark.drafting.leases import DraftLease

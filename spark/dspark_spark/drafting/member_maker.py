@@ -33,8 +33,8 @@ from dspark_spark.drafting.workers_file import WorkerLine
 
 
 @runtime_checkable
-class OwnWorker(Protocol):
-    """An `OwnDrafter` in this process, which runs a step whenever its transport is polled."""
+class InProcessDrafter(Protocol):
+    """An `LocalDrafter` in this process, which runs a step whenever its transport is polled."""
 
     def connect(self) -> ClientTransport: ...
 
@@ -53,7 +53,7 @@ class MemberMaker:
     slots: int
     deadline_ms: int
     allow_v1: bool
-    own: OwnWorker | None = None
+    own: InProcessDrafter | None = None
 
     def make(self, lines: Sequence[WorkerLine]) -> list[Member]:
         """A member for each line. Raises UserError for a secret, an address or a checkpoint that cannot be used."""

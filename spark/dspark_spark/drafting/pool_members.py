@@ -19,7 +19,7 @@ from dspark_spark.drafting.link.records import LinkCounts
 LATE_ROUNDS = 2
 """The number of consecutive late rounds after which the pool backs off from a worker."""
 BACKOFF_S = 1.0
-REST_MAX_S = 5.0
+BACKOFF_MAX_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,20 +77,20 @@ class PoolWorker:
     backoff_until_ns: int = 0
     late_rounds: int = 0
 
-    def judge(self, now: int) -> None:
+    def update_backoff(self, now: int) -> None:
         """Back off exponentially after late rounds. The first answered round ends the backoff."""
         late = self.late_rounds
         self.late_rounds = self.link.health.late_rounds
         if self.late_rounds < LATE_ROUNDS:
             self.backoff_until_ns = 0
         elif self.late_rounds > late:
-            backoff_s = min(REST_MAX_S, BACKOFF_S * 2 ** min(16, self.late_rounds - LATE_ROUNDS))
+            backoff_s = min(BACKOFF_MAX_S, BACKOFF_S * 2 ** min(16, self.late_rounds - LATE_ROUNDS))
             self.backoff_until_ns = now + int(backoff_s * NS)
 
     def can_take(self, lease: DraftLease, now: int) -> bool:
         """Whether the lease may go there: it is up and healthy, has room, and speaks what the lease needs."""
         fit = not self.leaving and now >= self.backoff_until_ns
-        return fit and self.link.room > 0 and self.link.takes(lease)
+        return fit and self.link.free_slots > 0 and self.link.takes(lease)
 
     @property
     def load(self) -> float:

@@ -21,18 +21,18 @@ _IDS, _Q = np.dtype("<i4"), np.dtype("<f4")  # to parse these takes longer than 
 class Proposal:
     """Draft tokens, as target ids, and the distribution that each was drawn from.
 
-    `confidences` are the drafter's estimates in [0, 1], made before each draw, or 1 where it has none. `copied` marks a
+    `confidences` are the drafter's estimates in [0, 1], made before each draw, or 1 where it has none. `from_lookup` marks a
     lookup draft, which the verifier made without any worker.
     """
 
     tokens: list[int]
     rows: Sequence[Row]
     confidences: tuple[float, ...] = ()
-    copied: bool = False
+    from_lookup: bool = False
 
     def cut(self, depth: int) -> Proposal:
         """Its first `depth` drafts; the others are as if they had never been drawn."""
-        return _make_proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.copied)
+        return _make_proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.from_lookup)
 
 
 _make_proposal = maker(Proposal)

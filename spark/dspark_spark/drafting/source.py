@@ -10,19 +10,19 @@ from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, WorkerStatus
-from dspark_spark.drafting.link.sounding import RoundTripProbe
+from dspark_spark.drafting.link.round_trip import RoundTripProbe
 
 
 class DraftSource(Protocol):
     """The engine's source of drafts. Only `collect` may block, and no call raises for a worker's fault.
 
     The engine thread owns it. Three totals are cleared by their reader. `discards` counts requested proposals that
-    never became ready, by cause. `takeovers` counts failovers of a lease to another worker, by cause. `respeculations`
+    never became ready, by cause. `failovers` counts failovers of a lease to another worker, by cause. `respeculations`
     holds, for each request whose worker was lost, the seconds until its next proposal.
     """
 
     discards: Counter[str]
-    takeovers: Counter[str]
+    failovers: Counter[str]
     respeculations: list[float]
 
     @property
@@ -54,7 +54,7 @@ class DraftSource(Protocol):
         """The choice between the local drafter and remote ones, if the server makes one."""
 
     @property
-    def soundings(self) -> Sequence[RoundTripProbe]:
+    def round_trip_probes(self) -> Sequence[RoundTripProbe]:
         """The round-trip probes of the links."""
 
     @property

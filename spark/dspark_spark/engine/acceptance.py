@@ -68,7 +68,9 @@ class TargetRows:
         self.dead_end = index
 
 
-def judge(sequence: Sequence, logits: Logits, proposal: Proposal, method: RejectionMethod = "block") -> tuple[int, int]:
+def verify_proposal(
+    sequence: Sequence, logits: Logits, proposal: Proposal, method: RejectionMethod = "block"
+) -> tuple[int, int]:
     """Verify a proposal. Return the number of accepted drafts, and the token after them.
 
     `logits` is [depth + 1, vocab]. `method` selects the rule of the ratio mode, while the other modes have one each.

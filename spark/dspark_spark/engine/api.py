@@ -15,7 +15,7 @@ from dspark.sampling.grammar import CompiledGrammar as CompiledGrammar
 from dspark.sampling.grammar import Grammar as Grammar
 from dspark.sampling.grammar import GrammarError as GrammarError
 from dspark.sampling.grammar import GrammarSpec as GrammarSpec
-from dspark.sampling.grammar import StandIn as StandIn
+from dspark.sampling.grammar import SubstitutedToken as SubstitutedToken
 from dspark.sampling.logprobs import TokenLogprob as TokenLogprob
 from dspark.sampling.schemas import pieces as pieces
 from dspark.sampling.schemas import xml_values as xml_values
@@ -30,18 +30,18 @@ StopScope = Callable[[str, bool], Iterable[tuple[str, bool]]]
 returns the text in spans, possibly delayed, each with whether stop strings count in it."""
 
 
-class Dictation(Protocol):
+class TokenForcer(Protocol):
     """A rule that forces tokens into a text, whatever the target has chosen.
 
     Each instance is an immutable state that depends only on the tokens so far. Unlike a grammar it edits no logits, so
     it does not slow sampling down.
     """
 
-    def instead(self, token: int) -> int:
+    def substitute(self, token: int) -> int:
         """Return the token to commit if the target chooses `token` here. It is the same unless another is forced."""
         ...
 
-    def after(self, token: int) -> Dictation | None:
+    def after(self, token: int) -> TokenForcer | None:
         """Return the state after one more committed token, or None once nothing more can be forced."""
         ...
 
@@ -86,7 +86,7 @@ class SamplingParams:
     """The text of those special tokens that are shown instead of skipped."""
     stop_scope: Callable[[], StopScope] | None = None
     """A factory that is called once for each choice."""
-    dictation: Dictation | None = None
+    token_forcer: TokenForcer | None = None
     """The state of the forced tokens at the start of the answer. They override bans, and must keep to the grammar."""
 
 

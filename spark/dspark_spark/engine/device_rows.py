@@ -15,7 +15,7 @@ from typing import cast
 
 import numpy as np
 
-from dspark.models.segments import DeviceLogits, Head, Logits
+from dspark.models.segments import DeviceLogits, Logits, TopLogits
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates, EditState
 from dspark.sampling.logprobs import LOWEST, LogprobReader, TokenLogprob
@@ -36,17 +36,17 @@ class DeviceRows(SplitLogits):
 
     logits: DeviceLogits
     rows: range
-    heads: dict[int, Head] = field(default_factory=dict)
+    heads: dict[int, TopLogits] = field(default_factory=dict)
 
     def __getitem__(self, index: int | slice) -> SplitLogits | Logits:
         if isinstance(index, slice):
             return replace(self, rows=self.rows[index])
-        return cast(Logits, self.logits.whole([self.rows[index]])[0])
+        return cast(Logits, self.logits.fetch_rows([self.rows[index]])[0])
 
     def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
-        return self.logits.whole(self.rows)
+        return self.logits.fetch_rows(self.rows)
 
-    def judge(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+    def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
         """Return the verdicts of the greedy requests. Fetch the logits of all others in one copy, for `acceptance`."""
         whole_rows: list[int] = []
         head_rows: list[int] = []
@@ -59,14 +59,14 @@ class DeviceRows(SplitLogits):
                 whole_rows += rows
             if sequence.request.params.logprobs is not None or (sequence.greedy and sequence.edits):
                 head_rows += rows
-        self.logits.whole(whole_rows)
+        self.logits.fetch_rows(whole_rows)
         self._fetch_heads(head_rows)
         return {sequence.slot: self._greedy(sequence, drafts, rows) for sequence, drafts, rows in greedy}
 
     def _fetch_heads(self, rows: abc.Sequence[int], count: int = HEAD) -> None:
         count = min(count, self.logits.vocab)
         if missing := [row for row in rows if row not in self.heads or len(self.heads[row].ids) < count]:
-            self.heads.update(zip(missing, self.logits.heads(missing, count), strict=True))
+            self.heads.update(zip(missing, self.logits.top_k(missing, count), strict=True))
 
     def _greedy(self, sequence: Sequence, drafts: list[int], rows: range) -> Verdict | None:
         """Verify a greedy request. Return None if it fails, so that `acceptance` finds the error on whole rows."""
@@ -92,7 +92,7 @@ class DeviceRows(SplitLogits):
         with suppress(LogitsError):  # a bias may carry the bound out of fp32, and not the true logit
             if (token := greedy_token(bound, state)) in head.ids:
                 return token
-        return greedy_token(self.logits.whole([row])[0], state)
+        return greedy_token(self.logits.fetch_rows([row])[0], state)
 
     def logprobs(self, reader: LogprobReader, tokens: abc.Sequence[int], top: int) -> tuple[TokenLogprob, ...]:
         """Return the logprobs that `reader` would find in whole rows, apart from the order of summation."""
@@ -100,12 +100,12 @@ class DeviceRows(SplitLogits):
             raise LogitsError("the target's logits are not finite")
         self._fetch_heads(self.rows, max(HEAD, 2 * top))
         known = [_standing(self.heads[row], token) for row, token in zip(self.rows, tokens, strict=True)]
-        standings = [s for s in known if s] if all(known) else self.logits.standings(self.rows, tokens)
+        standings = [s for s in known if s] if all(known) else self.logits.rank_tokens(self.rows, tokens)
         scores = []
         for row, token, (logit, above) in zip(self.rows, tokens, standings, strict=True):
             ids, values, mass = self.heads[row]
             if top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]:  # equals beyond the head
-                scores.append(reader.read(self.logits.whole([row])[0], token, top))
+                scores.append(reader.read(self.logits.fetch_rows([row])[0], token, top))
                 continue
             total = float(values[0]) + math.log(mass)
             best = ((ids.item(i), max(LOWEST, values.item(i) - total)) for i in np.lexsort((ids, -values))[:top])
@@ -113,7 +113,7 @@ class DeviceRows(SplitLogits):
         return tuple(scores)
 
 
-def _standing(head: Head, token: int) -> tuple[float, int] | None:
+def _standing(head: TopLogits, token: int) -> tuple[float, int] | None:
     """Return the token's logit and how many are larger, if it is in the head."""
     logit = head.values[head.ids == token]
     return (logit.item(), int(np.count_nonzero(head.values > logit))) if logit.size else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from dspark.drafters.reach import held_taps
+from dspark.drafters.draft_window import max_running_taps
 from dspark.models.segments import Taps
 from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
@@ -37,7 +37,7 @@ class DraftContexts:
         width = drafter.config.tap_width
         drafter_context = drafter.config.max_context
         running_positions = (
-            min(slots * held_taps(drafter.config, max_context), pool or slots * max_context) + slots * BLOCK
+            min(slots * max_running_taps(drafter.config, max_context), pool or slots * max_context) + slots * BLOCK
         )
         store = TapStore(running_positions + cached_positions, width, cached_positions) if width else None
         window = drafter_context if store is None and drafter_context < max_context else None
@@ -72,7 +72,7 @@ class DraftContexts:
     def put_aside(self, sequence: Sequence, taps: Taps) -> None:
         """Keep taps as `extend` does, but more cheaply, while speculation is paused."""
         if sequence.lease is not None:
-            self.client.put_aside(sequence.lease, taps)
+            self.client.defer_context(sequence.lease, taps)
 
     def announce(self, sequence: Sequence) -> None:
         """Send what needs none of the target's work, before that begins: a draft model's prompt, or cached taps."""

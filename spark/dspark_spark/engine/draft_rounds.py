@@ -8,7 +8,7 @@ Invariant: sources and depths are chosen before anything is drawn, and from noth
 
 from __future__ import annotations
 
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.drafting.client import Ask, DraftClient, Pending
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch
@@ -18,7 +18,7 @@ from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
 from dspark_spark.engine.prompt_lookup import choice
-from dspark_spark.engine.prompt_lookup.copier import Offer
+from dspark_spark.engine.prompt_lookup.proposer import Offer
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.tally import Tally
 
@@ -36,16 +36,16 @@ class DraftRounds:
         depth: int,
         groups: GroupChoice,
         planner: DepthPlanner | None,
-        lookup_settings: CopySettings | None = None,
+        lookup_settings: PromptLookupSettings | None = None,
     ) -> None:
         self._lookup_settings = lookup_settings
         # A drafter that reads tokens may end a chain early, so its drafts are counted when they come.
         self._counts_late = client is not None and client.reads_tokens
-        self.under_way: list[GroupRound] = []
+        self.in_flight: list[GroupRound] = []
         self.backoff = Backoff(self._is_verification_expensive)
         self._client = client
         self._link = client.link if client else None
-        self.deepest = depth
+        self.max_depth = depth
         self._groups = groups
         self._planner = planner
         self.choice = client.link.choice if client else None
@@ -77,15 +77,15 @@ class DraftRounds:
             self.backoff.reset(requests)
         # During a pause, two groups would only read the weights twice.
         groups = self._groups.choose(0 if self.backoff.is_paused else len(lanes))
-        if groups == 1 and decoding and not self.under_way:
+        if groups == 1 and decoding and not self.in_flight:
             return [self._ask(everyone, limits, tally)]
-        busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
+        busy = {s.slot for round_ in self.in_flight for s, _ in round_.batch.decoding}
         idle = [s for s in decoding if s.slot not in busy]
         for members in next_groups(idle, len(busy), groups):
-            self.under_way.append(self._ask(Batch([(s, None) for s in members], []), limits, tally))
-        count = 1 if groups == 2 else len(self.under_way)
-        due = self.under_way[:count]
-        self.under_way = self.under_way[count:]
+            self.in_flight.append(self._ask(Batch([(s, None) for s in members], []), limits, tally))
+        count = 1 if groups == 2 else len(self.in_flight)
+        due = self.in_flight[:count]
+        self.in_flight = self.in_flight[count:]
         return due
 
     def expects_drafts(self, running: list[Sequence]) -> bool:
@@ -96,8 +96,8 @@ class DraftRounds:
     def prepare(self, prefilling: list[Sequence], running: list[Sequence], contexts: DraftContexts | None) -> None:
         """Let prompt lookup and the workers process these prompts while the target does."""
         for sequence in prefilling:
-            if sequence.copier is not None:
-                sequence.copier.prepare()
+            if sequence.lookup is not None:
+                sequence.lookup.prepare()
             if contexts is not None and not sequence.catching_up and self.expects_drafts(running):
                 contexts.announce(sequence)
 
@@ -116,10 +116,10 @@ class DraftRounds:
 
     def leave(self, sequence: Sequence, tally: Tally) -> None:
         """Drop the drafts in flight of a request that loses its slot. Call this before its lease is released."""
-        for round_ in self.under_way:
+        for round_ in self.in_flight:
             if round_.drop(sequence):
                 tally.discards["cancelled"] += 1
-        self.under_way = [round_ for round_ in self.under_way if round_.batch.decoding]
+        self.in_flight = [round_ for round_ in self.in_flight if round_.batch.decoding]
         if self._planner is not None:
             self._planner.forget(sequence.slot)
 
@@ -169,7 +169,7 @@ class DraftRounds:
             self.backoff.is_timed and not all(planned.values()) and self._is_verification_expensive(self.backoff.load)
         )
         for sequence, _ in batch.decoding:
-            copier = sequence.copier
+            copier = sequence.lookup
             if copier is None:
                 continue
             # Only a long match pays for expensive verification, or beats a worker, which finds repetitions too.
@@ -181,13 +181,17 @@ class DraftRounds:
         if not offers or self._lookup_settings is None:
             return {}
         if self._planner is not None:
-            depths = choice.by_gain(offers, self._planner.estimate_without_lookup(planned, len(batch.decoding)))
+            depths = choice.choose_depths_by_gain(
+                offers, self._planner.estimate_without_lookup(planned, len(batch.decoding))
+            )
         else:
             min_survival = (
-                self._lookup_settings.least_survival if self._client is None else choice.MIN_SURVIVAL_WITH_WORKER
+                self._lookup_settings.min_acceptance_probability
+                if self._client is None
+                else choice.MIN_SURVIVAL_WITH_WORKER
             )
             depths = {slot: choice.choose_depth_by_survival(offer, min_survival) for slot, offer in offers.items()}
-        return {slot: choice.proposal(offers[slot], depth) for slot, depth in depths.items() if depth}
+        return {slot: choice.make_proposal(offers[slot], depth) for slot, depth in depths.items() if depth}
 
     def _plan(self, batch: Batch, limits: dict[int, int]) -> dict[int, int]:
         """Return the depths by slot. They depend only on budgets, the link and earlier rounds."""
@@ -205,18 +209,18 @@ class DraftRounds:
         """Return the most drafts that the drafter, the worker and the request's budgets allow."""
         if sequence.lease is None or self._client is None:
             return 0
-        return max(0, min(self.deepest, self._client.depth_limit(sequence.lease), sequence.depth_limit()))
+        return max(0, min(self.max_depth, self._client.depth_limit(sequence.lease), sequence.depth_limit()))
 
     def _is_too_late(self, sequence: Sequence) -> bool:
         """Return whether a request that has had no drafts so far is too near its end to pay for a worker's prefill."""
         if self._client is None or sequence.lease is None or not self._client.is_held_back(sequence.lease):
             return False
-        return sequence.depth_limit() < self.deepest < sequence.counters.target_only_steps
+        return sequence.depth_limit() < self.max_depth < sequence.counters.target_only_steps
 
     def _explain_no_drafts(self, sequence: Sequence, limit: int) -> str:
         """Return the metric's label for why a request without lookup drafts asks no worker either."""
         if limit:
             return "adaptive_depth"
         if sequence.lease is None or self._link is None:
-            return "speculation_off" if sequence.copier is None else "no_copy"
+            return "speculation_off" if sequence.lookup is None else "no_copy"
         return "budget" if self._link.up else "worker_down"

@@ -27,17 +27,17 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
-from dspark.drafters.reach import cached_taps
+from dspark.drafters.draft_window import max_cached_taps
 from dspark.errors import UserError
 from dspark.models.description import Description
-from dspark.models.saved import PIECE, pool_slack
+from dspark.models.saved import TRANSFER_BLOCK, pool_slack
 from dspark.models.segments import Target
 from dspark.process.device_health import is_out_of_memory
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import NothingLeftError, PolicyError
 from dspark.sampling.tickets import ResidualIdentityError
-from dspark.startup.speculative import CopySettings, ResolvedDrafter
+from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
 from dspark_spark.drafting.leases import NS
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
@@ -57,7 +57,7 @@ from dspark_spark.engine.mask_waits import select_with_ready_masks
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
-from dspark_spark.engine.pacing.step_times import PROFILED_TEXT, forward_timer
+from dspark_spark.engine.pacing.pass_times import PROFILED_TEXT, make_forward_timer
 from dspark_spark.engine.prefill import PrefillPlanner
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.scheduler import Scheduler
@@ -98,9 +98,9 @@ class EngineSettings:
     prefix_cache_gib: float | None = None
     """The capacity of the prefix cache's RAM tier, or None for no such tier. `dspark serve` chooses it by the machine.
     """
-    piece: int = PIECE
+    transfer_piece_tokens: int = TRANSFER_BLOCK
     """The number of tokens that a KV transfer copies at a time."""
-    copy_share: float = 0.5
+    transfer_time_share: float = 0.5
     """The time that KV transfers may take between two steps, as a share of a forward pass. One piece is always allowed.
     """
 
@@ -123,7 +123,7 @@ def _configure_cache(settings: EngineSettings, target: Description, drafter_dept
         ram_bytes=int((settings.prefix_cache_gib or 0) * 2**30) if can_offload else 0,
         pool_tokens=settings.kv_cache_tokens,
         max_drafts=max_drafts,
-        piece_tokens=settings.piece,
+        piece_tokens=settings.transfer_piece_tokens,
     )
 
 
@@ -141,7 +141,7 @@ def _max_cached_taps(config: CacheConfig, max_context: int, target: Description,
     """Return the most tokens whose taps the prefix cache can hold, for the slots and the RAM tier together."""
     if not config.enabled:
         return 0
-    per_text = cached_taps(drafter.config, max_context, target.saves_states)
+    per_text = max_cached_taps(drafter.config, max_context, target.saves_states)
     in_slots = config.slots * per_text
     if config.pool_tokens:
         in_slots = min(in_slots, config.pool_tokens)
@@ -168,7 +168,7 @@ class Engine:
         drafter: ResolvedDrafter | None = None,
         link: DraftSource | None = None,
         pass_seconds: Callable[[int], float] | None = None,
-        copies: CopySettings | None = None,
+        lookup_settings: PromptLookupSettings | None = None,
         answers: EarlierAnswers | None = None,
         files: PrefixFiles | None = None,
     ) -> None:
@@ -180,12 +180,12 @@ class Engine:
         self.tokenizer = tokenizer
         self.stopwatch = Stopwatch()
         drafter_depth = drafter.depth if drafter else 0
-        max_drafts = max(drafter_depth, copies.depth if copies else 0)
+        max_drafts = max(drafter_depth, lookup_settings.depth if lookup_settings else 0)
         cache_config = _configure_cache(settings, target, drafter_depth, max_drafts)
 
         # Speculation
         self._answers = answers
-        self._lookup_settings = copies
+        self._lookup_settings = lookup_settings
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
         self._next_pump_s = 0.0
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
@@ -195,7 +195,7 @@ class Engine:
             self.planner = DepthPlanner(
                 drafter_depth,
                 max_batch_tokens,
-                pass_seconds or forward_timer(model, tokenizer.encode(PROFILED_TEXT)),
+                pass_seconds or make_forward_timer(model, tokenizer.encode(PROFILED_TEXT)),
                 in_passes=bool(drafter and drafter.in_passes),
                 even_passes=target.even_passes,
             )
@@ -213,14 +213,14 @@ class Engine:
                 pool=pool_tokens + pool_slack(settings.slots, max_drafts) if pool_tokens else None,
             )
         client = self.contexts.client if self.contexts else None
-        self.rounds = DraftRounds(client, drafter_depth, self.groups, self.planner, copies)
+        self.rounds = DraftRounds(client, drafter_depth, self.groups, self.planner, lookup_settings)
 
         # Caching and scheduling
         self.cache = _make_cache(model, cache_config, tokenizer, self.contexts)
         self.disk_tier = DiskTier(files, model, self.cache, self.contexts) if files else None
         self.scheduler = Scheduler(self.cache, self._on_start, self._on_stop)
         self._transfers = TransferScheduler(
-            self.cache.transfers, self.disk_tier, settings.copy_share, self.scheduler.ready
+            self.cache.transfers, self.disk_tier, settings.transfer_time_share, self.scheduler.ready
         )
         self._prefill = PrefillPlanner(settings.prefill_chunk, target.cuts_anywhere, target.rollback or 0)
 
@@ -252,7 +252,7 @@ class Engine:
         """Whether the engine is `busy`, or has KV transfers left."""
         return self.busy or self._transfers.has_work
 
-    def step(self, events: Iterable[Event], now_ns: int) -> StageOutput:
+    def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
         """Take the events, and run one stage. The time from this call to the next counts as that stage's."""
         self.stopwatch.advance(now_ns / NS)
         self._arrived.extend(events)
@@ -363,7 +363,7 @@ class Engine:
         batch = self.current_step.batch
         try:
             self.current_step.result = self.model.forward(
-                self.cache.rows, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
+                self.cache.kv_cache, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
             )
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error):
@@ -400,7 +400,7 @@ class Engine:
         batch = self.current_step.batch
         if step.asked:
             remaining_s = self.stopwatch.split("link", "drafter", step.drafter_s)
-            if not self.rounds.under_way:  # a worker that wakes on this thread's core drafts before the send returns
+            if not self.rounds.in_flight:  # a worker that wakes on this thread's core drafts before the send returns
                 self.stopwatch.split("send", "drafter", remaining_s)
         laps = self.stopwatch.end()
         if not batch.prefilling:
@@ -413,7 +413,7 @@ class Engine:
         self.groups.record_step(len(batch.decoding), expected_tokens, waited_s, is_typical=is_typical)
         if self.planner is not None and step.outcomes and batch.decoding and self.rounds.backoff.is_timed:
             refused = self.link is not None and "draft_failed" in self.link.discards
-            self.planner.timed(step.make_timing(laps, refused=refused))
+            self.planner.record_timing(step.make_timing(laps, refused=refused))
         if self.rounds.choice is not None and batch.decoding and not batch.prefilling:
             step.report_to(self.rounds.choice, laps, self._tally.target_only, is_paused=self.rounds.backoff.is_paused)
         self._report(laps)
@@ -473,7 +473,7 @@ class Engine:
         sequence = outcome.sequence
         if outcome.proposal is not None:
             depth = len(outcome.proposal.tokens)
-            if self.planner is not None and not outcome.proposal.copied:
+            if self.planner is not None and not outcome.proposal.from_lookup:
                 self.planner.record_acceptance(sequence.slot, sequence.lane, depth, outcome.accepted)
         elif len(sequence.tokens) > sequence.prompt_length:
             sequence.counters.target_only_steps += 1
@@ -488,9 +488,9 @@ class Engine:
         delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token, outcome.logprobs)
         if proposal is not None:
             delivered = min(accepted, len(sequence.tokens) - length_before)  # not those after the end of the text
-            sequence.counters.judged(len(proposal.tokens), delivered, copied=proposal.copied)
-            self._tally.judged(len(proposal.tokens), delivered, copied=proposal.copied)
-            if not proposal.copied and sequence.lease and sequence.lease.worker:
+            sequence.counters.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
+            self._tally.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
+            if not proposal.from_lookup and sequence.lease and sequence.lease.worker:
                 sequence.lease.worker.accepted += delivered
         if isinstance(delta, Delta) and delta.finish_reason is not None:
             if outcome.taps is not None and self.model.description.rollback is not None:
@@ -501,7 +501,7 @@ class Engine:
         self._keep_computed(outcome, length_before, accepted)
         if sequence.checkpoints:
             self.cache.save_checkpoints(sequence, len(sequence.tokens) - length_before)
-        sequence.last_accepted = accepted if proposal and not proposal.copied else None
+        sequence.last_accepted = accepted if proposal and not proposal.from_lookup else None
         _, sink = self.scheduler.running[sequence.request.request_id]
         self._output.outbox.append((sink, delta))
 
@@ -532,8 +532,8 @@ class Engine:
     def _finish(self, sequence: Sequence, end: Delta) -> None:
         """Free everything that the request holds, and tell its client."""
         self._on_stop(sequence)
-        if sequence.copier is not None and end.finish_reason != FINISH_ERROR:
-            sequence.copier.finish()
+        if sequence.lookup is not None and end.finish_reason != FINISH_ERROR:
+            sequence.lookup.finish()
         sink = self.scheduler.release(sequence, keep=end.finish_reason != FINISH_ERROR)  # KV entries may be NaN
         self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 

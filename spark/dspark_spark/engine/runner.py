@@ -29,7 +29,7 @@ writing several steps costs little more than one. And a local worker needs the c
 
 
 class EngineRunner:
-    """Drives the engine `core`. Every public method but `turn` is safe from any thread.
+    """Drives the engine `core`. Every public method but `step` is safe from any thread.
 
     The callbacks in `on_delivered` run in the engine's thread, once the sinks have got all deltas of a step.
     """
@@ -85,7 +85,7 @@ class EngineRunner:
         """Abort a request within one round. Unknown or finished ids are ignored."""
         self._inbox.cancel(request_id)
 
-    def turn(self) -> bool:
+    def step(self) -> bool:
         """Run one engine step. Return False if there was nothing to do, after waiting a moment for a request."""
         core = self.core
         output = self._run_stage(self._inbox.receive(self._busy_wait_s if core.has_work else IDLE_WAIT_S))
@@ -110,7 +110,7 @@ class EngineRunner:
             while not self._stop.is_set():
                 if self.failure is not None:
                     raise self.failure
-                if not self.turn():
+                if not self.step():
                     self._profile_while_idle()
                     self._ping_while_idle()
                     self.on_idle()
@@ -127,8 +127,8 @@ class EngineRunner:
 
     def _ping_while_idle(self) -> None:
         """Use an idle moment to measure the round trip to at most one worker."""
-        for sounding in self.link.soundings if self.link else ():
-            if sounding.take(self._is_idle):
+        for probe in self.link.round_trip_probes if self.link else ():
+            if probe.take(self._is_idle):
                 return
 
     def _is_idle(self) -> bool:
@@ -154,7 +154,7 @@ class EngineRunner:
             self.core.disk_tier.close(flush=self.failure is None)
 
     def _run_stage(self, events: Iterable[Event]) -> StageOutput:
-        return self._keep(self.core.step(events, time.perf_counter_ns()))
+        return self._keep(self.core.run_stage(events, time.perf_counter_ns()))
 
     def _keep(self, output: StageOutput) -> StageOutput:
         if output.outbox:

@@ -63,7 +63,7 @@ class Scheduler:
     def sequences(self) -> list[Sequence]:
         return [sequence for sequence, _ in self.running.values()]
 
-    def place_of(self, session: int) -> tuple[int, int] | None:
+    def locate_session(self, session: int) -> tuple[int, int] | None:
         """Return the slot and the number of committed KV entries of the decoding request with this lease.
 
         This serves a drafter that reads the target's KV cache.
@@ -101,7 +101,7 @@ class Scheduler:
             if self._cache.should_defer(sequence):
                 deferred.append(sequence)
                 continue
-            self._cache.take(sequence)
+            self._cache.allocate(sequence)
             self.running[sequence.request.request_id] = self.waiting.pop(len(deferred))
             self._on_start(sequence)
             sequence.lost_hit = False

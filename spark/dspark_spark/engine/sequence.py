@@ -12,13 +12,13 @@ from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane
 from dspark_proto.native import maker
 from dspark_spark.drafting.leases import DraftLease
-from dspark_spark.engine.api import NO_STATS, Delta, Dictation, GenerateRequest, SamplingParams, SpeculationStats
+from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingParams, SpeculationStats, TokenForcer
 from dspark_spark.engine.lanes import choose_lane
-from dspark_spark.engine.prompt_lookup.copier import Copier, Prediction
+from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, Prediction
 from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
 
 NO_SLOT = -1
@@ -37,16 +37,16 @@ class SequenceCounters:
     forced: int = 0
     verified: list[int] = field(default_factory=list)
     accepted: list[int] = field(default_factory=list)
-    copied: int = 0
-    accepted_copied: int = 0
+    lookup_verified: int = 0
+    lookup_accepted: int = 0
 
-    def judged(self, depth: int, accepted: int, *, copied: bool) -> None:
+    def count_verified(self, depth: int, accepted: int, *, from_lookup: bool) -> None:
         """Record that a proposal of `depth` drafts was verified."""
         self.verified.append(depth)
         self.accepted.append(accepted)
-        if copied:
-            self.copied += depth
-            self.accepted_copied += accepted
+        if from_lookup:
+            self.lookup_verified += depth
+            self.lookup_accepted += accepted
 
 
 @dataclass
@@ -63,7 +63,7 @@ class Sequence:
     context_limit: int
     edits: EditState | None = None
     """The state of the logit edits. It may lag the committed tokens, until `edit_state` updates it."""
-    dictation: Dictation | None = None
+    token_forcer: TokenForcer | None = None
     """The state of the server's forced tokens, after all committed tokens."""
     lane: Lane = Lane.RATIO
     """The acceptance mode, which never changes. In the match mode, random numbers are keyed by position alone."""
@@ -72,7 +72,7 @@ class Sequence:
     round: int = 0
     """The number of the current sampling step, from 1. It keys the random numbers, so no two steps share a key."""
     lease: DraftLease | None = None
-    copier: Copier | None = None
+    lookup: LookupProposer | None = None
     prediction: Prediction | None = None
     last_accepted: int | None = None
     counters: SequenceCounters = field(default_factory=SequenceCounters)
@@ -150,7 +150,7 @@ class Sequence:
 
     def stats(self) -> SpeculationStats:
         counters = self.counters
-        lane = "none" if self.lease is None and self.copier is None else self.lane.name.lower()
+        lane = "none" if self.lease is None and self.lookup is None else self.lane.name.lower()
         return SpeculationStats(
             lane,
             len(counters.verified),
@@ -162,7 +162,7 @@ class Sequence:
             tuple(counters.accepted),
             counters.forced,
             self.prediction.counts() if self.prediction else (0, 0),
-            (counters.copied, counters.accepted_copied),
+            (counters.lookup_verified, counters.lookup_accepted),
         )
 
     def suspend(self) -> None:
@@ -190,8 +190,8 @@ class Sequence:
         if pushed is not None:
             del run[pushed.kept_count :]
         self.tokens += run
-        for committed in run if self.dictation is not None else ():
-            self.dictation = self.dictation and self.dictation.after(committed)
+        for committed in run if self.token_forcer is not None else ():
+            self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
         self.catching_up = len(run) > accepted + 1
         if self.catching_up:
             self.counters.forced += len(run) - accepted - 1
@@ -224,7 +224,7 @@ def new_sequence(
     tokenizer: EngineTokenizer,
     vocab: int,
     max_context: int,
-    lookup_settings: CopySettings | None = None,
+    lookup_settings: PromptLookupSettings | None = None,
     suppressed: Iterable[int] = (),
 ) -> Sequence:
     """Make the sequence of a request. Raises ValueError for one that the endpoint should not have let through."""
@@ -247,15 +247,15 @@ def new_sequence(
         context_limit=max_context,
         lane=choose_lane(request.lane, params.temperature, seeded=params.seed is not None),
         edits=first_edits(request, tokenizer.eos_ids, vocab, suppressed),
-        dictation=params.dictation,
+        token_forcer=params.token_forcer,
         prefill_end=len(prompt),
     )
     if predicted := request.prediction:
         if not 0 <= min(predicted) <= max(predicted) < vocab:
             raise ValueError(f"the prediction has a token id outside the vocabulary of {vocab}")
         sequence.prediction = Prediction(predicted, sequence.tokens, len(prompt))
-    if request.speculate and lookup_settings is not None and (lookup_settings.own_text or predicted):
-        sequence.copier = Copier(lookup_settings, sequence.tokens, len(prompt), sequence.prediction)
+    if request.speculate and lookup_settings is not None and (lookup_settings.searches_request_text or predicted):
+        sequence.lookup = LookupProposer(lookup_settings, sequence.tokens, len(prompt), sequence.prediction)
     sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
     return sequence
 

@@ -28,5 +28,5 @@ class SplitLogits(ABC):
         """Fetch all rows."""
 
     @abstractmethod
-    def judge(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+    def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
         """Return what `acceptance` would decide on whole rows, by slot. Faulty logits give no verdict."""

@@ -22,7 +22,7 @@ from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.acceptance import judge, sample
+from dspark_spark.engine.acceptance import sample, verify_proposal
 from dspark_spark.engine.batch import Batch, width
 from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.engine.pacing.depth import StepTiming
@@ -90,7 +90,7 @@ class Step:
         )
         for outcome in self.outcomes:
             timing.committed_tokens += outcome.accepted
-            if outcome.proposal and outcome.proposal.copied:
+            if outcome.proposal and outcome.proposal.from_lookup:
                 timing.lookup_drafts += len(outcome.proposal.tokens)
                 timing.lookup_accepted += outcome.accepted
         # Failed attempts for an overlong request say nothing about drafting for the others. Late rounds do.
@@ -107,9 +107,9 @@ class Step:
             leases = [request.lease for round_ in self.due for request in round_.asked.values()]
             wait_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
             target_s = laps["verify"] + laps.get("sample", 0.0)
-            choice.timed(leases, wait_s, target_s, self.max_drafted_depth, is_lost=target_only["discarded"] > 0)
+            choice.record_wait(leases, wait_s, target_s, self.max_drafted_depth, is_lost=target_only["discarded"] > 0)
         elif is_paused or target_only["no_lease"]:
-            choice.rules.went_without()
+            choice.rules.record_draftless_step()
 
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""
@@ -133,7 +133,7 @@ class Step:
             result = ForwardResult(cast(Logits, on_device), result.taps)
             self.result = result
         if isinstance(result.logits, SplitLogits):
-            self.verdicts = result.logits.judge(self._list_rounds(), method)
+            self.verdicts = result.logits.verify(self._list_rounds(), method)
 
     def _list_rounds(self) -> list[Round]:
         rounds = []
@@ -164,8 +164,8 @@ class Step:
             elif proposal is None:
                 outcome.token = sample(sequence, np.asarray(logits[rows]))
             else:
-                outcome.accepted, outcome.token = judge(sequence, np.asarray(logits[rows]), proposal, method)
-            dictation = sequence.dictation
+                outcome.accepted, outcome.token = verify_proposal(sequence, np.asarray(logits[rows]), proposal, method)
+            dictation = sequence.token_forcer
             if dictation is not None:
                 outcome.accepted, outcome.token = apply_forced_tokens(
                     dictation, drafts, outcome.accepted, outcome.token

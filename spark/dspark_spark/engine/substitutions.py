@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence as Tokens
 
-from dspark.sampling.grammar import GrammarError, StandIn
-from dspark_spark.engine.api import Dictation
+from dspark.sampling.grammar import GrammarError, SubstitutedToken
+from dspark_spark.engine.api import TokenForcer
 from dspark_spark.engine.sequence import Sequence
 
 
-def apply_forced_tokens(state: Dictation | None, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
+def apply_forced_tokens(state: TokenForcer | None, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
     """End the round at its first forced token. Return how many drafts to commit, and the token after them."""
     for index, chosen in enumerate((*drafts[:accepted], token)):
         if state is None:
             break
-        if (forced := state.instead(chosen)) != chosen:
+        if (forced := state.substitute(chosen)) != chosen:
             return index, forced
         state = state.after(chosen)
     return accepted, token
@@ -35,7 +35,7 @@ def apply_substitution(sequence: Sequence, drafts: Tokens[int], accepted: int, t
         return accepted, token
     for index, chosen in enumerate((*drafts[:accepted], token)):
         grammar = grammar.after(chosen)
-        if isinstance(grammar, StandIn):
+        if isinstance(grammar, SubstitutedToken):
             for draft in drafts[:index]:
                 state = state.after(draft)
             if state.bans(grammar.token):

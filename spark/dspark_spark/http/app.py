@@ -16,11 +16,11 @@ from starlette.routing import Route
 
 from dspark.process.api_keys import KeyFile, key_digests
 from dspark.process.origins import origin_pattern
-from dspark_spark.chat.manner import detect_chat_format
+from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
-from dspark_spark.http.infill.marks import find_gap_marks
+from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
 from dspark_spark.http.openapi import ApiDocs
@@ -45,7 +45,7 @@ def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, s
     adapter = chat_format.adapter
     reasoning_parser = chat_format.reasoning_parser
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
-    fim_tokens = find_gap_marks(tokenizer)
+    fim_tokens = find_fim_tokens(tokenizer)
     completions = CompletionRoutes(engine, tokenizer, metrics, settings, adapter, depth, reasoning_parser, fim_tokens)
     service = ServiceRoutes(engine, tokenizer, metrics, settings, adapter)
     routes = _routes(completions, service)

@@ -18,8 +18,8 @@ from starlette.responses import Response
 from dspark_spark.chat.channels import ChannelReasoningParser, message_grammar
 from dspark_spark.chat.conversation import Conversation, chat_conversation
 from dspark_spark.chat.output_parser import OutputSpec
-from dspark_spark.chat.thinking import ANSWER, Phase, ReasoningParser, Thinking, ThinkingTokens
-from dspark_spark.chat.thought_budget import EFFORT_TOKENS, thought_budget
+from dspark_spark.chat.reasoning import ANSWER, MarkerReasoningParser, Phase, ReasoningParser, RequestReasoning
+from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_budget
 from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
@@ -31,7 +31,7 @@ from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.generation import Generation
-from dspark_spark.http.infill.marks import NO_FIM_TOKENS, FimTokens, fim_prompt_budget
+from dspark_spark.http.infill.fim_tokens import NO_FIM_TOKENS, FimTokens, fim_prompt_budget
 from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.infill.suffix import fim_prompts
@@ -152,7 +152,8 @@ class CompletionRoutes:
         head = self._head("infill-", fields)
         context = self.engine.max_context
         params = replace(
-            self.fim_tokens.ending(await self._params(fields, context)), dictation=fields.within_block(self.fim_tokens)
+            self.fim_tokens.ending(await self._params(fields, context)),
+            token_forcer=fields.within_block(self.fim_tokens),
         )
         prompt, is_cut = await asyncio.to_thread(
             fields.fitted_prompt, self.fim_tokens, fim_prompt_budget(fields, params, context)
@@ -197,7 +198,7 @@ class CompletionRoutes:
         grammar, unenforced = await self._grammar(selection, constraint, reasoning)
         budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
         names = [tool.name for tool in selection.allowed] if selection else []
-        dictation = thought_budget(reasoning, budget, selection is not None and selection.required, names)
+        dictation = make_reasoning_budget(reasoning, budget, selection is not None and selection.required, names)
         output_spec = OutputSpec(reasoning=reasoning, budget=None if constraint else dictation)
         shown = dict(params.shown_tokens)
         if selection is not None:
@@ -214,11 +215,11 @@ class CompletionRoutes:
             shown |= self.adapter.shown_tokens
         shown |= reasoning.parser.special_markers if reasoning else {}
         scope = output_spec.stop_scope if selection or reasoning else None
-        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope, dictation=dictation)
+        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope, token_forcer=dictation)
         return _Job([prompt], params, [*ignored, *unenforced], output_spec)
 
     def _reasoning_limit(
-        self, fields: GenerationFields, conversation: Conversation, reasoning: Thinking | None
+        self, fields: GenerationFields, conversation: Conversation, reasoning: RequestReasoning | None
     ) -> tuple[int | None, list[str]]:
         """Return the reasoning budget in tokens, and the request fields that have no effect."""
         asked = fields.reasoning_token_limit()
@@ -230,7 +231,7 @@ class CompletionRoutes:
             return asked, ignored
         switches = self.adapter.switches
         enable_reasoning = switches.is_enabled(conversation.enable_reasoning, conversation.variables)
-        if enable_reasoning is False and reasoning is not None and reasoning.start.phase is Phase.THOUGHT:
+        if enable_reasoning is False and reasoning is not None and reasoning.start.phase is Phase.REASONING:
             return 0, ignored  # the template has no switch, and opens reasoning regardless
         # A model whose template takes the effort was trained to follow it, and needs no budget.
         if effort in EFFORT_TOKENS and effort not in switches.efforts:
@@ -238,7 +239,7 @@ class CompletionRoutes:
         return None if enable_reasoning and not switches.budget else switches.budget, ignored
 
     async def _grammar(
-        self, selection: ToolSelection | None, constraint: Constraint | None, reasoning: Thinking | None
+        self, selection: ToolSelection | None, constraint: Constraint | None, reasoning: RequestReasoning | None
     ) -> tuple[Grammar | None, Sequence[str]]:
         """Compile the grammar of the whole output, and return it with the schema keywords that it does not enforce."""
         in_header = selection if self.adapter.call_format.in_header else None
@@ -251,12 +252,12 @@ class CompletionRoutes:
             grammar = compiled
             unenforced = compiled.unenforced
         match reasoning:
-            case Thinking(ChannelReasoningParser() as channel_parser, start) if grammar or selection:
+            case RequestReasoning(ChannelReasoningParser() as channel_parser, start) if grammar or selection:
                 grammar, more = await message_grammar(
                     self.engine, channel_parser, start, self.adapter, in_header, grammar
                 )
                 return grammar, (*unenforced, *more)
-            case Thinking(ThinkingTokens() as tag_parser, start) if grammar:
+            case RequestReasoning(MarkerReasoningParser() as tag_parser, start) if grammar:
                 return tag_parser.before(start, grammar), unenforced
         return grammar, unenforced
 
@@ -266,14 +267,14 @@ class CompletionRoutes:
             conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
         return conversation.prompt(self.tokenizer, self.adapter, context, fields.truncate_prompt_tokens is not None)
 
-    def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> Thinking | None:
+    def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> RequestReasoning | None:
         if self.reasoning_parser is None:
             return None
         continued_text = conversation.messages[-1]["content"] if conversation.continues else None
         start = self.reasoning_parser.initial_state(
             prompt, continued_text, constrained, self.adapter.call_format if conversation.selection else None
         )
-        return None if start is ANSWER else Thinking(self.reasoning_parser, start)
+        return None if start is ANSWER else RequestReasoning(self.reasoning_parser, start)
 
     async def _params(self, fields: GenerationFields, default_max_tokens: int) -> SamplingParams:
         """Resolve the sampling parameters. `default_max_tokens` is the route's limit for requests that give none."""

@@ -12,7 +12,7 @@ import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
-from dspark_spark.chat.thinking import ReasoningTokenCounter, Thinking
+from dspark_spark.chat.reasoning import ReasoningTokenCounter, RequestReasoning
 from dspark_spark.engine.api import AsyncEngine, Delta, EngineBusyError, GenerateRequest, SpeculationStats, TokenLogprob
 from dspark_spark.http.meter import RequestMeter
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
@@ -28,7 +28,7 @@ CHOICES_AT_ONCE = 16
 class ChoiceState:
     """The output of one choice so far. `first_at` and `last_at` are the monotonic times of its first and last delta."""
 
-    def __init__(self, index: int, request: GenerateRequest, reasoning: Thinking | None = None) -> None:
+    def __init__(self, index: int, request: GenerateRequest, reasoning: RequestReasoning | None = None) -> None:
         self.index = index
         self.request = request
         self.text: list[str] = []
@@ -101,7 +101,7 @@ class Generation:
         requests: Sequence[GenerateRequest],
         retry_after_s: int,
         record: dict[str, object],
-        reasoning: Thinking | None = None,
+        reasoning: RequestReasoning | None = None,
     ) -> None:
         self.choices = [ChoiceState(index, request, reasoning) for index, request in enumerate(requests)]
         self._record = record

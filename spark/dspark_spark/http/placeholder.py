@@ -14,7 +14,7 @@ from dspark_spark.http.server import make_server
 from dspark_spark.requests.errors import json_response, unavailable
 
 
-class StandIn:
+class PlaceholderServer:
     """A placeholder server, which runs in its own thread from `start` to `stop`.
 
     `what` names the part that is down. If dspark `restarts` it, /health stays 200, since a supervisor need not step in.

@@ -15,7 +15,7 @@ from msgspec import UNSET, UnsetType
 
 from dspark_spark.chat.messages import custom_input
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
-from dspark_spark.chat.thinking import Phase
+from dspark_spark.chat.reasoning import Phase
 from dspark_spark.chat.tools.parser import Call, ToolCallDelta
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http import chunks

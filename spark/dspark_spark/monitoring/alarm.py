@@ -41,7 +41,7 @@ class ZeroAcceptance:
             f"{OTHER_RELEASE}"
         )
 
-    def judged(self, proposals: int, accepted: int) -> None:
+    def record(self, proposals: int, accepted: int) -> None:
         """`proposals` were verified, and the first draft of `accepted` of them was taken."""
         self._rejected_in_a_row = 0 if accepted else self._rejected_in_a_row + proposals
         self._alarms.set(self.NAME, self._reason if self._rejected_in_a_row >= PROPOSALS else None)
@@ -68,7 +68,7 @@ class FadingAcceptance:
         self._proposals = self._accepted = 0
         self._began_s = 0.0
 
-    def judged(self, proposals: int, accepted: int, now_s: float) -> None:
+    def record(self, proposals: int, accepted: int, now_s: float) -> None:
         """Record that `proposals` were verified, of which `accepted` had their first draft accepted."""
         if not self._proposals:
             self._began_s = now_s
@@ -204,9 +204,9 @@ class AlarmRules:
         self._pool.seen(workers, now_s)
         self._paused.tick(now_s)
 
-    def turned(self, proposals: int, accepted: int, target_only: Mapping[str, int], now_s: float) -> None:
+    def record_step(self, proposals: int, accepted: int, target_only: Mapping[str, int], now_s: float) -> None:
         """Record a step that verified `proposals`, of which `accepted` had their first draft accepted."""
         if proposals:
-            self._zero.judged(proposals, accepted)
-            self._fading.judged(proposals, accepted, now_s)
+            self._zero.record(proposals, accepted)
+            self._fading.record(proposals, accepted, now_s)
         self._paused.stepped(proposals, target_only, now_s)

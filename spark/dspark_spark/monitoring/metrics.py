@@ -44,7 +44,7 @@ _RECOVERY_SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0)
 _STAGE_SECONDS = (0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 
 
-class CopyCounts(NamedTuple):
+class LookupCounts(NamedTuple):
     """The verified lookup drafts of a round. `begun` counts the proposals whose first draft was accepted."""
 
     proposals: int = 0
@@ -53,7 +53,7 @@ class CopyCounts(NamedTuple):
     begun: int = 0
 
 
-NO_LOOKUPS = CopyCounts()
+NO_LOOKUPS = LookupCounts()
 
 
 class PrefixCounts(NamedTuple):
@@ -92,7 +92,7 @@ class RoundRecord:
     """The prompt tokens of new requests, of which `prefix_hits` were cached."""
     prefix_hits: int = 0
     preemptions: int = 0
-    copies: CopyCounts = NO_LOOKUPS
+    lookups: LookupCounts = NO_LOOKUPS
 
 
 class WorkerSeries:
@@ -169,13 +169,13 @@ class Metrics:
             self._target_only_steps.labels(reason).inc(count)
         self.record_stages(record.stage_seconds)
         first_accepted = record.accepted_per_position[0] if record.accepted_per_position else 0
-        lookups = record.copies
+        lookups = record.lookups
         if lookups.proposals:
             self._lookup_tokens.inc(lookups.tokens)
             self._accepted_lookup_tokens.inc(lookups.accepted)
         # The alarms are about the drafter: accepted lookup drafts must not hide a broken one.
         proposals = record.verified_drafts - lookups.proposals
-        self.rules.turned(proposals, first_accepted - lookups.begun, record.target_only, time.monotonic())
+        self.rules.record_step(proposals, first_accepted - lookups.begun, record.target_only, time.monotonic())
 
     def record_stages(self, stage_seconds: Mapping[str, float]) -> None:
         """The times of one round."""

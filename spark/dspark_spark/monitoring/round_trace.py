@@ -15,7 +15,7 @@ from dspark_spark.monitoring.metrics import RoundRecord
 
 logger = logging.getLogger(__name__)
 
-TURNS = 1024
+MAX_STEPS = 1024
 _TRACKS = {"rounds": 1, "verifier": 2, "link": 3, "drafter": 4}
 
 
@@ -23,7 +23,7 @@ class RoundTrace:
     """Holds counts and times, never tokens. `add` belongs to the engine's thread; the rest is safe from any."""
 
     def __init__(self) -> None:
-        self._steps: deque[tuple[int, float, RoundRecord]] = deque(maxlen=TURNS)
+        self._steps: deque[tuple[int, float, RoundRecord]] = deque(maxlen=MAX_STEPS)
         self._count = 0
 
     def add(self, record: RoundRecord, end_s: float) -> None:
@@ -38,7 +38,7 @@ class RoundTrace:
             text = ", ".join(f"{name} {value}" for name, value in fields.items())
             logger.debug("round %d: %s", self._count, text, extra=logs.event("round", **fields))
 
-    def latest(self, count: int = TURNS) -> list[dict[str, Any]]:
+    def latest(self, count: int = MAX_STEPS) -> list[dict[str, Any]]:
         """Oldest first. `spans` are (stage, start, duration) in microseconds."""
         return [
             {"number": number, "counts": _counts(record), "spans": _spans(record, end_s)}

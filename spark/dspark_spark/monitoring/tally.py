@@ -13,7 +13,7 @@ from operator import add
 
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.source import DraftSource
-from dspark_spark.monitoring.metrics import NO_LOOKUPS, CopyCounts, Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import NO_LOOKUPS, LookupCounts, Metrics, RoundRecord
 
 
 @dataclass
@@ -33,17 +33,17 @@ class Tally:
     prefix_queries: int = 0
     prefix_hits: int = 0
     preemptions: int = 0
-    copies: CopyCounts = NO_LOOKUPS
+    lookups: LookupCounts = NO_LOOKUPS
 
     def asked(self, depth: int, times: int = 1) -> None:
         """A proposal was asked for."""
         self.drafts += times
         self.drafted += depth * times
 
-    def judged(self, depth: int, accepted: int, *, copied: bool = False, times: int = 1) -> None:
+    def count_verified(self, depth: int, accepted: int, *, from_lookup: bool = False, times: int = 1) -> None:
         """A proposal was verified, and its first `accepted` tokens taken."""
-        for _ in range(times if copied else 0):
-            self.copies = CopyCounts(*map(add, self.copies, (1, depth, accepted, accepted > 0)))
+        for _ in range(times if from_lookup else 0):
+            self.lookups = LookupCounts(*map(add, self.lookups, (1, depth, accepted, accepted > 0)))
         self.verified += depth * times
         if depth > 0:
             self.verified_drafts += times
@@ -67,7 +67,7 @@ class Tally:
             prefix_queries=self.prefix_queries,
             prefix_hits=self.prefix_hits,
             preemptions=self.preemptions,
-            copies=self.copies,
+            lookups=self.lookups,
         )
 
 
@@ -104,9 +104,9 @@ class LinkReporter:
         if workers != self._workers:
             self._workers = workers
             self._metrics.set_pool(workers)
-        for cause, count in link.takeovers.items():
+        for cause, count in link.failovers.items():
             self._metrics.record_failover(cause, count)
         for seconds in link.respeculations:
             self._metrics.record_respeculation(seconds)
-        link.takeovers.clear()
+        link.failovers.clear()
         link.respeculations.clear()

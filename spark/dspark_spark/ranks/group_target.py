@@ -100,7 +100,7 @@ class GroupTarget:
         self._change(NewCache(slots, length, pool))
         return len(self._rank.caches) - 1
 
-    def copy_rows(self, cache: int, source: int, slot: int, count: int, start: int = 0) -> None:
+    def copy_kv(self, cache: int, source: int, slot: int, count: int, start: int = 0) -> None:
         self._change(CopyRows(cache, source, slot, count, start))
 
     def saved_bytes(self, cache: int, count: int) -> int:
@@ -108,10 +108,10 @@ class GroupTarget:
         rank = self._rank
         return rank.group.size * cast(SavingTarget, rank.model).saved_bytes(rank.caches[cache], count)
 
-    def save_rows(self, cache: int, slot: int, count: int, start: int = 0) -> _Saved:
+    def save_kv(self, cache: int, slot: int, count: int, start: int = 0) -> _Saved:
         return self._save(partial(SaveRows, cache, slot, count, start))
 
-    def restore_rows(self, cache: int, saved: _Saved, slot: int, count: int, start: int = 0) -> None:
+    def restore_kv(self, cache: int, saved: _Saved, slot: int, count: int, start: int = 0) -> None:
         self._change(RestoreRows(cache, saved.name, slot, count, start))
 
     def save_state(self, cache: int, slot: int, position: int) -> _Saved:
@@ -171,7 +171,7 @@ class _Rows(SplitLogits):
     def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
         return self._fetch(list(self.rows))
 
-    def judge(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+    def verify(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
         verdicts: dict[int, Verdict | None] = {}
         cases = []
         states = []

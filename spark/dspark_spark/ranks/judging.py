@@ -34,7 +34,9 @@ def judge(rank: Rank, cases: Sequence[Case], states: Sequence[BlockStates] = ())
     owned = [index for index, case in enumerate(cases) if rank.sampler == REQUESTS and not case.is_edited]
     if owned:
         slots = [cases[index].slot for index in owned]
-        outcomes = request_shards.judge(rank.group, slots, lambda place: _verify_locally(rank, cases[owned[place]]))
+        outcomes = request_shards.verify_requests(
+            rank.group, slots, lambda place: _verify_locally(rank, cases[owned[place]])
+        )
         for index, outcome in zip(owned, outcomes, strict=True):
             verdicts[index] = outcome if isinstance(outcome, Verdict) else None
     for index, case in enumerate(cases):

@@ -67,13 +67,13 @@ class Rank:
             case NewCache(slots, length, pool):
                 self.caches.append(self.model.new_cache(slots, length, pool))
             case CopyRows(cache, source, slot, count, start):
-                self.model.copy_rows(self.caches[cache], source, slot, count, start)
+                self.model.copy_kv(self.caches[cache], source, slot, count, start)
             case FreeSlot(cache, slot, keep):
                 self.model.free_slot(self.caches[cache], slot, keep)
             case SaveRows(cache, slot, count, start, name):
-                self.saved[name] = rows.save_rows(self.caches[cache], slot, count, start)
+                self.saved[name] = rows.save_kv(self.caches[cache], slot, count, start)
             case RestoreRows(cache, name, slot, count, start):
-                rows.restore_rows(self.caches[cache], self.saved[name], slot, count, start)
+                rows.restore_kv(self.caches[cache], self.saved[name], slot, count, start)
             case SaveState(cache, slot, position, name):
                 self.saved[name] = states.save_state(self.caches[cache], slot, position)
             case RestoreState(cache, name, slot):
@@ -105,12 +105,12 @@ class Rank:
         if (place := self._local_rows.get(row)) is None:
             return self._shards[row], self._nothing
         logits = self._logits
-        return self._shards[row], logits.whole([place])[0] if isinstance(logits, DeviceLogits) else logits[place]
+        return self._shards[row], logits.fetch_rows([place])[0] if isinstance(logits, DeviceLogits) else logits[place]
 
     def expect(self, rows: Iterable[int]) -> None:
         """The parts of these rows will be read: those on a GPU come in one copy."""
         if isinstance(self._logits, DeviceLogits):
-            self._logits.whole([self._local_rows[row] for row in rows if row in self._local_rows])
+            self._logits.fetch_rows([self._local_rows[row] for row in rows if row in self._local_rows])
 
     def fetch(self, rows: Sequence[int]) -> Logits:
         self.expect(rows)

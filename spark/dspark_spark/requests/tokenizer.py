@@ -51,7 +51,7 @@ class ChatTokenizer(Protocol):
         configured."""
         ...
 
-    def encode_behind(self, mark: str, text: str) -> list[int]:
+    def encode_after(self, mark: str, text: str) -> list[int]:
         """Ids of a control token and of a client's text after it, in which control tokens are text."""
         ...
 

@@ -77,7 +77,7 @@ def test_logits_are_mixed_by_the_rule_and_the_drafters_own_stay(policy):
     chances[[3, 4]] += gains
     assert found["tokens"][: found["count"]].tolist() == [3, 4]
     assert own * np.exp(mixed.logits - logits.max()) == pytest.approx(chances, rel=1e-4)
-    assert 1 / (1 + math.exp(-mixed.belief)) == pytest.approx(chances.max() / (1 + gains.sum()), rel=1e-4)
+    assert 1 / (1 + math.exp(-mixed.confidence_logit)) == pytest.approx(chances.max() / (1 + gains.sum()), rel=1e-4)
     assert np.array_equal(logits, before)
 
 
@@ -85,8 +85,8 @@ def test_a_sure_token_without_a_logit_is_drafted_outright_and_faults_of_the_draf
     recall, ids = taught(*[[1, 2, 3, 4, 5]] * 9), IDS[::2].copy()
     answer, chain, logits = answer_of(recall, [1, 2, 3, 4]), Chain(0, 4, COLD, [4]), np.zeros(len(ids), "f4")
     outright = recall.mixed(answer, chain, Outlook(logits, None), ids)
-    assert (outright.logits, outright.belief, outright.token) == (None, None, 5)
-    assert math.isnan(recall.mixed(answer, chain, Outlook(logits, math.nan), ids).belief)
+    assert (outright.logits, outright.confidence_logit, outright.token) == (None, None, 5)
+    assert math.isnan(recall.mixed(answer, chain, Outlook(logits, math.nan), ids).confidence_logit)
     logits[7] = np.nan
     assert np.isnan(recall.mixed(answer, chain, Outlook(logits, 0.0), ids).logits[7])
 

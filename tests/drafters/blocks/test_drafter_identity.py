@@ -7,7 +7,7 @@ import pytest
 
 from dspark.app.options.settings import ModelOptions, Ranks
 from dspark.app.serving import groups
-from dspark.app.serving.placement import Place
+from dspark.app.serving.placement import RankPlacement
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.handshake_name import handshake_name
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
@@ -80,7 +80,7 @@ def test_ranks_compare_weights_and_not_names(tiny_pair, retrained, tmp_path, mon
         raise Joining(arguments[-1])
 
     def facts(drafter):
-        place = Place(Ranks(), 1, 2, 1, 2, "127.0.0.1", 1)
+        place = RankPlacement(Ranks(), 1, 2, 1, 2, "127.0.0.1", 1)
         settings = WorkerSettings("tcp://127.0.0.1:0", str(tiny_pair.target), declare(drafter, NAMED))
         with pytest.raises(Joining) as joining:
             groups.run_worker(place, ModelOptions(max_context=64), None, settings)

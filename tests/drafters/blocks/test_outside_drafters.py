@@ -15,7 +15,7 @@ from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.drafter_config import from_json, read
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.drafters.kind import DraftPolicy, Loading
+from dspark.drafters.kind import DraftPolicy, LoadSettings
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.lab.fake_cuda import FakeCuda
@@ -214,7 +214,7 @@ def test_a_workers_round_in_graphs_drafts_what_the_host_drafts(case, made, targe
     kind = kind_of(str(directory))
     with FakeCuda():
         for device in ("cpu", "cuda"):
-            loading = Loading(device, "fp32", 5, 48)
+            loading = LoadSettings(device, "fp32", 5, 48)
             spec = kind.read(str(directory), source.config)
             drafting = DraftedRounds(kind.load(directory, source, loading), spec, loading)
             proposals.append(drafting.mixed(4, 5))

@@ -14,7 +14,7 @@ import safetensors.numpy
 from dspark import native
 from dspark.drafters.blocks import dspark_checkpoint, phrases
 from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
-from dspark.drafters.kind import Chain, DraftPolicy, Loading, Outlook
+from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings, Outlook
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import PHRASES
 from dspark.random_models.tiny_pair import write_drafter, write_target
@@ -107,7 +107,7 @@ def test_only_the_followers_logit_changes_and_by_its_lanes_weight(cold, factor, 
     wanted[20] += factor * 2 * (3 / 4) ** 0.5
     outlook = Outlook(*index_of(trusting([5, 6, 20] * 3)).outlook(falling(), array("q", [5]), 1, [6], 0.0, cold=cold))
     np.testing.assert_allclose(outlook.logits, wanted, rtol=1e-6)
-    assert outlook.belief == pytest.approx(believed + np.log1p(min(wanted[20], 16)))
+    assert outlook.confidence_logit == pytest.approx(believed + np.log1p(min(wanted[20], 16)))
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_logits_that_are_no_numbers_pass_through_to_the_check_of_rows(value):
         *index_of(trusting([5, 6, 250] * 3)).outlook(logits.copy(), array("q", [5]), 1, [6], 0.25, cold=True)
     )
     np.testing.assert_array_equal(outlook.logits, logits)
-    assert outlook.belief == 0.25
+    assert outlook.confidence_logit == 0.25
 
 
 def test_logits_of_another_size_never_reach_the_library():
@@ -175,7 +175,7 @@ def test_a_worker_drafts_a_checkpoints_phrase_under_the_same_identity(tmp_path):
     spec = dspark_checkpoint.CheckpointSpec(directory, config)
 
     def drafts(copy):
-        drafter = dspark_checkpoint.load(directory, target, Loading("cpu", "fp32", 1, 32, copy=copy))
+        drafter = dspark_checkpoint.load(directory, target, LoadSettings("cpu", "fp32", 1, 32, favour_repetition=copy))
         drafter.open(0, None)
         drafter.add_tokens(0, 0, [4, 5])
         drafter.add_taps(0, 0, np.zeros((2, config.tap_width), np.uint16))
@@ -200,7 +200,7 @@ def test_a_worker_says_when_it_cannot_use_the_phrases_that_are_there(tmp_path, m
     def said(copy):
         caplog.clear()
         with caplog.at_level("INFO", "dspark.drafters"):
-            dspark_checkpoint.load(directory, target, Loading("cpu", "fp32", 1, 32, copy=copy))
+            dspark_checkpoint.load(directory, target, LoadSettings("cpu", "fp32", 1, 32, favour_repetition=copy))
         return "phrases are left out" in caplog.text and "compiled library" in caplog.text
 
     assert not said(True)

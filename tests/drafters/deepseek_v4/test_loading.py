@@ -165,7 +165,7 @@ def test_a_block_has_5_rows_unless_the_worker_is_told_7(model, tiny_pair):
 
 
 def test_a_worker_without_a_max_context_finds_its_own(model):
-    assert hello(model, length=0).compatibility == hello(model).compatibility
+    assert hello(model, max_context=0).compatibility == hello(model).compatibility
 
 
 def test_plan_takes_taps_and_depth_from_the_drafter(model):

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.startup import speculative
@@ -29,7 +29,7 @@ class Named(NamedTuple):
 
 
 def load(target, slots=3, length=128, dtype="fp32", device="cpu", where=None, **options):
-    loading = Loading(device, dtype, slots, length, 1, **({"stop_below": 0.0} | options))
+    loading = LoadSettings(device, dtype, slots, length, 1, **({"stop_below": 0.0} | options))
     return mtp.load(where or mtp.name_of(str(target)), open_outline(str(target)), loading)
 
 

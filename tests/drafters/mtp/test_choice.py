@@ -14,7 +14,7 @@ from dspark.drafters import draft_model
 from dspark.drafters.blocks.stored_drafter import target_head
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
-from dspark.drafters.mtp.stored import head_of, with_ends
+from dspark.drafters.mtp.stored import head_of, with_shared_matrices
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.hub import hollow_model, hub_api, partial_model
@@ -133,7 +133,7 @@ def test_verifier_worker_and_outline_agree_where_a_wrapper_misstates_its_tie(tmp
     assert source.config.tied_embeddings != has_head
     for outline in (open_outline(str(one)) for one in (target, tmp_path / "outline")):
         assert np.array_equal(target_head(outline).data, wanted.data)
-        assert ("lm_head.weight" in with_ends(head_of(outline), outline)) == has_head
+        assert ("lm_head.weight" in with_shared_matrices(head_of(outline), outline)) == has_head
         assert outline.identity() == source.identity()
 
 
@@ -183,7 +183,7 @@ def test_companions_are_ranked_as_llama_cpp_ranks_them():
 
 
 def assert_same(found, wanted):
-    ours, theirs = (with_ends(head_of(one), one) for one in (found, wanted))
+    ours, theirs = (with_shared_matrices(head_of(one), one) for one in (found, wanted))
     assert ours.keys() == theirs.keys()
     assert all(np.array_equal(ours[name].data, theirs[name].data) for name in theirs)
     assert found.identity() == wanted.identity()

@@ -180,8 +180,8 @@ def test_a_shortlist_has_the_requests_own_pages_and_no_others(dense):
 
 
 def test_only_a_large_vocabulary_is_cut_unasked():
-    assert len(Shortlists(49_152, None).least.ids) == 49_152
-    assert len(Shortlists(248_320, 0).least.ids) == 248_320
+    assert len(Shortlists(49_152, None).minimal.ids) == 49_152
+    assert len(Shortlists(248_320, 0).minimal.ids) == 248_320
     lists = Shortlists(248_320, None)
-    assert lists.least.runs == [range(32_768), range(246_784, 248_320)]
-    assert lists.after([100_000] * RECENT, lists.least).runs[1] == range(99_328, 100_352)
+    assert lists.minimal.runs == [range(32_768), range(246_784, 248_320)]
+    assert lists.after([100_000] * RECENT, lists.minimal).runs[1] == range(99_328, 100_352)

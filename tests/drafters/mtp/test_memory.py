@@ -8,10 +8,10 @@ import pytest
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup, standalone
 from dspark.drafters.mtp import network
-from dspark.drafters.mtp.stored import head_of, with_ends
+from dspark.drafters.mtp.stored import head_of, with_shared_matrices
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import Options
-from dspark.models.engines.footprint import Offload, Part
+from dspark.models.engines.footprint import Offload, OffloadedPart
 from dspark.startup import memory
 from dspark.targets.outline import open_outline
 from tests.startup.large_model import GIB, LLAMA_8B, engine, pair_of
@@ -29,7 +29,7 @@ def planned(dense, monkeypatch, capsys):
         target = engine(LLAMA_8B, machine.device)
         if gpu_gib:  # as llama.cpp has it
             gpus = [Device("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]
-            parts = [Part(n / 33 * target.weight_bytes(), n / 33) for n in range(34)]
+            parts = [OffloadedPart(n / 33 * target.weight_bytes(), n / 33) for n in range(34)]
             own = replace(target.footprint(), on_gpu=False, offload=Offload(gpus, parts))
             target.footprint = lambda: own
         model = model_setup.fit(machine, pair_of(target, head, real.speculative, real.is_named), workers=workers)
@@ -67,12 +67,12 @@ def test_a_head_on_llama_cpps_gpu_leaves_it_fewer_layers(planned):
 )
 def test_a_head_that_nobody_named_is_left_out_where_it_has_no_room(planned, gib, options, has_room):
     plan = planned(gib, **options)
-    assert (plan.pair.drafter is not None, plan.pair.speculative.copies_only) == (has_room, not has_room)
+    assert (plan.pair.drafter is not None, plan.pair.speculative.is_prompt_lookup) == (has_room, not has_room)
     assert ("insist with --drafter mtp" in plan.said) != has_room
     assert planned(gib, '{"method": "mtp"}', **options).pair.drafter
 
 
 def test_the_count_is_that_of_the_tensors_that_a_worker_loads(dense):
     head = head_of(outline := open_outline(str(dense)))
-    stored = sum(one.data.nbytes for one in with_ends(head, outline).values())
+    stored = sum(one.data.nbytes for one in with_shared_matrices(head, outline).values())
     assert network.footprint(head.config, Options(dtype="bf16")).weight_bytes == pytest.approx(stored, rel=0.02)

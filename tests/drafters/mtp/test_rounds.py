@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.errors import UserError
 from dspark.lab.bench import mtp_round
 from dspark.random_models.tiny_pair import write_target_with_head
@@ -113,7 +113,7 @@ def test_the_benchmark_times_a_round_beside_a_row(parts, good, monkeypatch):
     takes(type(parts.model), "forward", lambda model, cache, segments: 8 + 2 * len(segments[0].tokens))
     takes(ChainSampler, "sample", lambda *_: next(drafting_ms))
     takes(DraftSlots, "extend", lambda slots, slot, start, taps: len(taps))
-    loading, outline = Loading("cpu", "packed", 1, 64, 1, stop_below=0.0), open_outline(str(good))
+    loading, outline = LoadSettings("cpu", "packed", 1, 64, 1, stop_below=0.0), open_outline(str(good))
     assert mtp_round.run(parts.model, str(good), outline, loading, 20, 8, PROMPT) == {
         "context": 20,
         "ms, a plain row": 10,

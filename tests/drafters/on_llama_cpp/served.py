@@ -60,7 +60,7 @@ class Served:
             runner.submit(GenerateRequest(name, tuple(prompt), params, speculate, lane, cache_salt=salt), answer.take)
         with patch.object(Sequence, "commit", spy):
             while not all(one.last and one.last.finish_reason for one in answers.values()):
-                runner.turn()
+                runner.step()
         assert [one.last.error for one in answers.values()] == [None] * len(answers)
         return list(answers.values())
 

@@ -83,7 +83,7 @@ def test_only_a_file_of_its_own_is_a_models_drafter(files, tmp_path):
 def test_a_drafter_that_llama_cpp_cannot_load_is_passed_over_unless_it_is_named(files, tmp_path, capsys):
     target, head = shutil.copy(files("step")[0], tmp_path), files("step")[1]
     rewritten(head, tmp_path / head.name, without=[f"blk.{tiny.LAYERS}.nextn.enorm.weight"])
-    assert started(target).pair.speculative.copies_only
+    assert started(target).pair.speculative.is_prompt_lookup
     assert "warning: the target's own mtp drafter is not used, because llama.cpp cannot load" in capsys.readouterr().out
     with pytest.raises(UserError, match=r"nextn\.enorm"):
         started(target, {"method": "mtp"})
@@ -132,7 +132,7 @@ def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, fil
     monkeypatch.setattr(task_files, "assets_folder", lambda name: tmp_path / name)
     target, own = files(name)[0], []
     needs = started(target).pair.drafter.config.needs(open_outline(str(target)))
-    for number, sources in enumerate(task_files.of_pair(target, needs, False)):
+    for number, sources in enumerate(task_files.describe_files(target, needs, False)):
         for file, source in sources.items():
             data, whole = bytearray(file.size), source.read_bytes()
             for piece in file.pieces:

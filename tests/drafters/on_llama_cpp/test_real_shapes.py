@@ -94,19 +94,19 @@ def test_a_companion_that_does_not_arrive_leaves_the_target_served(files, hub, m
     hub.files = {file.name: file.read_bytes() for file in files("gemma")}
     monkeypatch.setattr(companion, "_on_hub", refuse)
     pair = started("org/Tiny:F32").pair
-    assert (pair.speculative.copies_only, pair.drafter, pair.target.located.files.is_whole) == (True, None, True)
+    assert (pair.speculative.is_prompt_lookup, pair.drafter, pair.target.located.files.is_whole) == (True, None, True)
 
 
 def test_verifier_and_worker_that_choose_apart_choose_as_earlier_releases_do(files, monkeypatch):
     """Either may be of 0.4.0, and the worker may lack llama.cpp."""
     target, small = (str(files(name)[0]) for name in ("glm", "dspark"))
     monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
-    monkeypatch.setattr(drafter_choice, "_small_model", lambda model, *_: (model.name, None))
+    monkeypatch.setattr(drafter_choice, "_read_draft_model", lambda model, *_: (model.name, None))
 
     def of_verifier(has_workers):
         return drafter_choice.choose(parse("{}"), target, print, has_workers=has_workers)[0].model
 
-    assert drafter_choice.usual_drafter(target, "--drafter") == of_verifier(True) == small
+    assert drafter_choice.default_drafter(target, "--drafter") == of_verifier(True) == small
     assert of_verifier(None) == f"mtp:{target}"
 
 

@@ -83,7 +83,7 @@ def test_another_scope_gets_no_state():
 
 
 @pytest.mark.parametrize("idle", [True, False], ids=["between rounds", "in the first round"])
-@pytest.mark.parametrize("call", ["copy_rows", "save_state", "restore_state"])
+@pytest.mark.parametrize("call", ["copy_kv", "save_state", "restore_state"])
 def test_a_copy_without_memory_is_a_miss(call, idle):
     drafting, system = Drafting(), message(100)
     setattr(drafting.contexts._model, call, Mock(side_effect=MemoryError))

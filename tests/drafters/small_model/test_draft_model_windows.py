@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from dspark.drafters import draft_model
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.sharded import ShardedModel
 from dspark.models.config import DecoderConfig
@@ -76,6 +76,6 @@ def test_it_works_ahead(tmp_path):
     sizes = {"head_dim": 32, "sliding_window": 9, "max_position_embeddings": 1024}
     folder = write_target(tmp_path, architecture="MistralForCausalLM", **sizes)
     drafters = [
-        draft_model.load(folder, open_target(str(folder)), Loading("cpu", "packed", 1, n, 1)) for n in (99, 900)
+        draft_model.load(folder, open_target(str(folder)), LoadSettings("cpu", "packed", 1, n, 1)) for n in (99, 900)
     ]
     assert [(one.works_ahead, one._contexts._window) for one in drafters] == [(True, 0), (True, 9)]

@@ -37,7 +37,7 @@ class Reciter:
     def new_cache(self, slots, length, pool=None):
         return [[] for _ in range(slots)]
 
-    def copy_rows(self, cache, source, slot, count):
+    def copy_kv(self, cache, source, slot, count):
         cache[slot] = cache[source][:count]
 
     def forward(self, cache, segments, *, logit_rows, tap_layers=()):
@@ -60,7 +60,7 @@ class Reciter:
 class Rounds:
     def __init__(self, target="llama3", own="smollm", stop_below=0.0, room=2000, rollback=None, **how):
         pair = translator(target, own)
-        self.model, self.pieces = Reciter(pair.own, pair.frames.start, **how), pair.target.pieces
+        self.model, self.pieces = Reciter(pair.draft, pair.frames.start, **how), pair.target.pieces
         self.text = list(pair.target.spell(TEXT.encode()))
         model = self.model if rollback is None else StrictStates(self.model, 1, rollback)
         contexts = ModelContexts(model, 3, room, rollback=rollback, eos_ids=rollback and ())

@@ -111,7 +111,7 @@ class VerifierEnd:
         return True
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
-        self.stub.turn(self.other)
+        self.stub.step(self.other)
         sent, self.other.sent = self.other.sent, []
         return sent
 

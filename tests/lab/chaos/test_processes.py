@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, family, process_state, rss_kib
-from dspark.process.signals import left_on_signals
+from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, process_state, process_tree, rss_kib
+from dspark.process.signals import exit_on_signals
 from tests.processes import wait_until
 
 SLEEPER = "print('hello'); print('ready now', flush=True); import time; time.sleep(600)"
@@ -95,21 +95,21 @@ def test_a_family_is_a_process_and_its_descendants(tmp_path: Path) -> None:
     straw = child(tmp_path, code)
     straw.start()
     straw.wait_ready(20)
-    parent, heir = family(straw.pid)
+    parent, heir = process_tree(straw.pid)
     try:
         assert parent == straw.pid
         wait_until(lambda: cpu_seconds(heir) > 0.2, 20)
-        assert family(heir) == [heir]
+        assert process_tree(heir) == [heir]
     finally:
         os.kill(heir, signal.SIGKILL)
         straw.stop()
-    assert (family(parent), cpu_seconds(parent)) == ([parent], 0)
+    assert (process_tree(parent), cpu_seconds(parent)) == ([parent], 0)
 
 
 def test_a_hangup_stays_ignored_under_nohup_and_a_second_signal_is_dropped() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with left_on_signals():
+        with exit_on_signals():
             signal.raise_signal(signal.SIGHUP)
             with pytest.raises(SystemExit, match="143"):
                 signal.raise_signal(signal.SIGTERM)

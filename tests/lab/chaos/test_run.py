@@ -21,7 +21,7 @@ from dspark.lab.chaos.programs import PROGRAMS, Program
 from dspark.lab.chaos.report import as_text
 from dspark.lab.chaos.schedule import Planned
 from dspark.lab.chaos.timeline import read_timeline
-from dspark.lab.proof.target_law import checked_dtype
+from dspark.lab.proof.target_distribution import checked_dtype
 
 KINDS = ("kill", "corrupt", "reset", "stop_proxy")
 

@@ -346,7 +346,7 @@ def test_a_short_tier_2_of_the_other_sources(served: Served) -> None:
 
 
 def test_the_workers_drafts_are_no_evidence_for_copies(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_spark.engine.prompt_lookup.choice.by_gain", lambda offers, plan: {})
+    monkeypatch.setattr("dspark_spark.engine.prompt_lookup.choice.choose_depths_by_gain", lambda offers, plan: {})
     evidence = Evidence()
     with (
         tier2.drafted(served, evidence, "2", "worker", 4),
@@ -364,13 +364,13 @@ def test_a_series_without_drafts_fails(served: Served) -> None:
 
 
 def test_tier_2_sees_cached_rows_that_are_gone(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    take = PrefixCache.take
+    take = PrefixCache.allocate
 
     def forgetful(self: PrefixCache, sequence) -> None:
         take(self, sequence)
-        self._model.free_slot(self.rows, sequence.slot)
+        self._model.free_slot(self.kv_cache, sequence.slot)
 
-    monkeypatch.setattr(PrefixCache, "take", forgetful)
+    monkeypatch.setattr(PrefixCache, "allocate", forgetful)
     evidence = Evidence()
     tier2._cache_facts(served, 1, evidence)
     assert not evidence.facts[0].holds

@@ -12,7 +12,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.packed.cache import PackedCache
-from dspark.models.saved import PIECE
+from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import write_target, write_target_with_head
@@ -64,10 +64,10 @@ def test_pieces_go_into_another_slot_or_cache_between_passes(model):
     state = as_from_a_file(model.save_state(first, 1, hit)) if model.description.saves_states else None
     wanted = run(model, first, 1, hit, 600)
     model.forward(second, [Segment(2, 0, TEXT[::-1])], logit_rows=[])
-    for start in range(0, hit, PIECE):
-        piece = as_from_a_file(model.save_rows(first, 1, min(start + PIECE, 600), start))
-        model.restore_rows(second, piece, 2, min(start + PIECE, hit), start)
-        model.copy_rows(first, 1, 0, min(start + PIECE, hit), start)
+    for start in range(0, hit, TRANSFER_BLOCK):
+        piece = as_from_a_file(model.save_kv(first, 1, min(start + TRANSFER_BLOCK, 600), start))
+        model.restore_kv(second, piece, 2, min(start + TRANSFER_BLOCK, hit), start)
+        model.copy_kv(first, 1, 0, min(start + TRANSFER_BLOCK, hit), start)
         model.forward(second, [Segment(slot, 0, TEXT[7:40]) for slot in (0, 1)], logit_rows=[])
     for cache, slot in ((second, 2), (first, 0)):
         if state:
@@ -78,10 +78,10 @@ def test_pieces_go_into_another_slot_or_cache_between_passes(model):
 def test_a_piece_joins_rows_that_end_in_a_round_of_drafts(model):
     """This happens when the disk tier extends the hit of a chat's last turn, and others have had a pass since."""
     cache = model.new_cache(3, 640)
-    run(model, cache, 0, 0, PIECE - 3)
-    model.forward(cache, [Segment(0, PIECE - 3, TEXT[PIECE - 3 : PIECE + 1])])
+    run(model, cache, 0, 0, TRANSFER_BLOCK - 3)
+    model.forward(cache, [Segment(0, TRANSFER_BLOCK - 3, TEXT[TRANSFER_BLOCK - 3 : TRANSFER_BLOCK + 1])])
     model.forward(cache, [Segment(slot, 0, TEXT[:300], 300) for slot in (1, 2)], logit_rows=[])
-    model.restore_rows(cache, model.save_rows(cache, 1, 300, PIECE), 0, 300, PIECE)
+    model.restore_kv(cache, model.save_kv(cache, 1, 300, TRANSFER_BLOCK), 0, 300, TRANSFER_BLOCK)
     if model.description.saves_states:
         model.restore_state(cache, model.save_state(cache, 1, 300), 0)
     np.testing.assert_allclose(*(run(model, cache, slot, 300, 310) for slot in (0, 2)), rtol=0, atol=0.03)
@@ -90,7 +90,7 @@ def test_a_piece_joins_rows_that_end_in_a_round_of_drafts(model):
 def test_bytes_that_do_not_fit_are_refused(model):
     cache = model.new_cache(2, 640)
     run(model, cache, 0, 0, 300)
-    calls = [(model.save_rows(cache, 0, 256), lambda saved: model.restore_rows(cache, saved, 1, 256))]
+    calls = [(model.save_kv(cache, 0, 256), lambda saved: model.restore_kv(cache, saved, 1, 256))]
     if model.description.saves_states:
         calls.append((model.save_state(cache, 0, 300), lambda saved: model.restore_state(cache, saved, 1)))
     for saved, restore in calls:
@@ -103,7 +103,7 @@ def test_bytes_that_do_not_fit_are_refused(model):
                 restore(wrong)
     for count, start in ((257, 0), (300, 256), (256, 16)):
         with pytest.raises(ValueError, match="positions"):
-            model.restore_rows(cache, calls[0][0], 1, count, start)
+            model.restore_kv(cache, calls[0][0], 1, count, start)
 
 
 def test_a_slot_goes_on_behind_what_it_keeps(model):

@@ -21,7 +21,7 @@ def source(tmp_path_factory):
 def check_copy(model, count):
     cache = model.new_cache(3, 150)
     model.forward(cache, [Segment(2, 0, TOKENS), Segment(1, 0, TOKENS[::-1])])
-    model.copy_rows(cache, 2, 1, count)
+    model.copy_kv(cache, 2, 1, count)
     wanted = model.forward(cache, [Segment(2, count, [7, 8])]).logits.copy()
     model.free_slot(cache, 0)
     model.free_slot(cache, 2)
@@ -47,12 +47,12 @@ def check_saved(model):
     """Restore KV entries into another slot, whole and in part, after the first slot has been overwritten."""
     cache = model.new_cache(3, 150)
     model.forward(cache, [Segment(2, 0, TOKENS)])
-    saved = model.save_rows(cache, 2, 80)
+    saved = model.save_kv(cache, 2, 80)
     for count in (80, 16):
         model.forward(cache, [Segment(2, 0, TOKENS)])
         wanted = model.forward(cache, [Segment(2, count, [7, 8])]).logits.copy()
         model.forward(cache, [Segment(1, 0, TOKENS[::-1]), Segment(2, 0, TOKENS[::-1])])
-        model.restore_rows(cache, saved, 1, count)
+        model.restore_kv(cache, saved, 1, count)
         assert np.array_equal(model.forward(cache, [Segment(1, count, [7, 8])]).logits, wanted)
     return saved, model.saved_bytes(cache, 80)
 

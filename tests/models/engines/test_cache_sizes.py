@@ -61,9 +61,9 @@ def fill(file, name, slots, length):
             model.forward(cache, [Segment(slot, start, range(start, min(start + 256, end)))], logit_rows=[0])
 
     run(0, 0, shared)
-    rows, state = model.save_rows(cache, 0, shared), model.save_state(cache, 0, shared)
+    rows, state = model.save_kv(cache, 0, shared), model.save_state(cache, 0, shared)
     for slot in range(slots):
-        model.restore_rows(cache, rows, slot, shared)
+        model.restore_kv(cache, rows, slot, shared)
         model.restore_state(cache, state, slot)
         run(slot, shared, length)
     del rows, state

@@ -21,7 +21,7 @@ from dspark.app.options.settings import ModelOptions, Ranks
 from dspark.app.serving import model_setup, standalone
 from dspark.app.serving.placement import place
 from dspark.drafters import draft_model
-from dspark.drafters.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
@@ -55,7 +55,7 @@ class Reciter:
     def new_cache(self, slots, length, pool=None):
         return [[] for _ in range(slots)]
 
-    def copy_rows(self, cache, source, slot, count, start=0):
+    def copy_kv(self, cache, source, slot, count, start=0):
         raise AssertionError("it has no prefixes")
 
     def free_slot(self, cache, slot, keep=0):
@@ -218,7 +218,7 @@ def test_a_draft_model_is_never_taken_back_too_far(reciter):
 
 def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
     target = standalone.open_pair(ModelOptions(reciter, dtype="packed"), "{}").outline
-    drafter = draft_model.load(reciter, target, Loading("cpu", "packed", 1, 64))
+    drafter = draft_model.load(reciter, target, LoadSettings("cpu", "packed", 1, 64))
     drafter.open(0, None)
     chain = Chain(0, 8, DraftPolicy(0, 1, Lane.RATIO), [0])
     drafter.begin([chain])
@@ -248,11 +248,11 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
     machine, said = ModelOptions(reciter, dtype="packed"), []
     with pytest.raises(ModelConfigError, match="the engine toy gives no taps: name a draft model"):
         standalone.open_pair(machine, json.dumps({"model": str(tmp_path)}))
-    monkeypatch.setattr("dspark.startup.drafter_choice._usual", lambda *_, **__: (str(tmp_path), None))
+    monkeypatch.setattr("dspark.startup.drafter_choice._find_default_drafter", lambda *_, **__: (str(tmp_path), None))
     with pytest.raises(ModelConfigError, match="gives no taps"):
         standalone.open_pair(machine, "{}", has_workers=True)
     pair = standalone.open_pair(machine, "{}", said.append)
-    assert (pair.drafter, pair.speculative.copies_only, "gives no taps" in said[-1]) == (None, True, True)
+    assert (pair.drafter, pair.speculative.is_prompt_lookup, "gives no taps" in said[-1]) == (None, True, True)
 
 
 def test_without_any_rollback_nothing_is_drafted(reciter, monkeypatch):

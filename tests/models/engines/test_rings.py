@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dspark.models.config import RING_ROWS, DecoderConfig
+from dspark.models.config import RING_SPARE_TOKENS, DecoderConfig
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.packed.target import PackedTarget
@@ -36,7 +36,7 @@ def check_any_calls(model, wanted, slots, steps, same):
             earliest = model.starts(cache, slot).start
             rollbacks = [max(earliest, ends[slot] - 40), earliest] if earliest > 0 else []
             start = dice.choice([ends[slot]] * 4 + rollbacks)
-            count, wrong = dice.choice([1, 2, 9, 60, 300, RING_ROWS + 90]), dice.choice([0, 3, 32])
+            count, wrong = dice.choice([1, 2, 9, 60, 300, RING_SPARE_TOKENS + 90]), dice.choice([0, 3, 32])
             start = start if start + count + wrong <= LENGTH else 0
             segments.append(Segment(slot, start, TEXTS[texts[slot]][start : start + count] + [7] * wrong))
             asked = [dice.randrange(count), count - 1, 0]
@@ -48,18 +48,18 @@ def check_any_calls(model, wanted, slots, steps, same):
         source, slot = dice.sample(range(slots), 2)
         if dice.random() < 0.4 and (count := dice.randint(model.starts(cache, source).start, ends[source])):
             kept.append(
-                (texts[source], count, model.save_rows(cache, source, count), model.save_state(cache, source, count))
+                (texts[source], count, model.save_kv(cache, source, count), model.save_state(cache, source, count))
             )
             if dice.random() < 0.5:
                 texts[slot], count, rows, state = dice.choice(kept)
                 count = count if count > own.window else dice.randint(1, count)
-                model.restore_rows(cache, rows, slot, count)
+                model.restore_kv(cache, rows, slot, count)
             else:
                 texts[slot], _, _, state = kept[-1]
-                model.copy_rows(cache, source, slot, count)
+                model.copy_kv(cache, source, slot, count)
             model.restore_state(cache, state, slot)
             ends[slot] = count
-    assert longest > 2 * own.ring
+    assert longest > 2 * own.ring_positions
     assert len(kept) > 1
 
 
@@ -83,7 +83,7 @@ def test_packed_bits_are_those_without_a_ring(name, kv_bytes, instructions, monk
 
 @pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 def test_a_packed_slot_goes_back_as_far_as_its_ring_reaches_and_a_short_one_has_none():
-    model, ring = packed(SOME), 41 + RING_ROWS
+    model, ring = packed(SOME), 41 + RING_SPARE_TOKENS
     cache, wanted = model.new_cache(1, LENGTH), whole(model, TEXTS[0])
     for end, earliest in ((ring, 1), (ring + 1, 42)):
         model.forward(cache, [Segment(0, 0, TEXTS[0][:end])], logit_rows=[])

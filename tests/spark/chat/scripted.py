@@ -2,7 +2,7 @@
 
 import json
 
-from dspark_spark.engine.api import GrammarError, StandIn
+from dspark_spark.engine.api import GrammarError, SubstitutedToken
 from dspark_spark.requests.tokenizer import spelled
 from tests.spark.http.answers import USER
 
@@ -59,7 +59,7 @@ class Model:
         state = self.engine.requests[-1].params.grammar
         try:
             for token in self.tokenizer.encode(text) if isinstance(text, str) else text:
-                if isinstance(state := state.after(token), StandIn):
+                if isinstance(state := state.after(token), SubstitutedToken):
                     return False
         except GrammarError:
             return False

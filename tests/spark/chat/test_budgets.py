@@ -5,9 +5,9 @@ from functools import cache
 import pytest
 
 from dspark.sampling.guidance import GrammarCompiler
+from dspark_spark.chat.reasoning import RequestReasoning
+from dspark_spark.chat.reasoning_budget import make_reasoning_budget
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
-from dspark_spark.chat.thinking import Thinking
-from dspark_spark.chat.thought_budget import thought_budget
 from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.tokenizer import spelled
 from tests.spark.chat import families
@@ -38,7 +38,7 @@ def committed(state, chosen):
     """The tokens of a text whose model chooses these, whatever it is given instead."""
     tokens = []
     for token in chosen:
-        tokens.append(token if state is None else state.instead(token))
+        tokens.append(token if state is None else state.substitute(token))
         state = state and state.after(tokens[-1])
     return tokens
 
@@ -66,7 +66,7 @@ def enabled(tokens):
 def test_each_api_states_a_budget(endpoint, route, fields, tokens, ignored):
     answer = endpoint.post(f"/v1/{route}", ASKED[route] | fields)
     assert (answer.status_code, answer.headers.get(IGNORED)) == (200, ignored)
-    dictation = endpoint.engine.requests[-1].params.dictation
+    dictation = endpoint.engine.requests[-1].params.token_forcer
     if tokens is None:
         assert dictation is None
     else:
@@ -87,7 +87,7 @@ def test_each_api_states_a_budget(endpoint, route, fields, tokens, ignored):
 def test_only_the_generated_reasoning_counts(endpoint, begun, chosen, text):
     messages = [*USER, {"role": "assistant", "content": begun}] if begun else USER
     endpoint.post("/v1/messages", ASKED["messages"] | {"messages": messages} | enabled(3))
-    assert bytes(committed(endpoint.engine.requests[-1].params.dictation, chosen.encode())).decode() == text
+    assert bytes(committed(endpoint.engine.requests[-1].params.token_forcer, chosen.encode())).decode() == text
 
 
 @pytest.mark.parametrize("value", [-2, 1.5, "9", True])
@@ -99,7 +99,7 @@ def test_a_wrong_budget_is_named(endpoint, value):
 def test_a_model_that_does_not_think_names_the_budget_as_ignored():
     with running_endpoint(EndpointSettings()) as endpoint:
         assert endpoint.chat(thinking_token_budget=4).headers[IGNORED] == "thinking_token_budget"
-        assert endpoint.engine.requests[-1].params.dictation is None
+        assert endpoint.engine.requests[-1].params.token_forcer is None
 
 
 def test_a_required_call_follows_the_closed_reasoning(endpoint):
@@ -107,7 +107,7 @@ def test_a_required_call_follows_the_closed_reasoning(endpoint):
     endpoint.chat(tools=TOOLS, tool_choice="required", thinking_token_budget=2)
     params = endpoint.engine.requests[-1].params
     grammar = params.grammar
-    for token in committed(params.dictation, f"<think>ab.........{call('weather')}".encode()):
+    for token in committed(params.token_forcer, f"<think>ab.........{call('weather')}".encode()):
         grammar = grammar.after(token)
     assert grammar.allowed()[endpoint.tokenizer.eos_ids[0]]
 
@@ -115,7 +115,7 @@ def test_a_required_call_follows_the_closed_reasoning(endpoint):
 def test_gemma_cannot_think_on_within_its_answer():
     tokenizer, opening = family("gemma4"), "<|channel>thought\n"
     marks = detect_reasoning_parser(tokenizer, None)
-    state = thought_budget(Thinking(marks, marks.initial_state((), None, False)), 2, False)
+    state = make_reasoning_budget(RequestReasoning(marks, marks.initial_state((), None, False)), 2, False)
     chosen = tokenizer.encode(f"{opening}12..4{opening}..6")
     assert spelled(tokenizer, committed(state, chosen)).decode() == f"{opening}12\n<channel|>4{opening}\n<channel|>6"
 
@@ -144,7 +144,7 @@ def test_gpt_oss_chooses_any_next_channel_but_that_of_thoughts(gpt_oss, fields, 
     params, ids = gpt_oss.engine.requests[-1].params, gpt_oss.tokenizer.encode
     close, name = ids(f"{families.NEXT}<|channel|>"), ids(channel)
     chosen = ids(f"{ANALYSIS}12") + ids("3") * len(close) + (ids(wanted) * 9)[: len(name)] + ids(" ")
-    tokens, grammar = committed(params.dictation, chosen), params.grammar
+    tokens, grammar = committed(params.token_forcer, chosen), params.grammar
     assert tokens == ids(f"{ANALYSIS}12") + close + name + ids(" ")
     for token in tokens[:-1]:
         grammar = grammar and grammar.after(token)
@@ -152,10 +152,10 @@ def test_gpt_oss_chooses_any_next_channel_but_that_of_thoughts(gpt_oss, fields, 
 
 def test_gpt_oss_is_told_its_effort_and_may_end_its_own_reasoning(gpt_oss):
     gpt_oss.chat(reasoning_effort="low")
-    assert gpt_oss.engine.requests[-1].params.dictation is None
+    assert gpt_oss.engine.requests[-1].params.token_forcer is None
     gpt_oss.chat(thinking_token_budget=2)
     chosen = gpt_oss.tokenizer.encode(families.written("harmony", "1", "words"))
-    assert committed(gpt_oss.engine.requests[-1].params.dictation, chosen) == chosen
+    assert committed(gpt_oss.engine.requests[-1].params.token_forcer, chosen) == chosen
 
 
 @pytest.mark.parametrize(("wanted", "header"), [("self", "user"), ("user", "user"), ("weat", "weat")])
@@ -165,7 +165,7 @@ def test_muse_chooses_any_next_recipient_but_itself(model_of, wanted, header):
     model.ask(thinking_token_budget=2, tools=TOOLS)
     ids = model.tokenizer.encode
     chosen = ids(thought) + ids("3") * len(ids(families.MUSE_NEXT)) + ids(f" to={wanted}")
-    tokens = committed(model.engine.requests[-1].params.dictation, chosen)
+    tokens = committed(model.engine.requests[-1].params.token_forcer, chosen)
     assert spelled(model.tokenizer, tokens).decode() == f"{thought}{families.MUSE_NEXT} to={header}"
     assert model.allows(tokens)
     model.ask(thinking_token_budget=2, tools=TOOLS, tool_choice="required")
@@ -177,4 +177,4 @@ def test_muse_may_still_call_a_function_that_begins_like_self(model_of):
     model.says("</s>")
     model.ask(thinking_token_budget=1, tools=[{"function": {"name": "shell"}}])
     chosen = model.tokenizer.encode(families.written("muse", "1", calls=[("shell", {})]))
-    assert committed(model.engine.requests[-1].params.dictation, chosen) == chosen
+    assert committed(model.engine.requests[-1].params.token_forcer, chosen) == chosen

@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
+from dspark_spark.chat.reasoning import RequestReasoning
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
-from dspark_spark.chat.thinking import Thinking
 from dspark_spark.chat.tools.formats import HERMES
 from dspark_spark.engine.api import GrammarError
 from tests.spark.chat.families import TEMPLATES, tokenizer_of, written
@@ -84,7 +84,7 @@ def test_reasoning_streams_on_after_a_mention_and_is_read_alike_however_it_is_cu
     tokenizer, draw = tokenizer_of(TEMPLATES["qwen3.5"]), random.Random(0)
     tokens = detect_reasoning_parser(tokenizer, None)
     reading = OutputSpec(
-        HERMES, None, Thinking(tokens, tokens.initial_state(tokenizer.encode("<think>"), None, False, HERMES))
+        HERMES, None, RequestReasoning(tokens, tokens.initial_state(tokenizer.encode("<think>"), None, False, HERMES))
     )
     head = '<tool_call>{"name": "f", "arguments": {}}'
     for text in (f"<tool_call>{'.' * 200}", f"{head}</tool_call>\nBut"):

@@ -16,7 +16,7 @@ import pytest
 
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.guidance import GrammarCompiler
-from dspark_spark.chat.manner import detect_chat_format
+from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.messages import plain_call
 from dspark_spark.chat.tools.template_adapter import rendered
 from dspark_spark.http import EndpointSettings

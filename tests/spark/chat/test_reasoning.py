@@ -9,7 +9,7 @@ from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
-from dspark_spark.chat.thinking import Phase, Thinking, ThinkingTokens
+from dspark_spark.chat.reasoning import MarkerReasoningParser, Phase, RequestReasoning
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.anthropic.request import CountRequest
@@ -119,7 +119,7 @@ def model(add):
 @pytest.mark.parametrize("add", ["add_tokens", "add_special_tokens"])
 def test_marks_that_are_tokens_and_tokens_that_cross_a_mark(add):
     tokenizer = model(add)
-    tokens, ids = ThinkingTokens(tokenizer), tokenizer.encode
+    tokens, ids = MarkerReasoningParser(tokenizer), tokenizer.encode
     answer = GrammarCompiler(tokenizer, tokenizer.vocab_size + 3).compile(GrammarSpec("regex", "[ab]"))
     state = tokens.before(tokens.initial_state(ids("hello"), None), answer)
     assert set(state.allowed().nonzero()[0]) == {*ids("a"), *ids("b"), *ids("<think>")}
@@ -131,7 +131,7 @@ def test_marks_that_are_tokens_and_tokens_that_cross_a_mark(add):
 
 def test_the_template_gets_switch_and_earlier_thoughts_and_decides_where_the_text_begins():
     tokenizer = model("add_tokens")
-    tokens, adapter = ThinkingTokens(tokenizer), probe_template(tokenizer)
+    tokens, adapter = MarkerReasoningParser(tokenizer), probe_template(tokenizer)
     said = {"role": "assistant", "content": "b"}
     chat = ChatRequest.model_validate(
         {"messages": [*USER, said | {"reasoning": "a"}, *USER], "reasoning_effort": "low"}
@@ -146,9 +146,13 @@ def test_the_template_gets_switch_and_earlier_thoughts_and_decides_where_the_tex
     prompts = [one.prompt(tokenizer, adapter, 999) for one in conversations]
     assert all("[|hi][a|b][|hi]" in tokenizer.decode(ids) for ids in prompts)
     places = [tokens.initial_state(ids, None) for ids in prompts]
-    assert [place.phase for place in places] == [Phase.THOUGHT, Phase.ANSWER, Phase.START]
-    assert OutputParser(OutputSpec(reasoning=Thinking(tokens, places[0]))).push("a</think>b", True) == ("a", "b", [])
+    assert [place.phase for place in places] == [Phase.REASONING, Phase.ANSWER, Phase.START]
+    assert OutputParser(OutputSpec(reasoning=RequestReasoning(tokens, places[0]))).push("a</think>b", True) == (
+        "a",
+        "b",
+        [],
+    )
     assert [tokens.initial_state(prompts[2], begun).phase for begun in ("<think>a", "a")] == [
-        Phase.THOUGHT,
+        Phase.REASONING,
         Phase.ANSWER,
     ]

@@ -7,8 +7,8 @@ from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.chat.harmony import HarmonyReasoningParser
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
+from dspark_spark.chat.reasoning import RequestReasoning
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser
-from dspark_spark.chat.thinking import Thinking
 from dspark_spark.http import EndpointSettings
 from tests.models.conversations import tokenizer_with_control_tokens
 from tests.spark.chat import families
@@ -50,7 +50,9 @@ def model(template):
 def test_which_text_has_reasoning(template, parser, variables, text, thought):
     tokenizer = model(template)
     tokens = detect_reasoning_parser(tokenizer, parser)
-    thinking = tokens and Thinking(tokens, tokens.initial_state(tokenizer.encode_chat(USER, **variables), None, False))
+    thinking = tokens and RequestReasoning(
+        tokens, tokens.initial_state(tokenizer.encode_chat(USER, **variables), None, False)
+    )
     reader = OutputParser(OutputSpec(reasoning=thinking))
     parts = [*(reader.push(letter, False) for letter in text), reader.push("", True)]
     read = "".join(part.reasoning for part in parts), "".join(part.content for part in parts)

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from dspark.errors import UserError
-from dspark_spark.chat.manner import detect_chat_format
-from dspark_spark.chat.thought_budget import EFFORT_TOKENS
+from dspark_spark.chat.format_detection import detect_chat_format
+from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS
 from tests.spark.chat.families import TEMPLATES, tokenizer_of
 from tests.spark.http.answers import IGNORED, USER
 
@@ -29,7 +29,7 @@ def outcome(model, body, route="chat/completions"):
     model.says("</s>")
     answer = model.endpoint.post(f"/v1/{route}", body if route == "responses" else {"messages": USER} | body)
     assert (answer.status_code, answer.headers.get(IGNORED)) == (200, None), answer.text
-    budget = model.engine.requests[-1].params.dictation
+    budget = model.engine.requests[-1].params.token_forcer
     return model.prompt.endswith("<think>"), budget and budget.tokens_left
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from dspark.drafters.blocks import dspark_checkpoint
-from dspark.drafters.kind import Loading
+from dspark.drafters.kind import LoadSettings
 from dspark.random_models.tiny_pair import write_target_with_head
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
@@ -20,7 +20,7 @@ def block(packed_pair):
         parts,
         model=load_for_serving(source, device="cpu", dtype="packed", threads=1)[0],
         load=lambda slots, length: dspark_checkpoint.load(
-            packed_pair.drafter, source, Loading("cpu", "packed", slots, length, 1)
+            packed_pair.drafter, source, LoadSettings("cpu", "packed", slots, length, 1)
         ),
     )
 

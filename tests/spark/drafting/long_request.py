@@ -14,6 +14,6 @@ def start(rig: Rig, steps: int = 3, **params: Any) -> Reader:
     """A long greedy request that is being drafted for."""
     reader = rig.ask(PROMPT, max_tokens=TOKENS, **params)
     while len(reader.deltas) < steps:
-        rig.engine.turn()
+        rig.engine.step()
     assert rig.link.up
     return reader

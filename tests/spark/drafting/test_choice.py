@@ -8,7 +8,7 @@ import pytest
 
 from dspark_spark.drafting.choice import rules
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
-from dspark_spark.drafting.choice.machines import Joined, Machines
+from dspark_spark.drafting.choice.machines import MemberSync, PairedMachine
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerStatus, WorkerTotals
 from dspark_spark.engine.engine import Engine
@@ -32,8 +32,8 @@ class Served:
         sizes = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, **settings)
         self.core = Engine(parts.model, parts.tokenizer, sizes, parts.drafter, pool, lambda rows: 0.01)
         self.rig = PoolRig(parts, EngineRunner(self.core, Metrics(parts.drafter.depth)), None)
-        self.machines = Machines(pool, self, [], self.joined, self.member_at)
-        self._step, self._now_ns, self.core.step = self.core.step, 0, self.step
+        self.machines = MemberSync(pool, self, [], self.joined, self.member_at)
+        self._step, self._now_ns, self.core.run_stage = self.core.run_stage, 0, self.step
 
     def step(self, events, _real_ns):
         lap, is_far = self.core.stopwatch.lap, self.rows().get("laptop", WorkerStatus("", "away", 0, None)).leases > 0
@@ -50,7 +50,7 @@ class Served:
 
     def joined(self):
         row = WorkerStatus("laptop", "away" if self.is_away else "connecting", 0, None, note="Not yet.")
-        return [Joined(row, None if self.is_away else "laptop")]
+        return [PairedMachine(row, None if self.is_away else "laptop")]
 
     def member_at(self, endpoint):
         self.wires[endpoint] = Wire(self.parts.worker(step_deadline_ms=600_000))
@@ -61,8 +61,8 @@ class Served:
 
     def until(self, condition):
         for _ in range(400):
-            self.machines.look()
-            self.rig.engine.turn()
+            self.machines.sync()
+            self.rig.engine.step()
             CLOCK.advance(0.1)
             if condition():
                 return
@@ -117,16 +117,16 @@ def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_own_drafter(parts, 
 
 
 def test_a_trial_ends_although_each_lost_round_shares_its_turn_with_the_own_drafter():
-    choice, up = DrafterChoice(has_own=True, in_passes=False), {rules.OWN: None, "laptop": None}
+    choice, up = DrafterChoice(has_own=True, in_passes=False), {rules.LOCAL: None, "laptop": None}
     answered = SimpleNamespace(worker=WorkerTotals("own", "own"), steps=2, asked_ns=None)
     unanswered = SimpleNamespace(worker=WorkerTotals("laptop"), steps=1, asked_ns=1)
-    choice.rules.look(0.0, up)
+    choice.rules.update(0.0, up)
     for _ in range(rules.ROUNDS):
         assert choice.rules.trial == "laptop"
-        choice.timed([answered], 0.001, 0.01, 4, is_lost=False)
-        choice.timed([answered, unanswered], 0.3, 0.01, 4, is_lost=True)
-        choice.rules.look(0.0, up)
-    assert (choice.rules.standings["laptop"].verdict, choice.rules.used) == ("aside", {rules.OWN})
+        choice.record_wait([answered], 0.001, 0.01, 4, is_lost=False)
+        choice.record_wait([answered, unanswered], 0.3, 0.01, 4, is_lost=True)
+        choice.rules.update(0.0, up)
+    assert (choice.rules.standings["laptop"].verdict, choice.rules.used) == ("aside", {rules.LOCAL})
 
 
 def test_after_a_farewell_the_own_drafter_starts_at_once_and_each_event_has_one_line(parts, monkeypatch, caplog):

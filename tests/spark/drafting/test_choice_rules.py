@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from dspark_spark.drafting.choice import rules
-from dspark_spark.drafting.choice.rules import OWN, Rules
+from dspark_spark.drafting.choice.rules import LOCAL, Rules
 
 PASS_S, DRAFT_S, LOADING_S = 0.35, 0.015, 4.0
 
@@ -22,8 +22,8 @@ class Server:
     def look(self):
         up = {name: ms if self.pings else None for name, ms in self.links.items()}
         if self.own_from_s is not None and self.now_s >= self.own_from_s:
-            up[OWN] = None
-        self.changes += self.rules.look(self.now_s, up)
+            up[LOCAL] = None
+        self.changes += self.rules.update(self.now_s, up)
         if not self.rules.wants_local:
             self.own_from_s = None
         elif self.own_from_s is None:
@@ -37,7 +37,7 @@ class Server:
                 self.asked.append(name := self.rng.choice(used))
                 wait_s = depth * DRAFT_S * self.slowness.get(name, 1) * self.rng.uniform(0.8, 1.2)
                 wait_s += self.links.get(name, 0) / 1e3 + (0.3 if self.rng.random() < 0.01 else 0.0)
-                self.rules.timed({name}, wait_s, PASS_S * self.rng.uniform(0.85, 1.15), depth, is_lost=False)
+                self.rules.record_wait({name}, wait_s, PASS_S * self.rng.uniform(0.85, 1.15), depth, is_lost=False)
             self.now_s += PASS_S + wait_s
         return self
 
@@ -57,7 +57,7 @@ class Server:
 @pytest.mark.parametrize("seed", range(5))
 def test_an_equal_machine_drafts_first_and_for_good(seed):
     server = Server(seed).kept().rounds(1500)
-    assert (server.asked[0], server.asked.count(OWN), server.starts) == ("far", rules.ROUNDS, 0)
+    assert (server.asked[0], server.asked.count(LOCAL), server.starts) == ("far", rules.ROUNDS, 0)
     assert server.rules.standings["far"].gain == pytest.approx(1, abs=0.06)
 
 
@@ -68,7 +68,7 @@ def test_a_slower_one_is_tried_rarely_and_explained_once(round_trip_ms, slowness
     with caplog.at_level(logging.INFO):
         server.seconds(3600)
     assert server.asked.count("far") == 3 * rules.ROUNDS  # at once, after ten minutes, and twenty more
-    assert (server.rules.used, server.rules.wants_local, server.starts) == ({OWN}, True, 0)
+    assert (server.rules.used, server.rules.wants_local, server.starts) == ({LOCAL}, True, 0)
     (line,) = caplog.messages
     assert line.startswith("far is not used, because with it answers were only 0.")
 
@@ -89,7 +89,7 @@ def test_a_machine_that_was_set_aside_is_tried_soon_once_its_link_is_better():
     server.links["far"], server.slowness["far"] = 10, 3
     assert server.seconds(60).rules.standings["far"].verdict == "aside"
     server.slowness.clear()
-    assert server.seconds(60).rules.used == {OWN}
+    assert server.seconds(60).rules.used == {LOCAL}
     server.kept()
 
 
@@ -100,7 +100,7 @@ def test_the_own_drafter_starts_only_if_the_machine_stays_away():
     assert server.starts == 0
     server.links.clear()
     server.seconds(rules.AWAY_S + LOADING_S + 2)
-    assert (server.starts, server.asked[-1]) == (1, OWN)
+    assert (server.starts, server.asked[-1]) == (1, LOCAL)
     server.seconds(rules.STAY_S).kept()
 
 
@@ -118,7 +118,7 @@ def test_a_machine_that_turns_slow_loses_its_place(pings):
     server = Server(pings=pings).kept().rounds(200)
     server.links["far"] = 100
     server.rounds(150)
-    assert (server.rules.used, server.starts) == ({OWN}, 1)
+    assert (server.rules.used, server.starts) == ({LOCAL}, 1)
 
 
 def test_also_where_drafting_comes_to_rest_after_three_rounds():
@@ -127,8 +127,8 @@ def test_also_where_drafting_comes_to_rest_after_three_rounds():
     for _ in range(2):
         server.rounds(3)
         for _ in range(rules.MAX_DRAFTLESS_STEPS):
-            server.rules.went_without()
-    assert server.rounds(40).rules.used == {OWN}
+            server.rules.record_draftless_step()
+    assert server.rounds(40).rules.used == {LOCAL}
 
 
 def test_of_two_machines_only_the_slow_one_is_set_aside_and_the_own_drafter_stays_ended():

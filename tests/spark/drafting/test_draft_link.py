@@ -120,7 +120,7 @@ def test_a_silent_worker_is_noticed_before_a_long_deadline(parts: Parts, undistu
     reader = start(rig)
     rig.wire.frozen = True
     started = CLOCK.now_s()
-    rig.engine.turn()
+    rig.engine.step()
     assert 0.02 < CLOCK.now_s() - started < 0.06
     assert not rig.link.up
     rig.wire.connected = False
@@ -135,7 +135,7 @@ def test_a_late_round_costs_one_deadline_and_is_not_believed_later(parts: Parts,
     held: list[bytes] = []
     rig.wire.down = lambda frame: held.append(frame) or []  # type: ignore[func-returns-value]
     started = CLOCK.now_s()
-    rig.engine.turn()
+    rig.engine.step()
     assert 0.05 < CLOCK.now_s() - started < 0.08
     assert rig.link.up  # a late slot is not a lost worker
     rig.wire.down = lambda frame: [frame]
@@ -187,7 +187,7 @@ def test_the_links_own_deadline_bounds_the_wait(parts: Parts, undisturbed: list[
     reader = start(rig)
     rig.wire.frozen = True
     started = CLOCK.now_s()
-    rig.engine.turn()
+    rig.engine.step()
     assert 0.04 < CLOCK.now_s() - started < 0.07
     assert rig.link.discards == {}  # taken over into the metrics
     assert rig.labelled("proposal_discards_total") == {"step_deadline": 1}
@@ -324,7 +324,7 @@ def test_a_refusal_by_our_own_side_starts_over_instead_of_ending_the_engine(
 
     with monkeypatch.context() as patch:
         patch.setattr(rig.link._connection, "step", refuse)
-        rig.engine.turn()
+        rig.engine.step()
     assert "planted" in (rig.link.last_error or "")
     rig.finish(reader)
     assert rig.labelled("proposal_discards_total") == {"refused_locally": 1}
@@ -402,7 +402,7 @@ def test_credit_that_was_lost_with_a_frame_comes_back_with_a_new_start(parts: Pa
     reader = rig.ask([3 + i % 90 for i in range(60)], max_tokens=200)
     until = CLOCK.now_s() + 20
     while not rig.link.reconnects and CLOCK.now_s() < until:
-        rig.engine.turn()
+        rig.engine.step()
     assert (hook.hits, rig.link.reconnects) == (1, 1)
     rig.finish(reader)
     assert reader.last.stats.accepted > 0
@@ -444,10 +444,10 @@ def test_a_request_that_needs_no_credit_does_not_end_the_wait_of_one_that_does(p
     long = rig.ask([3 + i % 90 for i in range(60)], max_tokens=180)
     until = CLOCK.now_s() + 20
     while not hook.hits and CLOCK.now_s() < until:
-        rig.engine.turn()
+        rig.engine.step()
     short = rig.ask(PROMPT[:4], max_tokens=200)
     while not rig.link.reconnects and CLOCK.now_s() < until and not short.finish:
-        rig.engine.turn()
+        rig.engine.step()
         CLOCK.advance(0.005)
     assert rig.link.reconnects == 1
     assert any(d.from_draft[0] for d in short.deltas)

@@ -14,7 +14,7 @@ from dspark.drafters.small_model import drafter as small_drafter
 from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
 from dspark.sampling.philox import Keys
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_proto import Lane, MessageType
@@ -152,7 +152,7 @@ def test_every_token_reaches_the_worker_also_after_rounds_without_it(make, monke
     for rest in (1, 3, 20):
         rig.turns(3)
         with monkeypatch.context() as patch:
-            patch.setattr(rig.engine.core.rounds, "deepest", 0)
+            patch.setattr(rig.engine.core.rounds, "max_depth", 0)
             rig.turns(rest)
     rig.finish(reader)
     assert len(same) > 10
@@ -184,7 +184,7 @@ def test_the_prompt_is_taken_in_by_slices_before_the_target_has_computed_it(make
 
 def test_no_prompt_goes_to_a_worker_that_rests(make, monkeypatch):
     rig = build_rig(make(), settings=plain_settings(4, LENGTH, 32, adaptive_depth=True), pass_seconds=float)
-    rig.engine.core.planner.timed = lambda turn: None
+    rig.engine.core.planner.record_timing = lambda turn: None
     rig.answer(PROMPT, max_tokens=4)  # each row costs a whole step, so nothing is planned
     seen = passes(rig.wire.worker, monkeypatch)
     assert rig.answer(LONG, max_tokens=4).finish == "length"
@@ -257,8 +257,8 @@ def test_a_text_longer_than_the_models_context_is_drafted_from_its_end(make):
 
 def test_copies_take_the_rounds_in_which_they_promise_more(make):
     settings = plain_settings(4, LENGTH, 32, adaptive_depth=True)
-    rig = build_rig(make(), settings=settings, copies=CopySettings(), pass_seconds=lambda rows: 1 + rows / 50)
-    rig.engine.core.planner.timed = lambda turn: None  # this machine's times must not decide
+    rig = build_rig(make(), settings=settings, copies=PromptLookupSettings(), pass_seconds=lambda rows: 1 + rows / 50)
+    rig.engine.core.planner.record_timing = lambda turn: None  # this machine's times must not decide
     alone = rig.answer(PROMPT, speculate=False, max_tokens=120)
     wrong = [(token + 1) % 250 for token in alone.ids[60:]]
     reader = rig.answer(PROMPT, max_tokens=120, prediction=(*alone.ids[:60], *wrong))

@@ -296,7 +296,7 @@ def test_a_worker_whose_rounds_keep_timing_out_loses_its_leases_and_rests(
     rig.pool.pump()
     assert rig.states() == ["late", "up"]
     assert rig.leases() == [0, 4]
-    assert rig.pool.takeovers == {"late": 2}
+    assert rig.pool.failovers == {"late": 2}
     end()
     late = rig.ask([9, 9, 9], max_tokens=20)
     rig.finish(late)
@@ -312,13 +312,13 @@ def test_a_resting_worker_is_tried_again_with_growing_pauses(parts: Parts, monke
     rests = []
     for late in (1, 2, 3, 4, 5, 6, 7, 8):
         worker.link.health.late_rounds = late
-        worker.judge(1_000)
+        worker.update_backoff(1_000)
         rests.append(max(0, worker.backoff_until_ns - 1_000) / 1e9)
-        worker.judge(5_000)  # looked at again, with nothing new
+        worker.update_backoff(5_000)  # looked at again, with nothing new
         assert worker.backoff_until_ns in (0, int(rests[-1] * 1e9) + 1_000)
     assert rests == [0, 1, 2, 4, 5, 5, 5, 5]
     worker.link.health.late_rounds = 0  # it answered
-    worker.judge(6_000)
+    worker.update_backoff(6_000)
     assert worker.backoff_until_ns == 0
 
 

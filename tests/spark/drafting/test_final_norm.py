@@ -46,7 +46,7 @@ def test_rounds_without_drafts_leave_no_gap_and_need_no_context_of_their_own(scr
     reader = rig.ask(PROMPT)
     rig.turns(6)
     with monkeypatch.context() as patch:
-        patch.setattr(rig.engine.core.rounds, "deepest", 0)
+        patch.setattr(rig.engine.core.rounds, "max_depth", 0)
         rig.turns(2)
     rig.wire.sent.clear()
     rig.finish(reader)

@@ -28,7 +28,7 @@ def test_an_unexpected_exception_ends_one_link_and_no_other(
 
     setattr(bad, call, broken)
     for _ in range(5):
-        rig.engine.turn()
+        rig.engine.step()
     assert rig.states() == ["connecting", "up"]
     assert bad.closed
     assert "planted" in (rig.pool.last_error or "")
@@ -36,7 +36,7 @@ def test_an_unexpected_exception_ends_one_link_and_no_other(
     assert "memory 0" in said.getMessage()
     delattr(bad, call)
     while rig.states() != ["up", "up"]:
-        rig.engine.turn()
+        rig.engine.step()
     rig.finish(*readers)
     rig.answer(prompts()[0])  # the first of two idle workers drafts for it: the link is as good as new
     check_text(rig, readers, undisturbed)

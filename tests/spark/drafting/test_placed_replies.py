@@ -32,7 +32,7 @@ def endpoint(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
     def serve() -> None:
         while not over.is_set():
-            stub.turn(server)
+            stub.step(server)
 
     thread = threading.Thread(target=serve)
     thread.start()

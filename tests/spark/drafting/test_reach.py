@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from dspark.drafters.reach import with_reach
+from dspark.drafters.draft_window import with_draft_window
 from dspark.errors import UserError
 from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.engines.engine import Options
@@ -23,7 +23,7 @@ TEXT, REACH = random.Random(0).choices(range(3, 200), k=900), 128
 
 
 def served(parts, reach=REACH, length=None, slots=2, files=None, **hello):
-    parts = replace(parts, drafter=replace(parts.drafter, config=with_reach(parts.drafter.config, reach)))
+    parts = replace(parts, drafter=replace(parts.drafter, config=with_draft_window(parts.drafter.config, reach)))
     settings = plain_settings(slots, 1000, prefill_chunk=96, enable_prefix_caching=True, prefix_cache_gib=0.1)
     worker = parts.worker(slots, length or reach or 1000, step_deadline_ms=600_000, **hello)
     return build_rig(parts, worker=worker, settings=settings, files=files)
@@ -91,7 +91,7 @@ def test_a_recurrent_target_goes_on_from_memory_after_a_hit_on_disk_that_brought
 
 def test_the_memory_for_taps_goes_by_the_pool_and_not_by_the_slots(block):
     """A system refuses a mapping that is larger than its memory, however little of it would be written."""
-    parts = replace(block, drafter=replace(block.drafter, config=with_reach(block.drafter.config, 0)))
+    parts = replace(block, drafter=replace(block.drafter, config=with_draft_window(block.drafter.config, 0)))
     rig = build_rig(parts, worker=parts.worker(8, 1000), settings=plain_settings(8, 1000, kv_cache_tokens=1000))
     rig.finish(*(rig.ask(TEXT[start : start + 200], max_tokens=100) for start in range(4)))
     taps = rig.engine.core.contexts.client.taps
@@ -104,7 +104,7 @@ def test_a_worker_that_takes_over_drafts_as_for_a_new_request(request, monkeypat
     fresh, rig = (served(request.getfixturevalue(kind)) for _ in range(2))
     reader = rig.ask(TEXT[:300], max_tokens=300)
     while len(reader.ids) < 90:
-        rig.engine.turn()
+        rig.engine.step()
     rig.wire.replace_worker(rig.parts.worker(2, REACH, step_deadline_ms=600_000))
     drafts, expected = drafts_of(rig, monkeypatch), drafts_of(fresh, monkeypatch)
     rig.finish(reader)
@@ -126,10 +126,10 @@ def test_a_request_that_outgrows_the_worker_keeps_its_drafts(request, kind, bare
 
 
 def test_a_draft_model_with_its_own_reach_drafts_right_behind_a_move(model):
-    rig = served(model, model.drafter.config.reach)
-    reader = rig.ask(TEXT[: model.drafter.config.reach - 30], max_tokens=60)
+    rig = served(model, model.drafter.config.draft_window)
+    reader = rig.ask(TEXT[: model.drafter.config.draft_window - 30], max_tokens=60)
     while not reader.ids:
-        rig.engine.turn()
+        rig.engine.step()
     rig.wire.idle_slices = 0
     rig.finish(reader)
     assert has_no_pause(rig, reader)
@@ -215,14 +215,14 @@ def test_an_mtp_head_is_spared_only_what_it_can_have_kept(head):
 @pytest.mark.parametrize("kind", ["block", "model", "head"])
 def test_a_footprint_is_that_of_the_reach(request, kind):
     spec = request.getfixturevalue(kind).drafter.config
-    whole, short = (with_reach(spec, reach).footprint(Options()) for reach in (0, REACH))
+    whole, short = (with_draft_window(spec, reach).footprint(Options()) for reach in (0, REACH))
     assert (whole.max_context, short.max_context) == (spec.max_context, REACH)
     assert short.slot_bytes - whole.slot_bytes == REACH * spec.tap_width
 
 
 def test_the_reach_is_the_drafter_s_own_unless_one_is_given(sibling_pair, packed_pair):
     def length(pair, **given):
-        return find_drafter(WorkerSettings("", str(pair.target), pair.drafter, length=2000, **given))[3].length
+        return find_drafter(WorkerSettings("", str(pair.target), pair.drafter, max_context=2000, **given))[3].length
 
     assert [length(sibling_pair, draft_reach=reach) for reach in (None, 0, 100)] == [768, 2000, 100]
     assert [length(packed_pair, draft_reach=reach) for reach in (None, 100)] == [2000, 100]

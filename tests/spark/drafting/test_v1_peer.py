@@ -207,7 +207,7 @@ def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
         str(tiny_pair.target),
         tiny_pair.drafter,
         slots=2,
-        length=256,
+        max_context=256,
         threads=1,
         security=Security(psk_file=secret_file),
         allow_v1=True,
@@ -220,7 +220,7 @@ def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
 
     def turn() -> None:
         while not stop.is_set():
-            server.turn(worker, transport, 20)
+            server.run_step(worker, transport, 20)
 
     thread = threading.Thread(target=turn)
     thread.start()

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.drafters.reach import with_reach
+from dspark.drafters.draft_window import with_draft_window
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.weights import address_of
 from dspark_workers import server
@@ -23,7 +23,7 @@ TEXTS = [random.Random(seed).choices(range(3, 200), k=400) for seed in range(SLO
 def served(request, monkeypatch):
     """Gives a rig whose worker is built as `dspark worker` builds it, and that worker's cache."""
     parts = request.getfixturevalue(request.param)
-    parts = replace(parts, drafter=replace(parts.drafter, config=with_reach(parts.drafter.config, 0)))
+    parts = replace(parts, drafter=replace(parts.drafter, config=with_draft_window(parts.drafter.config, 0)))
     where = str(parts.drafter.directory)
     target = {"block": "packed_pair", "model": "sibling_pair"}.get(request.param)
     target = str(request.getfixturevalue(target).target) if target else where.removeprefix("mtp:")
@@ -32,7 +32,7 @@ def served(request, monkeypatch):
     monkeypatch.setattr(server, "STEP_TOKENS", 0)
 
     def build(pool):
-        sizes = {"slots": SLOTS, "length": LENGTH, "kv_cache_tokens": pool, "draft_reach": 0, "stop_below": 0.0}
+        sizes = {"slots": SLOTS, "max_context": LENGTH, "kv_cache_tokens": pool, "draft_reach": 0, "stop_below": 0.0}
         worker = server.build(server.WorkerSettings("ipc://unused", target, where, dtype="packed", threads=1, **sizes))
         cache = caches[-1]
         own = replace(parts, compatibility=worker.parameters.compatibility)

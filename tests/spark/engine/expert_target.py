@@ -11,7 +11,7 @@ import numpy as np
 
 from dspark.models.description import Description
 from dspark.models.segments import ForwardResult
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.events import Submit
@@ -78,8 +78,8 @@ class Served:
     def __init__(self, experts, monkeypatch):
         self.target, self.words = ExpertTarget(experts), Words()
         clock = SimpleNamespace(perf_counter=lambda: self.target.now_s)
-        monkeypatch.setattr("dspark_spark.engine.pacing.step_times.time", clock)
-        self.engine = Engine(self.target, self.words, EngineSettings(), copies=CopySettings())
+        monkeypatch.setattr("dspark_spark.engine.pacing.pass_times.time", clock)
+        self.engine = Engine(self.target, self.words, EngineSettings(), lookup_settings=PromptLookupSettings())
         self.engine.planner.warm_up()
         self.at_start = list(self.target.passes), self.target.now_s
         while self.engine.planner.refine():
@@ -95,7 +95,7 @@ class Served:
             events.append(Submit(GenerateRequest(str(number), prompt, params, speculate), print))
         written = 0
         while events or self.engine.busy:
-            output, events = self.engine.step(events, round(self.target.now_s * 1e9)), []
+            output, events = self.engine.run_stage(events, round(self.target.now_s * 1e9)), []
             written += sum(len(delta.token_ids) for _, delta in output.deltas)
             if self.engine.planner.is_profile_check_due:
                 self.engine.planner.refine()

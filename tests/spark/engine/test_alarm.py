@@ -23,7 +23,7 @@ def value(metrics: Metrics, name: str = "zero_acceptance") -> float:
 def test_an_alarm_is_logged_when_it_is_raised_and_when_it_is_over(caplog: pytest.LogCaptureFixture) -> None:
     rules = Metrics(4).rules
     for accepted in (0, 0, 0, 0, 1, 0):
-        rules.turned(PROPOSALS // 2, accepted, {}, 0)
+        rules.record_step(PROPOSALS // 2, accepted, {}, 0)
     raised, over = caplog.messages
     assert raised.startswith("alarm zero_acceptance: no draft")
     assert "another release than the drafter" in raised
@@ -33,7 +33,7 @@ def test_an_alarm_is_logged_when_it_is_raised_and_when_it_is_over(caplog: pytest
 def test_an_accepted_draft_now_and_then_is_no_alarm(caplog: pytest.LogCaptureFixture) -> None:
     rules = Metrics(4).rules
     for turn in range(1000):
-        rules.turned(1, int(turn % PROPOSALS == 0), {}, 0)
+        rules.record_step(1, int(turn % PROPOSALS == 0), {}, 0)
     assert caplog.messages == []
 
 
@@ -41,7 +41,7 @@ def test_acceptance_that_fades_over_a_day_is_an_alarm_and_a_short_dip_is_none() 
     metrics, raised = Metrics(4), []
     rates = [600] * 60 + [100] * 5 + [600 - minute // 6 for minute in range(1440)] + [480] * 60 + [600] * 30
     for minute, accepted in enumerate(rates):
-        metrics.rules.turned(1000, accepted, {}, 60 * minute)
+        metrics.rules.record_step(1000, accepted, {}, 60 * minute)
         raised.append("fading_acceptance" in metrics.alarms.raised)
     assert 445 <= rates[raised.index(True)] < 450
     assert all(raised[raised.index(True) : -30])
@@ -53,18 +53,18 @@ def test_resting_drafts_name_their_cause(cause: str, expected: int) -> None:
     metrics = Metrics(4)
     for second in range(61):
         assert not metrics.alarms.raised
-        metrics.rules.turned(1, 1, {cause: 20, "discarded": 1}, second)
+        metrics.rules.record_step(1, 1, {cause: 20, "discarded": 1}, second)
     assert value(metrics, "drafts_resting") == expected
     assert (cause in str(metrics.alarms.raised)) == expected
     for second in range(61, 130):
-        metrics.rules.turned(20, 10, {cause: 1}, second)
+        metrics.rules.record_step(20, 10, {cause: 1}, second)
     assert value(metrics, "drafts_resting") == 0
 
 
 def test_drafts_do_not_rest_on_an_idle_server() -> None:
     metrics = Metrics(4)
     for second in (0, 60):
-        metrics.rules.turned(0, 0, {"worker_down": 300}, second)
+        metrics.rules.record_step(0, 0, {"worker_down": 300}, second)
     for second, expected in [(119, 1), (120, 0)]:
         metrics.rules.tick([], second)
         assert value(metrics, "drafts_resting") == expected

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from dspark.sampling.grammar import StandIn, TokenAutomaton
+from dspark.sampling.grammar import SubstitutedToken, TokenAutomaton
 
 
 @dataclass(frozen=True, eq=False)
@@ -12,7 +12,7 @@ class NoOdd(TokenAutomaton):
     """Any token may be chosen, and 2 stands in for an odd one."""
 
     def after(self, token):
-        return StandIn(2, self) if token % 2 else self
+        return SubstitutedToken(2, self) if token % 2 else self
 
 
 @pytest.mark.parametrize("more", [{}, {"temperature": 1.0, "seed": 3, "lane": "match"}], ids=str)

@@ -21,7 +21,7 @@ from dspark_spark.engine.pacing.depth import (
     StepTiming,
 )
 from dspark_spark.engine.pacing.draft_times import DraftTimes
-from dspark_spark.engine.pacing.step_times import PassTimes
+from dspark_spark.engine.pacing.pass_times import PassTimes
 from tests.spark.engine.pass_times import DEPTH, flat, steep
 
 
@@ -111,7 +111,7 @@ def test_so_is_a_draft_model_whose_greedy_drafts_are_cheap_beside_rows(lane, dra
     for _ in range(200):
         made.record_acceptance(0, lane, 8, 2)
     for _ in range(40):
-        made.timed(StepTiming(3, 3, 0.016, 0.0, draft_s, depth=2))
+        made.record_timing(StepTiming(3, 3, 0.016, 0.0, draft_s, depth=2))
     assert made.plan({0: (lane, 8)}, 1) == {0: asked}
 
 
@@ -142,7 +142,7 @@ def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, reques
             made.record_acceptance(slot, lane, depth, min(depth, accepted))
         rows, got = requests + sum(planned.values()), sum(1 + min(depth, accepted) for depth in planned.values())
         asked_s = draft_s if rows > requests else None
-        made.timed(StepTiming(rows, got, expensive(rows) + prefill_s, 0.0, asked_s, prefill_s > 0))
+        made.record_timing(StepTiming(rows, got, expensive(rows) + prefill_s, 0.0, asked_s, prefill_s > 0))
         depths.append(planned[0])
         tokens += got
         seconds += expensive(rows)
@@ -268,7 +268,7 @@ def test_stalls_that_come_again_and_again_do() -> None:
 def test_a_stall_in_sampling_is_forgotten() -> None:
     made = planner(expensive)
     turns(made, 50)
-    made.timed(StepTiming(5, 5, expensive(5), 2.0, 0.001))
+    made.record_timing(StepTiming(5, 5, expensive(5), 2.0, 0.001))
     assert turns(made, 20)[0][-1] == DEPTH
 
 
@@ -349,7 +349,7 @@ def test_chains_are_shorter_where_each_draft_takes_time() -> None:
         made = DepthPlanner(16, 17, flat, in_passes=True)
         for turn in range(16):
             depth = 2 + turn % 5
-            made.timed(StepTiming(1 + depth, 1 + depth, 0.010, 0.0, base_s + each_s * depth, depth=depth))
+            made.record_timing(StepTiming(1 + depth, 1 + depth, 0.010, 0.0, base_s + each_s * depth, depth=depth))
         return made.plan({0: (Lane.GREEDY, 16)}, 1)[0]
 
     assert planned(0.004, 0.0) == 16 > planned(0.0, 0.001) > planned(0.0, 0.004) > 0
@@ -359,7 +359,7 @@ def test_what_copies_gain_does_not_keep_a_useless_drafter_at_work() -> None:
     made = planner(flat, 8)
     for _ in range(40):
         made.begin_step(2, frozenset({Lane.GREEDY}))
-        made.timed(StepTiming(14, 10, 0.010, 0.0, 0.005, depth=4, lookup_drafts=8, lookup_accepted=8))
+        made.record_timing(StepTiming(14, 10, 0.010, 0.0, 0.005, depth=4, lookup_drafts=8, lookup_accepted=8))
     assert not made.begin_step(2, frozenset({Lane.GREEDY}))
 
 

@@ -15,7 +15,7 @@ from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.pacing.depth import (
     DepthPlanner,
 )
-from dspark_spark.engine.pacing.step_times import _profile_sizes
+from dspark_spark.engine.pacing.pass_times import _profile_sizes
 from tests.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
 from tests.spark.engine.pass_times import DEPTH, flat, steep
 
@@ -26,8 +26,8 @@ PROMPT = [3, 14, 15, 92, 65, 35]
 
 def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch, **others) -> Rig:
     """An engine whose clock is `measure`; what its steps really take is left out."""
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: measure)
-    monkeypatch.setattr(DepthPlanner, "timed", lambda *_: None)
+    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: measure)
+    monkeypatch.setattr(DepthPlanner, "record_timing", lambda *_: None)
     settings = replace(build_rig(parts).engine.settings, adaptive_depth=True, **others)
     return build_rig(parts, settings=settings)
 
@@ -213,7 +213,7 @@ def test_the_plan_is_made_before_anything_is_drawn(parts: Parts, monkeypatch: py
     readers = [rig.ask(PROMPT[i:], temperature=1.0, seed=i, max_tokens=30) for i in range(2)]
     turns = 0
     while not all(reader.finish for reader in readers):
-        turns += rig.engine.turn()
+        turns += rig.engine.step()
     rounds = [i for i, event in enumerate(events) if event == "step"]
     assert len(rounds) > 3
     assert all(events[i - 1] == "plan" and events[i + 1] == "record_acceptance" for i in rounds)
@@ -238,7 +238,7 @@ def test_a_slow_model_starts_after_one_sweep_and_is_profiled_further_when_idle(p
 
 
 def test_a_server_that_is_never_idle_makes_the_pass_that_is_due(parts, monkeypatch) -> None:
-    monkeypatch.setattr("dspark_spark.engine.pacing.step_times.MIN_CHECK_INTERVAL_STEPS", 5)
+    monkeypatch.setattr("dspark_spark.engine.pacing.pass_times.MIN_CHECK_INTERVAL_STEPS", 5)
     rig = build_rig(parts, settings=plain_settings(4, 256, adaptive_depth=True), pass_seconds=flat)
     running, ended = [], threading.Event()
     planner, scheduler = rig.engine.core.planner, rig.engine.core.scheduler
@@ -255,14 +255,14 @@ def test_a_server_that_is_never_idle_makes_the_pass_that_is_due(parts, monkeypat
 def test_a_request_that_outgrows_the_worker_s_context_does_not_make_drafting_rest(parts, monkeypatch) -> None:
     monkeypatch.setattr("dspark_spark.drafting.leases.LONG_CONTEXT", 32)
     monkeypatch.setattr("dspark_spark.drafting.leases.LOSS_PAUSE_S", 0.0)
-    timed = DepthPlanner.timed
+    timed = DepthPlanner.record_timing
 
     def with_times(self, turn):
         """A round that fails has cost the worker the whole context again."""
         draft_s = None if turn.draft_s is None else 0.0 if turn.depth else 0.05
         timed(self, replace(turn, verify_s=0.01, sample_s=0.0, draft_s=draft_s))
 
-    monkeypatch.setattr(DepthPlanner, "timed", with_times)
+    monkeypatch.setattr(DepthPlanner, "record_timing", with_times)
     monkeypatch.setattr("dspark_workers.slots.LONGEST_TEXT", 48)  # as a worker of an earlier release, or a peer's
     settings = plain_settings(4, 256, adaptive_depth=True)
     rig = build_rig(parts, settings=settings, pass_seconds=flat)
@@ -281,13 +281,13 @@ def test_a_long_context_is_sent_again_more_rarely() -> None:
 
 def test_a_worker_that_is_always_late_makes_drafting_rest_for_long_prompts_too(parts, monkeypatch) -> None:
     monkeypatch.setattr("dspark_spark.drafting.leases.LONG_CONTEXT", 32)
-    timed = DepthPlanner.timed
+    timed = DepthPlanner.record_timing
 
     def with_times(self, turn):
         CLOCK.advance(0.01)
         timed(self, replace(turn, verify_s=0.01, sample_s=0.0, draft_s=turn.draft_s and 0.2))
 
-    monkeypatch.setattr(DepthPlanner, "timed", with_times)
+    monkeypatch.setattr(DepthPlanner, "record_timing", with_times)
     rig = build_rig(parts, deadline_ms=200, settings=plain_settings(4, 256, adaptive_depth=True), pass_seconds=flat)
     rig.wire.down = lambda frame: [] if type_of(frame).name in ("ROW", "COMPLETION") else [frame]
     for _ in range(8):

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dspark.startup.speculative import CopySettings
-from dspark_spark.chat.thinking import Phase, Place, Thinking, ThinkingTokens
-from dspark_spark.chat.thought_budget import thought_budget
+from dspark.startup.speculative import PromptLookupSettings
+from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phase, RequestReasoning
+from dspark_spark.chat.reasoning_budget import make_reasoning_budget
 from tests.rig import build_rig
 
 pytestmark = pytest.mark.on_packed
@@ -14,17 +14,17 @@ SAMPLING = [{}, {"temperature": 1.0, "seed": 7, "lane": "match"}, {"logprobs": 1
 
 @pytest.fixture(scope="module")
 def in_thought(parts):
-    return Thinking(ThinkingTokens(parts.tokenizer), Place(Phase.THOUGHT))
+    return RequestReasoning(MarkerReasoningParser(parts.tokenizer), MarkerState(Phase.REASONING))
 
 
 @pytest.mark.parametrize("sampling", SAMPLING, ids=["greedy", "seeded", "edited"])
 def test_the_text_is_the_same_with_and_without_drafts(parts, in_thought, sampling):
     """The prediction is the text without a budget, so its drafts are accepted up to the budget and beyond."""
-    rig, close = build_rig(parts, copies=CopySettings()), parts.tokenizer.encode(CLOSE)
+    rig, close = build_rig(parts, copies=PromptLookupSettings()), parts.tokenizer.encode(CLOSE)
     free = rig.answer(PROMPT, speculate=False, **sampling).ids
     cut_within_a_run = 0
     for budget in (0, 6, 7, 9):
-        asked = sampling | {"dictation": thought_budget(in_thought, budget, False)}
+        asked = sampling | {"token_forcer": make_reasoning_budget(in_thought, budget, False)}
         plain = rig.answer(PROMPT, speculate=False, **asked)
         assert plain.ids[: budget + len(close)] == free[:budget] + close
         readers = [rig.answer(PROMPT, prediction=tuple(guess), **asked) for guess in ((), free, plain.ids)]
@@ -42,6 +42,8 @@ def scored(reader):
 
 
 def test_no_ban_keeps_a_thought_open(rig, in_thought):
-    dictation, close = thought_budget(in_thought, 2, False), rig.parts.tokenizer.encode(CLOSE)
-    reader = rig.answer(PROMPT, temperature=1.0, allowed_token_ids=(9,), dictation=dictation, max_tokens=4 + len(close))
+    dictation, close = make_reasoning_budget(in_thought, 2, False), rig.parts.tokenizer.encode(CLOSE)
+    reader = rig.answer(
+        PROMPT, temperature=1.0, allowed_token_ids=(9,), token_forcer=dictation, max_tokens=4 + len(close)
+    )
     assert reader.ids == [9, 9, *close, 9, 9]

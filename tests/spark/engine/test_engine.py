@@ -45,7 +45,7 @@ def alone(parts: Parts, prompt: Sequence[int], **params: Any) -> Reader:
     values: dict[str, Any] = {"temperature": 0.0, "max_tokens": 24, "ignore_eos": True, **params}
     engine.submit(GenerateRequest("only", tuple(prompt), SamplingParams(**values)), reader.deltas.append)
     while not reader.finish:
-        engine.turn()
+        engine.step()
     return reader
 
 
@@ -68,7 +68,7 @@ def test_a_prompt_longer_than_the_chunk_is_prefilled_in_pieces(rig: Rig, parts: 
     before = rig.total("round_stage_seconds_count")
     reader = rig.ask(prompt, max_tokens=8)
     while not reader.deltas:
-        rig.engine.turn()
+        rig.engine.step()
     assert rig.metrics()['dspark:round_stage_seconds_count{stage="verify"}'] - before == 5
     rig.finish(reader)
     assert reader.ids == alone(parts, prompt, max_tokens=8).ids
@@ -78,11 +78,11 @@ def test_a_prompt_longer_than_the_chunk_is_prefilled_in_pieces(rig: Rig, parts: 
 def test_prefill_and_decode_share_a_turn(rig: Rig) -> None:
     first = rig.ask(PROMPT, max_tokens=100)
     while len(first.deltas) < 2:
-        rig.engine.turn()
+        rig.engine.step()
     second = rig.ask([(5 * i) % 256 for i in range(120)], max_tokens=4)
     before = len(first.deltas)
     while not second.deltas:
-        rig.engine.turn()
+        rig.engine.step()
     assert len(first.deltas) - before >= 4  # it kept its pace: one delta a turn while the other was prefilled
     rig.finish(first, second)
     rig.check_idle()
@@ -91,7 +91,7 @@ def test_prefill_and_decode_share_a_turn(rig: Rig) -> None:
 def test_more_requests_than_slots_wait_for_their_turn_and_reuse_slots(rig: Rig, parts: Parts) -> None:
     prompts = [[(i * 31 + j) % 256 for j in range(3 + 5 * i)] for i in range(8)]
     readers = [rig.ask(p, max_tokens=6 + 3 * i) for i, p in enumerate(prompts)]
-    rig.engine.turn()
+    rig.engine.step()
     assert len(rig.engine.core.scheduler.running) == 4
     rig.finish(*readers)
     for i, (prompt, reader) in enumerate(zip(prompts, readers, strict=True)):
@@ -342,7 +342,7 @@ def test_cancel_in_every_phase(rig: Rig) -> None:
     assert not waiting.deltas
     for name in ("waiting", "prefill", "r1", "never heard of"):
         rig.engine.cancel(name)
-    rig.engine.turn()
+    rig.engine.step()
     assert [r.finish for r in (waiting, long, running[0])] == ["abort"] * 3
     assert running[0].last.stats.verified > 0
     length = len(running[0].deltas)
@@ -356,7 +356,7 @@ def test_cancel_in_every_phase(rig: Rig) -> None:
 def test_a_cancellation_right_after_its_request_is_not_lost(rig: Rig) -> None:
     reader = rig.ask(PROMPT, name="short-lived")
     rig.engine.cancel("short-lived")
-    rig.engine.turn()
+    rig.engine.step()
     assert reader.finish == "abort"
     assert not reader.ids
 
@@ -365,7 +365,7 @@ def test_a_full_queue_refuses_and_recovers(rig: Rig) -> None:
     readers = [rig.ask(PROMPT, max_tokens=3) for _ in range(8)]  # 4 slots, 4 waiting
     with pytest.raises(EngineBusyError, match="8 requests"):
         rig.ask(PROMPT)
-    rig.engine.turn()
+    rig.engine.step()
     with pytest.raises(EngineBusyError):
         rig.ask(PROMPT)  # admitted ones still count
     rig.finish(*readers)
@@ -408,7 +408,7 @@ class Crash(Exception):
 def test_when_the_engine_dies_everybody_hears_of_it(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     readers = [rig.ask(PROMPT, max_tokens=200) for _ in range(6)]
     turns = 0
-    turn = rig.engine.turn
+    turn = rig.engine.step
 
     def fail_later() -> bool:
         nonlocal turns
@@ -417,7 +417,7 @@ def test_when_the_engine_dies_everybody_hears_of_it(rig: Rig, monkeypatch: pytes
             raise Crash("out of luck")
         return turn()
 
-    monkeypatch.setattr(rig.engine, "turn", fail_later)
+    monkeypatch.setattr(rig.engine, "step", fail_later)
     rig.engine.start()
     assert rig.engine._thread is not None
     rig.engine._thread.join(20)

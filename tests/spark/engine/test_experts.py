@@ -10,7 +10,7 @@ import pytest
 from dspark.lab.bench.perplexity import OWN_TEXT
 from dspark.sampling.stopping_rules import EarlyStop, Load
 from dspark.training.code_prompts import EDITS
-from dspark_spark.engine.pacing.step_times import PROFILED_ROWS
+from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 from tests.spark.engine.expert_target import STEP_S, Served
 
 
@@ -43,7 +43,7 @@ def edits(served):
 
 def test_the_profile_finds_what_rows_of_real_text_cost(served):
     text, curve = served.words.encode(OWN_TEXT.read_text("utf-8")), served.engine.planner.curve(1)
-    for rows in (1, 2, 4, 8, PROFILED_ROWS):
+    for rows in (1, 2, 4, 8, MAX_PROFILED_TOKENS):
         passes = [served.target.seconds([(0, token) for token in text[at : at + rows]]) for at in range(50)]
         assert curve.seconds(rows) == pytest.approx(sum(passes) / len(passes), rel=0.15)
     assert served.engine.planner.is_verification_expensive(1)

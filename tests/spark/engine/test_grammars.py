@@ -12,7 +12,7 @@ from dspark.sampling.grammar import GrammarError, GrammarSpec, TokenAutomaton
 from dspark.sampling.guidance import LONGEST_SOURCE, GrammarCompiler
 from dspark.sampling.processors import NothingLeftError
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.acceptance import judge, sample
+from dspark_spark.engine.acceptance import sample, verify_proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.engine.pacing.early_stop import within_grammar
@@ -69,7 +69,7 @@ def test_a_grammar_begins_ends_and_terminates_inside_accepted_runs(lane, method,
     while not sequence.text.finished:
         rest = script[len(sequence.tokens) - 1 :]
         proposal = within_grammar(sequence, proposal_of(rest[:depth]))
-        verdict = judge(sequence, rows_for(rest[: len(proposal.tokens) + 1]), proposal, method)
+        verdict = verify_proposal(sequence, rows_for(rest[: len(proposal.tokens) + 1]), proposal, method)
         delta = sequence.commit(proposal.tokens, *verdict)
         deltas.append(delta() if callable(delta) else delta)
     assert (sequence.tokens[1:], deltas[-1].finish_reason) == (script[:9], "stop")
@@ -85,8 +85,8 @@ def test_a_dead_end_fails_a_request_only_once_the_text_has_reached_it(lane, meth
     sequence = sequence_of(TokenAutomaton([{5: 1, 6: 0}, {}], VOCAB), lane)
     unlikely = rows_for([6, 6, 6])
     unlikely[0, 5] = 80
-    assert judge(sequence, unlikely, proposal_of([5, 0]), method) == (0, 6)
-    verdict = judge(sequence, rows_for([6, 5, 0, 0]), proposal_of([6, 5, 0]), method)
+    assert verify_proposal(sequence, unlikely, proposal_of([5, 0]), method) == (0, 6)
+    verdict = verify_proposal(sequence, rows_for([6, 5, 0, 0]), proposal_of([6, 5, 0]), method)
     assert sequence.commit([6, 5, 0], *verdict)().token_ids == (6, 5)
     with pytest.raises(NothingLeftError):
         sample(sequence, rows_for([0]))

@@ -48,7 +48,7 @@ def test_two_groups_are_tried_and_kept_where_they_are_faster() -> None:
     used = machine.turns(WINDOW_CYCLES + 2 * (WINDOW_CYCLES + 1))
     assert used[:WINDOW_CYCLES] == [1] * WINDOW_CYCLES
     assert set(used[WINDOW_CYCLES:]) == {2}
-    assert machine.choice.settled(8) == 2
+    assert machine.choice.preferred_groups(8) == 2
     assert machine.turns(MIN_INTERVAL_CYCLES) == [2] * MIN_INTERVAL_CYCLES
 
 
@@ -56,7 +56,7 @@ def test_two_groups_are_tried_and_kept_where_they_are_faster() -> None:
 def test_one_group_stays_where_two_are_not_better_by_the_margin(share: float) -> None:
     machine = Machine(faster(share))
     used = machine.turns(2000)
-    assert machine.choice.settled(8) == 1
+    assert machine.choice.preferred_groups(8) == 1
     assert 0 < used.count(2) < 200
 
 
@@ -75,13 +75,13 @@ def test_a_clear_loss_ends_a_trial_at_once_and_pauses_double() -> None:
 def test_the_choice_follows_the_link() -> None:
     machine = Machine(faster(0.7))
     machine.turns(100)
-    assert machine.choice.settled(8) == 2
+    assert machine.choice.preferred_groups(8) == 2
     machine.cost = faster(0.99)  # hardly better any more, but not worse
     machine.turns(60 + 4 * MAX_INTERVAL_CYCLES)
-    assert machine.choice.settled(8) == 2
+    assert machine.choice.preferred_groups(8) == 2
     machine.cost = faster(1.05)
     machine.turns(4 * MAX_INTERVAL_CYCLES)
-    assert machine.choice.settled(8) == 1
+    assert machine.choice.preferred_groups(8) == 1
 
 
 def test_where_nothing_is_waited_for_nothing_is_tried() -> None:
@@ -101,7 +101,7 @@ def test_sizes_are_compared_with_themselves() -> None:
     used = []
     for i in range(4000):
         used.append(machine.turn(4 + 2 * (i // 9 % 2)))  # 4 and 6 requests, of one range
-    assert machine.choice.settled(4) == machine.choice.settled(6) == 1
+    assert machine.choice.preferred_groups(4) == machine.choice.preferred_groups(6) == 1
     assert used.count(2) / len(used) < 0.05
 
 
@@ -109,7 +109,7 @@ def test_ranges_of_sizes_choose_for_themselves() -> None:
     machine = Machine(lambda groups, requests: 1.0 if groups == 1 else (0.7 if requests >= 8 else 1.4))
     for requests in (2, 8, 2, 8):
         machine.turns(60, requests)
-    assert [machine.choice.settled(n) for n in (1, 2, 3, 8, 15)] == [1, 1, 1, 2, 2]
+    assert [machine.choice.preferred_groups(n) for n in (1, 2, 3, 8, 15)] == [1, 1, 1, 2, 2]
 
 
 def test_a_trial_among_sizes_that_nobody_knows_ends() -> None:
@@ -128,11 +128,11 @@ def test_turns_with_prefill_or_after_a_change_are_left_out() -> None:
     machine = Machine(faster(0.8))
     for i in range(400):
         machine.turn(8, usual=bool(i % 3), extra=0.0 if i % 3 else 50.0)  # every third turn computes a prompt
-    assert machine.choice.settled(8) == 1  # no two turns of two groups in a row could be compared
+    assert machine.choice.preferred_groups(8) == 1  # no two turns of two groups in a row could be compared
     spikes = Machine(faster(0.8))
     for i in range(400):
         spikes.turn(8, usual=bool(i % 5), extra=0.0 if i % 5 else 50.0)
-    assert spikes.choice.settled(8) == 2
+    assert spikes.choice.preferred_groups(8) == 2
 
 
 def test_single_and_undrafted_requests_are_one_group() -> None:
@@ -146,7 +146,7 @@ def test_single_and_undrafted_requests_are_one_group() -> None:
 def test_forgetting_starts_over() -> None:
     machine = Machine(faster(0.8))
     machine.turns(60)
-    assert machine.choice.settled(8) == 2
+    assert machine.choice.preferred_groups(8) == 2
     machine.choice.forget()
-    assert machine.choice.settled(8) == 1
+    assert machine.choice.preferred_groups(8) == 1
     assert machine.turns(WINDOW_CYCLES) == [1] * WINDOW_CYCLES

@@ -56,7 +56,7 @@ def without_a_drafter(parts: Parts, lane: str, **options: Any) -> list[int]:
     reader = Reader()
     alone.submit(request("only", lane, **options), reader.deltas.append)
     while not reader.finish:
-        alone.turn()
+        alone.step()
     return reader.ids
 
 

@@ -19,7 +19,7 @@ from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine import acceptance
-from dspark_spark.engine.acceptance import argmax, judge, sample
+from dspark_spark.engine.acceptance import argmax, sample, verify_proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence, first_edits, sampling_policy
 from dspark_spark.engine.text import TextStream
@@ -156,7 +156,7 @@ def test_rounds_equal_the_oracle(case: str, temperature: float, truncated: bool,
             text = tuple(sequence.tokens[len(PROMPT) :])
             logits = quarters(rng, 4)
             proposal = propose(rng, sequence, logits[:3], temperature == 0)
-            accepted, token = judge(sequence, logits, proposal, method)
+            accepted, token = verify_proposal(sequence, logits, proposal, method)
             assert (accepted, token) == wanted(sequence, logits, proposal, text, rules, method)
             assert sequence.tokens[len(PROMPT) :] == list(text)
             sequence.commit(proposal.tokens, accepted, token)
@@ -198,7 +198,7 @@ def test_match_lane_text_does_not_depend_on_drafts(case: str) -> None:
             # Good drafts, so that whole blocks are accepted too: the answer itself, with a wrong token now and then.
             drafts = [t if rng.random() < 0.8 else int(rng.integers(VOCAB)) for t in plain[len(text) :][:depth]]
             logits = np.stack([row([*text, *drafts[:i]]) for i in range(len(drafts) + 1)])
-            accepted, token = judge(sequence, logits, Proposal(drafts, []))
+            accepted, token = verify_proposal(sequence, logits, Proposal(drafts, []))
             sequence.commit(drafts, accepted, token)
             longest.append(accepted)
         return sequence.tokens[:40]
@@ -216,8 +216,8 @@ def test_a_draft_that_is_not_kept_leaves_no_count() -> None:
     logits[:, 5] = 0.5
     proposal = propose(np.random.default_rng(0), sequence, np.full((2, VOCAB), 0, np.float32), True)
     proposal = Proposal([5, 6], proposal.rows)
-    assert judge(sequence, logits, proposal) == (1, 0)  # row 1 counts the drafted 5: 0.5 - 1 < 0
-    assert judge(sequence, logits, proposal) == (1, 0)  # judged again: nothing was left behind
+    assert verify_proposal(sequence, logits, proposal) == (1, 0)  # row 1 counts the drafted 5: 0.5 - 1 < 0
+    assert verify_proposal(sequence, logits, proposal) == (1, 0)  # judged again: nothing was left behind
     sequence.commit(proposal.tokens, 0, 9)  # suppose the round was given up
     state = sequence.edit_state()
     assert state is not None
@@ -248,7 +248,7 @@ def test_a_greedy_request_without_edits_takes_the_plain_argmax(monkeypatch: pyte
     monkeypatch.setattr(acceptance, "greedy_token", refuse)
     logits = np.zeros((1, VOCAB), np.float32)
     assert sample(plain, logits) == 0
-    assert judge(plain, np.zeros((2, VOCAB), np.float32), Proposal([0], [])) == (1, 0)
+    assert verify_proposal(plain, np.zeros((2, VOCAB), np.float32), Proposal([0], [])) == (1, 0)
     with pytest.raises(AssertionError, match="apart"):
         sample(edited, logits)
 

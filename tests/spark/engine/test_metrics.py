@@ -150,7 +150,7 @@ def test_what_a_worker_gives_has_series_once_it_is_known() -> None:
 def test_takeovers_and_recoveries_are_published_once() -> None:
     metrics, pool = Metrics(1), DraftPool([])
     reporter = LinkReporter(metrics)
-    pool.takeovers["late"] += 2
+    pool.failovers["late"] += 2
     pool.respeculations += [0.5, 1.5]
     reporter.publish(pool)
     reporter.publish(pool)

@@ -58,7 +58,7 @@ def expected(parts: Parts, **params: Any) -> list[list[int]]:
 
 def sizes(rig: Rig) -> list[int]:
     """Requests of each round under way."""
-    return [len(round_.batch.decoding) for round_ in rig.engine.core.rounds.under_way]
+    return [len(round_.batch.decoding) for round_ in rig.engine.core.rounds.in_flight]
 
 
 # -- texts -----------------------------------------------------------------------------------------------------
@@ -137,11 +137,11 @@ def test_prefill_rides_along_and_its_request_joins(tiny_pair: TinyPair) -> None:
     rig = grouped(parts, 2)
     first = [rig.ask(PROMPT[i:], max_tokens=80) for i in range(2)]
     while not all(len(r.deltas) > 2 for r in first):
-        rig.engine.turn()
+        rig.engine.step()
     before = [len(r.deltas) for r in first]
     long = rig.ask([(5 * i) % 256 for i in range(120)], max_tokens=30)
     while not long.deltas:
-        rig.engine.turn()
+        rig.engine.step()
     gained = [len(r.deltas) - b for r, b in zip(first, before, strict=True)]
     assert gained == [2, 2]  # four chunks, in turn with the two groups
     rig.finish(*first, long)
@@ -161,7 +161,7 @@ def test_halves_stay_equal_when_requests_come_and_go(rig: Rig) -> None:
     more = [rig.ask(PROMPT[:3], max_tokens=100) for _ in range(2)]
     seen = []
     for _ in range(8):
-        rig.engine.turn()
+        rig.engine.step()
         seen += sizes(rig)
     assert seen[-4:] == [2, 2, 2, 2]
     rig.finish(*readers, *more)
@@ -187,11 +187,11 @@ def test_cancel_with_drafts_under_way_and_the_slot_in_use_again(rig: Rig, parts:
     """Its reply was not looked at: staging comes back, and the next request in the slot gets a reply of its own."""
     readers = [rig.ask(PROMPT[i:], max_tokens=60, name=f"n{i}") for i in range(4)]
     rig.turns(4)
-    waiting = rig.engine.core.rounds.under_way[0].batch.decoding[0][0]
+    waiting = rig.engine.core.rounds.in_flight[0].batch.decoding[0][0]
     assert waiting.slot in rig.link._rounds.awaited
     rig.engine.cancel(waiting.request.request_id)
     other = rig.ask([9, 8, 7], max_tokens=20)
-    rig.engine.turn()
+    rig.engine.step()
     assert rig.labelled("proposal_discards_total") == {"cancelled": 1}
     rig.finish(*readers, other)
     assert other.ids == build_rig(parts).answer([9, 8, 7], max_tokens=20).ids
@@ -210,17 +210,17 @@ def test_cancel_whether_the_reply_is_there_or_not(rig: Rig, arrived: bool) -> No
     rig.turns(3)
     rig.wire.frozen = not arrived
     core = rig.engine.core
-    while core.step((), 0).stage is not Stage.ADMIT:  # STEP for one group, and the other is verified
+    while core.run_stage((), 0).stage is not Stage.ADMIT:  # STEP for one group, and the other is verified
         pass
     if arrived:
         rig.link.pump()
-    assert bool(rig.engine.core.rounds.under_way[0].replies.ready) is arrived  # type: ignore[union-attr]
-    slots = [s for s, _ in rig.engine.core.rounds.under_way[0].batch.decoding]
+    assert bool(rig.engine.core.rounds.in_flight[0].replies.ready) is arrived  # type: ignore[union-attr]
+    slots = [s for s, _ in rig.engine.core.rounds.in_flight[0].batch.decoding]
     for sequence in slots:
         rig.engine.cancel(sequence.request.request_id)
-    rig.engine.metrics.record_round(core.step(rig.engine._inbox.receive(0), 0).record)
+    rig.engine.metrics.record_round(core.run_stage(rig.engine._inbox.receive(0), 0).record)
     assert rig.labelled("proposal_discards_total") == {"cancelled": 2}
-    assert rig.engine.core.rounds.under_way == []
+    assert rig.engine.core.rounds.in_flight == []
     staging = rig.link._connection.staging
     assert staging is not None
     assert all(lease.state.value == "free" for lease in staging.leases)
@@ -253,10 +253,10 @@ def test_replies_that_came_before_the_link_went_down_count(rig: Rig) -> None:
     readers = [rig.ask(PROMPT[i:], max_tokens=40) for i in range(4)]
     rig.turns(4)
     rig.link.pump()
-    assert len(rig.engine.core.rounds.under_way[0].replies.ready) == 2  # type: ignore[union-attr]
+    assert len(rig.engine.core.rounds.in_flight[0].replies.ready) == 2  # type: ignore[union-attr]
     rig.link._events.down("test")
     before = rig.total("spec_decode_num_verified_tokens_total")
-    rig.engine.turn()
+    rig.engine.step()
     assert rig.total("spec_decode_num_verified_tokens_total") > before
     rig.finish(*readers)
     rig.check_idle()
@@ -338,7 +338,7 @@ def test_stop_with_a_round_under_way(rig: Rig) -> None:
     rig.engine.stop()
     assert [r.finish for r in readers] == ["abort"] * 4
     assert rig.wire.closed
-    assert rig.engine.core.rounds.under_way == []
+    assert rig.engine.core.rounds.in_flight == []
     staging = rig.link._connection.staging
     assert staging is not None
     assert all(lease.state.value == "free" for lease in staging.leases)
@@ -350,7 +350,7 @@ def test_stop_with_a_round_under_way(rig: Rig) -> None:
 
 
 def test_adaptive_depths_and_early_stops_in_two_groups(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
+    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
     readers = ask_all(rig, temperature=0.0)
     rig.finish(*readers)
@@ -365,9 +365,9 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Step times that were measured since then would tell how many drafts of the other group survived."""
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
+    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
-    monkeypatch.setattr("dspark_spark.engine.pacing.step_times.STEPS_PER_REBUILD", 1)
+    monkeypatch.setattr("dspark_spark.engine.pacing.pass_times.STEPS_PER_REBUILD", 1)
     planner = rig.engine.core.planner
     assert planner is not None
     known: list[object] = []  # curves at STEPs, in order
@@ -455,12 +455,12 @@ def test_a_worker_that_drafts_before_the_send_returns_is_timed_as_the_drafter(pa
 
 @pytest.mark.parametrize(("wait_ms", "tried"), [(8, False), (30, True)])
 def test_two_groups_are_tried_only_where_the_wait_is_longer_than_a_second_pass(parts, monkeypatch, wait_ms, tried):
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: lambda rows: 0.010)
-    monkeypatch.setattr(DepthPlanner, "timed", lambda *_: None)
+    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", lambda *_: lambda rows: 0.010)
+    monkeypatch.setattr(DepthPlanner, "record_timing", lambda *_: None)
     rig = grouped(parts, None, settings={"adaptive_depth": True})
     rig.laps_take(verify=10, link=wait_ms)
     under_way = []
-    rig.engine.on_delivered.append(lambda: under_way.extend(rig.engine.core.rounds.under_way))
+    rig.engine.on_delivered.append(lambda: under_way.extend(rig.engine.core.rounds.in_flight))
     rig.finish(*[rig.ask(PROMPT[i:], max_tokens=60) for i in range(2)])
     assert bool(under_way) == tried
 

@@ -13,16 +13,16 @@ from dspark.drafters.answers.memory import AnswerMemory
 from dspark.drafters.answers.recall import Recall
 from dspark.models.segments import Segment
 from dspark.sampling.stopping_rules import StepCurve
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.backoff import PLAIN_STEPS
 from dspark_spark.engine.pacing.depth import DepthPlanner
-from dspark_spark.engine.prompt_lookup import copier as copiers
-from dspark_spark.engine.prompt_lookup.choice import Plan, by_gain
-from dspark_spark.engine.prompt_lookup.copier import RETRY_ROUNDS, Copier, Offer, Prediction
+from dspark_spark.engine.prompt_lookup import proposer as copiers
+from dspark_spark.engine.prompt_lookup.choice import Baseline, choose_depths_by_gain
 from dspark_spark.engine.prompt_lookup.matches import TRUSTED_MATCH_TOKENS, SuffixAutomaton
+from dspark_spark.engine.prompt_lookup.proposer import RETRY_ROUNDS, LookupProposer, Offer, Prediction
 from dspark_spark.engine.runner import EngineRunner
-from dspark_spark.monitoring.metrics import CopyCounts, Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import LookupCounts, Metrics, RoundRecord
 from tests.rig import LENGTH, Rig, build_rig, plain_settings
 
 PROMPT = [3, 14, 15, 92, 65, 35]
@@ -67,7 +67,7 @@ def offered(prompt, answer, predicted=(), **settings):
     """The drafts that are offered before each token of the answer, and the prediction."""
     text, offers = list(prompt), []
     prediction = Prediction(tuple(predicted), text, len(text)) if predicted else None
-    copier = Copier(CopySettings(**settings), text, len(text), prediction)
+    copier = LookupProposer(PromptLookupSettings(**settings), text, len(text), prediction)
     for token in answer:
         offer = copier.offer(32)
         offers.append(list(offer.tokens) if offer else [])
@@ -88,7 +88,11 @@ EDITS = {
 @pytest.mark.parametrize("source", ["prediction", "prompt"])
 def test_a_copy_finds_its_place_again_after_a_difference(source, edit):
     answer = EDITS[edit]
-    offers, _ = offered([5], answer, FILE, own_text=False) if source == "prediction" else offered([*FILE, 5], answer)
+    offers, _ = (
+        offered([5], answer, FILE, searches_request_text=False)
+        if source == "prediction"
+        else offered([*FILE, 5], answer)
+    )
     missed = [token for token, offer in zip(answer, offers, strict=True) if offer[:1] != [token] and token in FILE]
     assert len(missed) <= (2 if source == "prediction" else 4)
     assert offers[20] == answer[20:52]
@@ -97,7 +101,7 @@ def test_a_copy_finds_its_place_again_after_a_difference(source, edit):
 def test_of_equal_matches_the_one_near_the_break_wins():
     line = [11, 12, 13]
     source = [*line, 50, *FILE[:40], *line, 51, *FILE[40:60], *FILE[60:180], *line, 52]
-    offers, _ = offered([5], [*FILE[:39], 1, 11, 12, 13], source, own_text=False)
+    offers, _ = offered([5], [*FILE[:39], 1, 11, 12, 13], source, searches_request_text=False)
     assert offers[-1][:2] == [13, 51]
 
 
@@ -122,12 +126,15 @@ def test_a_loop_goes_on_with_itself():
 
 def test_the_fields_of_the_config_bound_match_and_depth():
     prompt = [*FILE, *FILE[10:14]]
-    assert offered(prompt, [0], shortest=4, depth=5)[0] == [FILE[14:19]]
-    assert offered(prompt, [0], shortest=5)[0] == [[]]
+    assert offered(prompt, [0], min_match_tokens=4, depth=5)[0] == [FILE[14:19]]
+    assert offered(prompt, [0], min_match_tokens=5)[0] == [[]]
     assert offered(prompt, [0], drafts_per_token=0.5)[0] == [FILE[14:16]]
-    assert offered(prompt, [0], own_text=False)[0] == [[]]
+    assert offered(prompt, [0], searches_request_text=False)[0] == [[]]
     chances = [
-        list(Copier(CopySettings(longest=n), prompt, len(prompt), None).offer(32).probabilities) for n in (4, 32)
+        list(
+            LookupProposer(PromptLookupSettings(max_match_tokens=n), prompt, len(prompt), None).offer(32).probabilities
+        )
+        for n in (4, 32)
     ]
     assert len(set(chances[0])) == 1 < len(set(chances[1]))
 
@@ -135,7 +142,7 @@ def test_the_fields_of_the_config_bound_match_and_depth():
 def test_chances_follow_how_copies_have_fared_in_this_request():
     def chance(following):
         text = [1, 2, 3]
-        copier = Copier(CopySettings(), text, 3, None)
+        copier = LookupProposer(PromptLookupSettings(), text, 3, None)
         for number in range(30):
             pair = 100 + 2 * number, 101 + 2 * number
             text += [*pair, 3000 + number, 1000 + number, *pair, following + number, 2000 + number]
@@ -148,7 +155,7 @@ def test_chances_follow_how_copies_have_fared_in_this_request():
 @pytest.mark.parametrize("seed", range(4))
 def test_a_long_match_is_told_without_the_search_and_for_some_rounds_after_it(seed):
     rng, text, since, seen = random.Random(seed), [0], RETRY_ROUNDS + 1, set()
-    copier = Copier(CopySettings(), text, 1, None)
+    copier = LookupProposer(PromptLookupSettings(), text, 1, None)
     for _ in range(40):
         text += rng.choices(range(3), k=rng.randint(1, 6))
         since = 0 if longest_earlier(text[-TRUSTED_MATCH_TOKENS:], text[:-1]) == TRUSTED_MATCH_TOKENS else since + 1
@@ -159,24 +166,24 @@ def test_a_long_match_is_told_without_the_search_and_for_some_rounds_after_it(se
 
 def test_a_long_text_is_hashed_by_parts(monkeypatch):
     monkeypatch.setattr(copiers, "MAX_HASHED_TOKENS", 90)
-    copier = Copier(CopySettings(), [*FILE, *FILE[-15:-9]], 206, None)
+    copier = LookupProposer(PromptLookupSettings(), [*FILE, *FILE[-15:-9]], 206, None)
     assert [copier.may_have_long_match() for _ in range(3)] == [False, False, True]
 
 
 def test_a_long_text_is_taken_in_by_parts(monkeypatch):
     monkeypatch.setattr(copiers, "MAX_INDEXED_TOKENS", 90)
-    copier = Copier(CopySettings(), [*FILE, *FILE[:9]], 209, None)
+    copier = LookupProposer(PromptLookupSettings(), [*FILE, *FILE[:9]], 209, None)
     assert [bool(copier.offer(4)) for _ in range(3)] == [False, False, True]
 
 
 def plan(row_s, depth=0, expected=0.0, draft_s=0.0):
     curve = StepCurve({1: 1.0, 65: 1 + 64 * row_s})
     seconds = curve.seconds(1 + depth) + draft_s
-    return Plan(curve, 1 + depth, 1 + expected, seconds, {0: (depth, expected)} if depth else {}, draft_s)
+    return Baseline(curve, 1 + depth, 1 + expected, seconds, {0: (depth, expected)} if depth else {}, draft_s)
 
 
 def depth(chance, *planned):
-    return by_gain({0: Offer(range(32), iter([chance] * 32))}, plan(*planned)).get(0, 0)
+    return choose_depths_by_gain({0: Offer(range(32), iter([chance] * 32))}, plan(*planned)).get(0, 0)
 
 
 def test_a_copy_is_as_deep_as_its_chances_and_the_cost_of_rows_justify():
@@ -196,7 +203,7 @@ def test_the_worker_keeps_the_rounds_in_which_it_promises_more():
 )
 def test_copies_for_several_requests_must_gain_more_than_a_trace(requests, offers, chance, taken):
     planned = DepthPlanner(4, 64, lambda rows: 1 + rows / 14).estimate_without_lookup({}, requests)
-    assert len(by_gain({slot: Offer([1], iter([chance])) for slot in range(offers)}, planned)) == taken
+    assert len(choose_depths_by_gain({slot: Offer([1], iter([chance])) for slot in range(offers)}, planned)) == taken
 
 
 # -- in the engine ---------------------------------------------------------------------------------------------
@@ -205,7 +212,10 @@ def test_copies_for_several_requests_must_gain_more_than_a_trace(requests, offer
 def copying(parts, copies=None, **settings):
     """An engine without a link."""
     core = Engine(
-        parts.model, parts.tokenizer, plain_settings(4, LENGTH, 32, **settings), copies=copies or CopySettings()
+        parts.model,
+        parts.tokenizer,
+        plain_settings(4, LENGTH, 32, **settings),
+        lookup_settings=copies or PromptLookupSettings(),
     )
     return Rig(parts, EngineRunner(core, Metrics(4)), None)
 
@@ -252,7 +262,7 @@ def test_a_prediction_outside_the_vocabulary_fails_its_request_alone(packed):
 
 
 def test_a_prediction_takes_rounds_from_a_drafter_that_reads_taps_and_gives_them_back(packed):
-    rig = build_rig(packed, copies=replace(CopySettings(), own_text=False))
+    rig = build_rig(packed, copies=replace(PromptLookupSettings(), searches_request_text=False))
     alone = rig.answer(PROMPT, speculate=False, max_tokens=90)
     reader = rig.answer(PROMPT, max_tokens=90, prediction=tuple(alone.ids[:50]))
     assert reader.ids == alone.ids
@@ -267,14 +277,16 @@ def test_a_prediction_takes_rounds_from_a_drafter_that_reads_taps_and_gives_them
 def test_accepted_copies_do_not_hide_a_drafter_that_is_never_right():
     metrics = Metrics(4)
     for _ in range(70):
-        metrics.record_round(RoundRecord(verified_drafts=2, accepted_per_position=(1,), copies=CopyCounts(1, 1, 1, 1)))
+        metrics.record_round(
+            RoundRecord(verified_drafts=2, accepted_per_position=(1,), lookups=LookupCounts(1, 1, 1, 1))
+        )
     assert "zero_acceptance" in metrics.alarms.raised
 
 
 def paused_rig(packed, monkeypatch, row_s=0.0):
     """A rig with adaptive depth, a switch for its worker's drafts, and a count of the looks for copies."""
     drafts, looks = Mock(return_value=False), []
-    begin, offer = DepthPlanner.begin_step, Copier.offer
+    begin, offer = DepthPlanner.begin_step, LookupProposer.offer
 
     def begin_or_rest(self, decoding, lanes):
         begin(self, decoding, lanes)
@@ -282,10 +294,10 @@ def paused_rig(packed, monkeypatch, row_s=0.0):
         return drafts()
 
     monkeypatch.setattr(DepthPlanner, "begin_step", begin_or_rest)
-    monkeypatch.setattr(DepthPlanner, "timed", lambda _self, _turn: None)  # this machine's times decide nothing
-    monkeypatch.setattr(Copier, "offer", lambda self, limit: looks.append(1) or offer(self, limit))
+    monkeypatch.setattr(DepthPlanner, "record_timing", lambda _self, _turn: None)  # this machine's times decide nothing
+    monkeypatch.setattr(LookupProposer, "offer", lambda self, limit: looks.append(1) or offer(self, limit))
     settings = plain_settings(4, LENGTH, 32, adaptive_depth=True)
-    copies = replace(CopySettings(), own_text=False)
+    copies = replace(PromptLookupSettings(), searches_request_text=False)
     return (
         build_rig(packed, settings=settings, copies=copies, pass_seconds=lambda rows: 0.01 + row_s * (rows - 1)),
         drafts,
@@ -328,7 +340,7 @@ def test_a_short_copy_from_earlier_answers_is_worth_expensive_rows_and_a_long_on
     recall = Recall(AnswerMemory(scopes=1, tokens=1024), 999)
 
     def copier(*answer):
-        made = Copier(CopySettings(), [900, *answer], 1, None)
+        made = LookupProposer(PromptLookupSettings(), [900, *answer], 1, None)
         made.recall_from(recall, 1)
         return made
 

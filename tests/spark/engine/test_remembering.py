@@ -11,7 +11,7 @@ import pytest
 from dspark.drafters.answers import on_wire
 from dspark.drafters.answers.memory import START, AnswerMemory
 from dspark.drafters.kind import Outlook
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Cause, Lane, MessageType, StepItem, SupportPolicy, prefix_digest
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_workers.worker import Worker
@@ -35,7 +35,9 @@ def remembering(parts, names_scopes=True, ahead="off", **how):
 
 @pytest.mark.parametrize("kind", ["packed", "sibling"])
 def test_a_worker_keeps_the_answer_without_the_prompt_also_across_rounds_of_copies(kind, request):
-    rig, memory = remembering(request.getfixturevalue(kind), copies=CopySettings(depth=4, own_text=False))
+    rig, memory = remembering(
+        request.getfixturevalue(kind), copies=PromptLookupSettings(depth=4, searches_request_text=False)
+    )
     plain = rig.answer(PROMPT, speculate=False, max_tokens=40).ids
     rig.answer(PROMPT, max_tokens=40, prediction=(1, *plain[8:24]))
     ((_, kept),) = memory.contents()

@@ -110,7 +110,7 @@ def test_saved_prefixes_keep_more_taps_than_the_slots_could(packed):
     rig = rig_of(packed, slots=1, max_context=64, prefix_cache_gib=0.01)
     assert [cached(rig, text(seed % 4, 60)) for seed in range(8)] == [0] * 4 + [48] * 4
     taps = rig.engine.core.contexts.client.contexts.store.rows[:48].nbytes
-    rows = packed.model.saved_bytes(rig.engine.core.cache.rows, 48)
+    rows = packed.model.saved_bytes(rig.engine.core.cache.kv_cache, 48)
     assert rig.total("prefix_cache_saved_prefixes") == 3
     assert rig.total("prefix_cache_saved_bytes") == 3 * (rows + taps)
 

@@ -1,4 +1,4 @@
-"""`Engine.step` by hand, with made-up times, and the hand-over of its deltas to an event loop."""
+"""`Engine.run_stage` by hand, with made-up times, and the hand-over of its deltas to an event loop."""
 
 import asyncio
 
@@ -29,7 +29,7 @@ def reader(rig):
 def run_to(rig, stage, *events):
     """The output of the step before `stage`."""
     while True:
-        output, events = rig.engine.core.step(events, 0), ()
+        output, events = rig.engine.core.run_stage(events, 0), ()
         rig.link.pump()
         for sink, delta in output.deltas:
             sink(delta)
@@ -42,7 +42,7 @@ def test_a_step_names_the_drafts_that_it_lacks_and_does_not_wait(rig, reader, mo
     monkeypatch.setattr(rig.wire, "poll", lambda timeout_ms: timeouts.add(timeout_ms) or poll(0))
     rig.wire.frozen = True
     run_to(rig, Stage.READ)
-    output = rig.engine.core.step((), 0)
+    output = rig.engine.core.run_stage((), 0)
     assert (output.stage, [round_.waiting for round_ in output.awaited]) == (Stage.READ, [{0}])
     rig.wire.thaw()
     assert run_to(rig, Stage.ADMIT).record.verified_tokens == 4
@@ -51,7 +51,7 @@ def test_a_step_names_the_drafts_that_it_lacks_and_does_not_wait(rig, reader, mo
 
 def test_a_stage_lasts_until_the_time_of_the_next_step(rig, reader):
     for second in (0, 1, 3, 103, 107, 112, 118, 125):
-        output = rig.engine.core.step((), second * SECOND)
+        output = rig.engine.core.run_stage((), second * SECOND)
         rig.link.pump()
     laps = dict(output.record.stage_seconds)
     assert laps.pop("drafter") + laps.pop("link") == pytest.approx(100)
@@ -63,8 +63,8 @@ def test_a_text_is_decoded_after_the_next_step_has_left(rig, reader, monkeypatch
     decode = core.tokenizer.decode_bytes
     monkeypatch.setattr(core.tokenizer, "decode_bytes", lambda ids: stages.append(core.stage) or decode(ids))
     monkeypatch.setattr(rig.engine, "_thread", object())  # as in a server, another turn follows
-    rig.engine.turn()
-    rig.engine.turn()
+    rig.engine.step()
+    rig.engine.step()
     assert stages == [Stage.READ]
 
 
@@ -73,7 +73,7 @@ def test_a_sound_round_reports_no_discards_so_that_their_series_exists(rig, read
 
 
 def test_deltas_are_the_same_when_read_again(rig, reader):
-    while (output := rig.engine.core.step((), 0)).stage is not Stage.RECORD:
+    while (output := rig.engine.core.run_stage((), 0)).stage is not Stage.RECORD:
         rig.link.pump()
     first = output.deltas
     assert output.deltas[0][1] is first[0][1]

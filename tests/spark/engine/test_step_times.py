@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dspark.models.segments import Segment
-from dspark_spark.engine.pacing.step_times import PassTimes, _profile_sizes, forward_timer
+from dspark_spark.engine.pacing.pass_times import PassTimes, _profile_sizes, make_forward_timer
 from tests.conftest import TinyPair
 from tests.rig import load_parts
 
@@ -55,7 +55,7 @@ def test_the_timer_runs_the_model_on_a_cache_of_its_own(tiny_pair: TinyPair) -> 
     cache = parts.model.new_cache(1, 16)
     parts.model.forward(cache, [Segment(0, 0, [3, 14, 15, 92, 65, 35])], logit_rows=[5])
     before = cache.keys[0].clone()
-    measure = forward_timer(parts.model, [3, 14, 10**6])
+    measure = make_forward_timer(parts.model, [3, 14, 10**6])
     assert 0 < measure(1) < 10
     assert 0 < measure(8) < 10
     assert bool((cache.keys[0] == before).all())

@@ -2,7 +2,7 @@
 
 import json
 
-from dspark_spark.engine.api import GrammarError, StandIn
+from dspark_spark.engine.api import GrammarError, SubstitutedToken
 
 END = (257,)
 IGNORED = "x-dspark-ignored-params"
@@ -38,7 +38,7 @@ def allows(endpoint, text):
     state = endpoint.engine.requests[-1].params.grammar
     try:
         for token in (*text.encode(), *END):
-            if isinstance(state := state.after(token), StandIn):
+            if isinstance(state := state.after(token), SubstitutedToken):
                 return False
     except GrammarError:
         return False

@@ -6,7 +6,7 @@ import pytest
 
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.http import EndpointSettings
-from dspark_spark.http.infill.marks import find_gap_marks
+from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 from dspark_spark.requests.tokenizer import spelled
 from tests.models.conversations import tokenizer_with_control_tokens
 from tests.spark.http.answers import IGNORED
@@ -57,7 +57,7 @@ def prompts(endpoint):
 )
 def test_the_vocabulary_tells_the_form(marks, prompt):
     tokenizer = model(marks, "add_special_tokens")
-    found = find_gap_marks(tokenizer)
+    found = find_fim_tokens(tokenizer)
     assert (found and spelled(tokenizer, next(found.prompts("a", "z", 99, [("m.py", "m")]))[0]).decode()) == prompt
 
 
@@ -74,7 +74,7 @@ def test_the_vocabulary_tells_the_form(marks, prompt):
 )
 def test_what_is_far_from_the_gap_goes_first(endpoint, room, prompt):
     files = [("x", "1"), ("y", "2\n")]
-    [(ids, is_cut)] = find_gap_marks(endpoint.tokenizer).prompts(["abcdefghij"], "0123456789", room, files)
+    [(ids, is_cut)] = find_fim_tokens(endpoint.tokenizer).prompts(["abcdefghij"], "0123456789", room, files)
     assert (spelled(endpoint.tokenizer, ids).decode(), is_cut) == (prompt, room < 39)
 
 
@@ -163,9 +163,9 @@ def test_a_stream_adds_up_to_the_whole_answer(coder, fields, content, stop_type,
 def test_the_text_ends_at_a_line_with_less_indentation(coder, chosen, kept):
     coder.post("/infill", GAP | {"n_indent": 2})
     params, tokens = coder.engine.requests[-1].params, []
-    state = params.dictation
+    state = params.token_forcer
     for token in coder.tokenizer.encode(chosen):
-        if state.instead(token) in params.stop_token_ids:
+        if state.substitute(token) in params.stop_token_ids:
             break
         tokens.append(token)
         state = state.after(token)

@@ -8,7 +8,7 @@ import pytest
 from dspark.errors import UserError
 from dspark.process.origins import origin_pattern
 from dspark_spark.http import EndpointSettings
-from dspark_spark.http.placeholder import StandIn
+from dspark_spark.http.placeholder import PlaceholderServer
 from tests.spark.http.conftest import running_endpoint
 
 PAGE = "http://localhost:3000"
@@ -93,7 +93,7 @@ def test_closed_by_default(values):
 def test_the_page_learns_that_the_group_is_down():
     with socket.create_server(("127.0.0.1", 0)) as listener, httpx.Client(trust_env=False, timeout=60) as http:
         stand_in, url = (
-            StandIn([listener], restarts=True, origins=[PAGE]),
+            PlaceholderServer([listener], restarts=True, origins=[PAGE]),
             f"http://127.0.0.1:{listener.getsockname()[1]}/",
         )
         stand_in.start("a rank is lost")

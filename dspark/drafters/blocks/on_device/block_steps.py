@@ -29,7 +29,7 @@ ROWS is the number of context tokens in the whole upload. From TEXT on lies the 
 """
 ROW_SLOT, ROW_POSITION, ROW_TAPS = range(3)
 """Words of a context row; four values in bf16 share a word."""
-LEAST_ROWS = 256
+MIN_UPLOAD_TOKENS = 256
 """The minimum capacity of an upload, in tokens of a prompt."""
 
 
@@ -63,7 +63,7 @@ class BlockSteps:
         self.searched = searched
         self._network = network
         self._memory = network.new_memory(slots + 1, length)
-        rows = max(LEAST_ROWS, self.rows_of_round(min(slots, MAX_REQUESTS)))
+        rows = max(MIN_UPLOAD_TOKENS, self.rows_of_round(min(slots, MAX_REQUESTS)))
         words = TEXT + searched, rows, ROW_TAPS + -(-whole.tap_width // 4)
         self.buffers = RoundBuffers(network.device, slots, whole.block_size, whole.draft_vocab_size, *words)
         places = np.full(whole.vocab_size + 1, -1)

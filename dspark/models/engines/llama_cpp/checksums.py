@@ -26,7 +26,7 @@ class Checksums:
 
     def wrap_entries(self, first: int, end: int, parts: list[Bytes]) -> Saved:
         """Put a header before the KV entries of the positions [first, end)."""
-        return [saved.head(first, end, *self._compute(first, end, parts)), *parts]
+        return [saved.encode_header(first, end, *self._compute(first, end, parts)), *parts]
 
     def wrap_state(self, position: int, data: Bytes) -> Saved:
         """Put a header before the state after `position` tokens."""
@@ -34,7 +34,7 @@ class Checksums:
 
     def verify_entries(self, arrays: Saved) -> tuple[int, int]:
         """Check what `wrap_entries` returned, and return its `first` and `end`."""
-        first, end, *checksums = saved.read_head(arrays, 2 + len(arrays), None)
+        first, end, *checksums = saved.decode_header(arrays, 2 + len(arrays), None)
         if checksums != self._compute(first, end, arrays[1:]):
             raise ValueError("these bytes are damaged, or were not saved from such a cache")
         return first, end

@@ -10,7 +10,7 @@ import logging
 from dataclasses import replace
 from pathlib import Path
 
-from dspark.models.config import REPLAYED_ROWS, RING_ROWS, ModelConfigError, TargetSizes
+from dspark.models.config import MAX_REPLAY_TOKENS, RING_SPARE_TOKENS, ModelConfigError, TargetSizes
 from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.device import RPC, Device
@@ -26,7 +26,7 @@ from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
-from dspark.models.saved import PIECE
+from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.native import step_library
@@ -97,7 +97,7 @@ class LlamaCppEngine(ModelEngine):
                 f"--quantization {options.quantization}: llama.cpp runs a file as it is: take a quantised GGUF instead"
             )
         Setup.of(options)
-        servers.names(options.rpc)
+        servers.parse_names(options.rpc)
 
     @staticmethod
     def tokenizer(source: TargetSource) -> ChatTokenizer:
@@ -152,7 +152,7 @@ class LlamaCppEngine(ModelEngine):
         if facts.recurrent:
             header_bytes = HEADER_BYTES * (facts.window + sizes.layers)
             saved_state_bytes = facts.state_bytes + facts.window * facts.position_bytes + header_bytes
-            rollback = self._snapshots or REPLAYED_ROWS
+            rollback = self._snapshots or MAX_REPLAY_TOKENS
         return Description(
             sizes.hidden_size,
             sizes.vocab_size,
@@ -161,12 +161,12 @@ class LlamaCppEngine(ModelEngine):
             sizes.gemma,
             max_context=facts.max_context,
             even_passes=not file.optional(f"{architecture}.expert_count", 0),
-            cold_sizes=bool(self.options.rpc),  # llama.cpp asks its servers about each new shape of a tensor
+            needs_warmup=bool(self.options.rpc),  # llama.cpp asks its servers about each new shape of a tensor
             position_bytes=facts.position_bytes,
             slot_bytes=slot_bytes,
             saved_state_bytes=saved_state_bytes,
             spare_bytes=spare_sequences * slot_bytes,
-            pools=True,
+            has_kv_pool=True,
             eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
             tap_layers=_list_tap_layers(facts, architecture),
             head_width=gguf.file.head_width(),
@@ -186,9 +186,11 @@ class LlamaCppEngine(ModelEngine):
         rollback = WINDOW_ROLLBACK * (2 if self.options.role == "draft model" else 1)
         if not window_bytes or positions <= window + rollback:
             return full
-        padding_cells = -window % PIECE  # llama.cpp allocates cells in multiples of PIECE
-        timing_cells = PIECE if self.options.role == "verifier" else 0  # the cache in which a verifier times passes
-        spare_cells = RING_ROWS - rollback + padding_cells + timing_cells
+        padding_cells = -window % TRANSFER_BLOCK  # llama.cpp allocates cells in multiples of this
+        timing_cells = (
+            TRANSFER_BLOCK if self.options.role == "verifier" else 0
+        )  # the cache in which a verifier times passes
+        spare_cells = RING_SPARE_TOKENS - rollback + padding_cells + timing_cells
         return replace(
             full,
             position_bytes=full.position_bytes - window_bytes,
@@ -221,7 +223,7 @@ def _remote_devices(options: Options) -> list[Device]:
     """Connect to the servers of `--rpc`, and return their devices."""
     if options.rpc and (reason := llama_install.rpc_obstacle()):
         raise ModelConfigError(f"--rpc {options.rpc}: {reason}")
-    return [device for name in servers.names(options.rpc) for device in servers.conduit(name).devices]
+    return [device for name in servers.parse_names(options.rpc) for device in servers.get_proxy(name).devices]
 
 
 def select_gpus(options: Options) -> list[Device]:

@@ -65,7 +65,7 @@ ROCM = Backend("ROCm", "GGML_HIP", "hipconfig", "ROCm", "/opt/rocm/bin")
 VULKAN = Backend("Vulkan", "GGML_VULKAN", "glslc", "the Vulkan SDK")
 
 
-def backend_here() -> Backend:
+def detect_backend() -> Backend:
     """Return the best back end for this machine: the GPU vendor's if its toolkit is installed, otherwise Vulkan."""
     if platform.system() == "Darwin":
         return METAL if platform.machine() == "arm64" else CPU
@@ -84,7 +84,7 @@ def backend_here() -> Backend:
     return VULKAN if vendor_ids & {_AMD, _INTEL, _NVIDIA} else CPU
 
 
-def second_choice(backend: Backend) -> Backend | None:
+def fallback_backend(backend: Backend) -> Backend | None:
     """Return the back end to try for the same GPU after the vendor's has failed, or None."""
     return VULKAN if backend in (CUDA, ROCM) and not DXG.exists() else None
 
@@ -101,14 +101,14 @@ def is_missing() -> bool:
 
 def obstacle() -> str | None:
     """Return why llama.cpp cannot be used and how to fix that, or None."""
-    return f"{library.obstacle()}: {advice()}" if is_missing() else library.obstacle()
+    return f"{library.obstacle()}: {install_advice()}" if is_missing() else library.obstacle()
 
 
 def rpc_obstacle() -> str | None:
     """Return why layers cannot be offloaded to RPC servers and how to fix that, or None."""
     if (reason := obstacle()) or _has_backend("rpc"):
         return reason
-    return f"this llama-cpp-python was built without GGML_RPC: build it again with `{command(backend_here())}`"
+    return f"this llama-cpp-python was built without GGML_RPC: build it again with `{command(detect_backend())}`"
 
 
 def built_for_gpus() -> bool:
@@ -126,7 +126,7 @@ def _has_backend(*names: str) -> bool:
     return any(any(folder.glob(f"*ggml-{name}.*")) for name in names)
 
 
-def wheel_recipe(backend: Backend) -> list[str] | None:
+def wheel_command(backend: Backend) -> list[str] | None:
     """Return the command that installs an official wheel, or None if none fits or CMAKE_ARGS asks for a build."""
     rocm = "hip-radeon" if platform.system() == "Windows" else "rocm72"
     folder = _cuda_wheel() if backend is CUDA else {CPU: "cpu", METAL: "metal", VULKAN: "vulkan", ROCM: rocm}[backend]
@@ -156,7 +156,7 @@ def _pip_install(*options: str) -> list[str]:
     return packages.pip("install", *options, "--no-warn-conflicts", *reinstall, f"{PACKAGE}=={library.PINNED}")
 
 
-def recipe(backend: Backend, *, is_fallback: bool = False) -> tuple[dict[str, str], list[str]]:
+def build_recipe(backend: Backend, *, is_fallback: bool = False) -> tuple[dict[str, str], list[str]]:
     """Return the environment variables and the command that build the binding from source.
 
     The user's CMAKE_ARGS come last, so they take precedence. With `is_fallback`, their GPU options are dropped, because
@@ -193,15 +193,15 @@ def _hip_variables() -> dict[str, str]:
 
 
 def command(backend: Backend, *, is_fallback: bool = False) -> str:
-    """Return `recipe` as a line for a shell."""
-    variables, argv = recipe(backend, is_fallback=is_fallback)
+    """Return `build_recipe` as a line for a shell."""
+    variables, argv = build_recipe(backend, is_fallback=is_fallback)
     return " ".join([*(f"{name}={shlex.quote(value)}" for name, value in variables.items()), shlex.join(argv)])
 
 
-def advice() -> str:
+def install_advice() -> str:
     """Return the part of an error message that says how to install llama.cpp on this machine."""
-    backend = backend_here()
+    backend = detect_backend()
     prerequisite = "" if backend.can_build() else f"install {backend.toolkit} ({GUIDE}), then "
-    setup = packages.as_typed([sys.executable, "-P", "-m", "dspark.app.llama_setup"])
+    setup = packages.quote_command([sys.executable, "-P", "-m", "dspark.app.llama_setup"])
     build = f"{prerequisite}build it for {backend.name} with `{command(backend)}`"
     return f"run `{setup}`, which tries ready wheels, or {build}"

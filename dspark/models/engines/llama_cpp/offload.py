@@ -7,7 +7,7 @@ import re
 import numpy as np
 
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
-from dspark.models.engines.footprint import Offload, Part
+from dspark.models.engines.footprint import Offload, OffloadedPart
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.files.gguf_target import GgufSource
@@ -60,7 +60,7 @@ def describe(engine: ModelEngine) -> Offload | None:
     return Offload(engine.gpus, parts, requested_layers, Setup.of(engine.options).tensor_split)
 
 
-def _list_parts(engine: ModelEngine) -> list[Part]:
+def _list_parts(engine: ModelEngine) -> list[OffloadedPart]:
     """Return what the GPUs hold for each value of `--n-gpu-layers`.
 
     llama.cpp offloads the LM head first, and then the layers from last to first. The embedding stays on the host. The
@@ -83,7 +83,7 @@ def _list_parts(engine: ModelEngine) -> list[Part]:
     for offloaded in range(blocks + 2):
         weight_bytes = sum(block_bytes[blocks + 1 - offloaded :])
         kv_fraction = max(offloaded - blocks_without_kv, 0) / layer_count
-        parts.append(Part(weight_bytes, kv_fraction))
+        parts.append(OffloadedPart(weight_bytes, kv_fraction))
     return parts
 
 

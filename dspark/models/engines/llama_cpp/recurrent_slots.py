@@ -6,7 +6,7 @@ There are two ways to roll back:
 - Otherwise dspark copies the state to host memory as a checkpoint, before the tokens that may be rejected. A rollback
   loads the checkpoint, and replays the tokens that were accepted.
 
-`Settling` says which positions must stay reachable in one of these ways. Any other position is refused, because it
+`RollbackTracker` says which positions must stay reachable in one of these ways. Any other position is refused, because it
 would take a replay of the whole sequence.
 
 A pass over several sequences moves states between llama.cpp's cells, even those of sequences that are not in the batch,
@@ -27,9 +27,9 @@ from dspark.models import saved
 from dspark.models.engines.llama_cpp.library import Context
 from dspark.models.engines.llama_cpp.passes import Chunk, Passes
 from dspark.models.engines.llama_cpp.slots import Slots
+from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Bytes, Saved
 from dspark.models.segments import Segment
-from dspark.models.settling import Settling
 
 
 class Checkpoint(NamedTuple):
@@ -56,7 +56,7 @@ class RecurrentSlots(Slots):
 
     def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
         super().__init__(context, slots, length)
-        self._settling = Settling(slots, rollback)
+        self._tracker = RollbackTracker(slots, rollback)
         self._sequences = [_Sequence() for _ in range(slots)]
         self._empty_state = context.save(0, state_only=True)
 
@@ -70,12 +70,12 @@ class RecurrentSlots(Slots):
         after_checkpoints = []
         with_snapshots = []
         first_index = 0
-        advances = self._settling.plan(segments)
+        advances = self._tracker.plan(segments)
         for segment, (_, rollback_floor) in zip(segments, advances, strict=True):
             slot = segment.slot
             start = segment.start
             sequence = self._sequences[slot]
-            self._settling.place(slot)  # a failed pass must leave the slot without a state
+            self._tracker.reset(slot)  # a failed pass must leave the slot without a state
             # This pass overwrites the snapshots, so it is the last opportunity to reach the floor with them.
             wanted_position = start if sequence.snapshot_floor is None else min(start, rollback_floor)
             state_position = self._roll_back(slot, wanted_position)
@@ -106,11 +106,11 @@ class RecurrentSlots(Slots):
         for chunk, rollback_floor in with_snapshots:
             self._run(passes, [chunk])
             self._sequences[chunk.slot].snapshot_floor = rollback_floor
-        self._settling.passed(segments, advances)
+        self._tracker.commit(segments, advances)
 
     def clear(self, slot: int, keep: int = 0) -> None:
         """Free the positions from `keep` on. If the state stays valid, those few wait for the next rollback."""
-        if not self._settling.cut(slot, keep):
+        if not self._tracker.truncate(slot, keep):
             self._prepare_overwrite(slot, min(keep, self._lengths[slot]))
 
     def copy(self, source: int, slot: int, end: int, start: int = 0) -> None:
@@ -121,7 +121,7 @@ class RecurrentSlots(Slots):
 
     def save(self, slot: int, end: int, start: int = 0) -> Saved:
         """Copy the KV entries [start, end) to host memory, together with their tokens, which a replay needs."""
-        saved.check_piece(start, end, self.length)
+        saved.check_range(start, end, self.length)
         self._ensure_length(slot, end)
         tokens = np.array(self._sequences[slot].tokens[start:end], "<i4").view(np.uint8)
         return self._checksums.wrap_entries(start, end, [*self._save_parts(slot, start, end), tokens])
@@ -133,7 +133,7 @@ class RecurrentSlots(Slots):
 
     def save_state(self, slot: int, position: int) -> Saved:
         """Copy the state after `position` tokens to host memory."""
-        self._settling.settled(slot, position)
+        self._tracker.state_position(slot, position)
         if position < self._lengths[slot]:
             self._replace_snapshots(slot)  # they work only once, and earlier positions must stay reachable
         checkpoint = self._sequences[slot].checkpoint
@@ -145,16 +145,16 @@ class RecurrentSlots(Slots):
     def restore_state(self, arrays: Saved, slot: int) -> None:
         """Load what `save_state` returned, and drop the slot's later positions."""
         checkpoint = Checkpoint(self._checksums.verify_state(arrays), arrays[1])
-        self._settling.place(slot)
+        self._tracker.reset(slot)
         self._ensure_length(slot, checkpoint.position)
         self._load_checkpoint(checkpoint, slot)
         del self._sequences[slot].tokens[checkpoint.position :]
         self._sequences[slot].checkpoint = checkpoint
-        self._settling.restored(slot, checkpoint.position)
+        self._tracker.record_restore(slot, checkpoint.position)
 
     def _prepare_overwrite(self, slot: int, start: int) -> None:
         self._check_position(slot, start, self._lengths[slot])
-        self._settling.place(slot)
+        self._tracker.reset(slot)
         if start:  # llama.cpp refuses to truncate a sequence that has a state
             self.context.restore(self._empty_state, slot, state_only=True)
         self._truncate(slot, start)

@@ -13,7 +13,7 @@ from dspark.models import saved
 from dspark.models.engines.llama_cpp.checksums import Checksums
 from dspark.models.engines.llama_cpp.library import Context
 from dspark.models.engines.llama_cpp.passes import Chunk, Passes
-from dspark.models.saved import PIECE, Bytes, Saved
+from dspark.models.saved import TRANSFER_BLOCK, Bytes, Saved
 from dspark.models.segments import Segment
 
 MAX_TIMING_LENGTH = 16
@@ -35,7 +35,7 @@ class Slots:
         self.slots = slots
         self.length = length
         self._scratch = slots
-        self.part_length = min(window or PIECE, PIECE)
+        self.part_length = min(window or TRANSFER_BLOCK, TRANSFER_BLOCK)
         self._checksums = Checksums(context.uses_long_rope)
         self._lengths = [0] * slots  # the number of valid positions in each slot
 
@@ -72,7 +72,7 @@ class Slots:
 
     def copy(self, source: int, slot: int, end: int, start: int = 0) -> None:
         """Make `slot` share the positions [start, end) of `source`, and drop its later positions."""
-        saved.check_piece(start, end, self.length)
+        saved.check_range(start, end, self.length)
         self._check_position(source, end, self._lengths[source])
         if slot != source:
             self._prepare_overwrite(slot, start)
@@ -81,14 +81,14 @@ class Slots:
 
     def save(self, slot: int, end: int, start: int = 0) -> Saved:
         """Copy the KV entries of the positions [start, end) to host memory."""
-        saved.check_piece(start, end, self.length)
+        saved.check_range(start, end, self.length)
         self._check_position(slot, end, self._lengths[slot])
         return self._checksums.wrap_entries(start, end, self._save_parts(slot, start, end))
 
     def restore(self, arrays: Saved, slot: int, end: int, start: int = 0) -> None:
         """Load the positions [start, end) from what `save` returned, and drop the slot's later positions."""
-        saved.check_piece(start, end, self.length)
-        saved.check_saved_piece(*self._checksums.verify_entries(arrays), start, end)
+        saved.check_range(start, end, self.length)
+        saved.check_saved_range(*self._checksums.verify_entries(arrays), start, end)
         self._prepare_overwrite(slot, start)
         self._restore_parts(arrays[1:], slot, start, end)
 

@@ -11,7 +11,7 @@ from dspark.models.engines.llama_cpp.passes import Passes
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
 from dspark.models.engines.llama_cpp.slots import MAX_TIMING_LENGTH, Slots
 from dspark.models.engines.llama_cpp.window_slots import RingContext, WindowSlots
-from dspark.models.saved import PIECE, Saved
+from dspark.models.saved import TRANSFER_BLOCK, Saved
 from dspark.models.segments import ForwardResult, Segment
 
 MIN_BATCH_TOKENS = 32
@@ -47,7 +47,7 @@ class LlamaCppTarget:
         if slots > max_slots:
             raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {max_slots} for this model")
         # A part that is being restored briefly takes all its cells, even if only a few of them are wanted.
-        cells = slots * length if pool is None else min(slots * length, pool + PIECE - 1)
+        cells = slots * length if pool is None else min(slots * length, pool + TRANSFER_BLOCK - 1)
         max_tokens = max(MIN_BATCH_TOKENS, min(cells, MAX_BATCH_TOKENS))
         try:
             if cells > MAX_CELLS:
@@ -75,7 +75,7 @@ class LlamaCppTarget:
             return Slots(context, slots, length, window)
         return RecurrentSlots(context, slots, length, description.rollback)
 
-    def copy_rows(self, cache: Slots, source: int, slot: int, count: int, start: int = 0) -> None:
+    def copy_kv(self, cache: Slots, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy(source, slot, count, start)
 
     def free_slot(self, cache: Slots, slot: int, keep: int = 0) -> None:
@@ -85,10 +85,10 @@ class LlamaCppTarget:
         parts = 1 + count // cache.part_length
         return count * (self.description.position_bytes + HEADER_BYTES) + parts * _PART_HEADER_BYTES
 
-    def save_rows(self, cache: Slots, slot: int, count: int, start: int = 0) -> Saved:
+    def save_kv(self, cache: Slots, slot: int, count: int, start: int = 0) -> Saved:
         return cache.save(slot, count, start)
 
-    def restore_rows(self, cache: Slots, saved: Saved, slot: int, count: int, start: int = 0) -> None:
+    def restore_kv(self, cache: Slots, saved: Saved, slot: int, count: int, start: int = 0) -> None:
         cache.restore(saved, slot, count, start)
 
     def save_state(self, cache: RecurrentSlots | WindowSlots, slot: int, position: int) -> Saved:
@@ -98,7 +98,7 @@ class LlamaCppTarget:
         cache.restore_state(state, slot)
 
     def starts(self, cache: WindowSlots, slot: int) -> range:
-        return cache.context.settling.starts(slot)
+        return cache.context.tracker.starts(slot)
 
     def forward(
         self,

@@ -12,7 +12,7 @@ from itertools import pairwise
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.library import TokenAttribute
 from dspark.models.text.chat_template import ChatTemplate
-from dspark.models.text.control_text import ControlText, any_of, marks_among
+from dspark.models.text.control_text import ControlText, any_of, find_markers
 from dspark.models.text.tokenizer import ChatTokenizer
 
 MAX_RUN_CHARS = 2048
@@ -51,7 +51,7 @@ class LlamaCppTokenizer(ChatTokenizer):
         template = template or vocabulary.template
         self.template_source = template
         self.has_chat_template = bool(template)
-        markers = marks_among(user_defined.values(), template, self.named_tokens.values())
+        markers = find_markers(user_defined.values(), template, self.named_tokens.values())
         visible = {token: text for token, text in user_defined.items() if text in markers}
         self._control = ControlText(self.special_texts.values(), markers)
         self._template = ChatTemplate(template, self.named_tokens, self._control.uncover) if template else None

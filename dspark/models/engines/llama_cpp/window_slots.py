@@ -14,14 +14,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from dspark.models.config import RING_ROWS
+from dspark.models.config import RING_SPARE_TOKENS
 from dspark.models.description import Description
 from dspark.models.engines.llama_cpp.library import Context, Model, TokenSpan
 from dspark.models.engines.llama_cpp.passes import Passes
 from dspark.models.engines.llama_cpp.slots import Slots
-from dspark.models.saved import PIECE, Bytes, Saved
+from dspark.models.rollback import RollbackTracker
+from dspark.models.saved import TRANSFER_BLOCK, Bytes, Saved
 from dspark.models.segments import Segment
-from dspark.models.settling import Settling
 
 _MIN_BATCH_TOKENS = 256
 """The number of tokens that must fit one pass when all other slots are full, including their cells for rollback."""
@@ -39,14 +39,19 @@ class RingContext(Context):
         self._slots = slots
         self._description = description
         self._rollback = description.rollback or 0
-        missing_cells = max((slots - 1) * self._rollback + _MIN_BATCH_TOKENS - RING_ROWS, 0)
+        missing_cells = max((slots - 1) * self._rollback + _MIN_BATCH_TOKENS - RING_SPARE_TOKENS, 0)
         # llama.cpp allocates one window for each declared sequence, so declaring more of them adds cells.
         windows = slots + math.ceil(missing_cells / description.window)
         super().__init__(
-            model, windows, cells, max_tokens=min(max_tokens, RING_ROWS), max_outputs=max_outputs, window_only=True
+            model,
+            windows,
+            cells,
+            max_tokens=min(max_tokens, RING_SPARE_TOKENS),
+            max_outputs=max_outputs,
+            window_only=True,
         )
-        self.settling = Settling(slots, self._rollback, description.window)
-        self._ring_cells = windows * description.window + RING_ROWS
+        self.tracker = RollbackTracker(slots, self._rollback, description.window)
+        self._ring_cells = windows * description.window + RING_SPARE_TOKENS
         self._max_batch_tokens = self.max_tokens
         self._pinned_end = [0] * slots
         """The position before which each slot's twin holds all cells that the slot still needs."""
@@ -56,7 +61,7 @@ class RingContext(Context):
 
         The tokens of a long chunk include those that it may roll back, so their cells are not counted twice.
         """
-        used_cells = sum(min(length, self._description.ring) for length in lengths)
+        used_cells = sum(min(length, self._description.ring_positions) for length in lengths)
         self.max_tokens = min(self._max_batch_tokens, self._ring_cells - used_cells + self._rollback)
 
     def run(self, spans: Sequence[TokenSpan]) -> None:
@@ -65,7 +70,7 @@ class RingContext(Context):
         llama.cpp finds cells for all tokens of a pass at once, so only the cells of earlier passes are at risk.
         """
         for slot, start, tokens, _ in spans:
-            self._unpin_unneeded(slot, min(start, self.settling.ring_floor(start + len(tokens))))
+            self._unpin_unneeded(slot, min(start, self.tracker.ring_floor(start + len(tokens))))
         super().run(spans)
         for slot, start, tokens, _ in spans:
             self.pin(slot, start + len(tokens))
@@ -76,7 +81,7 @@ class RingContext(Context):
         Sharing scans every cell of the KV cache, so it is done only once per window. That is enough both for a sliding
         window and for chunked attention.
         """
-        first = self._unpin_unneeded(slot, self.settling.ring_floor(end))
+        first = self._unpin_unneeded(slot, self.tracker.ring_floor(end))
         window = self._description.window
         pinned_end = self._pinned_end[slot]
         if end // window > pinned_end // window:
@@ -94,7 +99,7 @@ class RingContext(Context):
         self.truncate(self._slots + slot)
         self.forget_window(slot)
         self._pinned_end[slot] = 0
-        self.settling.place(slot)
+        self.tracker.reset(slot)
 
     def _unpin_unneeded(self, slot: int, start: int) -> int:
         """Unpin the cells that no segment from `start` on attends to, and return the first position that stays."""
@@ -112,26 +117,26 @@ class WindowSlots(Slots):
         super().__init__(context, slots, length)
         self._scratch = 2 * slots
         self._window = window
-        self._settling = context.settling
+        self._tracker = context.tracker
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
-        advances = self._settling.plan(segments)
+        advances = self._tracker.plan(segments)
         lengths = list(self._lengths)
         for segment in segments:
             lengths[segment.slot] = segment.start + len(segment.tokens)
-            self._settling.place(segment.slot)  # a failed pass must leave the slot without a state
+            self._tracker.reset(segment.slot)  # a failed pass must leave the slot without a state
         self.context.limit_batch(lengths)
         super().forward(segments, passes)
-        self._settling.passed(segments, advances)
+        self._tracker.commit(segments, advances)
 
     def clear(self, slot: int, keep: int = 0) -> None:
         super().clear(slot, keep)
-        if not self._settling.cut(slot, keep):
+        if not self._tracker.truncate(slot, keep):
             self.context.drop_window(slot)
 
     def save_state(self, slot: int, position: int) -> Saved:
         """Copy the window that ends at `position` to host memory."""
-        self._settling.settled(slot, position)
+        self._tracker.state_position(slot, position)
         try:
             self.context.share(slot, self._scratch, max(position - self._window, 0), position)
             data = self.context.save_undeclared(self._scratch, self._window, state_only=True)
@@ -147,10 +152,10 @@ class WindowSlots(Slots):
         self.context.restore(arrays[1], slot, state_only=True)
         self.context.truncate(slot, end)
         self.context.pin(slot, end)
-        self._settling.restored(slot, end)
+        self._tracker.record_restore(slot, end)
 
     def _save_scratch(self) -> Bytes:
-        return self.context.save_undeclared(self._scratch, PIECE)
+        return self.context.save_undeclared(self._scratch, TRANSFER_BLOCK)
 
     def _prepare_overwrite(self, slot: int, start: int) -> None:
         super()._prepare_overwrite(slot, start)

@@ -24,7 +24,7 @@ class _SelfAttention:
         self._sizes = config.layer(index)
         self._heads = config.heads
         self._rotates = index not in config.unrotated_layers
-        self._computes_kv = self._sizes.kept_by == index
+        self._computes_kv = self._sizes.kv_source_layer == index
         self._input_norm = weights.norm("input_layernorm")
         self._qkv = weights.linear("self_attn.qkv_proj")
         self._out = weights.linear("self_attn.o_proj")

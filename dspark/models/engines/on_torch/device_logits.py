@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from dspark.models.engines.on_torch.staging import Staging
-from dspark.models.segments import DeviceLogits, Head, Logits
+from dspark.models.segments import DeviceLogits, Logits, TopLogits
 
 
 class TorchLogits(DeviceLogits):
@@ -37,7 +37,7 @@ class TorchLogits(DeviceLogits):
             self.peaks, self.best = found[0].copy(), found[1].tolist()
 
     @torch.inference_mode()
-    def whole(self, rows: Sequence[int]) -> Logits:
+    def fetch_rows(self, rows: Sequence[int]) -> Logits:
         if missing := [row for row in rows if row not in self._fetched]:
             found = self._logits[self._large.upload(np.array(missing))[0]].float()
             # The staging buffer holds the first rows that were asked for; later ones are rare, and get new memory.
@@ -52,15 +52,15 @@ class TorchLogits(DeviceLogits):
         return np.stack([array[place] for array, place in places])
 
     @torch.inference_mode()
-    def heads(self, rows: Sequence[int], count: int) -> list[Head]:
+    def top_k(self, rows: Sequence[int], count: int) -> list[TopLogits]:
         found = self._logits[self._small.upload(np.array(rows))[0]].float()
         values, ids = found.topk(min(count, self.vocab))
         masses = found.sub_(values[:, :1]).exp_().sum(-1)
         arrays = (array.copy() for array in self._small.download(ids, values, masses))
-        return [Head(*parts) for parts in zip(*arrays, strict=True)]
+        return [TopLogits(*parts) for parts in zip(*arrays, strict=True)]
 
     @torch.inference_mode()
-    def standings(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
+    def rank_tokens(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
         chosen, ids = self._small.upload(np.array(rows), np.array(tokens))
         found = self._logits[chosen]
         token_logits = found.gather(1, ids[:, None])

@@ -14,7 +14,7 @@ from dspark.models.saved import Bytes
 
 def gathered(parts: Sequence[Tensor]) -> Bytes:
     """Copy tensors into one new host buffer. A GPU needs free VRAM for a contiguous copy of the largest one."""
-    data = saved.fresh(sum(part.nbytes for part in parts))
+    data = saved.allocate(sum(part.nbytes for part in parts))
     for copy, part in zip(shaped(data, [part.shape for part in parts], parts[0].dtype), parts, strict=True):
         copy.copy_(part)
     return data

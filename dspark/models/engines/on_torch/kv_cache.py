@@ -37,7 +37,7 @@ class KVCache:
         padding = -length % 8 if device.type == "cpu" else 0
         layers = [config.layer(index) for index in range(config.layers)]
         alike = defaultdict(list)
-        for index in sorted({layer.kept_by for layer in layers if layer.kv_heads}):
+        for index in sorted({layer.kv_source_layer for layer in layers if layer.kv_heads}):
             alike[layers[index].kv_heads, layers[index].head_dim].append(index)
         # One tensor for all layers of a shape, so that a prefix is copied in few launches.
         self._buffers = [
@@ -47,7 +47,9 @@ class KVCache:
         pairs = (pair for entries in self._buffers for pair in torch.unflatten(entries, 0, (-1, 2)))
         kept = dict(zip(itertools.chain(*alike.values()), pairs, strict=True))
         nothing = self._buffers[0][:2, :, :0]
-        self.keys, self.values = ([kept.get(layer.kept_by, nothing)[part] for layer in layers] for part in range(2))
+        self.keys, self.values = (
+            [kept.get(layer.kv_source_layer, nothing)[part] for layer in layers] for part in range(2)
+        )
         self.slots = slots
         self.length = length
         self.heads = config.heads
@@ -69,7 +71,7 @@ class KVCache:
             self.keys[layer][slots, :, positions], self.values[layer][slots, :, positions] = new
 
     def copy(self, source: int, slot: int, count: int, start: int = 0) -> None:
-        saved.check_piece(start, count, self.length)
+        saved.check_range(start, count, self.length)
         if self.recurrent:
             self.recurrent.forget(slot)
         for entries in self._buffers:
@@ -81,16 +83,16 @@ class KVCache:
         return sum(entries[:, 0, :, :count].nbytes for entries in self._buffers)
 
     def save(self, slot: int, count: int, start: int = 0) -> Saved:
-        saved.check_piece(start, count, self.length)
+        saved.check_range(start, count, self.length)
         return [
-            saved.head(start, count, slot in self.spoiled),
+            saved.encode_header(start, count, slot in self.spoiled),
             host_copies.gathered(self._layer_views(slot, start, count)),
         ]
 
     def restore(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
-        first, end, spoiled = saved.read_head(copy, 3)
-        saved.check_piece(start, count, self.length)
-        saved.check_saved_piece(first, end, start, count)
+        first, end, spoiled = saved.decode_header(copy, 3)
+        saved.check_range(start, count, self.length)
+        saved.check_saved_range(first, end, start, count)
         destinations = self._layer_views(slot, start, count)
         parts = host_copies.shaped(
             copy[1], [(len(entries), end - start, entries.shape[2]) for entries in destinations], self.dtype

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.models.config import REPLAYED_ROWS
+from dspark.models.config import MAX_REPLAY_TOKENS
 from dspark.models.engines.on_torch.delta_rule import CHUNK, Rows, chunked, stepwise
 from dspark.models.engines.on_torch.ragged_attention import STEPWISE_ROWS
 from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache, Stretch
@@ -79,7 +79,7 @@ def _in_pieces(states: Tensor, rows: Rows, stretch: Stretch) -> Tensor:
     end = stretch.end
     state = states[stretch.slot : stretch.slot + 1]
     outputs = []
-    in_chunks = stretch.start, end - REPLAYED_ROWS if end - stretch.start > STEPWISE_ROWS else stretch.start
+    in_chunks = stretch.start, end - MAX_REPLAY_TOKENS if end - stretch.start > STEPWISE_ROWS else stretch.start
     if not stretch.first:
         state.zero_()
     for begin, stop in pairwise(sorted({stretch.first, *in_chunks, stretch.rollback_floor, end})):

@@ -1,6 +1,6 @@
 """What torch's decoder keeps for the layers of a `DeltaNet`: one state a slot, and the inputs of its last tokens.
 
-`settling` says where each state stands. The inputs are results of the layer's matrices, so a replay reads no weights.
+`rollback` says where each state stands. The inputs are results of the layer's matrices, so a replay reads no weights.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from dspark.models import saved
-from dspark.models.config import REPLAYED_ROWS, DeltaNet
+from dspark.models.config import MAX_REPLAY_TOKENS, DeltaNet
 from dspark.models.engines.on_torch import host_copies
+from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
 from dspark.models.segments import Segment
-from dspark.models.settling import Settling
 
 
 class Stretch(NamedTuple):
@@ -41,11 +41,11 @@ class RecurrentCache:
 
     def __init__(self, net: DeltaNet, slots: int, device: torch.device) -> None:
         self.net = net
-        self.ring = REPLAYED_ROWS + net.convolution - 1
+        self.ring = MAX_REPLAY_TOKENS + net.convolution - 1
         layers = len(net.layers)
         self.states = torch.zeros(layers, slots, net.value_heads, net.key_dim, net.value_dim, device=device)
         self.inputs = torch.zeros(layers, slots * self.ring, net.channels + 2 * net.value_heads, device=device)
-        self._settling = Settling(slots)
+        self._tracker = RollbackTracker(slots)
 
     def begin(self, segments: Sequence[Segment]) -> list[Stretch]:
         """Plan a pass. Raises ValueError, and changes nothing, if a segment starts where it may not.
@@ -54,7 +54,7 @@ class RecurrentCache:
         """
         stretches = []
         row = 0
-        for segment, (first, rollback_floor) in zip(segments, self._settling.plan(segments), strict=True):
+        for segment, (first, rollback_floor) in zip(segments, self._tracker.plan(segments), strict=True):
             stretches.append(
                 Stretch(segment.slot, first, segment.start, rollback_floor, segment.start + len(segment.tokens), row)
             )
@@ -64,25 +64,28 @@ class RecurrentCache:
 
     def finish(self, stretches: Sequence[Stretch]) -> None:
         for stretch in stretches:
-            self._settling.place(stretch.slot, stretch.rollback_floor, stretch.end)
+            self._tracker.reset(stretch.slot, stretch.rollback_floor, stretch.end)
 
     def forget(self, slot: int, keep: int = 0) -> None:
         """Drop a slot's state, unless it is valid for the first `keep` positions."""
-        self._settling.cut(slot, keep)
+        self._tracker.truncate(slot, keep)
 
     def save(self, slot: int, position: int) -> Saved:
         """Copy the state and its inputs to the host, which needs no computation. Raises ValueError as `begin` does."""
-        return [saved.head(self._settling.settled(slot, position), position), host_copies.gathered(self._parts(slot))]
+        return [
+            saved.encode_header(self._tracker.state_position(slot, position), position),
+            host_copies.gathered(self._parts(slot)),
+        ]
 
     def restore(self, copy: Saved, slot: int) -> None:
-        state_position, position = saved.read_head(copy, 2)
-        self._settling.check_saved(state_position, position)
+        state_position, position = saved.decode_header(copy, 2)
+        self._tracker.check_saved(state_position, position)
         destinations = self._parts(slot)
         parts = host_copies.shaped(copy[1], [part.shape for part in destinations], torch.float32)
         self.forget(slot)
         for numbers, part in zip(destinations, parts, strict=True):
             numbers.copy_(part)
-        self._settling.place(slot, state_position, position)
+        self._tracker.reset(slot, state_position, position)
 
     def _parts(self, slot: int) -> list[Tensor]:
         """Return a slot's tensors. Each is contiguous, so a GPU needs no extra VRAM to transfer it."""

@@ -18,7 +18,7 @@ ALIGNMENT = 256
 """Every array starts at a multiple of this many bytes, which suits all kernels."""
 
 
-def room(*sizes: int) -> int:
+def aligned_bytes(*sizes: int) -> int:
     """Bytes that arrays of so many bytes take together in a `Staging`."""
     return sum(-(-size // ALIGNMENT) * ALIGNMENT for size in sizes)
 
@@ -28,12 +28,12 @@ def _spans(sizes: Iterable[int]) -> list[slice]:
     start = 0
     for size in sizes:
         spans.append(slice(start, start + size))
-        start += room(size)
+        start += aligned_bytes(size)
     return spans
 
 
 class Staging:
-    """Buffers for `up` bytes of uploads and `down` bytes of downloads (see `room`). One thread uses it.
+    """Buffers for `up` bytes of uploads and `down` bytes of downloads (see `aligned_bytes`). One thread uses it.
 
     Arrays of the same sizes always land at the same addresses, so a CUDA graph may read them. That ends with `grows`,
     which replaces a buffer that is too small by one of twice the need, instead of raising ValueError.
@@ -65,7 +65,7 @@ class Staging:
         """The arrays on the device, valid until the next upload. bf16 travels as int16: `view` it afterwards."""
         if self._uploading:  # no download has waited since, so the device may still be reading the buffer
             self._wait()
-        size = room(*(array.nbytes for array in arrays))
+        size = aligned_bytes(*(array.nbytes for array in arrays))
         if size > len(self._up):
             self._allocate_up(self._larger(size, len(self._up)))
         host = self._up.numpy()
@@ -90,7 +90,7 @@ class Staging:
 
     def start_download(self, *tensors: Tensor) -> tuple[Tensor, ...]:
         """Where the tensors of a device will be on the host, once the caller has waited for it."""
-        size = room(*(tensor.nbytes for tensor in tensors))
+        size = aligned_bytes(*(tensor.nbytes for tensor in tensors))
         if size > len(self._down):
             self._down = self._host(self._larger(size, len(self._down)))
         return tuple(

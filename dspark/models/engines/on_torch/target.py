@@ -57,18 +57,18 @@ class TorchTarget:
         return self.network.new_cache(slots, length)
 
     @torch.inference_mode()
-    def copy_rows(self, cache: KVCache, source: int, slot: int, count: int, start: int = 0) -> None:
+    def copy_kv(self, cache: KVCache, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy(source, slot, count, start)
 
     def saved_bytes(self, cache: KVCache, count: int) -> int:
         return cache.saved_bytes(count)
 
     @torch.inference_mode()
-    def save_rows(self, cache: KVCache, slot: int, count: int, start: int = 0) -> Saved:
+    def save_kv(self, cache: KVCache, slot: int, count: int, start: int = 0) -> Saved:
         return cache.save(slot, count, start)
 
     @torch.inference_mode()
-    def restore_rows(self, cache: KVCache, saved: Saved, slot: int, count: int, start: int = 0) -> None:
+    def restore_kv(self, cache: KVCache, saved: Saved, slot: int, count: int, start: int = 0) -> None:
         cache.restore(saved, slot, count, start)
 
     @torch.inference_mode()

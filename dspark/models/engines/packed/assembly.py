@@ -91,7 +91,7 @@ class Assembly:
             if index not in c.unrotated_layers:
                 layer.cosine, layer.sine, layer.rotated = window_angles if layer.window else angles
             layer.in_ring = rings and layer.window > 0
-            if (keeper := c.layer(index).kept_by) != index:
+            if (keeper := c.layer(index).kv_source_layer) != index:
                 layer.heads_before, layer.numbers_before = layers[keeper].heads_before, layers[keeper].numbers_before
             else:
                 heads_before, numbers_before = layer.heads_before, layer.numbers_before = kept[layer.in_ring]

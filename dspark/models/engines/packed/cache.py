@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 
 from dspark.models import saved
-from dspark.models.config import RING_ROWS, DecoderConfig
+from dspark.models.config import RING_SPARE_TOKENS, DecoderConfig
 from dspark.models.engines.packed.rings import PackedRings
 from dspark.models.engines.packed.rows import Rows
 from dspark.models.engines.packed.states import PackedStates
@@ -31,14 +31,14 @@ class PackedCache:
     ) -> None:
         self.slots = slots
         self.length = padded(length)
-        self._rows = Rows(config.keepers(window > 0), slots, self.length, number_bytes, columns)
+        self._rows = Rows(config.kv_layers(window > 0), slots, self.length, number_bytes, columns)
         self.description = self._rows.description
         self.states: PackedStates | PackedRings | None = None
         if config.delta_net:
             self.states = PackedStates(config.delta_net, slots, self.description)
         elif window:
-            ring = min(padded(window + RING_ROWS), self.length)
-            rows = Rows(config.keepers(True, in_rings=True), slots, ring, number_bytes, columns)
+            ring = min(padded(window + RING_SPARE_TOKENS), self.length)
+            rows = Rows(config.kv_layers(True, in_rings=True), slots, ring, number_bytes, columns)
             self.states = PackedRings(rows, slots, self.length, window)
             self.description.rings = ctypes.addressof(rows.description)
 
@@ -49,8 +49,8 @@ class PackedCache:
             self.states.rows.commit_memory(slot, end)
 
     def copy_rows(self, source: int, slot: int, count: int, start: int = 0) -> None:
-        """Copy the KV entries [start, count) between slots, as `Target.copy_rows` describes."""
-        saved.check_piece(start, count, self.length)
+        """Copy the KV entries [start, count) between slots, as `Target.copy_kv` describes."""
+        saved.check_range(start, count, self.length)
         for destination, original in zip(*(self._rows.views(one, start, count) for one in (slot, source)), strict=True):
             destination[...] = original
         self._lose_state(slot)
@@ -59,23 +59,23 @@ class PackedCache:
         return self._rows.saved_bytes(0, count)
 
     def save_rows(self, slot: int, count: int, start: int = 0) -> Saved:
-        """Copy the KV entries [start, count) out of a slot, as `SavingTarget.save_rows` describes."""
-        saved.check_piece(start, count, self.length)
-        return [saved.head(start, count), self._rows.save(slot, start, count)]
+        """Copy the KV entries [start, count) out of a slot, as `SavingTarget.save_kv` describes."""
+        saved.check_range(start, count, self.length)
+        return [saved.encode_header(start, count), self._rows.save(slot, start, count)]
 
     def restore_rows(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
-        first, end = saved.read_head(copy, 2)
-        saved.check_piece(start, count, self.length)
-        saved.check_saved_piece(first, end, start, count)
+        first, end = saved.decode_header(copy, 2)
+        saved.check_range(start, count, self.length)
+        saved.check_saved_range(first, end, start, count)
         self._rows.restore(copy[1], slot, start, count, end)
         self._lose_state(slot)
 
     def free_slot(self, slot: int, keep: int = 0) -> None:
         """Free a slot's positions from `keep` on, as `Target.free_slot` describes."""
         self._rows.free(slot, keep)
-        if self.states and not self.states.settling.cut(slot, keep):
+        if self.states and not self.states.tracker.truncate(slot, keep):
             self.states.free(slot)
 
     def _lose_state(self, slot: int) -> None:
         if self.states:
-            self.states.settling.place(slot)
+            self.states.tracker.reset(slot)

@@ -76,5 +76,5 @@ class PackedEngine(DecoderEngine):
             share=share,
         )
         if options.role == "verifier":
-            step_library.lend_team(options.threads)
+            step_library.share_threads_with_sampling(options.threads)
         return model

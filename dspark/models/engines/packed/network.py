@@ -154,11 +154,11 @@ class PackedNetwork:
         work.logit_count = count
         work.best = first + 4 * given if best else None
         if cache.states:
-            advances = cache.states.settling.plan(segments)
+            advances = cache.states.tracker.plan(segments)
             self._places.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
         self._call(cache, None)
         if cache.states:
-            cache.states.settling.passed(segments, advances)
+            cache.states.tracker.commit(segments, advances)
         if self._share is not None:
             self._share.ranks.check()
         return PassResult(logits[:, :vocabulary], taps, hidden, best=buffer[given:].tolist() if best else None)

@@ -5,36 +5,36 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dspark.models import saved
-from dspark.models.config import RING_ROWS
+from dspark.models.config import RING_SPARE_TOKENS
 from dspark.models.engines.packed.rows import Rows
+from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
 from dspark.models.segments import Segment
-from dspark.models.settling import Settling
 
 
 class PackedRings:
     """The windows of all slots, with the same methods as `PackedStates`.
 
-    `rows` holds the window plus `RING_ROWS` positions, or the whole slot if that is shorter.
+    `rows` holds the window plus `RING_SPARE_TOKENS` positions, or the whole slot if that is shorter.
     """
 
     def __init__(self, rows: Rows, slots: int, length: int, window: int) -> None:
         self.rows = rows
-        self.settling = Settling(slots, RING_ROWS, window)
+        self.tracker = RollbackTracker(slots, RING_SPARE_TOKENS, window)
         self._length = length
         self._window = window
 
     def save(self, slot: int, position: int) -> Saved:
-        self.settling.settled(slot, position)
+        self.tracker.state_position(slot, position)
         first = max(position - self._window, 0)
-        return [saved.head(first, position, self._window), self.rows.save(slot, first, position)]
+        return [saved.encode_header(first, position, self._window), self.rows.save(slot, first, position)]
 
     def restore(self, copy: Saved, slot: int) -> None:
-        first, position, window = saved.read_head(copy, 3)
+        first, position, window = saved.decode_header(copy, 3)
         if not 0 <= position <= self._length or (first, window) != (max(position - window, 0), self._window):
             raise ValueError(f"positions {first} to {position} were saved, which are no window of this cache")
         self.rows.restore(copy[1], slot, first, position, position)
-        self.settling.restored(slot, position)
+        self.tracker.record_restore(slot, position)
 
     def free(self, slot: int) -> None:
         self.rows.free(slot)
@@ -50,7 +50,7 @@ class PackedRings:
             slot = segment.slot
             start = segment.start
             tokens = segment.tokens
-            while len(tokens) > (max_tokens := max(RING_ROWS, self._window + RING_ROWS - start)):
+            while len(tokens) > (max_tokens := max(RING_SPARE_TOKENS, self._window + RING_SPARE_TOKENS - start)):
                 passes[-1].append(Segment(slot, start, tokens[:max_tokens]))
                 passes.append([])
                 start = start + max_tokens

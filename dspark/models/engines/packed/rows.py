@@ -8,7 +8,7 @@ from itertools import groupby
 import numpy as np
 
 from dspark.models import saved
-from dspark.models.config import LayerSizes, kept_bytes
+from dspark.models.config import LayerSizes, kv_bytes_per_token
 from dspark.models.saved import Bytes
 from dspark.native import step_library
 from dspark.system import MUST_COMMIT, address_of, commit, decommit, sparse_memory
@@ -28,7 +28,7 @@ class Rows:
         self.length = length
         self._columns = columns
         size = slots * length * number_bytes * sum(layer.kv_heads * layer.head_dim for layer in layers)
-        whole = slots * length * kept_bytes(layers, number_bytes)
+        whole = slots * length * kv_bytes_per_token(layers, number_bytes)
         self._memory = sparse_memory(max(whole, 1))
         first = address_of(self._memory)
         scales_at = first + 2 * size if number_bytes == 1 else None
@@ -74,7 +74,7 @@ class Rows:
 
     def save(self, slot: int, start: int, end: int) -> Bytes:
         """Copy KV entries in the order of their positions, which is independent of `length`. Raises MemoryError."""
-        data = saved.fresh(self.saved_bytes(start, end))
+        data = saved.allocate(self.saved_bytes(start, end))
         for view, copy in self._pair_views(data, slot, start, end, end):
             copy[...] = view
         return data
@@ -105,7 +105,9 @@ class Rows:
         """Pair each of the `views` with its part of `data`."""
         count = self._padded_count(start, saved_end)
         views = self.views(slot, start, end)
-        copies = saved.shaped(data, [((part.shape[1], count, *part.shape[3:]), part.dtype) for part in self._parts])
+        copies = saved.split_arrays(
+            data, [((part.shape[1], count, *part.shape[3:]), part.dtype) for part in self._parts]
+        )
         before = views[0].shape[1] if views else 0  # the wrap
         copies += [copy[:, before:] for copy in copies]
         return [(view, copy[:, : view.shape[1]]) for view, copy in zip(views, copies, strict=False)]

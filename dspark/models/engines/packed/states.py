@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 
 from dspark.models import saved
-from dspark.models.config import REPLAYED_ROWS, DeltaNet
+from dspark.models.config import MAX_REPLAY_TOKENS, DeltaNet
+from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
-from dspark.models.settling import Settling
 from dspark.native.step_library import KeyValues
 from dspark.system import address_of, anonymous_memory, decommit
 
@@ -16,9 +16,9 @@ class PackedStates:
     """The recurrent states of all slots, whose addresses are written to `into`. A slot takes memory on first use."""
 
     def __init__(self, net: DeltaNet, slots: int, into: KeyValues) -> None:
-        self.settling = Settling(slots)
+        self.tracker = RollbackTracker(slots)
         self._earlier = net.convolution - 1
-        rows = REPLAYED_ROWS + self._earlier
+        rows = MAX_REPLAY_TOKENS + self._earlier
         layers = len(net.layers)
         states = anonymous_memory(4 * slots * layers * net.value_heads * net.key_dim * net.value_dim, huge=True)
         inputs = anonymous_memory(4 * slots * rows * layers * (net.channels + 2 * net.value_heads))
@@ -31,18 +31,18 @@ class PackedStates:
 
     def save(self, slot: int, position: int) -> Saved:
         """Copy a slot's states as they are, together with the inputs that lead from there to `position`."""
-        state_position = self.settling.settled(slot, position)
+        state_position = self.tracker.state_position(slot, position)
         inputs = [self._inputs[slot, row] for row in self._rows(state_position, position)]
-        return [saved.head(state_position, position), saved.gathered([self._states[slot], *inputs])]
+        return [saved.encode_header(state_position, position), saved.concatenate([self._states[slot], *inputs])]
 
     def restore(self, copy: Saved, slot: int) -> None:
-        state_position, position = saved.read_head(copy, 2)
-        self.settling.check_saved(state_position, position)
+        state_position, position = saved.decode_header(copy, 2)
+        self.tracker.check_saved(state_position, position)
         rows = self._rows(state_position, position)
         floats = self._states.dtype
         forms = [(self._states.shape[1:], floats), ((len(rows), self._inputs.shape[2]), floats)]
-        self._states[slot], self._inputs[slot, rows] = saved.shaped(copy[1], forms)
-        self.settling.place(slot, state_position, position)
+        self._states[slot], self._inputs[slot, rows] = saved.split_arrays(copy[1], forms)
+        self.tracker.reset(slot, state_position, position)
 
     def free(self, slot: int) -> None:
         for memory, numbers in zip(self._memories, (self._states, self._inputs), strict=True):

@@ -13,7 +13,7 @@ from itertools import accumulate, pairwise
 import gguf
 import numpy as np
 
-from dspark.models.config import RING_ROWS, DecoderConfig, ModelConfigError
+from dspark.models.config import RING_SPARE_TOKENS, DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.packed.assembly import Names
 from dspark.models.engines.packed.cache import PackedCache
@@ -96,16 +96,16 @@ class PackedTarget:
             self.config, slots, length, number_bytes=self._kv_bytes, columns=self._columns, window=window
         )
 
-    def copy_rows(self, cache: PackedCache, source: int, slot: int, count: int, start: int = 0) -> None:
+    def copy_kv(self, cache: PackedCache, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy_rows(source, slot, count, start)
 
     def saved_bytes(self, cache: PackedCache, count: int) -> int:
         return cache.saved_bytes(count)
 
-    def save_rows(self, cache: PackedCache, slot: int, count: int, start: int = 0) -> Saved:
+    def save_kv(self, cache: PackedCache, slot: int, count: int, start: int = 0) -> Saved:
         return cache.save_rows(slot, count, start)
 
-    def restore_rows(self, cache: PackedCache, saved: Saved, slot: int, count: int, start: int = 0) -> None:
+    def restore_kv(self, cache: PackedCache, saved: Saved, slot: int, count: int, start: int = 0) -> None:
         cache.restore_rows(saved, slot, count, start)
 
     def save_state(self, cache: PackedCache, slot: int, position: int) -> Saved:
@@ -118,7 +118,7 @@ class PackedTarget:
 
     def starts(self, cache: PackedCache, slot: int) -> range:
         assert cache.states
-        return cache.states.settling.starts(slot)
+        return cache.states.tracker.starts(slot)
 
     def free_slot(self, cache: PackedCache, slot: int, keep: int = 0) -> None:
         cache.free_slot(slot, keep)
@@ -144,8 +144,10 @@ class PackedTarget:
         logit_rows: Sequence[int] | None = None,
     ) -> PassResult:
         """Run all segments, in several native passes if one is too long for the ring buffers."""
-        if isinstance(rings := cache.states, PackedRings) and any(len(one.tokens) > RING_ROWS for one in segments):
-            rings.settling.plan(segments)  # what it refuses changes nothing
+        if isinstance(rings := cache.states, PackedRings) and any(
+            len(one.tokens) > RING_SPARE_TOKENS for one in segments
+        ):
+            rings.tracker.plan(segments)  # what it refuses changes nothing
             return self._run_passes(cache, rings.passes(segments), tap_layers, logit_rows)
         return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows, best=True)
 

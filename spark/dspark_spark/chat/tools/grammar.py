@@ -18,7 +18,7 @@ from dspark_spark.engine.api import (
     Grammar,
     GrammarSpec,
     Schema,
-    StandIn,
+    SubstitutedToken,
     pieces,
     schema_text,
     xml_values,
@@ -177,7 +177,11 @@ class CallOrAnswer:
 
     def after(self, token: int) -> Grammar:
         start = self._start
-        return start.after(token) if start.allowed()[token] else StandIn(self._opening, start.after(self._opening))
+        return (
+            start.after(token)
+            if start.allowed()[token]
+            else SubstitutedToken(self._opening, start.after(self._opening))
+        )
 
 
 @dataclass(frozen=True, slots=True, eq=False)

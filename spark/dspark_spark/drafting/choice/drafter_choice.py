@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from dspark_spark.drafting.choice.rules import OWN, Rules
+from dspark_spark.drafting.choice.rules import LOCAL, Rules
 from dspark_spark.drafting.leases import NS, DraftLease, WorkerStatus, WorkerTotals
 from dspark_spark.drafting.pool_members import PoolWorker
 
@@ -32,7 +32,7 @@ class DrafterChoice:
                 up[_name(worker.link.health.totals)] = self._round_trip_ms(worker)
             elif worker.link.state == "draining":
                 leaving.append(worker.member.address)
-        has_changed = self.rules.look(now_ns / NS, up, leaving)
+        has_changed = self.rules.update(now_ns / NS, up, leaving)
         for worker in workers:
             worker.is_used = _name(worker.link.health.totals) in self.rules.used
         return has_changed
@@ -42,8 +42,10 @@ class DrafterChoice:
         known = self.outside.get(worker.member.address)
         return (known and known.round_trip_ms) or worker.link.health.round_trip_ms
 
-    def timed(self, asked: Sequence[DraftLease], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
-        """Pass a step's wait to `Rules.timed`. A request's first round is skipped, as it includes the drafter's
+    def record_wait(
+        self, asked: Sequence[DraftLease], wait_s: float, target_s: float, depth: int, *, is_lost: bool
+    ) -> None:
+        """Pass a step's wait to `Rules.record_wait`. A request's first round is skipped, as it includes the drafter's
         prefill.
         """
         if is_lost:
@@ -52,9 +54,9 @@ class DrafterChoice:
             asked = [lease for lease in asked if lease.asked_ns is not None] or asked
         if is_lost or all(lease.steps > 1 for lease in asked):
             drafters = {_name(lease.worker) for lease in asked if lease.worker is not None}
-            self.rules.timed(drafters, wait_s, target_s, depth, is_lost=is_lost)
+            self.rules.record_wait(drafters, wait_s, target_s, depth, is_lost=is_lost)
 
-    def rows(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:
+    def statuses(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:
         """Return the status of every known worker, with why it is or is not used. Any thread may call this."""
         outside = dict(self.outside)
         statuses = [
@@ -67,7 +69,7 @@ class DrafterChoice:
     def _with_explanation(self, status: WorkerStatus) -> WorkerStatus:
         rules = self.rules
         if status.place == "own":
-            is_used = OWN in rules.used
+            is_used = LOCAL in rules.used
             note = status.note or (None if is_used else "It is not used, because another machine drafts.")
             return replace(status, is_used=is_used, note=note)
         record = rules.standings.get(status.address)
@@ -83,4 +85,4 @@ class DrafterChoice:
 
 
 def _name(worker: WorkerTotals) -> str:
-    return OWN if worker.place == "own" else worker.address
+    return LOCAL if worker.place == "own" else worker.address

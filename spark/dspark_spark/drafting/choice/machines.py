@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 PERIOD_S = 0.25
 
 
-class OwnDrafter(Protocol):
+class LocalDrafter(Protocol):
     """The local workers that a server runs itself. Their endpoints stay the same across restarts."""
 
     @property
@@ -39,14 +39,14 @@ class OwnDrafter(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class PairedMachine:
     """A paired machine, with its status in `row`. `endpoint` is its worker's address, or None until that is ready."""
 
     row: WorkerStatus
     endpoint: str | None = None
 
 
-class Machines:
+class MemberSync:
     """The background thread that updates a pool's members.
 
     `named` are the members that are always present. `joined` returns the paired machines. `member_at` creates a member
@@ -56,9 +56,9 @@ class Machines:
     def __init__(
         self,
         pool: DraftPool,
-        own: OwnDrafter | None,
+        own: LocalDrafter | None,
         named: Sequence[Member],
-        joined: Callable[[], Sequence[Joined]],
+        joined: Callable[[], Sequence[PairedMachine]],
         member_at: Callable[[str], Member],
     ) -> None:
         """Add the `named` members to the pool. Raises TransportError if one of them cannot be used."""
@@ -76,7 +76,7 @@ class Machines:
         pool.set_members(named)
 
     def start(self) -> None:
-        self.look()
+        self.sync()
         self._thread.start()
 
     def stop(self) -> None:
@@ -88,12 +88,12 @@ class Machines:
     def _run(self) -> None:
         while not self._stop.wait(PERIOD_S):
             try:
-                self.look()
+                self.sync()
             except Exception:  # such as a system that has no room for another process now
                 logger.exception("the drafters could not be changed")
                 self._stop.wait(100 * PERIOD_S)
 
-    def look(self) -> None:
+    def sync(self) -> None:
         """Start or stop the local drafter as the rules ask, and update the pool's members."""
         machines = [*self._sync_local_drafter(), *self._joined()]
         listed = {
@@ -107,7 +107,7 @@ class Machines:
             self._pool.set_members([*self._named, *listed.values()])
             self._listed = listed
 
-    def _sync_local_drafter(self) -> list[Joined]:
+    def _sync_local_drafter(self) -> list[PairedMachine]:
         """Start or stop the local drafter, and return its workers. To lose no round, it stops after leaving the
         pool.
         """
@@ -128,7 +128,8 @@ class Machines:
         note = "It is starting." if is_wanted else "It is ended, since another machine drafts."
         row = WorkerStatus("", "connecting" if is_wanted else "ended", 0, None, place="own", note=note)
         return [
-            Joined(replace(row, address=one), one if is_wanted and local.is_ready else None) for one in local.endpoints
+            PairedMachine(replace(row, address=one), one if is_wanted and local.is_ready else None)
+            for one in local.endpoints
         ]
 
     def _is_member(self, address: str) -> bool:

@@ -29,7 +29,7 @@ from dspark_spark.drafting.choice.waits import Wait, Waits, estimate_gain, mean_
 logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # the simulator sets up no log
 
-OWN = ""
+LOCAL = ""
 """The name that stands for all local workers, among the addresses of the remote ones."""
 TRIED_BELOW = 0.95
 """The speedup over the local drafter that passes a trial. A few percent are a fair price for the freed memory."""
@@ -87,7 +87,7 @@ class Rules:
 
     def __init__(self, *, has_own: bool, in_passes: bool) -> None:
         self.wants_local = self._has_local = has_own
-        self.used: frozenset[str] = frozenset([OWN])
+        self.used: frozenset[str] = frozenset([LOCAL])
         self.trial: str | None = None
         self.standings: dict[str, MachineRecord] = {}
         self.on_change: Callable[[], None] = lambda: None
@@ -101,12 +101,12 @@ class Rules:
         self._draftless_steps = 0
         self._rounds = 0  # since the choice last changed
 
-    def timed(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
+    def record_wait(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
         """Record that a step waited `wait_s` for `drafters`, and spent `target_s` in the target.
 
         `depth` is the length of the longest chain. `is_lost` says that a proposal did not arrive.
         """
-        if target_s <= 0 or not (depth or is_lost) or (OWN in drafters and len(drafters) > 1):
+        if target_s <= 0 or not (depth or is_lost) or (LOCAL in drafters and len(drafters) > 1):
             return
         penalty = LOST_ROUND_PENALTY if is_lost else 0.0
         passes = max(1, depth) if self._in_passes else 1
@@ -114,17 +114,17 @@ class Rules:
         self._draftless_steps = 0
         self._rounds += 1
         self._target_s += (target_s - self._target_s) / ROUNDS if self._target_s else target_s
-        if OWN in drafters and self._local_age_rounds > FRESH_ROUNDS:
+        if LOCAL in drafters and self._local_age_rounds > FRESH_ROUNDS:
             self._local_waits.clear()
-        self._local_age_rounds = 0 if OWN in drafters else self._local_age_rounds + 1
+        self._local_age_rounds = 0 if LOCAL in drafters else self._local_age_rounds + 1
         for name in drafters:
             waits = self._waits(name)
             waits.seen.append(wait)
             waits.is_measured |= len(waits.seen) >= ROUNDS
-            if name != OWN and self._rounds % ROUNDS == 0:
+            if name != LOCAL and self._rounds % ROUNDS == 0:
                 self._review_kept(self.standings[name], 0)
 
-    def went_without(self) -> None:
+    def record_draftless_step(self) -> None:
         """Record a step that asked for no drafts, because speculation is paused or the worker is not ready."""
         self._draftless_steps += 1
         if self._draftless_steps != MAX_DRAFTLESS_STEPS or self._rounds <= 1:
@@ -132,17 +132,17 @@ class Rules:
         for name in self.used:
             waits = self._waits(name)
             waits.is_measured = len(waits.seen) > 1
-            if name != OWN:
+            if name != LOCAL:
                 self._review_kept(self.standings[name], -LAST_ROUNDS)
 
-    def look(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
+    def update(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
         """Update the choice, and return whether `used` has changed.
 
         `up` maps the drafters that are available to their round-trip times in milliseconds. `leaving` lists the
         machines that have announced that they are shutting down.
         """
         before = self.used, self.trial
-        remotes = {name: self.standings.setdefault(name, MachineRecord()) for name in up if name != OWN}
+        remotes = {name: self.standings.setdefault(name, MachineRecord()) for name in up if name != LOCAL}
         for name, record in self.standings.items():
             if name not in up:
                 record.was_away = True
@@ -158,16 +158,16 @@ class Rules:
             now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_spare=bool(kept)
         )
         if self.trial is not None:
-            self.used = frozenset([OWN if needs_local and OWN in up else self.trial])
+            self.used = frozenset([LOCAL if needs_local and LOCAL in up else self.trial])
         elif kept or self.wants_local:  # otherwise the machines that were just lost stay chosen, and count as missing
-            self.used = kept or frozenset([OWN] if OWN in up or not remotes else remotes)
+            self.used = kept or frozenset([LOCAL] if LOCAL in up or not remotes else remotes)
         if before != (self.used, self.trial):
             self._draftless_steps = self._rounds = 0
             self.on_change()
         return before[0] != self.used
 
     def _waits(self, name: str) -> Waits:
-        return self._local_waits if name == OWN else self.standings.setdefault(name, MachineRecord()).waits
+        return self._local_waits if name == LOCAL else self.standings.setdefault(name, MachineRecord()).waits
 
     @property
     def _is_local_fresh(self) -> bool:
@@ -177,7 +177,7 @@ class Rules:
         """Return whether the machine's trial begins. It does not if its round trip alone makes it clearly slower."""
         if record.verdict != "untried":
             return False
-        if ((round_trip_ms := up[name]) or 0) > FAR_MS and OWN in up and not self._local_waits.is_measured:
+        if ((round_trip_ms := up[name]) or 0) > FAR_MS and LOCAL in up and not self._local_waits.is_measured:
             return False
         if round_trip_ms is not None and self._is_local_fresh:
             wait_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
@@ -200,7 +200,7 @@ class Rules:
             record.rejection_reason = None
             text = "%s drafts from now on: answers are %.2f times as fast as with the local drafter"
             logger.info(text, name, gain.measured, extra=logs.event("chosen", worker=name))
-        elif self._is_local_fresh or any(self.standings[one].verdict == "kept" for one in up if one != OWN):
+        elif self._is_local_fresh or any(self.standings[one].verdict == "kept" for one in up if one != LOCAL):
             record.verdict = "aside"
             record.set_aside_at_s = now_s
             record.round_trip_ms = up[name]

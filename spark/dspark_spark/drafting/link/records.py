@@ -16,7 +16,7 @@ class LinkCounts:
     """Totals that `DraftSource` describes. The links of a pool share one, which outlives those that leave."""
 
     discards: Counter[str] = field(default_factory=Counter)
-    takeovers: Counter[str] = field(default_factory=Counter)
+    failovers: Counter[str] = field(default_factory=Counter)
     respeculations: list[float] = field(default_factory=list)
     reconnects: int = 0
     generation_bumps: int = 0

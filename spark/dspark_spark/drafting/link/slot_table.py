@@ -41,7 +41,7 @@ class SlotTable:
         return negotiated.max_slots if self._channel.up and negotiated else 0
 
     @property
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """Further requests that the worker takes now."""
         return self.capacity - len(self.by_wire) if self._handshake.leaves_ns is None else 0
 
@@ -68,7 +68,7 @@ class SlotTable:
 
     def open_waiting(self) -> None:
         """Open the leases that have no slot, as far as there is room."""
-        if self.room and len(self.by_wire) < len(self.leases):
+        if self.free_slots and len(self.by_wire) < len(self.leases):
             for lease in [lease for lease in self.leases.values() if lease.wire is None]:
                 self._open(lease)
 
@@ -108,7 +108,7 @@ class SlotTable:
 
     def _open(self, lease: DraftLease) -> None:
         """Give the lease the lowest free slot of the wire; without one it is target-only until there is one."""
-        if not self.room or lease.misfit:
+        if not self.free_slots or lease.misfit:
             return
         wire = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
         lease.replied = lease.restart = False

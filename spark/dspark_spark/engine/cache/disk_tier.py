@@ -1,6 +1,6 @@
 """The disk tier of the prefix cache, which keeps prefixes across restarts (`--prefix-cache-dir`).
 
-KV entries and taps are stored in files of one piece (`PIECE` tokens) each, so a growing chat adds only its new pieces.
+KV entries and taps are stored in files of one piece (`TRANSFER_BLOCK` tokens) each, so a growing chat adds only its new pieces.
 A recurrent state has a file of its own. Each block of a file has a *key*: a hash of the folder's secret, the format,
 the weights, the arithmetic, the cache salt and all tokens so far. A file is named `KIND-START-HEX`, where HEX holds the
 first bytes of each of its keys. So the names alone tell how much of a prompt is stored.
@@ -29,7 +29,7 @@ from typing import NamedTuple, TypeAlias, cast
 import numpy as np
 
 from dspark.errors import UserError
-from dspark.models.saved import PIECE, Saved
+from dspark.models.saved import TRANSFER_BLOCK, Saved
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
@@ -195,8 +195,8 @@ class DiskTier:
         """Return stored files that cover the text without a gap, from `position` as far towards `end` as they go."""
         chain: list[_File] = []
         while position < end:
-            piece_start = round_down(position, PIECE)
-            piece_end = min(end, piece_start + PIECE)
+            piece_start = round_down(position, TRANSFER_BLOCK)
+            piece_end = min(end, piece_start + TRANSFER_BLOCK)
             # A file of taps starts where a drafter's context did, which may be at any block.
             starts = range(piece_start, position + 1, BLOCK) if kind == TAPS else [piece_start]
             candidates = (self._find_file(kind, text, start, piece_end) for start in starts)
@@ -204,7 +204,7 @@ class DiskTier:
             if best.end <= position:
                 break
             chain.append(best)
-            if best.end % PIECE:
+            if best.end % TRANSFER_BLOCK:
                 break
             position = best.end
         return chain
@@ -221,7 +221,9 @@ class DiskTier:
             if state_files and state_files[0].end != hit:
                 continue
             used = [file._replace(end=min(file.end, hit)) for file in (*tap_files, *kv_files) if file.start < hit]
-            used.sort(key=lambda file: file.start // PIECE)  # within a piece, the taps stay before the KV entries
+            used.sort(
+                key=lambda file: file.start // TRANSFER_BLOCK
+            )  # within a piece, the taps stay before the KV entries
             return state_files + used
         return []
 
@@ -301,14 +303,14 @@ class DiskTier:
             return
         sequence = load.sequence
         sequence.lost_state = self._recurrent  # until `_restore_state`, the slot's state does not fit its KV entries
-        cast(SavingTarget, self._model).restore_rows(self._cache.rows, arrays, sequence.slot, file.end, file.start)
+        cast(SavingTarget, self._model).restore_kv(self._cache.kv_cache, arrays, sequence.slot, file.end, file.start)
         self._restore_taps(sequence, taps, file.end)
         self._cache.transfers.restored_tokens += file.end - sequence.computed
         sequence.computed = file.end
 
     def _restore_state(self, load: _Load) -> None:
         sequence = load.sequence
-        cast(RecurrentTarget, self._model).restore_state(self._cache.rows, load.state, sequence.slot)
+        cast(RecurrentTarget, self._model).restore_state(self._cache.kv_cache, load.state, sequence.slot)
         load.state = None
         sequence.lost_state = False
         # A checkpoint here lets the next requests find the state in RAM.
@@ -364,7 +366,7 @@ class DiskTier:
         if self._recurrent:
             end = max((position for position in self._find_storable_states(text) if position <= end), default=0)
         elif sequence is not None and sequence.computed < sequence.prompt_length:
-            end = round_down(end, PIECE)
+            end = round_down(end, TRANSFER_BLOCK)
         if end < MIN_TOKENS or (sequence is not None and sequence.loading):
             end = 0
         goals = {KV: end}
@@ -429,10 +431,10 @@ class DiskTier:
         """Yield the files of one kind between `stored_until` and `goal`, each with the source of its content."""
         if stored_until >= goal:
             return
-        piece_starts = range(round_down(stored_until, PIECE), goal, PIECE)
+        piece_starts = range(round_down(stored_until, TRANSFER_BLOCK), goal, TRANSFER_BLOCK)
         if kind == KV:
             for start in piece_starts:
-                yield self._name_file(KV, text, start, min(goal, start + PIECE)), location
+                yield self._name_file(KV, text, start, min(goal, start + TRANSFER_BLOCK)), location
         elif kind == TAPS:
             yield from self._list_tap_files(text, piece_starts, goal)
         else:
@@ -448,7 +450,7 @@ class DiskTier:
         assert self._taps is not None
         blocks = self._taps.blocks_of(text.tokens[:goal], text.salt)
         for start in piece_starts:
-            end = min(goal, start + PIECE)
+            end = min(goal, start + TRANSFER_BLOCK)
             tail = list(takewhile(lambda block: block is not None, reversed(blocks[start // BLOCK : end // BLOCK])))
             tail.reverse()
             tail_start = end - BLOCK * len(tail)
@@ -464,8 +466,8 @@ class DiskTier:
         if isinstance(source, HostBuffer):
             return cast(Saved, source.pieces[file.start if file.kind == KV else 0])
         if isinstance(source, int):
-            save = cast(SavingTarget, self._model).save_rows
-            return cast(Saved | None, if_memory_allows(save, self._cache.rows, source, file.end, file.start))
+            save = cast(SavingTarget, self._model).save_kv
+            return cast(Saved | None, if_memory_allows(save, self._cache.kv_cache, source, file.end, file.start))
         assert self._taps is not None
         store = self._taps.store.rows
         blocks = store.reshape(-1, BLOCK * store.shape[1])

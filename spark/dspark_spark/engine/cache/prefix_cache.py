@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from dspark.models.message_ends import OPENING
-from dspark.models.saved import PIECE, pool_slack
+from dspark.models.saved import TRANSFER_BLOCK, pool_slack
 from dspark.models.segments import Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
@@ -55,7 +55,7 @@ class CacheConfig:
     """The maximum number of KV entries in all slots together, or None for no limit."""
     max_drafts: int = 0
     """The maximum number of drafts in one round."""
-    piece_tokens: int = PIECE
+    piece_tokens: int = TRANSFER_BLOCK
     """The number of KV entries that a transfer copies at a time."""
 
     @property
@@ -79,10 +79,10 @@ class PrefixCache:
         pool_with_slack = config.pool_tokens
         if pool_with_slack:
             pool_with_slack += pool_slack(config.slots, config.max_drafts, config.piece_tokens)
-        self.rows = model.new_cache(config.slots, config.slot_tokens, pool_with_slack)
+        self.kv_cache = model.new_cache(config.slots, config.slot_tokens, pool_with_slack)
         """The target's KV cache."""
-        self.pool = KVPool(model, self.rows, config.slots, config.pool_tokens)
-        self.transfers = TransferQueue(model, self.rows, self.pool, config.piece_tokens)
+        self.pool = KVPool(model, self.kv_cache, config.slots, config.pool_tokens)
+        self.transfers = TransferQueue(model, self.kv_cache, self.pool, config.piece_tokens)
         self.free = {slot: CachedText() for slot in range(config.slots)}
         """The slots without a request, and their texts. Empty slots come first, and then the oldest."""
         self.running: dict[int, tuple[Sequence, CachedText]] = {}
@@ -91,7 +91,7 @@ class PrefixCache:
         end where an uncached prompt would be cut too."""
         self.ram_tier = RamTier(
             model,
-            self.rows,
+            self.kv_cache,
             self._index,
             self.transfers,
             capacity_bytes=config.ram_bytes,
@@ -114,7 +114,7 @@ class PrefixCache:
         self._index_running()
         return {**self._slots_by_text(), **self.ram_tier.buffers}
 
-    def take(self, sequence: Sequence) -> None:
+    def allocate(self, sequence: Sequence) -> None:
         """Give the request a free slot, and count its longest cached prefix as computed."""
         self._index.clock += 1
         self._index_running()

@@ -39,7 +39,7 @@ import xxhash
 
 from dspark import system
 from dspark.errors import UserError
-from dspark.models.saved import Saved, fresh
+from dspark.models.saved import Saved, allocate
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ def decode(file: FileIO, max_bytes: int) -> Saved:
     sizes = struct.unpack_from(f"<{array_count}Q", header, 16)
     if size != _file_bytes(sizes) or size > max_bytes:
         raise ValueError("it has the wrong size")
-    data = fresh(size)
+    data = allocate(size)
     filled = file.seek(0)
     while filled < size and (received := file.readinto(data[filled:].data)):
         filled += received

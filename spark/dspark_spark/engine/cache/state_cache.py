@@ -36,9 +36,9 @@ class StateCache(PrefixCache):
         self._hit_state: CachedState | None = None
         """The state that `_find_longest_hit` has chosen. It is set only while a request is given its slot."""
 
-    def take(self, sequence: Sequence) -> None:
+    def allocate(self, sequence: Sequence) -> None:
         """Give the request a slot, restore the state at the end of its hit, and plan its checkpoints."""
-        super().take(sequence)
+        super().allocate(sequence)
         slot = sequence.slot
         state = self._hit_state
         self._hit_state = None

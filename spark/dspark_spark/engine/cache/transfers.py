@@ -270,15 +270,15 @@ class TransferQueue:
         if isinstance(destination, HostBuffer):
             assert isinstance(source, int)
             if transfer.state_position is None:
-                destination.pieces[piece.start] = saving.save_rows(kv_cache, source, piece.stop, start=piece.start)
+                destination.pieces[piece.start] = saving.save_kv(kv_cache, source, piece.stop, start=piece.start)
             else:
                 destination.pieces[0] = recurrent.save_state(kv_cache, source, transfer.state_position)
         elif isinstance(source, int):
             self._pool.grow(destination, piece.stop)
-            self._model.copy_rows(kv_cache, source, destination, piece.stop, start=piece.start)
+            self._model.copy_kv(kv_cache, source, destination, piece.stop, start=piece.start)
         elif transfer.state_position is None:
             self._pool.grow(destination, piece.stop)
-            saving.restore_rows(kv_cache, source.pieces[piece.start], destination, piece.stop, start=piece.start)
+            saving.restore_kv(kv_cache, source.pieces[piece.start], destination, piece.stop, start=piece.start)
             self.restored_tokens += len(piece)
         else:
             recurrent.restore_state(kv_cache, source.pieces[0], destination)

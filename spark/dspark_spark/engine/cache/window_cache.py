@@ -43,7 +43,7 @@ class WindowCache(StateCache):
         for transfer in self.transfers.pending:
             if isinstance(transfer.source, HostBuffer) and transfer.source.key == key:
                 return transfer.source  # it was made for another choice of the same call, for example
-        window = if_memory_allows(cast(WindowTarget, self._model).save_state, self.rows, slot, position)
+        window = if_memory_allows(cast(WindowTarget, self._model).save_state, self.kv_cache, slot, position)
         return None if window is None else HostBuffer(pieces={0: window}, key=key)
 
     def _find_transient_states(
@@ -62,7 +62,7 @@ class WindowCache(StateCache):
             if (
                 slot is not None
                 and not self.transfers.count_backlog(slot, writing=False)
-                and hit in model.starts(self.rows, slot)
+                and hit in model.starts(self.kv_cache, slot)
             ):
                 found.append((other, CachedState(hit, slot)))
             for position, state in other.states.items():
@@ -73,6 +73,6 @@ class WindowCache(StateCache):
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
         """Set no checkpoint if the leader's ring will still hold the hit's window at the end of its prompt."""
         target = self._model.description
-        if leader.prompt_length < max(target.ring, hit + target.ring - target.window):
+        if leader.prompt_length < max(target.ring_positions, hit + target.ring_positions - target.window):
             return hit > leader.computed + BLOCK
         return super()._arrange_future_hit(leader, leader_text, hit)

@@ -8,7 +8,7 @@ The aim is the most committed tokens per second. The cost model of one engine st
 
 Here ai is the probability that draft i is accepted if all before it are. Every term is measured on the running server.
 
-- `step_times` measures the forward pass, and `draft_times` the wait for drafts.
+- `pass_times` measures the forward pass, and `draft_times` the wait for drafts.
 - `depth` estimates the acceptance rates, and chooses the depths that maximize committed / seconds.
 - `early_stop` shortens the proposals that come back, with the drafter's confidences in place of those rates.
 - `account` records what speculation has really gained, and pauses it where it loses time.

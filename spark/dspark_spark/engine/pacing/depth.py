@@ -33,8 +33,8 @@ from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, 
 from dspark_proto import Lane
 from dspark_spark.engine.pacing.account import DraftAccount, straggler_penalty
 from dspark_spark.engine.pacing.draft_times import RECENT_SAMPLES, DraftLine, DraftTimes
-from dspark_spark.engine.pacing.step_times import PassTimes
-from dspark_spark.engine.prompt_lookup.choice import Plan
+from dspark_spark.engine.pacing.pass_times import PassTimes
+from dspark_spark.engine.prompt_lookup.choice import Baseline
 
 logger = logging.getLogger(__name__)
 
@@ -157,7 +157,7 @@ class DepthPlanner:
     Args:
         depth: the most drafts that the drafter can propose.
         max_batch_tokens: the most anchors and drafts that one pass can have.
-        measure: times a forward pass over a number of tokens. See `forward_timer`.
+        measure: times a forward pass over a number of tokens. See `make_forward_timer`.
         in_passes: whether the drafter is autoregressive, so that each draft takes it a pass.
         even_passes: whether the target's passes take the same time for any tokens, which is not so with MoE.
     """
@@ -292,7 +292,7 @@ class DepthPlanner:
             stats.costs = Costs(forward, target, target.plus(drafting.median_s, 0.0), drafting)
         return stats.costs
 
-    def estimate_without_lookup(self, depths: Mapping[int, int], requests: int) -> Plan:
+    def estimate_without_lookup(self, depths: Mapping[int, int], requests: int) -> Baseline:
         """Estimate a round in which workers draft to the planned `depths`. Prompt lookup must beat this baseline."""
         costs = self._costs(requests)
         drafts = {slot: (depth, self.expected_tokens(slot, depth) - 1) for slot, depth in depths.items() if depth}
@@ -301,7 +301,7 @@ class DepthPlanner:
         draft_s = costs.drafting.seconds(max(depths.values())) if drafts else 0.0
         seconds = float(costs.target.seconds(batch_tokens)) + draft_s
         penalty_tokens = 0.0 if drafts else requests * straggler_penalty(requests)
-        return Plan(costs.target, batch_tokens, committed_tokens, seconds, drafts, draft_s, penalty_tokens)
+        return Baseline(costs.target, batch_tokens, committed_tokens, seconds, drafts, draft_s, penalty_tokens)
 
     def is_verification_expensive(self, requests: int) -> bool:
         """Return whether one draft for each request lengthens a step by more than `EXPENSIVE_VERIFICATION_SHARE`.
@@ -341,7 +341,7 @@ class DepthPlanner:
         """Drop all drafting times and accounts, because another worker drafts from now on."""
         self._loads.clear()
 
-    def timed(self, timing: StepTiming) -> None:
+    def record_timing(self, timing: StepTiming) -> None:
         """Update the cost model with a step's times, and enter what the workers' drafts gained into the account."""
         pass_times = self._pass_times()
         stats = self._load

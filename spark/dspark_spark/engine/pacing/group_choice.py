@@ -161,7 +161,7 @@ class GroupChoice:
         self._cycle_steps.clear()
         trials.observe(int(requests), seconds / tokens, waited / seconds)
 
-    def settled(self, drafting: int) -> int:
+    def preferred_groups(self, drafting: int) -> int:
         """Return the number of groups that this many drafting requests use outside of trials."""
         trials = self._trials.get(drafting.bit_length())
         return trials.groups if trials is not None and drafting > 1 else 1

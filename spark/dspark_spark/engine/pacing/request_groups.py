@@ -64,18 +64,18 @@ class GroupRound:
         return ready is not None or sequence.slot in self.replies.waiting
 
 
-def next_groups(idle: List[Sequence], under_way: int, groups: int) -> list[List[Sequence]]:
+def next_groups(idle: List[Sequence], in_flight: int, groups: int) -> list[List[Sequence]]:
     """Return the groups of requests that start a round now.
 
     Neither of two groups gets more than half of all requests. Any further request waits, and joins the other group.
 
     Args:
         idle: the decoding requests without a round in flight, in their order of arrival.
-        under_way: the number of requests that have one.
+        in_flight: the number of requests that have one.
         groups: 1 or 2.
     """
     if groups == 1:
         return [idle] if idle else []
-    half = (len(idle) + under_way + 1) // 2
-    halves = [idle[:half]] if under_way else [idle[:half], idle[half:]]
+    half = (len(idle) + in_flight + 1) // 2
+    halves = [idle[:half]] if in_flight else [idle[:half], idle[half:]]
     return [members for members in halves if members]

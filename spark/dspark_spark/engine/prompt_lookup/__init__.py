@@ -3,7 +3,7 @@
 The match may lie in the request's own text, in its `prediction` (OpenAI's predicted outputs), or in an earlier answer.
 
 - `matches` finds and follows matches.
-- `copier` turns a request's best match into drafts, with their probabilities of acceptance.
+- `proposer` turns a request's best match into drafts, with their probabilities of acceptance.
 - `choice` decides whether these drafts replace a worker's, and how many are verified.
 - `earlier_answers` decides which requests may share remembered answers.
 """

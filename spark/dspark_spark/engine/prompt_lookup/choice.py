@@ -15,7 +15,7 @@ from operator import mul
 from dspark.sampling.dyadic import CertainRows
 from dspark.sampling.stopping_rules import StepCurve
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.prompt_lookup.copier import Offer
+from dspark_spark.engine.prompt_lookup.proposer import Offer
 
 MIN_SURVIVAL = 0.15
 """The survival below which a draft is not considered. Beyond the pass, it costs sampling and a copy of its taps."""
@@ -24,7 +24,7 @@ MIN_SURVIVAL_WITH_WORKER = 0.6
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class Baseline:
     """The estimate for a whole round without prompt lookup, which is the baseline to beat."""
 
     curve: StepCurve
@@ -40,7 +40,7 @@ class Plan:
     """The gain that all lookup drafts together must exceed, since they make requests end unevenly (`account`)."""
 
 
-def by_gain(offers: Mapping[int, Offer], plan: Plan) -> dict[int, int]:
+def choose_depths_by_gain(offers: Mapping[int, Offer], plan: Baseline) -> dict[int, int]:
     """Return the depths of the lookup drafts that gain more than a worker's would, by slot.
 
     The *gain* of drafts is the number that are expected to be accepted, minus the tokens that the baseline would commit
@@ -89,10 +89,10 @@ def choose_depth_by_survival(offer: Offer, min_survival: float) -> int:
     return sum(1 for _ in _survivals(offer, min_survival))
 
 
-def proposal(offer: Offer, depth: int) -> Proposal:
+def make_proposal(offer: Offer, depth: int) -> Proposal:
     """Return the first `depth` drafts as a proposal, in which each has probability 1."""
     tokens = list(offer.tokens[:depth])
-    return Proposal(tokens, CertainRows(tokens), copied=True)
+    return Proposal(tokens, CertainRows(tokens), from_lookup=True)
 
 
 def _survivals(offer: Offer, min_survival: float) -> Iterator[float]:

@@ -38,8 +38,8 @@ class EarlierAnswers:
         scope = int.from_bytes(hashlib.blake2b(salt, key=self._secret, digest_size=8).digest())
         if sequence.lease is not None:
             sequence.lease.answer_scope = scope
-        if sequence.copier is not None and self._recall is not None:
-            sequence.copier.recall_from(self._recall, scope)
+        if sequence.lookup is not None and self._recall is not None:
+            sequence.lookup.recall_from(self._recall, scope)
 
     def close(self) -> None:
         if self._file:

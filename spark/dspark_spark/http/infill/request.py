@@ -8,8 +8,8 @@ from typing import Annotated, Self
 
 from pydantic import Field
 
-from dspark_spark.engine.api import Dictation
-from dspark_spark.http.infill.marks import FimTokens
+from dspark_spark.engine.api import TokenForcer
+from dspark_spark.http.infill.fim_tokens import FimTokens
 from dspark_spark.requests import schema
 from dspark_spark.requests.prompts import Ids
 from dspark_spark.requests.schema import StrictModel, optional
@@ -60,7 +60,7 @@ class InfillRequest(schema.GenerationFields):
         in_steps = self.truncate_prompt_tokens in (None, -1)
         return next(fim_tokens.prompts([prefix], self.input_suffix, budget, files, in_steps=in_steps))
 
-    def within_block(self, fim_tokens: FimTokens) -> Dictation | None:
+    def within_block(self, fim_tokens: FimTokens) -> TokenForcer | None:
         """Ends the text where a line has less indentation than `n_indent`."""
         if not self.n_indent or self.ignore_eos:
             return None
@@ -79,13 +79,13 @@ class _Indented:
     min_indent: int
     line: bytes = b""
 
-    def instead(self, token: int) -> int:
+    def substitute(self, token: int) -> int:
         text = self._with(token)
         found = self.outside.search(text)
         # A token that also ends the line before is kept, and the next one ends the text.
         return self.fim_tokens.ends[0] if found and not text[: found.start()].strip() else token
 
-    def after(self, token: int) -> Dictation:
+    def after(self, token: int) -> TokenForcer:
         text = self._with(token)
         if found := self.outside.search(text):
             return replace(self, line=found[0])

@@ -11,7 +11,7 @@ from msgspec import UNSET
 
 from dspark_spark.chat.messages import custom_input
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
-from dspark_spark.chat.thinking import Phase
+from dspark_spark.chat.reasoning import Phase
 from dspark_spark.chat.tools.parser import ToolCallDelta
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http.generation import ChoiceState
@@ -81,7 +81,7 @@ class ResponseReply:
             events += self._add_text(text, logprobs) if text or logprobs else b""
         events += b"".join(map(self._add_call, pieces))
         if is_last and not self._response.output:
-            has_reasoning = self._parser.answer_start or self._parser.phase is Phase.THOUGHT
+            has_reasoning = self._parser.answer_start or self._parser.phase is Phase.REASONING
             events += self._add_reasoning("") if has_reasoning else self._add_text("", self._take_logprobs(0, is_last))
         return events
 
@@ -127,7 +127,7 @@ class ResponseReply:
         if calls.calls:
             return calls.calls[-1].complete
         if isinstance(self._response.output[-1], OutputReasoning):
-            return not was_cut or self._parser.phase is not Phase.THOUGHT
+            return not was_cut or self._parser.phase is not Phase.REASONING
         return not was_cut or (calls.in_calls and bool(self._text.text))
 
     def _take_logprobs(self, count: int, is_last: bool) -> list[TokenLogprob]:

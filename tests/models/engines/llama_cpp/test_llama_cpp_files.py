@@ -100,7 +100,7 @@ class TestWithTheLibrary:
 
         file = write_gguf(tmp_path / "q2_0.gguf", change=as_llama)
         engine = register.choose(open_target(file), ON_CPU)
-        assert (engine.name, "stored in GGUF format 42" in engine.passed_over) == ("llama.cpp", True)
+        assert (engine.name, "stored in GGUF format 42" in engine.choice_reason) == ("llama.cpp", True)
         assert engine.source.file.container.tensors["token_embd.weight"].tensor_type.name == "Q2_0"
         assert open_outline(file).config.vocab_size == VOCAB
         assert 0.1 < logits(file).std() < 10

@@ -14,7 +14,7 @@ from dspark.models.engines.llama_cpp import library, target
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.random_models.tiny_gguf import ARCHITECTURES, HIDDEN, KV_HEADS, LAYERS, VOCAB, WINDOW, write_gguf
 from dspark.targets.source import open_target
-from dspark_spark.engine.pacing.step_times import forward_timer
+from dspark_spark.engine.pacing.pass_times import make_forward_timer
 from tests.llama_cpp_models import write_qwen
 from tests.state_models import count_rows
 
@@ -110,13 +110,13 @@ def test_any_calls_that_the_description_allows(files, name, role, seed):
         if count and dice.random() < 0.4:
             state = model.save_state(cache, source, count) if own.saves_states else None
             rows = dice.randint(count, len(texts[source]))
-            kept.append((texts[source][:count], model.save_rows(cache, source, rows), state))
+            kept.append((texts[source][:count], model.save_kv(cache, source, rows), state))
             if dice.random() < 0.5:
                 text, saved, state = dice.choice(kept)
-                model.restore_rows(cache, saved, slot, len(text))
+                model.restore_kv(cache, saved, slot, len(text))
             else:
                 text = kept[-1][0]
-                model.copy_rows(cache, source, slot, count)
+                model.copy_kv(cache, source, slot, count)
             if own.saves_states:
                 model.restore_state(cache, state, slot)
             texts[slot], lowest[slot] = text, len(text) if own.saves_states else 0
@@ -208,9 +208,9 @@ def test_a_prefix_is_not_computed_again_and_takes_what_is_stated(files, name):
     cache, texts = checked.cache, checked.texts
     checked.forward(Segment(0, 0, tokens(dice, 100), 96))
     state = model.save_state(cache, 0, 96) if own.saves_states else None
-    saved = model.save_rows(cache, 0, 100)
-    model.copy_rows(cache, 0, 1, 96)
-    model.restore_rows(cache, saved, 2, 96)
+    saved = model.save_kv(cache, 0, 100)
+    model.copy_kv(cache, 0, 1, 96)
+    model.restore_kv(cache, saved, 2, 96)
     texts[1] = texts[2] = texts[0]
     if own.saves_states:
         assert 0.75 * own.saved_state_bytes <= state[1].nbytes <= own.saved_state_bytes
@@ -285,7 +285,7 @@ def test_the_planner_times_a_replay_with_its_round(files):
     for name, wanted in (("mamba", [1, 6, 3]), ("lfm2", [1, 6])):
         model, rows = load(files[name]), []
         model.forward = lambda _, segments, logit_rows, rows=rows: rows.append(len(segments[0].tokens))
-        seconds = forward_timer(model, [1, 2, 3])
+        seconds = make_forward_timer(model, [1, 2, 3])
         assert min(seconds(1), seconds(6)) > 0
         assert rows == wanted
 

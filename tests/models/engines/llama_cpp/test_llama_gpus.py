@@ -12,7 +12,7 @@ from dspark.app.doctor import machine as doctor
 from dspark.app.options import llama_options
 from dspark.app.options.settings import Drafting, Link, ModelOptions, WorkerHttp
 from dspark.app.serving import model_setup, process_setup, standalone, worker_setup
-from dspark.drafters.draft_model import REACH
+from dspark.drafters.draft_model import DEFAULT_DRAFT_WINDOW
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
@@ -25,7 +25,7 @@ from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, Memory, gpu_usag
 from dspark.startup.plan import MIN_CONTEXT_TOKENS, make_plan
 from dspark.startup.request import MemoryRequest
 from dspark.targets.source import open_target
-from dspark_spark.engine.pacing.step_times import PROFILED_ROWS
+from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 from dspark_workers import server
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
@@ -86,7 +86,7 @@ def test_it_is_chosen_where_only_it_can_use_the_gpu(plug_in, embedded, backend, 
     vram_bytes = [8 * GIB] if backend else []
     plug_in(backend, *vram_bytes)
     engine = register.choose(embedded, Options(**{"n_gpu_layers": AUTO_LAYERS} | options))
-    assert (engine.name, engine.passed_over) == (chosen, why)
+    assert (engine.name, engine.choice_reason) == (chosen, why)
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_the_plan_counts_every_state_that_is_allocated(plug_in, tmp_path, role):
     plug_in("Vulkan", 8 * GIB)
     engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf", "lfm2")), Options(role=role))
     model, own, whole = engine.load(), engine.description, offload.describe(engine).parts[-1]
-    lengths = [64, PROFILED_ROWS] if role == "verifier" else [64]
+    lengths = [64, MAX_PROFILED_TOKENS] if role == "verifier" else [64]
     caches = [model.new_cache(1, length) for length in lengths]
     lines = [line for cache in caches for _, line in cache.context.init_log if " rs_seq" in line]
     states = sum(int(re.search(r"(\d+) cells", line)[1]) for line in lines) * (1 + caches[0].context.snapshots)
@@ -140,8 +140,8 @@ def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded,
     tensors = embedded.file.container.tensors
     size = {part: sum(int(t.n_bytes) for name, t in tensors.items() if part in name) for part in (".29.", ".0.ffn_up")}
     none, head, one, *_, whole = offload.describe(engine).parts
-    assert (none.weight_bytes, head.cache, whole.cache) == (0, 0, 1)
-    assert (one.weight_bytes - head.weight_bytes, one.cache) == (size[".29."], 1 / 30)
+    assert (none.weight_bytes, head.kv_fraction, whole.kv_fraction) == (0, 0, 1)
+    assert (one.weight_bytes - head.weight_bytes, one.kv_fraction) == (size[".29."], 1 / 30)
     assert whole.weight_bytes == sum(int(tensor.n_bytes) for tensor in tensors.values())  # its embedding is its head
     monkeypatch.setattr(
         embedded.file.container, "tensors", {n.replace("_up.", "_up_exps."): t for n, t in tensors.items()}
@@ -162,7 +162,7 @@ def planned(tiny, capsys, **options):
 def test_auto_takes_all_layers_then_the_context_then_the_drafters_layers(plug_in, tiny, capsys):
     plug_in("Vulkan", GIB)
     engine = register.choose(open_target(tiny), Options())
-    least, need, drafter = (needs(engine, 2, tokens) for tokens in (MIN_CONTEXT_TOKENS, 4096, 2 * REACH))
+    least, need, drafter = (needs(engine, 2, tokens) for tokens in (MIN_CONTEXT_TOKENS, 4096, 2 * DEFAULT_DRAFT_WINDOW))
     every = LAYERS + 1
     for free, wanted in [
         (least[-1], (2048, every, 0)),
@@ -189,8 +189,8 @@ def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp
     engine.source = open_target(write_gguf(tmp_path / "head.gguf", change=with_head))
     engine.description = replace(engine.description, layers=engine.source.file.sizes().layers)
     _, head, with_mtp, *_, whole = offload.describe(engine).parts
-    assert (with_mtp.weight_bytes, with_mtp.cache) == (head.weight_bytes, 0)
-    assert (whole.weight_bytes, whole.cache) == (plain[-2].weight_bytes, 1)
+    assert (with_mtp.weight_bytes, with_mtp.kv_fraction) == (head.weight_bytes, 0)
+    assert (whole.weight_bytes, whole.kv_fraction) == (plain[-2].weight_bytes, 1)
     assert (
         make_plan(engine.footprint(), Memory(GIB), MemoryRequest(slots=1, max_context=16)).gpu_layers.offloaded
         == LAYERS + 1

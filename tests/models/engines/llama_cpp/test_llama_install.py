@@ -79,18 +79,18 @@ def foreign(tmp_path_factory):
 )
 def test_the_command_fits_the_machine(machine, things, system, said):
     machine(*things, **dict(zip(("system", "processor"), system, strict=False)))
-    assert re.search(said, llama_install.advice().partition(", or ")[2])
+    assert re.search(said, llama_install.install_advice().partition(", or ")[2])
 
 
 def test_rocm_off_the_path_is_named_to_cmake(machine, tmp_path):
     machine(AMD, "home/hipconfig", "llvm/clang")
     (tmp_path / "home/hipconfig").write_text(f'#!/bin/sh\n[ "$1" = -l ] && echo {tmp_path}/llvm || echo /opt/rocm\n')
-    assert f" HIPCXX={tmp_path}/llvm/clang HIP_PATH=/opt/rocm " in llama_install.advice()
+    assert f" HIPCXX={tmp_path}/llvm/clang HIP_PATH=/opt/rocm " in llama_install.install_advice()
 
 
 def test_one_release_is_named_everywhere():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    text = (ROOT / llama_install.GUIDE).read_text() + llama_install.advice()
+    text = (ROOT / llama_install.GUIDE).read_text() + llama_install.install_advice()
     assert [*set(re.findall(r"llama-cpp-python==[\d.]+", text))] == extras["llama"]
 
 

@@ -20,11 +20,11 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import llama_install
-from dspark.models.engines.llama_cpp.rpc import child, conduit, servers, shelf, wire
+from dspark.models.engines.llama_cpp.rpc import child, proxy, servers, tensor_cache, wire
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.targets.source import open_target
-from dspark_spark.engine.pacing import step_times
+from dspark_spark.engine.pacing import pass_times
 from tests.llama_cpp_models import write_qwen
 from tests.processes import wait_until
 from tests.rpc_servers import BarePort, rpc_children
@@ -83,15 +83,15 @@ def test_the_planner_times_no_questions_about_new_shapes(file, port, monkeypatch
     monkeypatch.setattr(wire, "IS_RAM", 0)  # as a GPU, whose sizes are not known here
     with closing(RelayThread(port.port)) as link:
         link.relay.delay_ms = 1
-        timer = step_times.forward_timer(load(file, f"127.0.0.1:{link.port}"), PROMPT)
-        monkeypatch.setattr(step_times, "time", SimpleNamespace(perf_counter=lambda: link.relay.round_trips))
+        timer = pass_times.make_forward_timer(load(file, f"127.0.0.1:{link.port}"), PROMPT)
+        monkeypatch.setattr(pass_times, "time", SimpleNamespace(perf_counter=lambda: link.relay.round_trips))
         assert [timer(rows) for rows in (4, 3, 2, 1)] == [1, 1, 1, 1]
 
 
 def test_a_lost_server_is_an_error_that_names_it_and_the_next_load_sends_no_weights(file, port, monkeypatch):
-    monkeypatch.setattr(conduit, "HASHED_SIZES", range(1, 1 << 20))
+    monkeypatch.setattr(proxy, "HASHED_SIZES", range(1, 1 << 20))
     model, heard = load(file, port.address), []
-    first = servers.conduit(port.address)
+    first = servers.get_proxy(port.address)
     sent, first.on_loss = first.sent_bytes, heard.append
     expected, running = list(steps(model, ())), steps(model, ())
     next(running)
@@ -104,7 +104,7 @@ def test_a_lost_server_is_an_error_that_names_it_and_the_next_load_sends_no_weig
         load(file, port.address)
     servers.close_all()
     again = load(file, port.address)
-    assert (len(heard), servers.conduit(port.address).sent_bytes) == (1, 0)
+    assert (len(heard), servers.get_proxy(port.address).sent_bytes) == (1, 0)
     assert sent > os.path.getsize(file) / 2
     assert_same(steps(again, ()), expected)
 
@@ -162,7 +162,7 @@ def connected_to(endpoint):
 
 def test_neither_end_hears_of_rdma_and_half_a_reply_is_a_loss():
     server = Scripted()
-    with closing(conduit.Conduit("far", "it", server.near)) as own, connected_to(own.endpoint) as connected:
+    with closing(proxy.RpcProxy("far", "it", server.near)) as own, connected_to(own.endpoint) as connected:
         client = Channel(connected)
         assert client.call(Command.HELLO, b"\7" * 24)[4:] == server.greetings[0] == bytes(24)
         own.check()
@@ -175,7 +175,7 @@ def test_the_port_of_the_first_machine_serves_no_other_process():
     script = "import socket, sys; s = socket.create_connection(('127.0.0.1', int(sys.argv[1])), 60)\n"
     script += f"s.sendall({wire.REQUEST_HEADER.pack(Command.HELLO, 24) + bytes(24)})\n"
     script += "try: print(len(s.recv(99)))\nexcept ConnectionError: print(0)"
-    with closing(conduit.Conduit("far", "it", Scripted().near)) as own:
+    with closing(proxy.RpcProxy("far", "it", Scripted().near)) as own:
         command = [sys.executable, "-c", script, own.endpoint.split(":")[1]]
         assert subprocess.run(command, capture_output=True, text=True).stdout == "0\n"
         with connected_to(own.endpoint) as connected:
@@ -223,7 +223,7 @@ def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port,
     with pytest.raises(ModelConfigError, match=f"--rpc {port.address} does not answer .* start the ggml-rpc-server"):
         load(file, port.address)
     with pytest.raises(ConnectionError, match=r"version 9\.0 of RPC, and this llama\.cpp 10\.0"):
-        conduit.Conduit("far", "it", Scripted((9, 0)).near)
+        proxy.RpcProxy("far", "it", Scripted((9, 0)).near)
     with pytest.raises(ModelConfigError, match="--rpc a:1 does not go with --engine packed"):
         register.candidates(Options(engine="packed", rpc="a:1"))
     assert llama_install.rpc_obstacle() is None
@@ -241,20 +241,20 @@ def kept(folder):
 
 
 def test_the_tensor_cache_drops_the_least_recently_used_and_nothing_of_the_model_in_use(tmp_path, monkeypatch):
-    monkeypatch.setattr(shelf, "MIN_FREE_DISK_BYTES", 0)
-    first = shelf.TensorCache(tmp_path, 30)
+    monkeypatch.setattr(tensor_cache, "MIN_FREE_DISK_BYTES", 0)
+    first = tensor_cache.TensorCache(tmp_path, 30)
     for name in (b"a", b"b", b"c", b"d"):
         keep(first, name, 10)
     assert kept(tmp_path) == [b"a", b"b", b"c"]
     for age, file in enumerate(sorted(tmp_path.iterdir())):
         os.utime(file, (age, age))
-    second = shelf.TensorCache(tmp_path, 30)
+    second = tensor_cache.TensorCache(tmp_path, 30)
     with second.open(b"a") as opened:
         assert opened.read() == b"a" * 10
     keep(second, b"e", 21)
     keep(second, b"f", 10)
     assert kept(tmp_path) == [b"a", b"c", b"f"]
-    shelf.TensorCache(tmp_path, 20)
+    tensor_cache.TensorCache(tmp_path, 20)
     assert kept(tmp_path) == [b"a", b"f"]
 
 
@@ -266,10 +266,10 @@ def test_the_tensor_cache_keeps_no_part_of_a_tensor_and_spares_the_disk(tmp_path
     def fails(descriptor):
         raise OSError(errno.ENOSPC, "full")
 
-    cache = shelf.TensorCache(tmp_path, 30)
-    monkeypatch.setattr(shelf, "MIN_FREE_DISK_BYTES", 1 << 62)
+    cache = tensor_cache.TensorCache(tmp_path, 30)
+    monkeypatch.setattr(tensor_cache, "MIN_FREE_DISK_BYTES", 1 << 62)
     keep(cache, b"a", 10)
-    monkeypatch.setattr(shelf, "MIN_FREE_DISK_BYTES", 0)
+    monkeypatch.setattr(tensor_cache, "MIN_FREE_DISK_BYTES", 0)
     with pytest.raises(ConnectionError):
         list(cache.write_through(b"a", 10, cut_short()))
     monkeypatch.setattr(os, "fsync", fails)

@@ -34,10 +34,10 @@ class Lenders:
         return near
 
     def lose(self, name):
-        conduit = servers.conduit(name)
+        conduit = servers.get_proxy(name)
         self.here.remove(name)
         self.streams[name][-1].close()
-        wait_until(lambda: conduit.lost)
+        wait_until(lambda: conduit.loss_reason)
 
     def close(self):
         servers.close_all()
@@ -53,7 +53,7 @@ def test_a_lender_that_left_during_the_download_is_awaited_and_the_one_that_is_a
 
         def load():
             for name in "ab":
-                servers.conduit(name).check()
+                servers.get_proxy(name).check()
             return SimpleNamespace(engine=None)
 
         def says(text):

@@ -16,7 +16,7 @@ from dspark.drafters.deepseek_v4 import on_triton as v4_kernels
 from dspark.drafters.deepseek_v4 import small_steps
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.lab.fake_cuda import FakeCuda
-from dspark.lab.fake_triton import teach_bf16
+from dspark.lab.fake_triton import patch_bf16_dot
 from dspark.models.engines.on_torch import split_kernels
 from dspark.models.engines.on_torch.coded import Experts, on_triton
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stack, Together
@@ -31,7 +31,7 @@ FLASHES = [v4_config.from_json(fields, 3) for fields in (random_v4.FLASH, random
 
 def interpret():
     """The kernels of `Experts` and `SplitKeys` on the stand-in. 40 rows give an expert several tiles of choices."""
-    teach_bf16()
+    patch_bf16_dot()
     for width, inner, first, dtype, tolerance in (256, 128, 0, torch.float32, 5e-6), (96, 64, 2, torch.bfloat16, 1e-2):
         held, launches = cases.experts(4, width, inner)[first:], set()
         with FakeCuda() as gpu:
@@ -54,7 +54,7 @@ def interpret():
         gating, routed = Gating(1.5, 1.7, 0.1, 1.0), [tensor.cuda() for tensor in cases.routed(4, 32, 3, 2)]
         found, wanted = (kind(stacks, 0, gating)(*routed).cpu() for kind in (on_triton.ExpertSum, Together))
         assert cases.distance(found, wanted) < 1e-6
-        apart, masked_because = device_check.attention_apart("cuda", torch.float32, 2, 1, 40, 600, True)
+        apart, masked_because = device_check.attention_error("cuda", torch.float32, 2, 1, 40, 600, True)
     assert masked_because is None
     assert apart < 1e-5
     assert split_kernels.division(8, 8192, 32, 64) == (32, 256)  # Qwen3-8B verifies one request in 8 * 32 programs
@@ -112,7 +112,7 @@ class Refusing(logging.Handler):
 
 def check():
     """What `dspark doctor --device cuda` checks of our kernels, with as few heads and layers as will do."""
-    teach_bf16()
+    patch_bf16_dot()
     logging.getLogger("dspark").addHandler(Refusing())
     with tempfile.TemporaryDirectory() as name, FakeCuda():
         print(device_check.attention("cuda"))

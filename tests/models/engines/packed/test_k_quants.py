@@ -36,7 +36,7 @@ def test_a_prompt_has_the_bits_of_its_pieces_and_about_the_logits_of_wide_activa
     def logits(dtype, rows):
         target, _ = load_for_serving(source, device="cpu", dtype=dtype, max_positions=len(TOKENS))
         cache = target.new_cache(1, len(TOKENS))
-        parts = (Segment(0, at, TOKENS[at : at + rows], firm=at) for at in range(0, len(TOKENS), rows))
+        parts = (Segment(0, at, TOKENS[at : at + rows], rollback_floor=at) for at in range(0, len(TOKENS), rows))
         return np.concatenate([target.forward(cache, [part]).logits.copy() for part in parts])
 
     whole, wide = logits("packed", len(TOKENS)), logits("packed16", len(TOKENS))

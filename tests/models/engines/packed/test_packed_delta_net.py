@@ -7,7 +7,7 @@ from functools import cache
 import numpy as np
 import pytest
 
-from dspark.models.config import REPLAYED_ROWS, DecoderConfig, DeltaNet
+from dspark.models.config import MAX_REPLAY_TOKENS, DecoderConfig, DeltaNet
 from dspark.models.engines.packed import quantize
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.stored_tensor import from_floats
@@ -50,7 +50,7 @@ def test_rejected_drafts_leave_no_trace(instructions, seed):
     wanted, kept, ends = [whole(model, text) for text in texts], model.new_cache(3, 128), [0, 0, 0]
     while slots := [slot for slot in rng.sample(range(3), 3) if ends[slot] < len(texts[slot])]:
         right = [texts[slot][ends[slot] : ends[slot] + rng.choice([1, 1, 2, 3, 9, 30])] for slot in slots]
-        wrong = [rng.choices(range(96), k=rng.choice([0, 1, 4, REPLAYED_ROWS])) for _ in slots]
+        wrong = [rng.choices(range(96), k=rng.choice([0, 1, 4, MAX_REPLAY_TOKENS])) for _ in slots]
         segments = [Segment(slot, ends[slot], a + b) for slot, a, b in zip(slots, right, wrong, strict=True)]
         logits = model.forward(kept, segments).logits
         for segment, accepted in zip(segments, map(len, right), strict=True):
@@ -62,9 +62,9 @@ def test_rejected_drafts_leave_no_trace(instructions, seed):
 def test_a_draft_model_takes_back_rows_of_several_passes(accepted):
     model = packed()
     wanted, kept = whole(model), model.new_cache(1, 128)
-    model.forward(kept, [Segment(0, 0, TOKENS[:40], firm=40)], logit_rows=[])
+    model.forward(kept, [Segment(0, 0, TOKENS[:40], rollback_floor=40)], logit_rows=[])
     for index, token in enumerate((TOKENS[40 : 40 + accepted] + [7] * 5)[:5]):
-        model.forward(kept, [Segment(0, 40 + index, [token], firm=40)])
+        model.forward(kept, [Segment(0, 40 + index, [token], rollback_floor=40)])
     start = 40 + accepted
     assert np.array_equal(model.forward(kept, [Segment(0, start, TOKENS[start:])]).logits, wanted[start:])
 
@@ -74,11 +74,11 @@ def test_a_saved_state_serves_another_slot_again_and_again(position):
     model = packed()
     wanted, kept = whole(model), model.new_cache(2, 128)
     model.forward(kept, [Segment(1, 0, TOKENS[: 50 if position > 2 else 5]), Segment(0, 0, TOKENS[::-1])])
-    state, rows = model.save_state(kept, 1, position), model.save_rows(kept, 1, position)
+    state, rows = model.save_state(kept, 1, position), model.save_kv(kept, 1, position)
     assert state[1].nbytes <= model.description.saved_state_bytes
     model.free_slot(kept, 1)
     for slot in (0, 1, 0):
-        model.restore_rows(kept, rows, slot, position)
+        model.restore_kv(kept, rows, slot, position)
         model.restore_state(kept, state, slot)
         found = model.forward(kept, [Segment(slot, position, TOKENS[position:])]).logits
         assert np.array_equal(found, wanted[position:])
@@ -88,10 +88,10 @@ def test_a_segment_without_its_state_is_refused_and_spoils_nothing():
     model = packed()
     wanted, kept = whole(model), model.new_cache(2, 128)
     model.forward(kept, [Segment(0, 0, TOKENS[:50]), Segment(1, 0, TOKENS[::-1][:50])])
-    model.copy_rows(kept, 0, 1, 40)
+    model.copy_kv(kept, 0, 1, 40)
     good = Segment(0, 50, TOKENS[50:])
     for segments in (
-        [Segment(0, 49 - REPLAYED_ROWS, [1])],
+        [Segment(0, 49 - MAX_REPLAY_TOKENS, [1])],
         [Segment(0, 51, [1])],
         [good, Segment(1, 40, [1])],
         [good, good],

@@ -73,7 +73,7 @@ def test_copied_rows_serve_like_computed_ones(source, kv_bytes):
     model = packed(source, kv_bytes=kv_bytes)
     cache = model.new_cache(3, 96)
     model.forward(cache, [Segment(2, 0, TOKENS), Segment(1, 0, TOKENS[::-1])])
-    model.copy_rows(cache, 2, 1, 37)
+    model.copy_kv(cache, 2, 1, 37)
     found = model.forward(cache, [Segment(1, 37, TOKENS[37:40])]).logits.copy()
     assert np.array_equal(found, logits_of(model, Segment(0, 0, TOKENS[:40]))[37:])
 

@@ -235,14 +235,14 @@ def test_the_benchmark_of_steps_reads_the_weights_that_a_pass_reads(source) -> N
     assert model.read_weights() == pytest.approx(sum(matrices.values()) - looked_up, rel=0.02)
     multiplied = [t.shape for name, t in source.stored() if name in matrices and not (looked_up and "embed" in name)]
     assert model.only_multiply(6) == 6 * sum(outputs * inputs for outputs, inputs in multiplied)
-    result = step.run(model, context=8, turns=1, text=range(50))
+    result = step.run(model, context=8, repetitions=1, text=range(50))
     assert {"ms, 1 row(s)", "ms, 16 requests", "ratio_step_to_reading", "ratio_6_rows_to_multiplying"} <= set(result)
 
 
 def test_the_benchmark_of_a_slowed_thread_leaves_the_bits(source) -> None:
     model, segments = packed(source), [Segment(0, 0, range(9))]
     before = model.forward(model.new_cache(1, 16), segments).logits.copy()
-    assert step.slowed(model, context=8, turns=1, text=range(50))["over ideal, prompt"] > 0
+    assert step.slowed(model, context=8, repetitions=1, text=range(50))["over ideal, prompt"] > 0
     model.use_threads(2, work_ns := ctypes.c_int64())
     assert np.array_equal(model.forward(model.new_cache(1, 16), segments).logits, before)
     counted = work_ns.value

@@ -71,7 +71,7 @@ def test_a_row_has_the_same_bits_in_any_company_and_after_a_copy(config, kv_byte
         model = packed(config, kv_bytes=kv_bytes, instructions=instructions, threads=threads)
         assert rows_of(model, cache, Segment(0, 0, TOKENS)) == alone
         for block in blocks:
-            model.copy_rows(cache, 16, block.slot, block.start)
+            model.copy_kv(cache, 16, block.slot, block.start)
         assert rows_of(model, cache, *blocks) == [row for b in blocks for row in alone[b.start :][: len(b.tokens)]]
         assert rows_of(model, cache, blocks[14]) == alone[70:76]
 

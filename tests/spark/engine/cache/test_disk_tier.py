@@ -20,7 +20,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.errors import UserError
 from dspark.lab.sim.toy_states import StrictStates
-from dspark_spark.build import SparkSettings, _prefix_files
+from dspark_spark.build import SparkSettings, _open_prefix_files
 from dspark_spark.engine.cache import prefix_files
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from tests.cache_server import Server, message, words
@@ -356,11 +356,11 @@ def test_every_byte_of_the_weights_and_the_configuration_counts(tmp_path):
     pair, digests = SimpleNamespace(engine=SimpleNamespace(source=SimpleNamespace(path=model))), set()
     for change in (id, id, flipped(3 << 19), lambda _: (model / "config.json").write_text("{ }")):
         change(model / "model.safetensors")
-        files = _prefix_files(pair, SparkSettings(prefix_cache_dir=tmp_path / "prefixes"))
+        files = _open_prefix_files(pair, SparkSettings(prefix_cache_dir=tmp_path / "prefixes"))
         digests.add(files.weights)
         files.close()
     assert len(digests) == 3
-    assert _prefix_files(pair, SparkSettings()) is None
+    assert _open_prefix_files(pair, SparkSettings()) is None
 
 
 @pytest.mark.parametrize(("ranks", "caching", "other"), [(2, True, "tensor-parallel-size"), (1, False, "no-enable")])

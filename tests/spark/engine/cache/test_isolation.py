@@ -12,7 +12,7 @@ from dspark.drafters.answers.memory import AnswerMemory
 from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.random_models.tiny_pair import write_target_with_head
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.runner import EngineRunner
@@ -58,7 +58,11 @@ def rig_of(parts, kind, slots, remembers=True, worker=None):
         worker = worker or parts.worker(ROOM, answers=memory, **hello)
         return build_rig(parts, settings=settings, worker=worker, answers=EarlierAnswers(None, 288))
     core = Engine(
-        parts.model, parts.tokenizer, settings, copies=CopySettings(depth=4), answers=EarlierAnswers(memory, 288)
+        parts.model,
+        parts.tokenizer,
+        settings,
+        lookup_settings=PromptLookupSettings(depth=4),
+        answers=EarlierAnswers(memory, 288),
     )
     return Rig(parts, EngineRunner(core, Metrics(4)), None)
 

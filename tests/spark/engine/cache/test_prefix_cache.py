@@ -29,7 +29,7 @@ class Rows:
     def new_cache(self, slots, length, pool):
         return [[] for _ in range(slots)]
 
-    def copy_rows(self, cache, source, slot, count, start):
+    def copy_kv(self, cache, source, slot, count, start):
         cache[slot][start:] = cache[source][start:count]
 
     def free_slot(self, cache, slot, keep):
@@ -38,11 +38,11 @@ class Rows:
     def saved_bytes(self, cache, count):
         return count
 
-    def save_rows(self, cache, slot, count, start):
+    def save_kv(self, cache, slot, count, start):
         self.saves += 1
         return cache[slot][start:count]
 
-    def restore_rows(self, cache, saved, slot, count, start):
+    def restore_kv(self, cache, saved, slot, count, start):
         cache[slot][start:] = saved[: count - start]
 
 
@@ -58,17 +58,17 @@ class Server:
         request = SimpleNamespace(cache_salt=salt, speculate=False)
         one = SimpleNamespace(request=request, tokens=list(prompt), prompt_length=len(prompt))
         one.max_hit_tokens = len(prompt) - 1
-        self.cache.take(one)
+        self.cache.allocate(one)
         while self.cache.transfers.busy:
             if self.cache.advance(has_time=True):
                 self.cache.release(one, keep=False)
                 one.max_hit_tokens = 0
-                self.cache.take(one)
+                self.cache.allocate(one)
         one.hit = one.computed
-        assert self.cache.rows[one.slot][: one.hit] == [(salt, token) for token in prompt[: one.hit]]
+        assert self.cache.kv_cache[one.slot][: one.hit] == [(salt, token) for token in prompt[: one.hit]]
         assert self.cache.counts().saved_bytes <= self._saved
         one.tokens += answer
-        self.cache.rows[one.slot], one.computed = [(salt, token) for token in one.tokens], len(one.tokens)
+        self.cache.kv_cache[one.slot], one.computed = [(salt, token) for token in one.tokens], len(one.tokens)
         return one
 
     def ask(self, prompt, answer=(), salt=""):
@@ -78,7 +78,7 @@ class Server:
         return one.hit
 
     def texts(self):
-        return sum(bool(rows) for rows in self.cache.rows) + self.cache.counts().saved_texts
+        return sum(bool(rows) for rows in self.cache.kv_cache) + self.cache.counts().saved_texts
 
 
 @pytest.mark.parametrize("cuts_anywhere", [True, False])
@@ -184,7 +184,7 @@ def test_the_number_of_saved_texts_is_bounded(monkeypatch):
     assert server.cache.counts().saved_texts == 3
 
 
-@pytest.mark.parametrize(("call", "slots"), [("save_rows", 1), ("restore_rows", 1), ("copy_rows", 3)])
+@pytest.mark.parametrize(("call", "slots"), [("save_kv", 1), ("restore_kv", 1), ("copy_kv", 3)])
 def test_a_host_without_memory_loses_the_prefix_and_no_request(caplog, monkeypatch, call, slots):
     server, system = Server(slots, 5000), new(500)
     with monkeypatch.context() as patch:

@@ -11,7 +11,7 @@ from dspark.models.engines.llama_cpp.library import Context
 from dspark.models.engines.on_torch.decoder import TargetModel
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.random_models import tiny_gguf, tiny_hybrid
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
@@ -56,7 +56,13 @@ class Server(Rig):
 
     def __init__(self, model, slots, rows, replays, files):
         settings = plain_settings(slots, 400, CHUNK, enable_prefix_caching=True, prefix_cache_gib=0.1)
-        core = Engine(model, Tokens(), settings, copies=CopySettings(depth=DEPTH, own_text=False), files=files)
+        core = Engine(
+            model,
+            Tokens(),
+            settings,
+            lookup_settings=PromptLookupSettings(depth=DEPTH, searches_request_text=False),
+            files=files,
+        )
         super().__init__(None, EngineRunner(core, Metrics(DEPTH)), None)
         self._rows, self._replays = rows, replays
 
@@ -123,7 +129,9 @@ def test_eight_requests_that_outgrow_the_pool_get_the_texts_that_they_have_alone
 
     def rig(slots, **others):
         settings = plain_settings(slots, 400, enable_prefix_caching=True, **others)
-        core = Engine(model, Tokens(), settings, copies=CopySettings(depth=DEPTH, own_text=False))
+        core = Engine(
+            model, Tokens(), settings, lookup_settings=PromptLookupSettings(depth=DEPTH, searches_request_text=False)
+        )
         return Rig(None, EngineRunner(core, Metrics(DEPTH)), None)
 
     prompts, alone = [words(dice, length) for length in (*[8] * 7, 270)], rig(1)

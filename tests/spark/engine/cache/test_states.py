@@ -183,7 +183,7 @@ def test_spare_states_go_first_and_then_the_chat_that_is_worth_least():
 @pytest.mark.parametrize("error", [MemoryError(), RuntimeError("CUDA out of memory")], ids=["host", "device"])
 @pytest.mark.parametrize(
     ("call", "slots"),
-    [("save_state", 1), ("save_rows", 1), ("restore_rows", 1), ("restore_state", 1), ("copy_rows", 3)],
+    [("save_state", 1), ("save_kv", 1), ("restore_kv", 1), ("restore_state", 1), ("copy_kv", 3)],
 )
 def test_a_host_without_memory_loses_the_state_and_no_request(caplog, monkeypatch, call, slots, error):
     server, system = Server(slots), message(200)
@@ -243,7 +243,9 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
     dice, names = random.Random(seed), count()
     sizes = {"context": 400, "kv_cache_tokens": 500} if seed % 2 else {}
     memory, rollback = dice.choice((0, 1500, 4000, 20_000)), dice.choice((0, 3, 24))
-    server = Server(dice.randint(1, 4), memory, rollback, seed % 4 > 0, prefill_chunk=32, piece=32, **sizes)
+    server = Server(
+        dice.randint(1, 4), memory, rollback, seed % 4 > 0, prefill_chunk=32, transfer_piece_tokens=32, **sizes
+    )
     cache, texts, readers = server.engine.core.cache, [[]], []
     for _ in range(40):
         stem = dice.choice(texts[-5:])

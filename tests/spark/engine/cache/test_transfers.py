@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from dspark.models.saved import PIECE
+from dspark.models.saved import TRANSFER_BLOCK
 from tests.cache_server import Server, words
 from tests.state_models import continuation, spoiled
 
@@ -38,7 +38,7 @@ def test_a_stream_waits_for_one_piece_a_step_at_most(rollback, way):
     server.inner.calls.clear()
     server.answer(words(100) if way == "save" else chat + words(9))
     assert server.inner.calls[way] > 2900
-    assert max(server.inner.moved) <= PIECE
+    assert max(server.inner.moved) <= TRANSFER_BLOCK
 
 
 def test_requests_that_pass_their_marks_together_copy_one_large_state_a_step():
@@ -52,18 +52,18 @@ def test_requests_that_pass_their_marks_together_copy_one_large_state_a_step():
 
 
 def test_quick_pieces_fill_half_a_step():
-    server = Server(2, rollback=None, copy_share=0.5)
-    core, step = server.engine.core, server.engine.core.step
+    server = Server(2, rollback=None, transfer_time_share=0.5)
+    core, step = server.engine.core, server.engine.core.run_stage
 
     def timed(events, _):
         """A pass takes as long as ten pieces."""
-        return step(events, 1000 * (10 * PIECE * len(server.inner.moved) + sum(server.inner.moved)))
+        return step(events, 1000 * (10 * TRANSFER_BLOCK * len(server.inner.moved) + sum(server.inner.moved)))
 
-    core.step = timed
+    core.run_stage = timed
     streaming(server)
     server.answer(words(4000))
     server.answer(words(100))
-    assert max(server.inner.moved) in range(5 * PIECE, 6 * PIECE)
+    assert max(server.inner.moved) in range(5 * TRANSFER_BLOCK, 6 * TRANSFER_BLOCK)
 
 
 @both
@@ -142,7 +142,7 @@ def test_streams_grow_into_a_full_pool_while_its_text_is_saved(rollback):
     chat, prompts = whole(server, words(4000)), [words(10) for _ in range(4)]
     readers = [server.ask(one, max_tokens=300, prediction=tuple(continuation(one, 300))) for one in prompts]
     server.finish(*readers)
-    assert max(server.inner.moved) <= PIECE
+    assert max(server.inner.moved) <= TRANSFER_BLOCK
     assert len(server.inner.moved) < 16 + 3 + 300 // 8 + 4
     assert server.cached(chat + words(9)) >= 4000
 
@@ -160,7 +160,12 @@ def test_eight_requests_that_outgrow_the_pool_finish_without_thrashing(rollback,
 @pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 400))])
 def test_any_traffic_keeps_to_its_pool_and_its_pieces(seed):
     dice = random.Random(seed)
-    sizes = {"context": 400, "kv_cache_tokens": dice.choice((400, 400, 700)), "prefill_chunk": 32, "piece": 16}
+    sizes = {
+        "context": 400,
+        "kv_cache_tokens": dice.choice((400, 400, 700)),
+        "prefill_chunk": 32,
+        "transfer_piece_tokens": 16,
+    }
     server = Server(dice.randint(2, 6), dice.choice((0, 600, 4000, 20_000)), (None, 24, 3)[seed % 3], **sizes)
     failing, texts, readers = dice.choice((0, 0.02)), [[]], []
     server.inner.short = lambda: dice.random() < failing

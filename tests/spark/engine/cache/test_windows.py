@@ -12,7 +12,7 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.random_models import tiny_gguf
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
@@ -72,7 +72,13 @@ def models(request, tmp_path_factory):
 
 def serve(model, slots=1, files=None, **changes):
     settings = replace(plain_settings(slots, CONTEXT, 256, enable_prefix_caching=True, prefix_cache_gib=0.1), **changes)
-    core = Engine(model, Tokens(), settings, copies=CopySettings(depth=DEPTH, own_text=False), files=files)
+    core = Engine(
+        model,
+        Tokens(),
+        settings,
+        lookup_settings=PromptLookupSettings(depth=DEPTH, searches_request_text=False),
+        files=files,
+    )
     return Rig(None, EngineRunner(core, Metrics(DEPTH)), None)
 
 

@@ -67,7 +67,7 @@ def open_device(device: Device) -> int | None:
     if device.backend != RPC:
         handle: int | None = bind("ggml_backend_dev_by_name", c_void_p, c_char_p)(device.name.encode())
         return handle
-    proxy = servers.conduit(device.description)
+    proxy = servers.get_proxy(device.description)
     names = [remote.name for remote in proxy.devices]
     if device.name not in names:
         raise ModelConfigError(f"{proxy.title} has other devices than at the start: start this server again")

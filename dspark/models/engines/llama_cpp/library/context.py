@@ -19,12 +19,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.errors import DeviceFailedError
-from dspark.models.config import RING_ROWS, ModelConfigError
+from dspark.models.config import RING_SPARE_TOKENS, ModelConfigError
 from dspark.models.engines.llama_cpp import messages
 from dspark.models.engines.llama_cpp.library.binding import bind, bind_short_call, load_api
 from dspark.models.engines.llama_cpp.library.model import Model
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, FLASH_ATTENTION
-from dspark.models.saved import fresh
+from dspark.models.saved import allocate
 from dspark.models.segments import FINAL_NORM
 
 MAX_SEQUENCES = 256
@@ -59,7 +59,7 @@ class Context:
         snapshots: how many earlier states a recurrent model keeps for rolling back drafts.
         pin_windows: keep the cells that have left a sliding window, which a rollback or a cached prefix needs.
             llama.cpp overwrites them unless two sequences share them, so each sequence gets a twin.
-        window_only: give sliding-window layers only one window of cells for each sequence, plus `RING_ROWS`.
+        window_only: give sliding-window layers only one window of cells for each sequence, plus `RING_SPARE_TOKENS`.
         fields: further fields of `llama_context_params`.
 
     Raises:
@@ -98,7 +98,7 @@ class Context:
         params.kv_unified = True
         params.swa_full = not window_only
         params.no_perf = True
-        params.n_ubatch = RING_ROWS
+        params.n_ubatch = RING_SPARE_TOKENS
         for name, value in fields.items():
             setattr(params, name, value)
         with messages.defer_interrupt(), messages.capture_log() as self.init_log:
@@ -218,7 +218,7 @@ class Context:
 
         With `state_only`, the layers with full attention are left out. Raises MemoryError.
         """
-        saved = fresh(bind_short_call("llama_state_seq_get_size_ext")(self._handle, sequence, state_only))
+        saved = allocate(bind_short_call("llama_state_seq_get_size_ext")(self._handle, sequence, state_only))
         self._transfer(load_api().llama_state_seq_get_data_ext, saved, sequence, state_only)
         return saved
 
@@ -234,7 +234,7 @@ class Context:
         # Each entry grows by one word. Padding at the front lets the keys and values stay where they are written.
         padding_bytes = 4 * cells
         state_bytes = bind_short_call("llama_state_seq_get_size_ext")(self._handle, sequence, state_only)
-        saved = fresh(padding_bytes + state_bytes)
+        saved = allocate(padding_bytes + state_bytes)
         self._transfer(load_api().llama_state_seq_get_data_ext, saved[padding_bytes:], sequence, state_only)
         words = np.frombuffer(saved, np.int32, len(saved) // 4)
         cell_count = int(words[cells + _HEADER_WORDS - 1])

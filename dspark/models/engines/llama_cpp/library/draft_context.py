@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.config import RING_ROWS
+from dspark.models.config import RING_SPARE_TOKENS
 from dspark.models.engines.llama_cpp.library.binding import bind_short_call, find_symbol, load_api
 from dspark.models.engines.llama_cpp.library.context import Context, TokenSpan
 from dspark.models.engines.llama_cpp.library.model import Model
@@ -39,7 +39,7 @@ class DraftContext(Context):
         sequences: int,
         cells: int,
         *,
-        max_tokens: int = RING_ROWS,
+        max_tokens: int = RING_SPARE_TOKENS,
         is_head: bool = False,
         is_causal: bool = True,
         target: Context | None = None,

@@ -74,7 +74,7 @@ class Model:
         self.setup = setup
         self.gpus = gpus
         self.on_gpu = bool(gpus)
-        self._proxies = list(dict.fromkeys(servers.conduit(gpu.description) for gpu in gpus if gpu.backend == RPC))
+        self._proxies = list(dict.fromkeys(servers.get_proxy(gpu.description) for gpu in gpus if gpu.backend == RPC))
         # The library keeps pointers to these arrays. The lists of devices and overrides end with a null entry.
         handles = (c_void_p * (len(gpus) + 1))(*map(open_device, gpus))
         tensor_split = (ctypes.c_float * MAX_DEVICES)(*setup.tensor_split)

@@ -2,7 +2,7 @@
 
 dspark puts a proxy at each end of the connection:
 
-    llama.cpp's client -> `Conduit` -> network -> `Lender` -> llama.cpp's server, in a `child` process
+    llama.cpp's client -> `RpcProxy` -> network -> `Lender` -> llama.cpp's server, in a `child` process
 
 With `--rpc HOST:PORT`, the far end is a plain ggml-rpc-server instead of a lender.
 """

@@ -27,7 +27,7 @@ from pathlib import Path
 from dspark import system
 from dspark.models.engines.device import RAM
 from dspark.models.engines.llama_cpp.rpc import child, wire
-from dspark.models.engines.llama_cpp.rpc.shelf import TensorCache
+from dspark.models.engines.llama_cpp.rpc.tensor_cache import TensorCache
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.process import host_memory
 
@@ -37,7 +37,7 @@ _CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Lending:
+class LenderSettings:
     """The settings of a lender."""
 
     threads: int
@@ -51,7 +51,7 @@ class Lending:
 class Lender:
     """Serves one stream at a time. A new stream ends the previous one, whose host may have vanished silently."""
 
-    def __init__(self, lending: Lending) -> None:
+    def __init__(self, lending: LenderSettings) -> None:
         self._lending = lending
         self._current: tuple[list[socket.socket], threading.Thread] | None = None
         """The sockets and the thread of the latest stream.
@@ -113,7 +113,7 @@ class Lender:
 
 
 @contextmanager
-def _start_server(lending: Lending) -> Iterator[tuple[socket.socket, bool]]:
+def _start_server(lending: LenderSettings) -> Iterator[tuple[socket.socket, bool]]:
     """Run an RPC server in a child process for the duration of the block.
 
     Yields the only connection to it, and whether it lends RAM rather than a GPU. Raises OSError.

@@ -17,7 +17,7 @@ from dspark.errors import GroupBrokenError
 from dspark.models.config import ModelConfigError
 
 if TYPE_CHECKING:
-    from dspark.models.engines.llama_cpp.rpc.conduit import Conduit
+    from dspark.models.engines.llama_cpp.rpc.proxy import RpcProxy
 
 logger = logging.getLogger(__name__)
 
@@ -29,15 +29,15 @@ It also applies to a server that reads nothing for that long, as during a prefil
 """
 lenders: dict[str, Callable[[], socket.socket]] = {}
 """The function that connects to each lender, by name. It raises OSError while the lender is offline."""
-_proxies: dict[str, Conduit] = {}
+_proxies: dict[str, RpcProxy] = {}
 _lock = threading.Lock()
 
 
-class AwayError(ModelConfigError):
+class ServerUnreachableError(ModelConfigError):
     """A server does not answer."""
 
 
-def names(option: str) -> list[str]:
+def parse_names(option: str) -> list[str]:
     """Split the value of `--rpc` into server names. Raises ModelConfigError for a malformed or repeated name."""
     server_names = [name.strip() for name in option.split(",")] if option else []
     for name in server_names:
@@ -55,8 +55,8 @@ def _parse_address(name: str) -> tuple[str, int]:
     return match[1] or match[2], int(match[3])
 
 
-def conduit(name: str) -> Conduit:
-    """Return the proxy for a server, and connect on the first call. Raises `AwayError`.
+def get_proxy(name: str) -> RpcProxy:
+    """Return the proxy for a server, and connect on the first call. Raises `ServerUnreachableError`.
 
     Later calls return the same proxy until `close_all`, even if its server is lost.
     """
@@ -66,44 +66,46 @@ def conduit(name: str) -> Conduit:
         return _proxies[name]
 
 
-def _connect(name: str) -> Conduit:
-    from dspark.models.engines.llama_cpp.rpc.conduit import Conduit
+def _connect(name: str) -> RpcProxy:
+    from dspark.models.engines.llama_cpp.rpc.proxy import RpcProxy
     from dspark_proto.transports.dialer import tune
 
     try:
         if name in lenders:
-            return Conduit(name, f"the lender {name}", lenders[name]())
+            return RpcProxy(name, f"the lender {name}", lenders[name]())
         connected = socket.create_connection(_parse_address(name), CONNECT_TIMEOUT_S)
         tune(connected, UNREACHABLE_S)
-        return Conduit(name, f"the RPC server {name}", connected, CONNECT_TIMEOUT_S)
+        return RpcProxy(name, f"the RPC server {name}", connected, CONNECT_TIMEOUT_S)
     except OSError as error:
         reason = error.strerror or str(error)
         if name in lenders:
-            raise AwayError(f"the lender {name} does not answer ({reason}): run `dspark join --lend` there") from None
-        raise AwayError(
+            raise ServerUnreachableError(
+                f"the lender {name} does not answer ({reason}): run `dspark join --lend` there"
+            ) from None
+        raise ServerUnreachableError(
             f"--rpc {name} does not answer ({reason}): start the ggml-rpc-server of this release of llama.cpp there, "
             "which takes one client at a time"
         ) from None
 
 
-def working() -> list[str]:
+def connected_names() -> list[str]:
     """Return the names of the servers that are connected and not lost."""
     with _lock:
-        return [name for name, proxy in _proxies.items() if not proxy.lost]
+        return [name for name, proxy in _proxies.items() if not proxy.loss_reason]
 
 
-def close_all(but: Collection[str] = ()) -> None:
-    """Close the proxies of all servers except those in `but`.
+def close_all(keep: Collection[str] = ()) -> None:
+    """Close the proxies of all servers except those in `keep`.
 
     That includes healthy ones: a server keeps count of its client's graphs, so a new client needs a new connection.
     """
     with _lock:
-        for name in _proxies.keys() - set(but):
+        for name in _proxies.keys() - set(keep):
             _proxies.pop(name).close()
 
 
 @contextmanager
-def loading(proxies: Sequence[Conduit]) -> Iterator[Callable[[float], bool]]:
+def loading(proxies: Sequence[RpcProxy]) -> Iterator[Callable[[float], bool]]:
     """Show a progress bar while a model's weights are sent to these servers.
 
     Yields the load's progress callback, which cancels the load once a server is lost. The block then raises
@@ -121,7 +123,7 @@ def loading(proxies: Sequence[Conduit]) -> Iterator[Callable[[float], bool]]:
 
     def on_progress(fraction: float) -> bool:
         bar.update(task, completed=fraction)
-        return not any(proxy.lost for proxy in proxies)
+        return not any(proxy.loss_reason for proxy in proxies)
 
     for proxy in proxies:
         proxy.is_loading = True
@@ -132,8 +134,8 @@ def loading(proxies: Sequence[Conduit]) -> Iterator[Callable[[float], bool]]:
         for proxy in proxies:
             proxy.is_loading = False
         for proxy in proxies:
-            if proxy.lost:  # this is the cause of any other error
-                raise GroupBrokenError(proxy.lost) from None
+            if proxy.loss_reason:  # this is the cause of any other error
+                raise GroupBrokenError(proxy.loss_reason) from None
     for proxy, sent in zip(proxies, sent_before, strict=True):
         sent_mb = (proxy.sent_bytes - sent) / 1e6
         logger.info("%s has its weights; %s MB had to be sent", proxy.title, f"{sent_mb:,.1f}")

@@ -27,16 +27,16 @@ from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.lab import oracle
-from dspark.lab.oracle import Prefix, SequenceLaw
-from dspark.lab.proof.admission_laws import CURVE, Depth
-from dspark.lab.proof.toys import Case, Step, Toy, proposals, verdict_law
+from dspark.lab.oracle import Prefix, SequenceDistribution
+from dspark.lab.proof.admission_rules import CURVE, Depth
+from dspark.lab.proof.toys import Case, Step, Toy, proposals, verdict_distribution
 from dspark.models.segments import ForwardResult, Segment
 from dspark.sampling.dyadic import MASS, Row, greedy_row
 from dspark.sampling.philox import Domain, Keys
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import CONFIDENCE_MAX, Lane
 from dspark_spark.engine.prompt_lookup import choice
-from dspark_spark.engine.prompt_lookup.copier import Copier, Prediction
+from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, Prediction
 from dspark_workers.ahead import Guesses
 from dspark_workers.chain import ChainSampler, Draft, Proposal
 
@@ -77,7 +77,7 @@ class _TableModel:
     def new_cache(self, slots: int, length: int) -> list[list[int]]:
         return [[] for _ in range(slots)]
 
-    def copy_rows(self, cache: list[list[int]], source: int, slot: int, count: int) -> None:
+    def copy_kv(self, cache: list[list[int]], source: int, slot: int, count: int) -> None:
         cache[slot] = cache[source][:count]
 
     def forward(
@@ -151,14 +151,14 @@ def _drafts(reply: Proposal) -> int:
     return [*reply.confidences, 0].index(0)
 
 
-def _verified(toy: Toy, prefix: Prefix, tokens: Sequence[int], rows: Sequence[Row], step: Step) -> SequenceLaw:
+def _verified(toy: Toy, prefix: Prefix, tokens: Sequence[int], rows: Sequence[Row], step: Step) -> SequenceDistribution:
     """Distribution of what a round appends. The rows are at the serving constants."""
     shares = (zip(row.ids.tolist(), (Fraction(n, MASS) for n in row.counts.tolist()), strict=True) for row in rows)
     return _appended(toy, prefix, tuple(tokens), tuple(map(tuple, shares)), step)
 
 
 @cache
-def _appended(toy: Toy, prefix: Prefix, tokens: Prefix, shares: _Rows, step: Step) -> SequenceLaw:
+def _appended(toy: Toy, prefix: Prefix, tokens: Prefix, shares: _Rows, step: Step) -> SequenceDistribution:
     if any(share.denominator > 2 for row in shares for _, share in row):
         raise ValueError("a draw depends on more than the top bit of its number")
     rows = tuple(
@@ -168,24 +168,24 @@ def _appended(toy: Toy, prefix: Prefix, tokens: Prefix, shares: _Rows, step: Ste
     return _case_distribution(Case(toy, prefix, rows, tokens), step)
 
 
-def _case_distribution(case: Case, step: Step) -> SequenceLaw:
-    distribution: SequenceLaw = defaultdict(Fraction)
-    for verdict, probability in verdict_law(partial(step, case), case.grid.coin).items():
+def _case_distribution(case: Case, step: Step) -> SequenceDistribution:
+    distribution: SequenceDistribution = defaultdict(Fraction)
+    for verdict, probability in verdict_distribution(partial(step, case), case.grid.coin).items():
         distribution[*case.tokens[: verdict.accepted], verdict.token] += probability
     return distribution
 
 
-def _add(distribution: SequenceLaw, share: Fraction, more: SequenceLaw, before: Prefix = ()) -> None:
+def _add(distribution: SequenceDistribution, share: Fraction, more: SequenceDistribution, before: Prefix = ()) -> None:
     for tokens, probability in more.items():
         distribution[before + tokens] += share * probability
 
 
-def _unless_late(toy: Toy, prefix: Prefix, in_time: Fraction, verified: SequenceLaw) -> SequenceLaw:
+def _unless_late(toy: Toy, prefix: Prefix, in_time: Fraction, verified: SequenceDistribution) -> SequenceDistribution:
     """A late reply is dropped whole, and the target samples alone."""
-    distribution: SequenceLaw = defaultdict(Fraction)
+    distribution: SequenceDistribution = defaultdict(Fraction)
     _add(distribution, in_time, verified)
     if in_time < 1:
-        _add(distribution, 1 - in_time, oracle.round_law(toy.p, toy.q, prefix, 0))
+        _add(distribution, 1 - in_time, oracle.round_distribution(toy.p, toy.q, prefix, 0))
     return distribution
 
 
@@ -199,7 +199,7 @@ def _require_coverage(seen: set[Found], min_count: int, what: str) -> None:
 
 def chain_distribution(
     toy: Toy, reply: Reply, step: Step, depth_of: Depth = len, *, late: bool = False, experts: bool = False
-) -> SequenceLaw:
+) -> SequenceDistribution:
     """Joint distribution of 3 tokens.
 
     Rounds ask for 3 drafts, drop the fillers, and verify as many as ``depth_of`` says.
@@ -214,15 +214,15 @@ def chain_distribution(
         return proposal, in_time if late else Fraction(1)
 
     @cache
-    def one_round(prefix: Prefix) -> SequenceLaw:
-        distribution: SequenceLaw = defaultdict(Fraction)
+    def one_round(prefix: Prefix) -> SequenceDistribution:
+        distribution: SequenceDistribution = defaultdict(Fraction)
         for _, (proposal, in_time), share in _explored(partial(sent, prefix), {}):
             depth = depth_of([Fraction(units, CONFIDENCE_MAX) for units in proposal.confidences[: _drafts(proposal)]])
             verified = _verified(toy, prefix, proposal.tokens[:depth], proposal.rows[:depth], step)
             _add(distribution, share, _unless_late(toy, prefix, in_time, verified))
         return distribution
 
-    distribution = oracle.joint_law(one_round, 3)
+    distribution = oracle.joint_distribution(one_round, 3)
     _require_coverage(lengths, 1 if late else 2, "the chains have the lengths")
     return distribution
 
@@ -237,8 +237,8 @@ def stops_at_its_own_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
 def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
     """The chain ends by the confidences after its draws, as in the other modes. Without deadlines that is exact."""
     sampler.drafter.begin([draft.chain])
-    draft.chain.settled = True
-    draft.most = inf
+    draft.chain.work_is_fixed = True
+    draft.max_drafts = inf
     while draft.grows:
         sampler.extend([draft])
         if draft.survival < sampler.drafter.stop_below:
@@ -271,7 +271,7 @@ def fillers_with_another_row(sampler: ChainSampler, draft: Draft) -> Proposal:
 # --- a reply prepared ahead ------------------------------------------------------------------------------------------
 
 
-def ahead_distribution(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceLaw:
+def ahead_distribution(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceDistribution:
     """Joint distribution of 3 tokens of two rounds of depth 2, with ``slices`` passes of guesses between them.
 
     Prepared guesses make the second reply quicker, and so does the first chain where it was not verified.
@@ -292,10 +292,10 @@ def ahead_distribution(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> Se
         hits.add(hit := guesses.foresaw([0, *committed]))
         return worker.timed(on_a_hit if hit else served_reply, worker.step(committed, _FIRST_ROUND + 1))
 
-    def verify_reply(prefix: Prefix, reply: Proposal) -> SequenceLaw:
+    def verify_reply(prefix: Prefix, reply: Proposal) -> SequenceDistribution:
         return _verified(toy, prefix, reply.tokens[: _drafts(reply)], reply.rows[: _drafts(reply)], step)
 
-    both: SequenceLaw = defaultdict(Fraction)
+    both: SequenceDistribution = defaultdict(Fraction)
     for script, (_, draft), share in _explored(first, {}):
         for committed, probability in _unless_late(toy, (), Fraction(1, 2), verify_reply((), draft.proposal)).items():
             if len(committed) == 3:
@@ -305,7 +305,9 @@ def ahead_distribution(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> Se
                 distribution = _unless_late(toy, committed, in_time, verify_reply(committed, reply))
                 _add(both, share * probability * again, distribution, committed)
     _require_coverage(hits, 2, "guesses were right:")
-    return oracle.joint_law(lambda prefix: oracle.round_law(toy.p, toy.q, prefix, 0) if prefix else both, 3)
+    return oracle.joint_distribution(
+        lambda prefix: oracle.round_distribution(toy.p, toy.q, prefix, 0) if prefix else both, 3
+    )
 
 
 def branch_by_its_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
@@ -323,7 +325,7 @@ _PREDICTED = (1, 2, 2, 0, 1)
 
 def prompt_lookup_distribution(
     toy: Toy, takes_lookup: TakesLookup, step: Step, *, predicted: bool, beside: bool
-) -> SequenceLaw:
+) -> SequenceDistribution:
     """Return the joint distribution of 4 tokens under prompt lookup.
 
     With ``beside``, a worker drafts the rounds in which its one draft promises more than the lookup draft.
@@ -331,19 +333,19 @@ def prompt_lookup_distribution(
     depths: set[int] = set()
     worker = {0: (1, 0.4)} if beside else {}
     worker_depth = 1 if beside else 0
-    plan = choice.Plan(
+    plan = choice.Baseline(
         CURVE, 1 + worker_depth, 1 + 0.4 * worker_depth, float(CURVE.seconds(1 + worker_depth)), worker, 0.0
     )
 
     @cache
-    def one_round(prefix: Prefix) -> SequenceLaw:
+    def one_round(prefix: Prefix) -> SequenceDistribution:
         text = [*_PROMPT, *prefix]
         prediction = Prediction(_PREDICTED, text, len(_PROMPT)) if predicted else None
-        offer = Copier(CopySettings(), text, len(_PROMPT), prediction).offer(3)
-        depth = choice.by_gain({0: offer}, plan).get(0, 0) if offer else 0
+        offer = LookupProposer(PromptLookupSettings(), text, len(_PROMPT), prediction).offer(3)
+        depth = choice.choose_depths_by_gain({0: offer}, plan).get(0, 0) if offer else 0
         depths.add(depth)
-        lookup = choice.proposal(offer, depth or 1) if offer else None
-        distribution: SequenceLaw = defaultdict(Fraction)
+        lookup = choice.make_proposal(offer, depth or 1) if offer else None
+        distribution: SequenceDistribution = defaultdict(Fraction)
         for case, share in proposals(toy, prefix, worker_depth):
             if lookup is not None and takes_lookup(depth, tuple(lookup.tokens), case.tokens):
                 _add(distribution, share, _verified(toy, prefix, lookup.tokens, lookup.rows, step))
@@ -351,7 +353,7 @@ def prompt_lookup_distribution(
                 _add(distribution, share, _case_distribution(case, step))
         return distribution
 
-    distribution = oracle.joint_law(one_round, 4)
+    distribution = oracle.joint_distribution(one_round, 4)
     _require_coverage(depths, 3, "copies have the depths")
     return distribution
 

@@ -22,7 +22,7 @@ from operator import mul
 from typing import NamedTuple
 
 from dspark.drafters.answers.recall import Answer, Recall
-from dspark.startup.speculative import CopySettings
+from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.prompt_lookup.matches import TRUSTED_MATCH_TOKENS, MatchCursor, SuffixAutomaton
 
 SCORE_BUCKETS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
@@ -159,15 +159,19 @@ def _expected_accepted(probabilities: list[float]) -> float:
     return fsum(accumulate(probabilities[:COMPARED_DRAFTS], mul))
 
 
-class Copier:
+class LookupProposer:
     """The prompt lookup of one request. `text` is the request's own list of tokens, to which the engine appends."""
 
-    def __init__(self, settings: CopySettings, text: list[int], prompt_length: int, prediction: Prediction | None):
+    def __init__(
+        self, settings: PromptLookupSettings, text: list[int], prompt_length: int, prediction: Prediction | None
+    ):
         self._settings = settings
         self._text = text
         self._prompt_length = prompt_length
         self._prediction = prediction
-        self._text_source = _Source(MatchCursor(text), settings.longest) if settings.own_text else None
+        self._text_source = (
+            _Source(MatchCursor(text), settings.max_match_tokens) if settings.searches_request_text else None
+        )
         self._index = SuffixAutomaton()
         self._ngram_hashes: set[int] = set()
         """The hashes of the text's first `_hashed_count` n-grams, which have `TRUSTED_MATCH_TOKENS` each."""
@@ -196,7 +200,7 @@ class Copier:
                 self._text_source.learn(text[position], position)
             if position >= self._prompt_length - 1:
                 self._text_source.cursor.advance(text, position + 1, position, longest)
-        if index.length == len(text) and self._text_source.cursor.matched >= self._settings.shortest:
+        if index.length == len(text) and self._text_source.cursor.matched >= self._settings.min_match_tokens:
             ready.append(self._text_source)
         return ready
 

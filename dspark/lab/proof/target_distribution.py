@@ -52,7 +52,7 @@ def checked_dtype() -> str:
     return PACKED if choose_dtype("auto", "cpu") == PACKED else "fp32"
 
 
-def target_law(target: Path, prompt: Sequence[int], sampling: Sampling, length: int) -> TokenDistribution:
+def target_distribution(target: Path, prompt: Sequence[int], sampling: Sampling, length: int) -> TokenDistribution:
     """Joint distribution of the first ``length`` tokens after a prompt, in ``checked_dtype``."""
     dtype = checked_dtype()
     positions = len(prompt) + length + 1

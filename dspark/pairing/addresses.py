@@ -10,9 +10,9 @@ from typing import NamedTuple
 from dspark.errors import UserError
 from dspark_proto.transports.endpoint import is_local
 
-PORT = 7780
+DEFAULT_PORT = 7780
 MAX_LINK_PORT = 65534
-EVERYWHERE = "0.0.0.0"
+ALL_INTERFACES = "0.0.0.0"
 _ADDRESS = re.compile(
     r"(?:tcp://)?"
     r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]+(?:%\w+)?)\]|(?P<name>[A-Za-z0-9][\w.-]{0,252}))"
@@ -21,11 +21,11 @@ _ADDRESS = re.compile(
 )
 
 
-class Place(NamedTuple):
+class HostAddress(NamedTuple):
     """A host name or IP address, with the port of the link."""
 
     host: str
-    port: int = PORT
+    port: int = DEFAULT_PORT
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -45,12 +45,12 @@ class Place(NamedTuple):
         return is_local(self.endpoint)
 
 
-def read_place(text: str) -> Place:
+def parse_address(text: str) -> HostAddress:
     """Parse HOST or HOST:PORT. Raises UserError if it is malformed."""
     with suppress(ValueError):
-        return Place(str(ipaddress.ip_address(text)))  # without a port, an IPv6 address needs no brackets
+        return HostAddress(str(ipaddress.ip_address(text)))  # without a port, an IPv6 address needs no brackets
     if match := _ADDRESS.fullmatch(text):
-        port = int(match["port"] or PORT)
+        port = int(match["port"] or DEFAULT_PORT)
         if 1 <= port <= MAX_LINK_PORT:
-            return Place(match["ipv6"] or match["name"], port)
+            return HostAddress(match["ipv6"] or match["name"], port)
     raise UserError(f"{text!r} is not an address: give HOST or HOST:PORT, with a port from 1 to {MAX_LINK_PORT}")

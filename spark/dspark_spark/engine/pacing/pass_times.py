@@ -17,7 +17,7 @@ from itertools import combinations, cycle
 from dspark.models.segments import Segment, Target
 from dspark.sampling.stopping_rules import StepCurve
 
-PROFILED_ROWS = 16
+MAX_PROFILED_TOKENS = 16
 """The largest size that is profiled. Beyond it the curve is extrapolated linearly, until real steps correct it."""
 SWEEPS = 3
 """The number of times that each size is timed."""
@@ -59,12 +59,12 @@ class PassTimes:
         self._max_batch_tokens = max_batch_tokens
         self._measure = measure
         self._even_passes = even_passes
-        sizes = _profile_sizes(min(max_batch_tokens, PROFILED_ROWS))
+        sizes = _profile_sizes(min(max_batch_tokens, MAX_PROFILED_TOKENS))
         # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
         self._pending_sizes = sizes * SWEEPS
         self._fastest_s = dict.fromkeys(sizes, math.inf)
         larger_sizes = [size for size in sizes if size > 2]
-        larger_sizes.sort(key=lambda size: abs(size - PROFILED_ROWS // 2))
+        larger_sizes.sort(key=lambda size: abs(size - MAX_PROFILED_TOKENS // 2))
         self._check_sizes = cycle(larger_sizes or sizes)
         self.is_check_due = False
         """Whether a spot check, or the sweep that it has caused, should run even though the server is busy."""
@@ -107,10 +107,12 @@ class PassTimes:
     def _build_profile(self) -> None:
         seconds = dict(self._fastest_s) if self._even_passes else _concave_envelope(self._fastest_s)
         max_batch_tokens = self._max_batch_tokens
-        if max_batch_tokens > PROFILED_ROWS:
-            half = PROFILED_ROWS // 2
-            per_token_s = max(0.0, seconds[PROFILED_ROWS] - seconds[half]) / half
-            seconds[max_batch_tokens] = seconds[PROFILED_ROWS] + per_token_s * (max_batch_tokens - PROFILED_ROWS)
+        if max_batch_tokens > MAX_PROFILED_TOKENS:
+            half = MAX_PROFILED_TOKENS // 2
+            per_token_s = max(0.0, seconds[MAX_PROFILED_TOKENS] - seconds[half]) / half
+            seconds[max_batch_tokens] = seconds[MAX_PROFILED_TOKENS] + per_token_s * (
+                max_batch_tokens - MAX_PROFILED_TOKENS
+            )
         profile = StepCurve(seconds)
         self._calibrations: dict[int, _Calibration] = defaultdict(lambda: _Calibration(profile, max_batch_tokens))
 
@@ -199,16 +201,16 @@ def _profile_sizes(max_batch_tokens: int) -> list[int]:
     return sorted(sizes)
 
 
-def forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], float]:
-    """Return a function that times one forward pass of at most `PROFILED_ROWS` tokens, in a KV cache of its own.
+def make_forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], float]:
+    """Return a function that times one forward pass of at most `MAX_PROFILED_TOKENS` tokens, in a KV cache of its own.
 
     `text` holds the tokens of `PROFILED_TEXT`. A size gets the same tokens each time, so that its times can be
     compared. The next size gets others, so that it does not find its experts in the CPU's cache. If the target
     `replays` after a rollback, a pass with drafts is also charged a second pass over half its tokens.
     """
-    cache = model.new_cache(1, PROFILED_ROWS)
+    cache = model.new_cache(1, MAX_PROFILED_TOKENS)
     vocab = model.description.vocab_size
-    cold_sizes = set(range(1, PROFILED_ROWS + 1) if model.description.cold_sizes else ())
+    cold_sizes = set(range(1, MAX_PROFILED_TOKENS + 1) if model.description.needs_warmup else ())
 
     def time_pass(size: int) -> float:
         if size in cold_sizes:  # a cold time would keep drafts from being planned until the server has been idle

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from dspark_spark.chat.thinking import ANSWER, ParserState, Phase, ReasoningParser, Thinking
+from dspark_spark.chat.reasoning import ANSWER, ParserState, Phase, ReasoningParser, RequestReasoning
 
 EFFORT_TOKENS = {"minimal": 256, "low": 1024, "medium": 4096, "high": 16384, "xhigh": -1, "max": -1}
 """The token budget of each reasoning effort. As in a request, -1 means no limit."""
 
 
-def thought_budget(
-    reasoning: Thinking | None, tokens: int | None, must_call: bool, names: Sequence[str] = ()
+def make_reasoning_budget(
+    reasoning: RequestReasoning | None, tokens: int | None, must_call: bool, names: Sequence[str] = ()
 ) -> ReasoningBudget | None:
     """Return a budget of `tokens` reasoning tokens, or None if there is no reasoning or no limit.
 
@@ -25,7 +25,7 @@ def thought_budget(
 
 @dataclass(frozen=True, slots=True)
 class ReasoningBudget:
-    """The state of a reasoning budget, which implements `Dictation`.
+    """The state of a reasoning budget, which implements `TokenForcer`.
 
     `tokens_left` is the budget for all further reasoning, without markers. `forced` holds the tokens that remain to be
     forced. `cut_short` says that the server has closed the reasoning, and that no text has begun since.
@@ -39,7 +39,7 @@ class ReasoningBudget:
     forced: tuple[int, ...] = ()
     cut_short: bool = False
 
-    def instead(self, token: int) -> int:
+    def substitute(self, token: int) -> int:
         """Return the token to commit when the model has chosen `token`."""
         forced = self._tokens_to_force(token)
         return forced[0] if forced else token

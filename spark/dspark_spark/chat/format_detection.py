@@ -8,8 +8,8 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark_spark.chat.conversation import RESERVED_VARIABLES
+from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser, has_unknown_reasoning_format
-from dspark_spark.chat.thinking import ReasoningParser
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter, probe_template, rendered
 from dspark_spark.requests.tokenizer import ChatTokenizer
 

@@ -19,24 +19,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dspark.models.config import REPLAYED_ROWS
+from dspark.models.config import MAX_REPLAY_TOKENS
 from dspark.models.segments import Segment
 
 
 class Advance(NamedTuple):
     """The positions of a state before and after a pass. At position 0 it counts as zeros, whatever its memory holds."""
 
-    settled: int
-    firm: int
+    before: int
+    after: int
 
 
-class Settling:
+class RollbackTracker:
     """The range of each slot. This is only bookkeeping, and the engine holds the states themselves.
 
     `rollback` and `window` mean the same as in `Description`.
     """
 
-    def __init__(self, slots: int, rollback: int = REPLAYED_ROWS, window: int = 0) -> None:
+    def __init__(self, slots: int, rollback: int = MAX_REPLAY_TOKENS, window: int = 0) -> None:
         self._ranges = [(0, 0)] * slots
         self._rollback = rollback
         self._window = window
@@ -51,7 +51,7 @@ class Settling:
         state_position, end = self._ranges[slot]
         return range(state_position, end + 1)
 
-    def settled(self, slot: int, start: int) -> int:
+    def state_position(self, slot: int, start: int) -> int:
         """Return the position of the state that a segment at `start` continues from.
 
         Raises ValueError if no segment may start there.
@@ -72,9 +72,9 @@ class Settling:
             raise ValueError("a slot with a recurrent state takes one segment a pass")
         advances = []
         for segment in segments:
-            state_position = self.settled(segment.slot, segment.start)
+            state_position = self.state_position(segment.slot, segment.start)
             end = segment.start + len(segment.tokens)
-            promised_floor = min(segment.start + 1 if segment.firm is None else segment.firm, end)
+            promised_floor = min(segment.start + 1 if segment.rollback_floor is None else segment.rollback_floor, end)
             rollback_floor = self.ring_floor(end) if self._window else max(promised_floor, end - self._rollback)
             advances.append(Advance(state_position, max(state_position, rollback_floor)))
         return advances
@@ -83,16 +83,16 @@ class Settling:
         """Return the first position whose window a ring buffer still holds after it has been written up to `end`."""
         return end - self._rollback if end > self._window + self._rollback else 0
 
-    def passed(self, segments: Sequence[Segment], advances: Sequence[Advance]) -> None:
+    def commit(self, segments: Sequence[Segment], advances: Sequence[Advance]) -> None:
         """Record that the pass for which `plan` returned `advances` has succeeded."""
         for segment, advance in zip(segments, advances, strict=True):
-            self.place(segment.slot, advance.firm, segment.start + len(segment.tokens))
+            self.reset(segment.slot, advance.after, segment.start + len(segment.tokens))
 
-    def restored(self, slot: int, position: int) -> None:
+    def record_restore(self, slot: int, position: int) -> None:
         """Record that the slot has loaded a saved state, which has absorbed all tokens before `position`."""
-        self.place(slot, position if position > self._window else 0, position)
+        self.reset(slot, position if position > self._window else 0, position)
 
-    def cut(self, slot: int, keep: int) -> bool:
+    def truncate(self, slot: int, keep: int) -> bool:
         """Shorten the slot to at most `keep` positions, and return whether its state is still valid.
 
         If it is not, the slot counts as empty.
@@ -108,6 +108,6 @@ class Settling:
         if not 0 <= state_position <= position <= state_position + self._rollback:
             raise ValueError(f"no state that was saved for position {position} stands at {state_position}")
 
-    def place(self, slot: int, state_position: int = 0, end: int = 0) -> None:
+    def reset(self, slot: int, state_position: int = 0, end: int = 0) -> None:
         """Record that the slot has a state at `state_position`, and inputs up to `end`. The defaults mark it empty."""
         self._ranges[slot] = (state_position, end)

@@ -78,10 +78,10 @@ class FimTokens:
         left = budget - len(start) - len(middle)
         # More characters than could fit, so that a text that is cut here is also found too long below.
         max_chars = budget * tokenizer.max_token_bytes + 1
-        whole_suffix = tokenizer.encode_behind(form.suffix, suffix[:max_chars])
+        whole_suffix = tokenizer.encode_after(form.suffix, suffix[:max_chars])
         step = max(1, left // 4) if in_steps else 1
         for prefix in prefixes:
-            prefix_ids = tokenizer.encode_behind(form.prefix, prefix[-max_chars:])
+            prefix_ids = tokenizer.encode_after(form.prefix, prefix[-max_chars:])
             is_cut = len(prefix_ids) + len(whole_suffix) > left
             suffix_ids = whole_suffix[: max(1, left // 4, left - len(prefix_ids))]
             spare = left - len(prefix_ids) - len(suffix_ids)
@@ -108,8 +108,8 @@ class FimTokens:
 
     def _file(self, name: str, text: str) -> list[int]:
         if self.file:
-            return self.tokenizer.encode_behind(self.file, f"{name}\n{text}")
-        return self.tokenizer.encode_behind(self.form.prefix, f"{text}\n")[1:]
+            return self.tokenizer.encode_after(self.file, f"{name}\n{text}")
+        return self.tokenizer.encode_after(self.form.prefix, f"{text}\n")[1:]
 
 
 def fim_prompt_budget(fields: GenerationFields, params: SamplingParams, max_context: int) -> int:
@@ -118,7 +118,7 @@ def fim_prompt_budget(fields: GenerationFields, params: SamplingParams, max_cont
     return max_prompt_tokens(params, max_context) if asked == -1 else min(asked, max_context)
 
 
-def find_gap_marks(tokenizer: ChatTokenizer) -> FimTokens | None:
+def find_fim_tokens(tokenizer: ChatTokenizer) -> FimTokens | None:
     """Return the vocabulary's FIM tokens, or None if it has none."""
     for form in _FORMS:
         marks = list(filter(None, form))

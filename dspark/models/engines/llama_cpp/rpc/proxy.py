@@ -4,7 +4,7 @@ Connected directly, the client would abort the process when its server is lost, 
 pass, and offer the server RDMA. The proxy answers for a lost server with placeholders, fetches all outputs of a graph
 together, and hides the offer.
 
-Invariant: `lost` is set before the client gets a placeholder for a lost server's reply. So results are valid if `check`
+Invariant: `loss_reason` is set before the client gets a placeholder for a lost server's reply. So results are valid if `check`
 passes after they have been read.
 """
 
@@ -36,7 +36,7 @@ _READ_ONLY_COMMANDS = frozenset(
 )
 
 
-class Conduit:
+class RpcProxy:
     """The proxy for one RPC server. It owns the socket `connected`, and serves the client from a thread.
 
     `title` names the server in error messages. The constructor raises OSError if the handshake fails.
@@ -50,7 +50,7 @@ class Conduit:
         self.is_loading = False
         """Whether a model is being loaded, so that SET_TENSOR carries weights."""
         self.sent_bytes = 0
-        self.lost: str | None = None
+        self.loss_reason: str | None = None
         """The error message, once the server is lost or the proxy is closed."""
         self.on_loss: Callable[[str], None] = lambda reason: None
         """The callback that gets that message when the server is lost. It is called once, in the proxy's thread."""
@@ -75,12 +75,12 @@ class Conduit:
 
     def check(self) -> None:
         """Raise GroupBrokenError if the client may have received a placeholder instead of a result."""
-        if self.lost:
-            raise GroupBrokenError(self.lost)
+        if self.loss_reason:
+            raise GroupBrokenError(self.loss_reason)
 
     def close(self) -> None:
         """Disconnect, which frees the server's memory. A client that is still connected gets placeholders."""
-        self.lost = self.lost or f"{self.title} is closed"
+        self.loss_reason = self.loss_reason or f"{self.title} is closed"
         self._is_closed = True
         with suppress(OSError):
             self._server.socket.shutdown(socket.SHUT_RDWR)
@@ -118,7 +118,7 @@ class Conduit:
 
         The server is watched meanwhile. It never sends anything unasked, so input from it means that it is lost.
         """
-        watched = [local] if self.lost else [local, self._server.socket]
+        watched = [local] if self.loss_reason else [local, self._server.socket]
         ready = wire.wait_readable(*watched, timeout_s=timeout_s)
         if self._server.socket in ready:
             self._unless_lost(self._server.read, 1)
@@ -212,15 +212,15 @@ class Conduit:
     def _unless_lost(self, call: Callable[..., bytes | None], *arguments: object) -> bytes | None:
         """Call a function that talks to the server. Return None if the server is lost, before or during the call."""
         try:
-            return None if self.lost else call(*arguments)
+            return None if self.loss_reason else call(*arguments)
         except OSError as error:
             self._mark_lost(error.strerror or str(error))
             return None
 
     def _mark_lost(self, reason: str) -> None:
-        if not self.lost:
-            self.lost = f"{self.title} is lost ({reason})"
-            self.on_loss(self.lost)
+        if not self.loss_reason:
+            self.loss_reason = f"{self.title} is lost ({reason})"
+            self.on_loss(self.loss_reason)
 
 
 def _is_from_this_process(accepted: socket.socket) -> bool:

@@ -22,7 +22,7 @@ _ABANDONED_S = 3600
 """The age at which a partial file counts as abandoned, and is deleted."""
 
 
-def usual_folder() -> Path:
+def default_folder() -> Path:
     return Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "lent")
 
 

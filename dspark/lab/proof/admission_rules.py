@@ -22,8 +22,8 @@ from itertools import product
 import numpy as np
 
 from dspark.lab import oracle
-from dspark.lab.oracle import Prefix, SequenceLaw
-from dspark.lab.proof.toys import SMALL, Case, Step, Toy, production, proposals, verdict_law
+from dspark.lab.oracle import Prefix, SequenceDistribution
+from dspark.lab.proof.toys import SMALL, Case, Step, Toy, production, proposals, verdict_distribution
 from dspark.sampling.dyadic import Row
 from dspark.sampling.stopping_rules import (
     EarlyStop,
@@ -76,7 +76,7 @@ def cut_to(case: Case, depth: int) -> Case:
 def verdicts_of(toy: Toy, prefix: Prefix, tokens: Prefix, step: Step = production) -> dict[Verdict, Fraction]:
     rows = tuple(toy.draft(prefix + tokens[:i]) for i in range(len(tokens)))
     case = Case(toy, prefix, rows, tokens)
-    return verdict_law(lambda draws: step(case, draws), toy.grid.coin)
+    return verdict_distribution(lambda draws: step(case, draws), toy.grid.coin)
 
 
 # --- one request ---------------------------------------------------------------------------------------------------
@@ -102,14 +102,14 @@ class Threshold:
         return visible.confidences[-1] >= self.bar
 
 
-def admitted_law(
+def admitted_distribution(
     toy: Toy, longest: int, length: int, depth_of: Depth, head: Confidence, step: Step = production
-) -> SequenceLaw:
+) -> SequenceDistribution:
     """Joint distribution of ``length`` tokens of rounds whose depth ``depth_of`` chooses, verified by ``step``."""
 
     @cache
-    def one_round(prefix: Prefix) -> SequenceLaw:
-        distribution: SequenceLaw = {}
+    def one_round(prefix: Prefix) -> SequenceDistribution:
+        distribution: SequenceDistribution = {}
         for case, share in proposals(toy, prefix, longest):
             kept = cut_to(case, depth_of(confidences_of(case, head)))
             for verdict, probability in verdicts_of(toy, prefix, kept.tokens, step).items():
@@ -117,7 +117,7 @@ def admitted_law(
                 distribution[emitted] = distribution.get(emitted, Fraction(0)) + share * probability
         return distribution
 
-    return oracle.joint_law(one_round, length)
+    return oracle.joint_distribution(one_round, length)
 
 
 # DSpark appendix A: p = (0.7, 0.3), q = (0.5, 0.5), c_1 = 0.8, c_2 = 0.9 or 0 by the first draft.
@@ -187,7 +187,7 @@ def shared_budget(chains: Sequence[Sequence[Fraction]]) -> list[int]:
     return admit(FixedBudget(1), chains, TOGETHER)
 
 
-def pair_law(depths_of: Depths, head: Confidence, length: int) -> SequenceLaw:
+def pair_distribution(depths_of: Depths, head: Confidence, length: int) -> SequenceDistribution:
     """Joint distribution of both requests' first tokens, concatenated. A request that has them leaves the batch."""
 
     def drawn(toy: Toy, prefix: Prefix) -> Iterator[tuple[Case, Fraction]]:
@@ -200,10 +200,10 @@ def pair_law(depths_of: Depths, head: Confidence, length: int) -> SequenceLaw:
         return [((*prefix, *case.tokens[: v.accepted], v.token), share) for v, share in verdicts]
 
     @cache
-    def distribution(one: Prefix, two: Prefix) -> SequenceLaw:
+    def distribution(one: Prefix, two: Prefix) -> SequenceDistribution:
         if len(one) >= length and len(two) >= length:
             return {one[:length] + two[:length]: Fraction(1)}
-        found: SequenceLaw = {}
+        found: SequenceDistribution = {}
         for (left, p_left), (right, p_right) in product(drawn(FIRST, one), drawn(SECOND, two)):
             depths = depths_of([confidences_of(left, head), confidences_of(right, head)])
             left_outcomes = appended(cut_to(left, depths[0]), one)
@@ -216,9 +216,9 @@ def pair_law(depths_of: Depths, head: Confidence, length: int) -> SequenceLaw:
     return distribution((), ())
 
 
-def independent_distribution(length: int) -> SequenceLaw:
+def independent_distribution(length: int) -> SequenceDistribution:
     """Both targets alone."""
-    one, two = (oracle.ancestral_law(toy.p, length) for toy in (FIRST, SECOND))
+    one, two = (oracle.ancestral_distribution(toy.p, length) for toy in (FIRST, SECOND))
     return {a + b: p * r for a, p in one.items() for b, r in two.items()}
 
 
@@ -260,7 +260,7 @@ FRESH = Memory()
 """Production: the round is in the key, so a rule may look at what an earlier round threw away."""
 
 
-def remembering_distribution(toy: Memoryless, memory: Memory, length: int) -> SequenceLaw:
+def remembering_distribution(toy: Memoryless, memory: Memory, length: int) -> SequenceDistribution:
     """Joint distribution of ``length`` tokens at depth 2. The state is the text and the last discarded drafts."""
 
     def chains(past: Prefix) -> Iterator[tuple[Prefix, Fraction]]:
@@ -275,10 +275,10 @@ def remembering_distribution(toy: Memoryless, memory: Memory, length: int) -> Se
                 yield chain, share
 
     @cache
-    def distribution(text: Prefix, past: Prefix) -> SequenceLaw:
+    def distribution(text: Prefix, past: Prefix) -> SequenceDistribution:
         if len(text) >= length:
             return {text[:length]: Fraction(1)}
-        found: SequenceLaw = {}
+        found: SequenceDistribution = {}
         for chain, share in chains(past):
             refused = memory.stale_rule and past and past[0] != 0
             for verdict, probability in verdicts_of(toy, (), () if refused else chain).items():

@@ -41,7 +41,7 @@ class PlannerOnAClock(DepthPlanner):
         self._rounds = 0
         self.trials = 0
 
-    def timed(self, timing: StepTiming) -> None:
+    def record_timing(self, timing: StepTiming) -> None:
         if timing.draft_s is not None:
             self._rounds += 1
             if self._load.timed_rounds > 0 and not self._load.account.is_warm:
@@ -50,16 +50,16 @@ class PlannerOnAClock(DepthPlanner):
             if self._rounds % PERIOD_ROUNDS >= PERIOD_ROUNDS - STALLS_PER_PERIOD:
                 draft_s += STALL_S
             timing = replace(timing, draft_s=draft_s)
-        super().timed(replace(timing, verify_s=_pass_seconds(timing.batch_tokens), sample_s=0.0))
+        super().record_timing(replace(timing, verify_s=_pass_seconds(timing.batch_tokens), sample_s=0.0))
 
 
-def short_rests() -> AbstractContextManager[object]:
+def short_pauses() -> AbstractContextManager[object]:
     """Shorten the pauses within the context, since a real one would outlast a series."""
     return mock.patch.multiple(account, MIN_PAUSE_STEPS=8, MAX_PAUSE_STEPS=8, MAX_EMPTY_PLAN_PAUSE_STEPS=16)
 
 
 @contextmanager
-def rested(served: Served, evidence: Evidence, tier: str, series: str) -> Iterator[None]:
+def expect_pauses(served: Served, evidence: Evidence, tier: str, series: str) -> Iterator[None]:
     """Check that pauses began and ended during the series, which would otherwise say nothing about them."""
     yield
     planner = served.spark.engine.core.planner

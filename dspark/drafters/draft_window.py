@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, cast
 from dspark.drafters.kind import DrafterSpec, drafts_in_passes
 from dspark.models.engines.footprint import Footprint
 
-LEAST_REACH = 64
+MIN_DRAFT_WINDOW = 64
 _TAP_BLOCK_TOKENS = 16
 """A verifier keeps taps in blocks of this size."""
 _MIN_KEPT_TAPS = 256
@@ -51,27 +51,27 @@ class Window(NamedTuple):
         return dropped + self.opening if dropped else 0
 
 
-def with_reach(spec: DrafterSpec, wanted: int | None) -> DrafterSpec:
+def with_draft_window(spec: DrafterSpec, wanted: int | None) -> DrafterSpec:
     """Return the spec with a window of `wanted` tokens. 0 means the whole text, and None keeps the default."""
-    return spec if wanted is None else cast(DrafterSpec, replace(cast(Any, spec), reach=wanted or None))
+    return spec if wanted is None else cast(DrafterSpec, replace(cast(Any, spec), draft_window=wanted or None))
 
 
 def positions_read(spec: DrafterSpec) -> int | None:
     """Return the maximum number of positions that affect a draft, or None if all do."""
-    return min(filter(None, (spec.tail, spec.reach)), default=None)
+    return min(filter(None, (spec.tail, spec.draft_window)), default=None)
 
 
-def held_taps(spec: DrafterSpec, context: int) -> int:
+def max_running_taps(spec: DrafterSpec, context: int) -> int:
     """Return the maximum number of tokens whose taps a verifier holds for a running request of length `context`."""
-    return min(context, spec.reach + 2 * _TAP_BLOCK_TOKENS) if spec.reach else context
+    return min(context, spec.draft_window + 2 * _TAP_BLOCK_TOKENS) if spec.draft_window else context
 
 
-def cached_taps(spec: DrafterSpec, context: int, recurrent: bool) -> int:
+def max_cached_taps(spec: DrafterSpec, context: int, recurrent: bool) -> int:
     """Return the maximum number of tokens whose taps stay with a text in the prefix cache.
 
     That covers the windows of a chat's last turns. A recurrent target may need taps anywhere, so it keeps them all.
     """
-    return min(context, 4 * spec.reach) if spec.reach and not recurrent else context
+    return min(context, 4 * spec.draft_window) if spec.draft_window and not recurrent else context
 
 
 def window_of(spec: DrafterSpec, length: int) -> Window:
@@ -81,17 +81,17 @@ def window_of(spec: DrafterSpec, length: int) -> Window:
     requests ever fill their slot, so the step is large and few taps are kept.
     """
     window = Window.halving(length)
-    if not spec.tap_width or (spec.reach and (spec.tail or drafts_in_passes(spec))):
+    if not spec.tap_width or (spec.draft_window and (spec.tail or drafts_in_passes(spec))):
         return window
-    if spec.reach:
+    if spec.draft_window:
         return window._replace(opening=min(_OPENING_TOKENS, length // 8 // _TAP_BLOCK_TOKENS * _TAP_BLOCK_TOKENS))
     return Window(length, max(window.step, length - (spec.tail or _MIN_KEPT_TAPS)))
 
 
-def within_reach(spec: DrafterSpec, whole: Footprint) -> Footprint:
+def limit_to_window(spec: DrafterSpec, whole: Footprint) -> Footprint:
     """Limit `whole`, the footprint for a context of any length, to the draft context window."""
-    if spec.reach is None:
+    if spec.draft_window is None:
         return whole
-    max_context = min(whole.max_context, spec.reach)
+    max_context = min(whole.max_context, spec.draft_window)
     tap_bytes = 2 * spec.tap_width * Window.halving(max_context).kept
     return replace(whole, max_context=max_context, slot_bytes=whole.slot_bytes + tap_bytes)

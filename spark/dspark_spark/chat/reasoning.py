@@ -1,7 +1,7 @@
 """The reasoning parser, and the grammar that lets a model reason before a structured answer.
 
 A reasoning model's output is an opening marker such as `<think>`, the reasoning, a closing marker, up to two line
-breaks, and the answer. One immutable state machine, `Place`, tracks that for the output parser, the grammar and the
+breaks, and the answer. One immutable state machine, `MarkerState`, tracks that for the output parser, the grammar and the
 count of reasoning tokens, so they always agree. `channels` has its counterpart for gpt-oss and Muse.
 """
 
@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from dspark_spark.chat.calls_in_reasoning import CallWatch, call_watch
 from dspark_spark.chat.markers import from_bytes, split_at_marker
 from dspark_spark.chat.tools.formats import ToolCallFormat
-from dspark_spark.engine.api import Grammar, GrammarError, StandIn
+from dspark_spark.engine.api import Grammar, GrammarError, SubstitutedToken
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
 _GAP = "\n\n"
@@ -58,7 +58,7 @@ class Phase(Enum):
 
     START = auto()
     """Reasoning may still begin. Text in this phase is a marker or whitespace."""
-    THOUGHT = auto()
+    REASONING = auto()
     GAP = auto()
     """Reasoning has ended. Text in this phase is a marker or whitespace."""
     ANSWER = auto()
@@ -83,7 +83,7 @@ class ParserState(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class MarkerState:
     """The parser state for reasoning between two markers.
 
     `pending` is text that may be the beginning of a marker. `breaks` counts the line breaks since the closing marker.
@@ -100,7 +100,7 @@ class Place:
     def in_call(self) -> bool:
         return self.watch is not None and self.watch.in_call
 
-    def after(self, text: str, is_last: bool = False) -> tuple[Place, Spans]:
+    def after(self, text: str, is_last: bool = False) -> tuple[MarkerState, Spans]:
         phase = self.phase
         markers = self.markers
         rest = self.pending + text
@@ -110,18 +110,18 @@ class Place:
             lead = _line_breaks(rest, len(_GAP))
             if rest.startswith(markers.open, lead):
                 spans.append((phase, rest[: lead + len(markers.open)]))
-                phase = Phase.THOUGHT
+                phase = Phase.REASONING
                 rest = rest[lead + len(markers.open) :]
             elif not is_last and markers.open.startswith(rest[lead:]):
-                return Place(phase, markers, rest, watch=self.watch), []
-        if phase is Phase.THOUGHT:
+                return MarkerState(phase, markers, rest, watch=self.watch), []
+        if phase is Phase.REASONING:
             reasoning, close, rest = split_at_marker(rest, (markers.close,), is_last)
             watch, parts = self.watch.after(reasoning) if self.watch else (None, [(False, reasoning)])
             spans += [(Phase.OPEN_CALL if is_call else phase, part) for is_call, part in parts]
             if watch and (close or is_last):
                 spans.append((phase, watch.pending))
             if not close:
-                return Place(phase, markers, rest, watch=None if is_last else watch), spans
+                return MarkerState(phase, markers, rest, watch=None if is_last else watch), spans
             phase = Phase.GAP
             spans.append((phase, close))
         if phase is Phase.GAP:
@@ -130,28 +130,28 @@ class Place:
             rest = rest[count:]
             breaks += count
             if not rest and breaks < len(_GAP):
-                return Place(phase, markers, breaks=breaks), spans
+                return MarkerState(phase, markers, breaks=breaks), spans
         if not markers.may_recur:
             return ANSWER, [*spans, (Phase.ANSWER, rest)]
         return _parse_answer_with_markers(rest, markers, spans, is_last)
 
 
-ANSWER = Place(Phase.ANSWER)
+ANSWER = MarkerState(Phase.ANSWER)
 """The final state, in which all further text is the answer."""
 
 
 def _parse_answer_with_markers(
     rest: str, markers: ReasoningMarkers, spans: Spans, is_last: bool
-) -> tuple[Place, Spans]:
+) -> tuple[MarkerState, Spans]:
     """Append the spans of an answer in which reasoning may recur. The APIs cannot represent that, so it is dropped."""
     while True:
         content, marker, rest = split_at_marker(rest, (markers.opening, markers.close), is_last)
         spans.append((Phase.ANSWER, content))
         if marker == markers.opening and markers.close not in rest:
             open_end: Spans = [(Phase.GAP, marker + rest)] if is_last else []
-            return Place(Phase.ANSWER, markers, marker + rest), spans + open_end
+            return MarkerState(Phase.ANSWER, markers, marker + rest), spans + open_end
         if not marker:
-            return Place(Phase.ANSWER, markers, rest), spans
+            return MarkerState(Phase.ANSWER, markers, rest), spans
         dropped, close, rest = rest.partition(markers.close) if marker == markers.opening else ("", "", rest)
         spans.append((Phase.GAP, marker + dropped + close))
 
@@ -228,7 +228,7 @@ class ReasoningParser(ABC):
         return tuple(ids[1:] if self.piece(ids[0]) == " " else ids)
 
 
-class ThinkingTokens(ReasoningParser):
+class MarkerReasoningParser(ReasoningParser):
     """The parser for reasoning between two markers.
 
     `is_known_to_reason` is False if the model only appears to reason.
@@ -274,7 +274,7 @@ class ThinkingTokens(ReasoningParser):
         continued_text: str | None,
         constrained: bool = False,
         calls: ToolCallFormat | None = None,
-    ) -> Place:
+    ) -> MarkerState:
         """Return the initial state. The template may have opened the reasoning, or written an empty one."""
         # A grammar allows no markers in the answer.
         markers = replace(self._markers, may_recur=False) if constrained or calls else self._markers
@@ -282,23 +282,23 @@ class ThinkingTokens(ReasoningParser):
         if tail.endswith(markers.open.rstrip()) or (
             continued_text and continued_text.rfind(markers.open) > continued_text.rfind(markers.close)
         ):
-            return Place(Phase.THOUGHT, markers, watch=call_watch(calls))
+            return MarkerState(Phase.REASONING, markers, watch=call_watch(calls))
         if tail.endswith(markers.close) or continued_text:
-            return Place(Phase.ANSWER, markers) if markers.may_recur else ANSWER
-        return Place(Phase.START, markers, watch=call_watch(calls))
+            return MarkerState(Phase.ANSWER, markers) if markers.may_recur else ANSWER
+        return MarkerState(Phase.START, markers, watch=call_watch(calls))
 
     def is_reasoning(self, state: ParserState) -> bool:
-        assert isinstance(state, Place)
-        return state.phase is Phase.THOUGHT or state.pending.startswith(state.markers.open)
+        assert isinstance(state, MarkerState)
+        return state.phase is Phase.REASONING or state.pending.startswith(state.markers.open)
 
     def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
-        assert isinstance(state, Place)
+        assert isinstance(state, MarkerState)
         rest_of_marker = self._close_suffixes.get(state.pending)
         if rest_of_marker:
             return rest_of_marker
         return self._close if token == self._close[0] else self._cut + self._close
 
-    def reasoning_mask(self, state: Place, size: int) -> NDArray[np.bool_]:
+    def reasoning_mask(self, state: MarkerState, size: int) -> NDArray[np.bool_]:
         """Return the token mask inside reasoning: any text, but no EOS and no token that extends into the answer."""
         pending = state.pending
         may_call = state.watch is not None
@@ -318,7 +318,7 @@ class ThinkingTokens(ReasoningParser):
 
     def before(self, start: ParserState, grammar: Grammar) -> Grammar:
         """Wrap `grammar` so that the model may reason before it has to follow it."""
-        assert isinstance(start, Place)
+        assert isinstance(start, MarkerState)
         # A model that does not reason would take the marker as its only way around the grammar, and never close it.
         if (
             start.phase is Phase.START
@@ -338,8 +338,8 @@ class ReasoningGrammar:
     reasoning, `call` assumes that the answer began at the tool call marker. Each is None once that is impossible.
     """
 
-    parser: ThinkingTokens
-    state: Place
+    parser: MarkerReasoningParser
+    state: MarkerState
     answer: Grammar
     direct: Grammar | None
     call: Grammar | None = None
@@ -363,7 +363,7 @@ class ReasoningGrammar:
         state = self.state
         parser = self.parser
         first = self.answer.allowed()
-        if state.phase is Phase.THOUGHT:
+        if state.phase is Phase.REASONING:
             mask = parser.reasoning_mask(state, first.size)
             if state.watch and state.watch.may_be_complete and _advance_grammar(self.call, parser.ends[:1]):
                 mask = mask.copy()
@@ -390,14 +390,14 @@ class ReasoningGrammar:
             return self.answer
         direct = self.direct if state.phase is Phase.START else None
         direct = direct.after(token) if direct is not None and direct.allowed()[token] else None
-        if isinstance(direct, StandIn):
+        if isinstance(direct, SubstitutedToken):
             return replace(self, state=state, direct=None) if token in self._opening else direct
         call = self._next_call_state(token, state, spans)
         if state == self.state and call is self.call:
             return self
         return ReasoningGrammar(self.parser, state, self.answer, direct, call)
 
-    def _next_call_state(self, token: int, state: Place, spans: Spans) -> Grammar | None:
+    def _next_call_state(self, token: int, state: MarkerState, spans: Spans) -> Grammar | None:
         if state.watch is None or not state.in_call:
             return None
         if all(phase is Phase.OPEN_CALL for phase, _ in spans):
@@ -412,14 +412,14 @@ def _advance_grammar(grammar: Grammar | None, tokens: Iterable[int]) -> Grammar 
     """Return the grammar's state after `tokens`, or None if it does not allow them."""
     with suppress(GrammarError):
         for token in tokens:
-            if grammar is None or isinstance(grammar := grammar.after(token), StandIn):
+            if grammar is None or isinstance(grammar := grammar.after(token), SubstitutedToken):
                 return None
         return grammar
     return None
 
 
 @dataclass(frozen=True, slots=True)
-class Thinking:
+class RequestReasoning:
     """The reasoning parser of one request, with the state in which its output begins."""
 
     parser: ReasoningParser
@@ -429,7 +429,7 @@ class Thinking:
 class ReasoningTokenCounter:
     """Counts the reasoning tokens of one choice, including the markers."""
 
-    def __init__(self, reasoning: Thinking) -> None:
+    def __init__(self, reasoning: RequestReasoning) -> None:
         self.count = 0
         self._seen = self._before_call = 0
         self._parser = reasoning.parser
@@ -438,16 +438,16 @@ class ReasoningTokenCounter:
     def add(self, token_ids: Iterable[int]) -> None:
         for token in token_ids:
             before = self._state.phase
-            if before not in (Phase.START, Phase.THOUGHT):
+            if before not in (Phase.START, Phase.REASONING):
                 return
-            in_call = isinstance(self._state, Place) and self._state.in_call
+            in_call = isinstance(self._state, MarkerState) and self._state.in_call
             if in_call and token in self._parser.ends:
                 self.count = self._before_call
                 self._state = ANSWER
                 return
             self._state, spans = self._state.after(self._parser.piece(token))
-            if not in_call or any(phase is Phase.THOUGHT for phase, _ in spans):
+            if not in_call or any(phase is Phase.REASONING for phase, _ in spans):
                 self._before_call = self._seen
             self._seen += 1
-            if Phase.THOUGHT in (before, self._state.phase):
+            if Phase.REASONING in (before, self._state.phase):
                 self.count = self._seen
