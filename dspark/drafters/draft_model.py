@@ -81,8 +81,8 @@ class ModelSpec:
     def footprint(self, options: Options) -> Footprint:
         footprint = self.engine(options).footprint()
         states = footprint.states_per_slot + LINE_STATES
-        pools = footprint.has_kv_pool and options.ranks == 1
-        return limit_to_window(self, replace(footprint, states_per_slot=states, has_kv_pool=pools))
+        has_kv_pool = footprint.has_kv_pool and options.ranks == 1
+        return limit_to_window(self, replace(footprint, states_per_slot=states, has_kv_pool=has_kv_pool))
 
     def download(self) -> None:
         with _as_drafter(self.location):

@@ -345,7 +345,7 @@ class LoadSettings:
     shortlist: int | None = None
     """The number of leading token ids for which an MTP head always computes logits: 0 for all, None for the default."""
     pool: int | None = None
-    """The size of the KV pool that all slots share, in tokens. It applies only if the drafter's footprint `has_kv_pool`."""
+    """The size of the KV pool that all slots share, in tokens, if the drafter's footprint `has_kv_pool`."""
     beside: ColocatedTarget | None = None
     turns: tuple[str, ...] | None = None
     """The value of `RequiredTensors.turns` on a paired machine, which runs no chat template even if this is empty."""

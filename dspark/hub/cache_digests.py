@@ -28,9 +28,7 @@ def blob_of(file: Path) -> Path | None:
 
 
 def recorded_digest(file: Path) -> str | None:
-    """Return the hub's digest of a file in the cache, or of one that `hf download --local-dir` wrote, if it is
-    known.
-    """
+    """Return the hub's digest, if known, of a file in the cache or one that `hf download --local-dir` wrote."""
     if blob := blob_of(file):
         is_pointer = len(blob.name) == 40 and blob.is_file() and blob.stat().st_size > LARGEST_IN_GIT
         return None if is_pointer else blob.name

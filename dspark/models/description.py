@@ -64,8 +64,8 @@ class Description(TargetSizes):
     window: int = 0
     """The length of the sliding window, if the state of `saves_states` is just the KV entries in that window.
 
-    While a sequence is no longer than `ring_positions`, a segment may start anywhere. A state that is saved within the first
-    window also serves every earlier position. `Segment.rollback_floor` is ignored.
+    While a sequence is no longer than `ring_positions`, a segment may start anywhere. A state that is saved within the
+    first window also serves every earlier position. `Segment.rollback_floor` is ignored.
     """
     layout: str = ""
     """Everything except the weights that the bytes of saved KV entries depend on.

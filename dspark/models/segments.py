@@ -111,8 +111,9 @@ class Target(Protocol):
     def copy_kv(self, cache: Any, source: int, slot: int, count: int, start: int = 0) -> None:
         """Copy the KV entries of the positions [start, count) from the slot `source` to `slot`.
 
-        `slot` keeps its earlier positions, and its later ones become invalid. `start` is a multiple of `saved.TRANSFER_BLOCK`. A
-        long prefix can be copied in several calls, and other slots may run passes between them.
+        `slot` keeps its earlier positions, and its later ones become invalid. `start` is a multiple of
+        `saved.TRANSFER_BLOCK`. A long prefix can be copied in several calls, and other slots may run passes between
+        them.
         """
 
     def free_slot(self, cache: Any, slot: int, keep: int = 0) -> None:

@@ -52,20 +52,20 @@ class RankGroup:
     """
 
     def __init__(
-        self, meeting: Membership, load_deadline_s: float, step_deadline_s: float, system: System | None = None
+        self, membership: Membership, load_deadline_s: float, step_deadline_s: float, system: System | None = None
     ) -> None:
-        self.rank = meeting.rank
-        self.size = len(meeting.hosts)
-        self.epoch = meeting.epoch
-        self.hosts = meeting.hosts
+        self.rank = membership.rank
+        self.size = len(membership.hosts)
+        self.epoch = membership.epoch
+        self.hosts = membership.hosts
         self._system = system or System()
-        self.heartbeats = Heartbeats(meeting, load_deadline_s, self._system)
+        self.heartbeats = Heartbeats(membership, load_deadline_s, self._system)
         self.backend = "tcp"
         self.step = 0
         self.leaving = False
         self.on_start: Callable[[], None] = lambda: None
         self.on_idle: Callable[[], None] = lambda: None  # within `plans`, after each second without one
-        self._work = meeting.work
+        self._work = membership.work
         self._step_deadline_s = step_deadline_s
         self._shared: shared_memory.SharedMemory | None = None
         self._torch: TorchBackend | None = None

@@ -25,7 +25,7 @@ _DRAINING_BEAT = b"\r"
 class Heartbeats:
     """Watches the other ranks, and ends the group if one is silent for longer than `silence_s`."""
 
-    def __init__(self, meeting: Membership, silence_s: float, system: System) -> None:
+    def __init__(self, membership: Membership, silence_s: float, system: System) -> None:
         self.silence_s = silence_s
         self.draining = False
         """Whether rank 0 is finishing its last requests. The other ranks learn it from the next heartbeat."""
@@ -35,8 +35,8 @@ class Heartbeats:
         self.computing: float | None = None
         """The time since which this rank has waited for collectives without a deadline of their own, or None."""
         self.ended = system.flag()
-        self._hosts = meeting.hosts
-        self._connections = meeting.heartbeats
+        self._hosts = membership.hosts
+        self._connections = membership.heartbeats
         self._listeners: list[Callable[[str], None]] = []
         self._lock = threading.Lock()
         self._heard: dict[int, float] = {}

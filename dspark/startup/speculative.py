@@ -5,8 +5,8 @@ The option takes the JSON that vLLM takes, and docs/guides/drafters.md describes
     {"method": "draft_model", "model": "ORG/NAME", "num_speculative_tokens": 5}
 
 `SpeculativeConfig` is what the user asked for. Its method is either a kind of drafter that runs in a worker, or prompt
-lookup (`ngram` or `suffix`), which the verifier does itself. `ResolvedDrafter` and `PromptLookupSettings` are what the engine
-gets.
+lookup (`ngram` or `suffix`), which the verifier does itself. `ResolvedDrafter` and `PromptLookupSettings` are what the
+engine gets.
 
 Invariant: with `num_speculative_tokens` 0 the target runs alone, and no drafter is read, loaded or validated.
 """
@@ -101,9 +101,7 @@ class SpeculativeConfig(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _accept_vllm_spellings(cls, raw: object) -> object:
-        """Accept vLLM's other spellings: a method given as the model, as in {"model": "ngram"}, and aliases of
-        `mtp`.
-        """
+        """Accept vLLM's other spellings: aliases of `mtp`, and a method given as the model ({"model": "ngram"})."""
         if isinstance(raw, dict) and raw.get("method") in mtp.SPELLINGS:
             raw = {**raw, "method": mtp.METHOD}
         match raw:

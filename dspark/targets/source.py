@@ -103,9 +103,7 @@ class DirectorySource:
         """Nothing is kept."""
 
     def identity(self) -> str:
-        """Return the digest of all shards, including any that was not downloaded: a peer may have it, and both must
-        agree.
-        """
+        """Return the digest of all shards, downloaded or not: a peer may have them, and both must agree."""
         if not self.lacks_tower:
             return file_digest(weight_files(self.path), self.digest_whole_files)
         return weights_identity(ModelFiles(self.path, hub_cache.repository_of(self.path)), self.digest_whole_files)

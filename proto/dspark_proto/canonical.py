@@ -50,9 +50,7 @@ def decode_canonical(control: Buffer, where: str = "control") -> list[Value]:
 
 
 def _in_profile(values: list[Value], depth: int) -> bool:
-    """Whether all values have a profile type (``bool`` is not ``int`` here) and nest at most ``depth``
-    arrays.
-    """
+    """Whether all values have a profile type (``bool`` is not ``int`` here) and nest at most ``depth`` arrays."""
     for value in values:
         kind = type(value)
         if kind in _SCALARS:

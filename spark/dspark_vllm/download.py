@@ -21,14 +21,14 @@ class Download:
     On a CPU nothing is copied, so a step must be finished before vLLM's next one. Each layer's taps are copied
     separately, because concatenating them first would take as much VRAM again.
 
-    Only the last `reach` positions of a prompt bring taps, or all if it is None. `uneven` says that vLLM verifies
-    adaptively. Only the device then knows where the tokens of each request with drafts begin.
+    Only the last `draft_window` positions of a prompt bring taps, or all if it is None. `uneven` says that vLLM
+    verifies adaptively. Only the device then knows where the tokens of each request with drafts begin.
     """
 
-    def __init__(self, device: torch.device, reach: int | None = None, *, uneven: bool = False) -> None:
+    def __init__(self, device: torch.device, draft_window: int | None = None, *, uneven: bool = False) -> None:
         self.copies = device.type != "cpu"
         self.under_way = False
-        self._reach = reach
+        self._draft_window = draft_window
         self._uneven = uneven
         self._staging = Staging(device)
         self._size = 0
@@ -48,7 +48,7 @@ class Download:
             size = aligned_bytes(
                 *[tap.nbytes for tap in [tap.bfloat16() for tap in taps]], *[8 * max(rows, slots + 1)] * 6
             )
-            self._reserve(size if self._reach is None else min(size, TAILS_BYTES))
+            self._reserve(size if self._draft_window is None else min(size, TAILS_BYTES))
 
     def start(self, batch: Any, taps: Sequence[Tensor], sampled: Tensor, rejected: Tensor, anchors: Tensor) -> None:
         """Start copying the results for vLLM's `InputBatch`. `anchors` holds the last sampled token of every slot."""
@@ -89,8 +89,8 @@ class Download:
         first = 0
         self._skipped = {}
         self._spans = []
-        if self._reach is not None and batch.has_prefill:
-            ahead = batch.prefill_len_np - batch.num_computed_prefill_tokens_np - self._reach
+        if self._draft_window is not None and batch.has_prefill:
+            ahead = batch.prefill_len_np - batch.num_computed_prefill_tokens_np - self._draft_window
             for slot, start, end, unread in zip(self._slots, starts, starts[1:], ahead.tolist(), strict=False):
                 if unread > 0:
                     self._skipped[slot] = min(unread, end - start)

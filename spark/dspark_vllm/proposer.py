@@ -26,8 +26,8 @@ class Proposer:
     """Produces the draft tensors of one rank. `drafter` is set only on rank 0.
 
     `logits` is vLLM's buffer for q, of shape [slots, depth, vocabulary] and filled with -inf, or None if vLLM takes
-    only tokens. `support` is the number of entries per distribution. `reach` is passed to `Download`. With `adaptive`,
-    vLLM chooses the drafts to verify by `confidences`, which are 0 for fillers.
+    only tokens. `support` is the number of entries per distribution. `draft_window` is passed to `Download`. With
+    `adaptive`, vLLM chooses the drafts to verify by `confidences`, which are 0 for fillers.
 
     For each draft, the broadcast message holds its token, the ids and the float bits of its q, and the bits of its
     confidence.
@@ -42,7 +42,7 @@ class Proposer:
         logits: Tensor | None = None,
         support: int = 0,
         *,
-        reach: int | None = None,
+        draft_window: int | None = None,
         adaptive: bool = False,
     ) -> None:
         self.drafter: BatchDrafter | None = None
@@ -51,7 +51,7 @@ class Proposer:
         self._broadcast = broadcast
         self._q = None if logits is None else SparseLogits(logits, support)
         self._support = support = 0 if logits is None else support
-        self._download = Download(device, reach, uneven=adaptive)
+        self._download = Download(device, draft_window, uneven=adaptive)
         self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
         filler_words = [0] * (1 + support) + [_ONE] * support
         if adaptive:

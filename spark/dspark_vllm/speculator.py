@@ -66,7 +66,14 @@ class RemoteSpeculator(BaseSpeculator):
         support = parse(spec.speculator_options).draft_support
         adaptive = self.enable_adaptive_verification = spec.enable_adaptive_verification
         self._proposer = Proposer(
-            self._slots, depth, device, group.broadcast, logits, support, reach=self._taps.reach, adaptive=adaptive
+            self._slots,
+            depth,
+            device,
+            group.broadcast,
+            logits,
+            support,
+            draft_window=self._taps.draft_window,
+            adaptive=adaptive,
         )
         self.draft_token_confidence_probs = self._proposer.confidences
 

@@ -22,11 +22,11 @@ _REPLAYS = "deepseek_v41"
 class TapPlan(NamedTuple):
     """Which taps are copied to the host, and the memory for them in `gib`.
 
-    `reach` is the number of a prompt's last positions that are copied, or None for all. With `caches`, taps are kept
-    for hits in vLLM's prefix cache.
+    `draft_window` is the number of a prompt's last positions that are copied, or None for all. With `caches`, taps are
+    kept for hits in vLLM's prefix cache.
     """
 
-    reach: int | None
+    draft_window: int | None
     gib: float
     caches: bool
 

@@ -34,9 +34,9 @@ AWAY = {"workers": [own(), worker(state="away", is_used=False)]}
 
 def test_the_table_shows_what_a_machine_gives():
     assert pool_table.render(JOINED).splitlines()[:3] == [
-        "WORKER       STATE  REQUESTS  ROUND TRIP  ACCEPTED              GAIN   FREED    WIRE",
-        "own drafter  ended  -         -           -                     -      -        -",
-        "laptop       up     0 of 8    1.2 ms      1,040 of 2,000 (52%)  1.04x  310 MiB  2.1",
+        "WORKER         STATE  REQUESTS  ROUND TRIP  ACCEPTED              GAIN   FREED    WIRE",
+        "local drafter  ended  -         -           -                     -      -        -",
+        "laptop         up     0 of 8    1.2 ms      1,040 of 2,000 (52%)  1.04x  310 MiB  2.1",
     ]
     assert pool_table.is_healthy(JOINED)
 
@@ -69,7 +69,7 @@ def test_chat_says_once_that_a_worker_is_down_and_once_that_it_is_back(monkeypat
         conversation.console = Console(file=(shown := io.StringIO()))
         conversation.ask("hi")
         said.append(shown.getvalue().partition("no drafts\n")[2])
-    assert said == ["", "warning: laptop is away.\nDrafting now: own drafter\n", "", "Drafting now: laptop\n"]
+    assert said == ["", "warning: laptop is away.\nDrafting now: local drafter\n", "", "Drafting now: laptop\n"]
 
 
 def test_chat_warns_of_a_machine_that_fails_and_not_while_it_fetches(monkeypatch):

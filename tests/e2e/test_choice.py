@@ -1,4 +1,4 @@
-"""`dspark serve --worker` as real processes: the own drafter is ended, and comes back."""
+"""`dspark serve --worker` as real processes: the local drafter is ended, and comes back."""
 
 from contextlib import ExitStack
 
@@ -21,7 +21,7 @@ def own_workers():
     return {one.pid for one in alive if {"worker", "--parent-pid"} <= set(one.cmdline())}
 
 
-def test_ranks_end_their_own_drafter_for_another_and_get_it_back(sibling_pair, tmp_path, monkeypatch):
+def test_ranks_end_their_local_drafter_for_another_and_get_it_back(sibling_pair, tmp_path, monkeypatch):
     def rows():
         return client.get("/ready").json()["engine"]["workers"]
 

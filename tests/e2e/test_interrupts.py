@@ -19,8 +19,8 @@ from dspark.app import cli
 from dspark.app.serving import endpoints
 
 def slowly(spark, *others, serve=endpoints.serve_endpoint, **named):
-    turn = spark.engine.step
-    spark.engine.step = lambda: (time.sleep(0.2), turn())
+    step = spark.engine.step
+    spark.engine.step = lambda: (time.sleep(0.2), step())
     serve(spark, *others, **named)
     time.sleep(0.2)  # so that a Ctrl-C strikes between two steps of the clean-up
 

@@ -40,7 +40,7 @@ class Runner:
         largest=math.inf,
         dtype=torch.float32,
         shared_from=1,
-        reach=None,
+        draft_window=None,
         cached=1024,
         adaptive=False,
         **hello,
@@ -58,7 +58,7 @@ class Runner:
         self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf, device=device) if rows else None for _ in range(2)]
         casts = (self.messages.append, lambda message: message.copy_(self.messages.pop()))
         self.ranks = [
-            Proposer(SLOTS, DEPTH, torch.device(device), cast, q, SUPPORT, reach=reach, adaptive=adaptive)
+            Proposer(SLOTS, DEPTH, torch.device(device), cast, q, SUPPORT, draft_window=draft_window, adaptive=adaptive)
             for cast, q in zip(casts, self.q, strict=True)
         ]
         metrics = Metrics(DEPTH)

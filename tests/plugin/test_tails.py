@@ -31,7 +31,7 @@ def tailed(parts):
 
 def test_a_worker_gets_the_tail_of_each_prompt_and_no_row_before_it(tailed, device, monkeypatch):
     """vLLM's V4.1 has zeros before it. The tail of b lies in two chunks, and d begins behind a hit."""
-    runner, tapped, extend = Runner(tailed, device=device, reach=TAIL, cached=0), [], DraftSlots.extend
+    runner, tapped, extend = Runner(tailed, device=device, draft_window=TAIL, cached=0), [], DraftSlots.extend
 
     def counted(self, slot, first, taps):
         tapped.append(len(taps) if taps.size else 0)
@@ -55,8 +55,8 @@ def test_a_worker_gets_the_tail_of_each_prompt_and_no_row_before_it(tailed, devi
 def test_the_rows_before_the_tail_stay_on_the_device(tailed):
     with FakeCuda() as gpu:
         brought = []
-        for reach in (None, TAIL):
-            runner = Runner(tailed, device="cuda", dtype=torch.bfloat16, reach=reach)
+        for draft_window in (None, TAIL):
+            runner = Runner(tailed, device="cuda", dtype=torch.bfloat16, draft_window=draft_window)
             runner.add("a", 0, TEXT)
             gpu.reset()
             runner.step(a=100)
@@ -66,7 +66,7 @@ def test_the_rows_before_the_tail_stay_on_the_device(tailed):
 
 
 def test_a_hit_finds_its_tail_within_the_reach(tailed):
-    runner = Runner(tailed, reach=TAIL + 64)
+    runner = Runner(tailed, draft_window=TAIL + 64)
     runner.add("a", 0, TEXT)
     runner.step(a=150)
     runner.add("b", 1, TEXT[:100], computed=96)
@@ -78,7 +78,7 @@ def test_a_hit_finds_its_tail_within_the_reach(tailed):
 def test_pinned_memory_grows_only_when_many_prompts_end_together(tailed, monkeypatch):
     monkeypatch.setattr(download, "TAILS_BYTES", 16_384)
     with FakeCuda() as gpu:
-        runner = Runner(tailed, device="cuda", reach=TAIL)
+        runner = Runner(tailed, device="cuda", draft_window=TAIL)
         runner.ranks[0].rehearse([torch.zeros(200, 64, device="cuda")] * 2)
         pinned = []
         for names in ("a", "bcd"):
@@ -92,7 +92,7 @@ def test_pinned_memory_grows_only_when_many_prompts_end_together(tailed, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("tail", "replayed", "given", "reach", "mib", "caches"),
+    ("tail", "replayed", "given", "draft_window", "mib", "caches"),
     [
         (128, 128, None, 128, 86, False),
         (128, 128, 1, 128, 1024, False),
@@ -101,9 +101,9 @@ def test_pinned_memory_grows_only_when_many_prompts_end_together(tailed, monkeyp
         (None, 128, None, None, 4096, True),
     ],
 )
-def test_only_a_hit_that_brings_too_few_taps_needs_a_cache(tail, replayed, given, reach, mib, caches):
+def test_only_a_hit_that_brings_too_few_taps_needs_a_cache(tail, replayed, given, draft_window, mib, caches):
     plan = plan_taps(SimpleNamespace(**vars(V41) | {"tail": tail}), 16, replayed, given)
-    assert (plan.reach, round(plan.gib * GIB / 2**20), plan.caches) == (reach, mib, caches)
+    assert (plan.draft_window, round(plan.gib * GIB / 2**20), plan.caches) == (draft_window, mib, caches)
 
 
 @pytest.mark.parametrize(

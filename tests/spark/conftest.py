@@ -19,9 +19,7 @@ from tests.rig import Parts, Rig, build_rig, load_parts
 
 @pytest.fixture(scope="module")
 def parts(tiny_pair: TinyPair, request: pytest.FixtureRequest) -> Parts:
-    """Load the pair on torch, where a tiny pass outweighs the rest of a round, unless the file is marked
-    `on_packed`.
-    """
+    """Load the pair on torch, where a tiny pass dominates a round, unless the file is marked `on_packed`."""
     if request.node.get_closest_marker("on_packed") and step_library.library() is not None:
         return request.getfixturevalue("packed")
     return load_parts(tiny_pair.target, tiny_pair.drafter)

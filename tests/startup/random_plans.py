@@ -8,9 +8,10 @@ from random import Random
 from types import SimpleNamespace
 
 from dspark.errors import UserError
+from dspark.models.engines import footprint as footprints
 from dspark.models.engines.device import RAM, RPC, Device
 from dspark.models.engines.engine import Options
-from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
+from dspark.models.engines.footprint import Footprint, Offload
 from dspark.startup import pair as pairs
 from dspark.startup import plan as plans
 from dspark.startup import spread, steps
@@ -18,6 +19,29 @@ from dspark.startup.speculative import SpeculativeConfig
 
 GIB = 1 << 30
 IS_RELEASE = hasattr(plans, "Wishes")
+RELEASE_NAMES = {
+    "DescribedTarget": "Described",
+    "OffloadedPart": "Part",
+    "draft_window": "reach",
+    "has_kv_pool": "pools",
+    "max_cached_taps": "cached_taps",
+    "max_running_taps": "held_taps",
+    "ring_positions": "ring",
+    "vram_overhead_share": "margins",
+}
+
+
+def installed_name(name):
+    """Translate one of today's names to that of the running installation."""
+    return RELEASE_NAMES.get(name, name) if IS_RELEASE else name
+
+
+def construct(cls, **fields):
+    return cls(**{installed_name(name): value for name, value in fields.items()})
+
+
+DescribedTarget = getattr(pairs, installed_name("DescribedTarget"))
+OffloadedPart = getattr(footprints, installed_name("OffloadedPart"))
 
 
 def random_footprint(random, max_gib, gpus, on_gpu):
@@ -29,7 +53,8 @@ def random_footprint(random, max_gib, gpus, on_gpu):
         split = random.choice([(), (), (3, 1)])
         offload = Offload(gpus, parts, random.choice([None, None, None, random.randint(0, layers)]), split)
     state_bytes = random.choice([0, 0, 1 << 26, 1 << 29])
-    return Footprint(
+    return construct(
+        Footprint,
         max_context=random.choice([1024, 8192, 40960, 131072, 262144]),
         weight_bytes=weight_bytes,
         position_bytes=random.randrange(1, max_gib << 13),
@@ -67,11 +92,12 @@ def random_pair(random):
         engine = SimpleNamespace(
             name="e", dtype="packed", options=options, description=description, footprint=lambda: footprint
         )
-        return pairs.DescribedTarget(located, engine, None)
+        return DescribedTarget(located, engine, None)
 
     steps.describe = describe
     worker = random_footprint(random, 3, random.choice([gpus, []]), on_gpu)
-    spec = SimpleNamespace(
+    spec = construct(
+        SimpleNamespace,
         footprint=lambda options: worker,
         tap_width=random.choice([0, 4096]),
         draft_window=random.choice([None, 2048]),
@@ -134,8 +160,8 @@ def plan_case(random):
 
 if __name__ == "__main__":
     pairs.GraphSpec = SimpleNamespace
-    steps.max_running_taps = lambda spec, context: 2048
-    steps.max_cached_taps = lambda spec, context, has_states: 6144
+    setattr(steps, installed_name("max_running_taps"), lambda spec, context: 2048)
+    setattr(steps, installed_name("max_cached_taps"), lambda spec, context, has_states: 6144)
     for seed in range(10_000):
         try:
             print(seed, *plan_case(Random(seed)))

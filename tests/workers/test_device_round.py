@@ -1,5 +1,4 @@
-"""A round that stays on the device drafts what the host's sampler drafts, in a fixed number of launches and one
-wait."""
+"""A round on the device drafts what the host's sampler drafts, in a fixed number of launches and one wait."""
 
 import logging
 from contextlib import contextmanager

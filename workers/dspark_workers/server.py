@@ -67,8 +67,8 @@ NO_SHORTLIST = "is no MTP head that dspark computes itself, and only those have 
 class WorkerSettings:
     """The settings of a worker process.
 
-    `slots` is the number of concurrent requests. `max_context` bounds the positions in a slot, and `AUTO` derives that from
-    drafter and memory. `copy` enables prompt lookup. `security` protects the link: an address that other machines
+    `slots` is the number of concurrent requests. `max_context` bounds the positions in a slot, and `AUTO` derives that
+    from drafter and memory. `copy` enables prompt lookup. `security` protects the link: an address that other machines
     can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` also serves verifiers of wire version 1, which
     draft greedily and take tokens without distributions. `group` holds the ranks of a sharded drafter. An
     `answers_folder` implies `remember_answers`.

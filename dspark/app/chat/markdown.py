@@ -83,9 +83,7 @@ _PARSER = _Parser()
 
 
 class _Source:
-    """A cursor that finds each parsed piece in the source text, because tokens know their lines but not their
-    columns.
-    """
+    """A cursor that finds each parsed piece in the source text, because tokens have lines but no columns."""
 
     def __init__(self, text: str, drafted: bytes) -> None:
         self.text = text

@@ -51,7 +51,7 @@ def render(facts: Mapping[str, Any]) -> str:
     if not facts.get("ready", True):
         lines.append("the server takes no requests now")
     if any(worker.figures["gain"] for worker in workers):
-        lines.append("GAIN is the speed with that worker over the speed with the server's own drafter.")
+        lines.append("GAIN is the speed with that worker over the speed with the server's local drafter.")
     return "\n".join([_table(workers) if workers else f"no workers: {alone}", *map(pool_view.printable, lines)])
 
 

@@ -42,7 +42,7 @@ def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Cal
             raise UserError(f"--invite needs a port, and --join-listen is {Joining.OFF}: leave one of them out")
         return None
     try:
-        place = parse_address(joining.join_listen)
+        listening = parse_address(joining.join_listen)
     except UserError as error:
         raise UserError(f"--join-listen {error}") from None
     try:
@@ -52,7 +52,7 @@ def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Cal
             return None
         from dspark.pairing.host import Host
 
-        host = Host(store, place, services, on_change, invite=joining.invite)
+        host = Host(store, listening, services, on_change, invite=joining.invite)
     except UserError as error:
         if joining.invite or joining != Joining():
             raise
@@ -60,7 +60,7 @@ def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Cal
         say(f"warning: paired machines cannot join this server: {error}")
         return None
     if guests:
-        say(f"paired machines may join at {place}: {', '.join(guest.name for guest in guests)}")
+        say(f"paired machines may join at {listening}: {', '.join(guest.name for guest in guests)}")
     say(*invitation_lines(host))
     return host
 
@@ -73,10 +73,13 @@ def invitation_lines(host: Host) -> list[str]:
     from dspark.pairing.addresses import ALL_INTERFACES, DEFAULT_PORT, HostAddress
     from dspark.pairing.discovery import local_addresses
 
-    place = host.address
-    addresses = local_addresses() if place.host in (ALL_INTERFACES, "::") else [place.host]
-    hosts = [address if place.port == DEFAULT_PORT else str(HostAddress(address, place.port)) for address in addresses]
-    if place.is_local:
+    listening = host.address
+    addresses = local_addresses() if listening.host in (ALL_INTERFACES, "::") else [listening.host]
+    hosts = [
+        address if listening.port == DEFAULT_PORT else str(HostAddress(address, listening.port))
+        for address in addresses
+    ]
+    if listening.is_local:
         return [f"On the other machine, run:  dspark join {hosts[0]} {code}"]
     if len(hosts) == 1:
         arguments = f"{hosts[0]} {code}"

@@ -31,7 +31,7 @@ class PairedMachines:
 
     host: Host
     joining: Joining
-    offer: TaskPublisher
+    publisher: TaskPublisher
 
     def invitation_lines(self) -> list[str]:
         return inviting.invitation_lines(self.host)
@@ -45,18 +45,18 @@ class PairedMachines:
         """Ask the machines to draft for the model during the block, and yield a function that lists them."""
         from dspark.app.joining.drafting_guests import DraftingGuests
 
-        with self.offer.publish(self.host, model, options.drafting, options.remembering):
+        with self.publisher.publish(self.host, model, options.drafting, options.remembering):
             yield DraftingGuests(self.host)
 
 
 @contextmanager
 def listen(joining: Joining) -> Iterator[PairedMachines | None]:
     """Listen for paired and invited machines during the block. Yield None if none can connect. Raises UserError."""
-    offer = TaskPublisher()
-    with inviting.hosting(joining, offer.services) as host:
+    publisher = TaskPublisher()
+    with inviting.hosting(joining, publisher.services) as host:
         if host is None and joining.lenders:
             raise UserError(f"--lenders {joining.lenders}: no machine is paired: add --invite")
-        yield PairedMachines(host, joining, offer) if host else None
+        yield PairedMachines(host, joining, publisher) if host else None
 
 
 @contextmanager

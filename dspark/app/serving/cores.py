@@ -44,7 +44,7 @@ class Placement:
 
 
 def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> Placement:
-    """Choose the number of threads: `threads`, or else the user's OMP_NUM_THREADS, or else `topology.default_threads`."""
+    """Choose the number of threads: `threads`, else the user's OMP_NUM_THREADS, else `topology.default_threads`."""
     wished = environment.get("OMP_NUM_THREADS", "")
     default = int(wished) if wished.isdigit() and int(wished) > 0 else topology.default_threads()
     return Placement(threads or default, tuple(system.allowed_cpus()))

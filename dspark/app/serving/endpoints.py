@@ -160,8 +160,8 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
         return []
     tokenizer = target.tokenizer()
     by_llama_cpp = type(tokenizer) is not ChatTokenizer
-    fills_gaps = find_fim_tokens(tokenizer) is not None
-    return ignored_keys.of_tokenizer(target.gguf.container, by_llama_cpp=by_llama_cpp, has_fim_tokens=fills_gaps)
+    has_fim_tokens = find_fim_tokens(tokenizer) is not None
+    return ignored_keys.of_tokenizer(target.gguf.container, by_llama_cpp=by_llama_cpp, has_fim_tokens=has_fim_tokens)
 
 
 def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapping[str, object]) -> EndpointSettings:

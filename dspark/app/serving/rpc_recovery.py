@@ -70,7 +70,7 @@ def _report(reason: str, placeholder: PlaceholderServer) -> None:
 
 def _serve_until_loss(names: list[str], verifier: Verifier, endpoint: Endpoint, placeholder: PlaceholderServer) -> None:
     """Load the model and serve it. Raises GroupBrokenError when an RPC server is lost."""
-    conduits = [servers.get_proxy(name) for name in names]
+    proxies = [servers.get_proxy(name) for name in names]
     spark = verifier.load()
     lock = threading.Lock()
     is_draining = False
@@ -88,18 +88,18 @@ def _serve_until_loss(names: list[str], verifier: Verifier, endpoint: Endpoint, 
         spark.engine.fail(GroupBrokenError(reason))
 
     try:
-        for conduit in conduits:
-            conduit.on_loss = on_loss
-            if conduit.loss_reason:
-                on_loss(conduit.loss_reason)
+        for proxy in proxies:
+            proxy.on_loss = on_loss
+            if proxy.loss_reason:
+                on_loss(proxy.loss_reason)
         verifier.serve(spark, endpoint.duplicate(on_signal))
     except SystemExit:
-        lost = next((conduit.loss_reason for conduit in conduits if conduit.loss_reason), None)
+        lost = next((proxy.loss_reason for proxy in proxies if proxy.loss_reason), None)
         if not lost:
             raise
         if not is_draining:
             on_loss(lost)
             raise GroupBrokenError(lost) from None
     finally:
-        for conduit in conduits:
-            conduit.on_loss = lambda reason: None
+        for proxy in proxies:
+            proxy.on_loss = lambda reason: None

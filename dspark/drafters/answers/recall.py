@@ -123,8 +123,8 @@ class Recall:
             raise ValueError(f"{len(ids)} tokens have logits of the shape {logits.shape}")
         mix = self._library.dspark_recall_mix
         token = mix(self._address, address_of(logits), outlook.confidence_logit or 0.0, *tokens.buffer_info())
-        belief = None if outlook.confidence_logit is None else self._native.belief
-        return Outlook(self._mixed[: len(ids)] if token < 0 else None, belief, token, outlook.ids)
+        confidence_logit = None if outlook.confidence_logit is None else self._native.belief
+        return Outlook(self._mixed[: len(ids)] if token < 0 else None, confidence_logit, token, outlook.ids)
 
     def compiled(self, answer: Answer, chain: Chain, outlook: int, ids: NDArray[np.int32]) -> int:
         """Wrap an `Outlook` of native/rows.h so that it mixes as `mixed` does. Both are passed by address."""

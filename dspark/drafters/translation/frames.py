@@ -42,8 +42,8 @@ _PLAIN = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
 class Frames:
     """Recognizes and translates the frames of one pair of vocabularies.
 
-    `markers` maps each target token that opens a frame to its text. `start` holds the drafter's BOS token, if it has one.
-    `turns` is the result of `turns_of`, if another machine has run the drafter's template.
+    `markers` maps each target token that opens a frame to its text. `start` holds the drafter's BOS token, if it has
+    one. `turns` is the result of `turns_of`, if another machine has run the drafter's template.
     """
 
     def __init__(self, target: Vocabulary, draft: Vocabulary, turns: Sequence[str] | None = None) -> None:

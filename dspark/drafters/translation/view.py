@@ -69,8 +69,9 @@ def _is_word_boundary(text: bytes, piece: bytes) -> bool:
 class View:
     """One slot's committed text in the drafter's tokens.
 
-    `draft_tokens` holds the drafter's tokens for the finished words. If they exceed the capacity, it keeps the first `opening`
-    and the most recent ones. `target_token_count` counts the target tokens received, and `untranslated` holds those still waiting.
+    `draft_tokens` holds the drafter's tokens for the finished words. If they exceed the capacity, it keeps the first
+    `opening` and the most recent ones. `target_token_count` counts the target tokens received, and `untranslated` holds
+    those still waiting.
     """
 
     def __init__(self, translator: Translator, draft_tokens: list[int], capacity: int, opening: int = 0) -> None:

@@ -66,7 +66,9 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
         plan = plan_taps(drafter.config, SLOTS, WINDOW, None)
         sizes = {"slots": SLOTS, "deadline_ms": 60_000, "tap_memory_gib": plan.gib, "cache_taps": plan.caches}
         client = stack.enter_context(connect(target, drafter, [address], **sizes))  # type: ignore[arg-type]
-        proposer = Proposer(SLOTS, drafter.depth, torch.device("cuda"), lambda message: None, reach=plan.reach)
+        proposer = Proposer(
+            SLOTS, drafter.depth, torch.device("cuda"), lambda message: None, draft_window=plan.draft_window
+        )
         proposer.rehearse(taps)
         metrics = Metrics(drafter.depth)
         running = {str(slot): slot for slot in range(requests)}

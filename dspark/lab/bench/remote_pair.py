@@ -37,7 +37,7 @@ def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WOR
 
 
 class ServerOnShare(DsparkServer):
-    """A server that has only the target's cores, for its own drafter too."""
+    """A server that has only the target's cores, for its local drafter too."""
 
     def __init__(
         self, name: str, target: str, speculative: str, capacity: Capacity, arguments: Sequence[str], cores: Split

@@ -1,7 +1,7 @@
 """Whether the first tokens of the ratio mode, under faults, still follow the target's exact distribution.
 
-The distribution comes from the target alone (`proof.target_distribution`: no engine, no drafter, no batch); counts are compared
-with a chi-square test at `ALPHA`.
+The distribution comes from the target alone (`proof.target_distribution`: no engine, no drafter, no batch); counts are
+compared with a chi-square test at `ALPHA`.
 """
 
 from __future__ import annotations

@@ -54,11 +54,11 @@ class Change(Fault):
         return evidence
 
     def _wait_for_local_drafts(self) -> Evidence:
-        pid = wait_for("the own drafter to start", self.cluster.own_pid, START_S)
+        pid = wait_for("the local drafter to start", self.cluster.own_pid, START_S)
         return {"own_pid": pid, "accepted": self._accepted_from(OWN)}
 
     def _wait_for_remote_drafts(self) -> Evidence:
-        wait_for("the own drafter to be ended", self._has_local_drafter_ended, START_S)
+        wait_for("the local drafter to be ended", self._has_local_drafter_ended, START_S)
         return {"accepted": self._accepted_from(JOINED)}
 
     def _has_local_drafter_ended(self) -> bool:
@@ -163,7 +163,7 @@ class KillOwn(CutJoined):
     def verify(self) -> Evidence:
         killed = super().verify()["own_pid"]
         os.kill(killed, signal.SIGKILL)
-        wait_for("another own drafter", lambda: self.cluster.own_pid() not in (None, killed), START_S)
+        wait_for("another local drafter", lambda: self.cluster.own_pid() not in (None, killed), START_S)
         return {"killed": killed, **self._wait_for_local_drafts()}
 
 

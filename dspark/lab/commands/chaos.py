@@ -63,7 +63,7 @@ ScenarioOption = Annotated[
     typer.Option(
         help="'mixed' injects all kinds of faults, 'takeover' kills workers while answers stream, 'swap' "
         "replaces them one by one under load, 'endurance' looks for slow leaks, and 'joined' makes `dspark serve` "
-        "change between its own drafter and a joined machine."
+        "change between its local drafter and a joined machine."
     ),
 ]
 JudgeOption = Annotated[

@@ -333,7 +333,7 @@ def prompt_lookup_distribution(
     depths: set[int] = set()
     worker = {0: (1, 0.4)} if beside else {}
     worker_depth = 1 if beside else 0
-    plan = choice.Baseline(
+    baseline = choice.Baseline(
         CURVE, 1 + worker_depth, 1 + 0.4 * worker_depth, float(CURVE.seconds(1 + worker_depth)), worker, 0.0
     )
 
@@ -342,7 +342,7 @@ def prompt_lookup_distribution(
         text = [*_PROMPT, *prefix]
         prediction = Prediction(_PREDICTED, text, len(_PROMPT)) if predicted else None
         offer = LookupProposer(PromptLookupSettings(), text, len(_PROMPT), prediction).offer(3)
-        depth = choice.choose_depths_by_gain({0: offer}, plan).get(0, 0) if offer else 0
+        depth = choice.choose_depths_by_gain({0: offer}, baseline).get(0, 0) if offer else 0
         depths.add(depth)
         lookup = choice.make_proposal(offer, depth or 1) if offer else None
         distribution: SequenceDistribution = defaultdict(Fraction)

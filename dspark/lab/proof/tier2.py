@@ -2,8 +2,8 @@
 
 Invariants: the tests are ``DECLARED``; samples are seeded, but adaptive depths follow the batches that happen to form,
 so only the figures of ``run_fixed`` repeat; every series must show that it was drafted for; the expected distributions
-come from ``target_distribution`` and from the target rows themselves, not from the path under test. Part of the composition
-root, as ``served_pair``.
+come from ``target_distribution`` and from the target rows themselves, not from the path under test. Part of the
+composition root, as ``served_pair``.
 """
 
 from __future__ import annotations

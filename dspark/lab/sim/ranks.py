@@ -130,8 +130,8 @@ class Ranks:
 
     def _group(self, rank: int, *sockets: SimSocket) -> RankGroup:
         work, beats = ([Connection(cast(socket, one), 1 - rank)] for one in sockets)
-        meeting = Membership(rank, "simulated", ["node0", "node1"], work, beats)
-        group = RankGroup(meeting, LOAD_DEADLINE_S, self._options.rank_deadline_ms / 1000, self._systems[rank])
+        membership = Membership(rank, "simulated", ["node0", "node1"], work, beats)
+        group = RankGroup(membership, LOAD_DEADLINE_S, self._options.rank_deadline_ms / 1000, self._systems[rank])
         group.heartbeats.on_end(self._check_end)
         return group
 

@@ -91,8 +91,7 @@ def all_cases() -> tuple[Case, ...]:
 
 
 def select(role: Role | None = None, patterns: Iterable[str] = (), exclude: Iterable[str] = ()) -> tuple[Case, ...]:
-    """Cases of a role whose id matches one of ``patterns`` (``DSP2-ROW-*``, or just ``ROW``) and none of
-    ``exclude``."""
+    """Return a role's cases whose id matches ``patterns`` (``DSP2-ROW-*``, or just ``ROW``) but not ``exclude``."""
     wanted = [_glob(one) for one in patterns]
     unwanted = [_glob(one) for one in exclude]
     return tuple(

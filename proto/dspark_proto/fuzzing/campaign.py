@@ -25,8 +25,7 @@ from .trial import Escape, Trial
 
 BATCH_FRAMES: Final = 256
 CHANGES_MAX: Final = 5
-"""Frames that may change a ledger before a trial ends; later ones would meet a pair that is no longer in its
-state."""
+"""The number of frames that may change a ledger in a trial. Later ones would meet a pair that has left its state."""
 
 TRACED_EVERY: Final = 16
 """One batch in so many measures memory."""

@@ -150,9 +150,7 @@ class ChannelReasoningParser(ReasoningParser):
         )
 
     def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
-        """Return the tokens that end the reasoning, up to where the model chooses between a tool call and the
-        answer.
-        """
+        """Return the tokens that end the reasoning, up to the model's choice between a tool call and the answer."""
         return self._close
 
     def message_mask(self, pending: str | None, may_end: bool, size: int) -> NDArray[np.bool_]:

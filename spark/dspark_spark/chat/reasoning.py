@@ -1,8 +1,8 @@
 """The reasoning parser, and the grammar that lets a model reason before a structured answer.
 
 A reasoning model's output is an opening marker such as `<think>`, the reasoning, a closing marker, up to two line
-breaks, and the answer. One immutable state machine, `MarkerState`, tracks that for the output parser, the grammar and the
-count of reasoning tokens, so they always agree. `channels` has its counterpart for gpt-oss and Muse.
+breaks, and the answer. One immutable state machine, `MarkerState`, tracks that for the output parser, the grammar and
+the count of reasoning tokens, so they always agree. `channels` has its counterpart for gpt-oss and Muse.
 """
 
 from __future__ import annotations

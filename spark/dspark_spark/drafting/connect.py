@@ -112,7 +112,7 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
 
 def open_with_local_drafter(
     maker: MemberMaker,
-    own: LocalDrafter | None,
+    local_drafter: LocalDrafter | None,
     named: Sequence[str],
     joined: Callable[[], Sequence[PairedMachine]] | None,
 ) -> tuple[DraftLink | DraftPool, MemberSync | None]:
@@ -126,11 +126,11 @@ def open_with_local_drafter(
     def member_at(endpoint: str) -> Member:
         return here.make([WorkerLine(endpoint)])[0]
 
-    if own is not None and not named and joined is None:
-        return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in own.endpoints]), None
-    pool = DraftPool([], choice=DrafterChoice(has_own=own is not None, in_passes=maker.drafter.in_passes))
+    if local_drafter is not None and not named and joined is None:
+        return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in local_drafter.endpoints]), None
+    pool = DraftPool([], choice=DrafterChoice(has_own=local_drafter is not None, in_passes=maker.drafter.in_passes))
     with _named("--worker"):
-        return pool, MemberSync(pool, own, _members(maker, named), joined or tuple, member_at)
+        return pool, MemberSync(pool, local_drafter, _members(maker, named), joined or tuple, member_at)
 
 
 def _members(maker: MemberMaker, addresses: Sequence[str]) -> list[Member]:

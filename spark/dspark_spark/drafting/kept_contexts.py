@@ -46,9 +46,9 @@ class KeptContexts:
 
     The store needs at least two blocks per running request, plus those for the opening of the draft context window.
 
-    `window` is the longest context that a worker takes for a request, or None for no limit. `tail` and `reach` describe
-    which positions the drafter reads. Earlier ones are neither held nor sent. With `skips_unread` those of a prompt are
-    not cached either, which suits an engine that recomputes whatever `cached` does not report.
+    `window` is the longest context that a worker takes for a request, or None for no limit. `tail` and `draft_window`
+    describe which positions the drafter reads. Earlier ones are neither held nor sent. With `skips_unread` those of a
+    prompt are not cached either, which suits an engine that recomputes whatever `cached` does not report.
 
     With `scoped`, the digests on the wire start from a scope, which wire 2.0 lacks. The keys of the store's blocks
     never do, since requests of two scopes can have the same taps.
@@ -62,15 +62,15 @@ class KeptContexts:
         window: int | None = None,
         tail: int | None = None,
         scoped: bool = False,
-        reach: Window | None = None,
+        draft_window: Window | None = None,
         skips_unread: bool = False,
     ) -> None:
         self.store = store
         self._tail = tail
-        self._draft_window = reach
+        self._draft_window = draft_window
         self._skips_unread = skips_unread
-        self._window = None if reach and window and reach.size + BLOCK < window else window
-        self.opening = reach.opening if reach else 0
+        self._window = None if draft_window and window and draft_window.size + BLOCK < window else window
+        self.opening = draft_window.opening if draft_window else 0
         self._scope = Scopes() if scoped else None
         self.positions: Counter[str] = Counter()
         self._kept: dict[int, _Kept] = {}

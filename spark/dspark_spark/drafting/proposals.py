@@ -21,8 +21,8 @@ _IDS, _Q = np.dtype("<i4"), np.dtype("<f4")  # to parse these takes longer than 
 class Proposal:
     """Draft tokens, as target ids, and the distribution that each was drawn from.
 
-    `confidences` are the drafter's estimates in [0, 1], made before each draw, or 1 where it has none. `from_lookup` marks a
-    lookup draft, which the verifier made without any worker.
+    `confidences` are the drafter's estimates in [0, 1], made before each draw, or 1 where it has none. `from_lookup`
+    marks a lookup draft, which the verifier made without any worker.
     """
 
     tokens: list[int]

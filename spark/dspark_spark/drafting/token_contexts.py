@@ -1,5 +1,4 @@
-"""The contexts of requests whose drafter reads no taps: their own tokens, so nothing is stored and nothing can be
-lost."""
+"""The contexts for a drafter that reads no taps. They are the requests' tokens, so nothing is stored or lost."""
 
 from __future__ import annotations
 

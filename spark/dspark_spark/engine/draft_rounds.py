@@ -169,14 +169,14 @@ class DraftRounds:
             self.backoff.is_timed and not all(planned.values()) and self._is_verification_expensive(self.backoff.load)
         )
         for sequence, _ in batch.decoding:
-            copier = sequence.lookup
-            if copier is None:
+            proposer = sequence.lookup
+            if proposer is None:
                 continue
             # Only a long match pays for expensive verification, or beats a worker, which finds repetitions too.
             has_worker = planned[sequence.slot] > 0
-            if (has_worker or is_expensive) and not copier.may_have_long_match(has_worker):
+            if (has_worker or is_expensive) and not proposer.may_have_long_match(has_worker):
                 continue
-            if offer := copier.offer(sequence.depth_limit()):
+            if offer := proposer.offer(sequence.depth_limit()):
                 offers[sequence.slot] = offer
         if not offers or self._lookup_settings is None:
             return {}

@@ -165,10 +165,10 @@ class Step:
                 outcome.token = sample(sequence, np.asarray(logits[rows]))
             else:
                 outcome.accepted, outcome.token = verify_proposal(sequence, np.asarray(logits[rows]), proposal, method)
-            dictation = sequence.token_forcer
-            if dictation is not None:
+            token_forcer = sequence.token_forcer
+            if token_forcer is not None:
                 outcome.accepted, outcome.token = apply_forced_tokens(
-                    dictation, drafts, outcome.accepted, outcome.token
+                    token_forcer, drafts, outcome.accepted, outcome.token
                 )
             if sequence.edits is not None:
                 outcome.accepted, outcome.token = apply_substitution(sequence, drafts, outcome.accepted, outcome.token)

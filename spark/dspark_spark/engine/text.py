@@ -227,8 +227,7 @@ class TextStream:
         return Pushed(len(token_ids), "".join(released))
 
     def flush(self) -> str:
-        """Text still held back, for an end that `push` did not see (abort, error); "" after an end that it
-        saw."""
+        """Return the text still held back after an abort or error, or "" after an end that `push` saw."""
         if self.finished:
             return ""
         self.finished = True

@@ -212,8 +212,7 @@ ChoiceKind = TypeVar("ChoiceKind")
 
 
 class Answer(msgspec.Struct, Generic[ChoiceKind], kw_only=True):
-    """A chunk or a whole answer of either route; `usage` is null in chunks before the usage chunk, if that
-    was asked."""
+    """A chunk or a whole answer of either route. If a usage chunk was requested, `usage` is null before it."""
 
     id: str
     object: str

@@ -198,8 +198,8 @@ class CompletionRoutes:
         grammar, unenforced = await self._grammar(selection, constraint, reasoning)
         budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
         names = [tool.name for tool in selection.allowed] if selection else []
-        dictation = make_reasoning_budget(reasoning, budget, selection is not None and selection.required, names)
-        output_spec = OutputSpec(reasoning=reasoning, budget=None if constraint else dictation)
+        token_forcer = make_reasoning_budget(reasoning, budget, selection is not None and selection.required, names)
+        output_spec = OutputSpec(reasoning=reasoning, budget=None if constraint else token_forcer)
         shown = dict(params.shown_tokens)
         if selection is not None:
             # In an answer that is JSON, a marker is part of a string.
@@ -215,7 +215,7 @@ class CompletionRoutes:
             shown |= self.adapter.shown_tokens
         shown |= reasoning.parser.special_markers if reasoning else {}
         scope = output_spec.stop_scope if selection or reasoning else None
-        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope, token_forcer=dictation)
+        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope, token_forcer=token_forcer)
         return _Job([prompt], params, [*ignored, *unenforced], output_spec)
 
     def _reasoning_limit(

@@ -41,7 +41,8 @@ def views(facts: Mapping[str, Any]) -> list[WorkerView]:
     workers = facts.get("workers", ())
     local = [worker["address"] for worker in workers if worker.get("place") == "own"]
     names = {
-        address: f"own drafter {number}" if len(local) > 1 else "own drafter" for number, address in enumerate(local, 1)
+        address: f"local drafter {number}" if len(local) > 1 else "local drafter"
+        for number, address in enumerate(local, 1)
     }
     return [_view(printable(names.get(worker["address"], worker["address"])), worker) for worker in workers]
 

@@ -1,6 +1,4 @@
-"""Distributed verification: each rank verifies a step's drafts on the logits that it holds, and all compare
-verdicts.
-"""
+"""Distributed verification: each rank verifies a step's drafts on its logits, and all compare verdicts."""
 
 from __future__ import annotations
 

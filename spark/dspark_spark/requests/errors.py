@@ -185,6 +185,5 @@ async def answer_client_gone(request: Request, error: Exception) -> Response:
 
 
 async def answer_any(request: Request, error: Exception) -> Response:
-    """Exception handler of last resort; Starlette raises the error again afterwards, so the log has the
-    traceback."""
+    """Handle an otherwise unhandled exception. Starlette then raises it again, so the log has the traceback."""
     return ApiError(500, "internal error; see the server's log", type="server_error", code="internal_error").response()

@@ -157,8 +157,7 @@ def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_c
 
 
 def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]) -> dict[str, str]:
-    """The response header with the budget that was given, where it is below what was asked for; the smallest of all
-    choices."""
+    """The response header with the smallest budget that any choice got, if that is less than was requested."""
     asked = fields.asked_tokens()
     given = min(request.params.max_tokens for request in requests)
     return {CAPPED_HEADER: str(given)} if asked is not None and given < asked else {}

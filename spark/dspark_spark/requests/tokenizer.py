@@ -47,8 +47,7 @@ class ChatTokenizer(Protocol):
         ...
 
     def encode(self, text: str, add_special: bool) -> list[int]:
-        """Token ids of the text; `add_special` puts BOS and the like around it, as the tokenizer is
-        configured."""
+        """Return the text's token ids. `add_special` adds BOS and the like, as the tokenizer is configured."""
         ...
 
     def encode_after(self, mark: str, text: str) -> list[int]:

@@ -1,5 +1,5 @@
 // Turns Markdown into a tree of a few harmless tags, with `mark` around accepted drafts. It makes no HTML, no link and
-// no picture. The terminal does the same in dspark/app/chat_markdown.py, with the same parser.
+// no picture. The terminal does the same in dspark/app/chat/markdown.py, with the same parser.
 
 import MarkdownIt from "./markdown-it/markdown-it.esm.min.mjs";
 

@@ -1,4 +1,4 @@
-"""What each API's budget of thought dictates to the engine. `tests/spark/engine/test_dictation.py` has the drafts."""
+"""The tokens that each API's reasoning budget forces. `tests/spark/engine/test_forced_tokens.py` has the drafts."""
 
 from functools import cache
 

@@ -103,7 +103,7 @@ def test_there_and_back(parts, alone, groups, monkeypatch):
         assert sum(getattr(row, count) for row in served.rows().values()) == of_requests > 0
 
 
-def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_own_drafter(parts, alone):
+def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_local_drafter(parts, alone):
     served = Served(parts, link_ms=200, adaptive_depth=True)
     readers = served.ask()
     assert served.rows()["own"].note == "It is not used, because another machine drafts."
@@ -116,7 +116,7 @@ def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_own_drafter(parts, 
     assert [reader.ids for reader in readers] == alone
 
 
-def test_a_trial_ends_although_each_lost_round_shares_its_turn_with_the_own_drafter():
+def test_a_trial_ends_although_each_lost_round_shares_its_turn_with_the_local_drafter():
     choice, up = DrafterChoice(has_own=True, in_passes=False), {rules.LOCAL: None, "laptop": None}
     answered = SimpleNamespace(worker=WorkerTotals("own", "own"), steps=2, asked_ns=None)
     unanswered = SimpleNamespace(worker=WorkerTotals("laptop"), steps=1, asked_ns=1)
@@ -129,7 +129,7 @@ def test_a_trial_ends_although_each_lost_round_shares_its_turn_with_the_own_draf
     assert (choice.rules.standings["laptop"].verdict, choice.rules.used) == ("aside", {rules.LOCAL})
 
 
-def test_after_a_farewell_the_own_drafter_starts_at_once_and_each_event_has_one_line(parts, monkeypatch, caplog):
+def test_after_a_farewell_the_local_drafter_starts_at_once_and_each_event_has_one_line(parts, monkeypatch, caplog):
     monkeypatch.setattr(rules, "ROUNDS", 4)
     monkeypatch.setattr(rules, "AWAY_S", float("inf"))
     served = Served(parts)

@@ -1,4 +1,4 @@
-"""The choice between the own drafter and other machines, on a clock and with waits that the test makes up."""
+"""The choice between the local drafter and other machines, on a clock and with waits that the test makes up."""
 
 import logging
 from random import Random
@@ -93,7 +93,7 @@ def test_a_machine_that_was_set_aside_is_tried_soon_once_its_link_is_better():
     server.kept()
 
 
-def test_the_own_drafter_starts_only_if_the_machine_stays_away():
+def test_the_local_drafter_starts_only_if_the_machine_stays_away():
     server = Server().kept()
     server.links.clear()
     server.seconds(rules.AWAY_S - 1).kept()
@@ -104,7 +104,7 @@ def test_the_own_drafter_starts_only_if_the_machine_stays_away():
     server.seconds(rules.STAY_S).kept()
 
 
-def test_a_machine_that_keeps_leaving_starts_the_own_drafter_ever_more_rarely():
+def test_a_machine_that_keeps_leaving_starts_the_local_drafter_ever_more_rarely():
     server = Server().kept()
     for _ in range(100):
         server.links.clear()
@@ -131,7 +131,7 @@ def test_also_where_drafting_comes_to_rest_after_three_rounds():
     assert server.rounds(40).rules.used == {LOCAL}
 
 
-def test_of_two_machines_only_the_slow_one_is_set_aside_and_the_own_drafter_stays_ended():
+def test_of_two_machines_only_the_slow_one_is_set_aside_and_the_local_drafter_stays_ended():
     server = Server(pings=False).kept().rounds(200).kept("second")
     assert server.rules.used == {"far", "second"}
     server.links["third"] = 100
@@ -139,7 +139,7 @@ def test_of_two_machines_only_the_slow_one_is_set_aside_and_the_own_drafter_stay
     assert (server.rules.used, server.starts) == ({"far", "second"}, 0)
 
 
-def test_without_an_own_drafter_any_machine_will_do():
+def test_without_a_local_drafter_any_machine_will_do():
     server = Server(has_own=False)
     server.links["far"] = 100
     assert server.rounds(100).asked == ["far"] * 100

@@ -94,7 +94,7 @@ def test_workers_that_are_not_chosen_raise_no_alarm() -> None:
 
 
 @pytest.mark.parametrize(("own_comes", "said"), [(True, []), (False, ["all workers are gone", "alarm"])])
-def test_a_machine_may_leave_if_the_own_drafter_comes(own_comes, said, caplog) -> None:
+def test_a_machine_may_leave_if_the_local_drafter_comes(own_comes, said, caplog) -> None:
     def tick(second, own, other):
         rows = WorkerStatus("a", own, 0, None, place="own", is_used=own != "ended"), WorkerStatus("b", other, 0, None)
         metrics.rules.tick([rows[0], replace(rows[1], is_used=own == "ended")], second)
@@ -108,7 +108,7 @@ def test_a_machine_may_leave_if_the_own_drafter_comes(own_comes, said, caplog) -
     assert [line.partition(":")[0].removesuffix(" pool_degraded") for line in caplog.messages] == said
 
 
-def test_the_loss_of_the_own_drafter_is_said_at_once(caplog) -> None:
+def test_the_loss_of_the_local_drafter_is_said_at_once(caplog) -> None:
     metrics = Metrics(4)
     for state in "up", "connecting":
         metrics.rules.tick([WorkerStatus("a", state, 0, None, place="own")], 0)

@@ -1,5 +1,4 @@
-"""The official client is the judge: what `openai` reads from this server, sync and async, streamed and
-whole."""
+"""Check what the official `openai` client reads from this server, sync and async, streamed and whole."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ There are two ways to roll back:
 - Otherwise dspark copies the state to host memory as a checkpoint, before the tokens that may be rejected. A rollback
   loads the checkpoint, and replays the tokens that were accepted.
 
-`RollbackTracker` says which positions must stay reachable in one of these ways. Any other position is refused, because it
-would take a replay of the whole sequence.
+`RollbackTracker` says which positions must stay reachable in one of these ways. Any other position is refused, because
+it would take a replay of the whole sequence.
 
 A pass over several sequences moves states between llama.cpp's cells, even those of sequences that are not in the batch,
 but leaves the snapshots where they are. A rollback would then load another sequence's state. A pass over one sequence

@@ -56,7 +56,7 @@ class MemberSync:
     def __init__(
         self,
         pool: DraftPool,
-        own: LocalDrafter | None,
+        local_drafter: LocalDrafter | None,
         named: Sequence[Member],
         joined: Callable[[], Sequence[PairedMachine]],
         member_at: Callable[[str], Member],
@@ -65,7 +65,7 @@ class MemberSync:
         assert pool.choice is not None
         self._pool = pool
         self._choice = pool.choice
-        self._local = own
+        self._local = local_drafter
         self._named = named
         self._joined = joined
         self._member_at = member_at

@@ -1,9 +1,9 @@
 """The disk tier of the prefix cache, which keeps prefixes across restarts (`--prefix-cache-dir`).
 
-KV entries and taps are stored in files of one piece (`TRANSFER_BLOCK` tokens) each, so a growing chat adds only its new pieces.
-A recurrent state has a file of its own. Each block of a file has a *key*: a hash of the folder's secret, the format,
-the weights, the arithmetic, the cache salt and all tokens so far. A file is named `KIND-START-HEX`, where HEX holds the
-first bytes of each of its keys. So the names alone tell how much of a prompt is stored.
+KV entries and taps are stored in files of one piece (`TRANSFER_BLOCK` tokens) each, so a growing chat adds only its new
+pieces. A recurrent state has a file of its own. Each block of a file has a *key*: a hash of the folder's secret, the
+format, the weights, the arithmetic, the cache salt and all tokens so far. A file is named `KIND-START-HEX`, where HEX
+holds the first bytes of each of its keys. So the names alone tell how much of a prompt is stored.
 
 A request first gets what the slots and the RAM tier have. What the disk has beyond that is loaded in place of its
 prefill, one piece at a time. A prompt is stored while it is computed, and an answer once it has ended.

@@ -40,29 +40,29 @@ class Baseline:
     """The gain that all lookup drafts together must exceed, since they make requests end unevenly (`account`)."""
 
 
-def choose_depths_by_gain(offers: Mapping[int, Offer], plan: Baseline) -> dict[int, int]:
+def choose_depths_by_gain(offers: Mapping[int, Offer], baseline: Baseline) -> dict[int, int]:
     """Return the depths of the lookup drafts that gain more than a worker's would, by slot.
 
     The *gain* of drafts is the number that are expected to be accepted, minus the tokens that the baseline would commit
     in the time that they cost. The requests decide one after another.
     """
     depths: dict[int, int] = {}
-    batch_tokens = plan.batch_tokens
-    baseline_tokens_per_s = plan.committed_tokens / plan.seconds
+    batch_tokens = baseline.batch_tokens
+    baseline_tokens_per_s = baseline.committed_tokens / baseline.seconds
     total_gain = 0.0
     for slot, offer in offers.items():
         # 1. Estimate the round without any drafts for this request.
-        worker_depth, worker_accepted = plan.drafts.get(slot, (0, 0.0))
+        worker_depth, worker_accepted = baseline.drafts.get(slot, (0, 0.0))
         base_batch_tokens = batch_tokens - worker_depth
-        base_committed = plan.committed_tokens - worker_accepted
-        base_s = plan.curve.seconds(base_batch_tokens)
-        others_drafting = len(plan.drafts) - 1 if worker_depth else len(plan.drafts)
-        others_draft_s = plan.draft_s if others_drafting else 0.0
+        base_committed = baseline.committed_tokens - worker_accepted
+        base_s = baseline.curve.seconds(base_batch_tokens)
+        others_drafting = len(baseline.drafts) - 1 if worker_depth else len(baseline.drafts)
+        others_draft_s = baseline.draft_s if others_drafting else 0.0
 
         # 2. Find the gain of the worker's drafts.
         worker_gain = 0.0
         if worker_depth:
-            worker_cost_s = plan.curve.seconds(batch_tokens) - base_s + plan.draft_s / len(plan.drafts)
+            worker_cost_s = baseline.curve.seconds(batch_tokens) - base_s + baseline.draft_s / len(baseline.drafts)
             worker_gain = max(0.0, worker_accepted - baseline_tokens_per_s * worker_cost_s)
 
         # 3. Find the lookup depth with the best throughput. For a single request that may be far above the baseline.
@@ -70,7 +70,7 @@ def choose_depths_by_gain(offers: Mapping[int, Offer], plan: Baseline) -> dict[i
         lookup_depth = 0
         lookup_gain = 0.0
         for depth, accepted in enumerate(accumulate(_survivals(offer, MIN_SURVIVAL)), start=1):
-            seconds = plan.curve.seconds(base_batch_tokens + depth)
+            seconds = baseline.curve.seconds(base_batch_tokens + depth)
             tokens_per_s = (base_committed + accepted) / (seconds + others_draft_s)
             if tokens_per_s > best_tokens_per_s:
                 best_tokens_per_s = tokens_per_s
@@ -81,7 +81,7 @@ def choose_depths_by_gain(offers: Mapping[int, Offer], plan: Baseline) -> dict[i
             depths[slot] = lookup_depth
             batch_tokens = base_batch_tokens + lookup_depth
             total_gain += lookup_gain - worker_gain
-    return depths if total_gain > plan.penalty_tokens else {}
+    return depths if total_gain > baseline.penalty_tokens else {}
 
 
 def choose_depth_by_survival(offer: Offer, min_survival: float) -> int:

@@ -53,8 +53,11 @@ class ResponseTool(InnerTool):
 
 
 class InputItem(StrictModel):
-    """A message (role, content), reasoning (content), a call (call_id, name, arguments or input), its `output`, or
-    further `tools`."""
+    """An item of the input.
+
+    It is a message (role, content), reasoning (content), a call (call_id, name, arguments or input), a call's
+    `output`, or further `tools`.
+    """
 
     type: schema.Text = None
     role: Literal["system", "developer", "user", "assistant"] | None = optional(

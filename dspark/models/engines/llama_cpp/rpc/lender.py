@@ -51,8 +51,8 @@ class LenderSettings:
 class Lender:
     """Serves one stream at a time. A new stream ends the previous one, whose host may have vanished silently."""
 
-    def __init__(self, lending: LenderSettings) -> None:
-        self._lending = lending
+    def __init__(self, settings: LenderSettings) -> None:
+        self._settings = settings
         self._current: tuple[list[socket.socket], threading.Thread] | None = None
         """The sockets and the thread of the latest stream.
 
@@ -93,7 +93,7 @@ class Lender:
             if previous_thread is not None:  # the memory of its server would be reported as in use
                 previous_thread.join()
             try:
-                with _start_server(self._lending) as (connected, is_ram):
+                with _start_server(self._settings) as (connected, is_ram):
                     sockets.append(connected)
                     logger.info("lending this machine's %s", "memory" if is_ram else "GPU")
                     _Relay(Channel(stream), Channel(connected), is_ram, self._open_tensor_cache()).run()
@@ -105,15 +105,15 @@ class Lender:
     def _open_tensor_cache(self) -> TensorCache | None:
         """Return the cache of weights, or None if it is disabled or unusable. Opening it trims it to its limit."""
         try:
-            tensor_cache = TensorCache(self._lending.folder, self._lending.max_cache_bytes)
+            tensor_cache = TensorCache(self._settings.folder, self._settings.max_cache_bytes)
         except OSError as error:
-            logger.warning("no weights are kept in %s: %s", self._lending.folder, error.strerror)
+            logger.warning("no weights are kept in %s: %s", self._settings.folder, error.strerror)
             return None
-        return tensor_cache if self._lending.max_cache_bytes else None
+        return tensor_cache if self._settings.max_cache_bytes else None
 
 
 @contextmanager
-def _start_server(lending: LenderSettings) -> Iterator[tuple[socket.socket, bool]]:
+def _start_server(settings: LenderSettings) -> Iterator[tuple[socket.socket, bool]]:
     """Run an RPC server in a child process for the duration of the block.
 
     Yields the only connection to it, and whether it lends RAM rather than a GPU. Raises OSError.
@@ -121,7 +121,7 @@ def _start_server(lending: LenderSettings) -> Iterator[tuple[socket.socket, bool
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         address = probe.getsockname()
-    command = [sys.executable, "-P", "-m", child.__name__, str(address[1]), str(lending.threads), lending.device]
+    command = [sys.executable, "-P", "-m", child.__name__, str(address[1]), str(settings.threads), settings.device]
     # Huge pages speed up a pass on the CPU.
     environment = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1", **os.environ, "GGML_RPC_NO_RDMA": "1"}
     with system.Child(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment) as process:

@@ -4,8 +4,8 @@ Connected directly, the client would abort the process when its server is lost, 
 pass, and offer the server RDMA. The proxy answers for a lost server with placeholders, fetches all outputs of a graph
 together, and hides the offer.
 
-Invariant: `loss_reason` is set before the client gets a placeholder for a lost server's reply. So results are valid if `check`
-passes after they have been read.
+Invariant: `loss_reason` is set before the client gets a placeholder for a lost server's reply. So results are valid if
+`check` passes after they have been read.
 """
 
 from __future__ import annotations
