@@ -80,6 +80,12 @@ class Description(TargetSizes):
     """
     needs_warmup: bool = False
     """Whether the first pass of each batch size is slower than later ones, as it is with RPC servers."""
+    reuses_graph: bool = False
+    """Whether a pass is faster if it has the size of the passes before it, as with llama.cpp's graphs on a GPU."""
+    verifies_separately: bool = False
+    """Whether each request with drafts takes a pass of its own, as with llama.cpp's snapshots of a recurrent state."""
+    shares_cells: bool = False
+    """Whether `copy_kv` shares the source's memory instead of copying it, so that the KV pool counts it once."""
 
     @property
     def ring_positions(self) -> int:

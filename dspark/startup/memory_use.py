@@ -26,6 +26,8 @@ class Memory(NamedTuple):
 
     host_bytes: float
     gpu_bytes: float = 0
+    is_unified: bool = False
+    """Whether both numbers describe the same RAM, as on a DGX Spark."""
 
 
 class CacheShape(NamedTuple):

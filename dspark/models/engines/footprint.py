@@ -8,6 +8,11 @@ from typing import NamedTuple
 
 from dspark.models.engines.device import RPC, Device
 
+DEFAULT_MICRO_BATCH_TOKENS = 512
+"""The default of llama.cpp's `n_ubatch`. The planner's safety margin covers the buffers of a pass of this size."""
+PLANNED = None
+"""The number of GPU layers that is left to the planner."""
+
 
 class OffloadedPart(NamedTuple):
     """The part of a model that the GPUs hold, for one number of offloaded layers."""

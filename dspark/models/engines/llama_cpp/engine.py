@@ -125,9 +125,11 @@ class LlamaCppEngine(ModelEngine):
         gpus = self.gpus if setup.gpu_layers else ()
         host_weight_bytes = self.weight_bytes()
         placement = offload.describe(self)
+        reuses_graph = False
         if placement and gpus:
             offloaded = placement.parts[-1 if placement.layers is None else placement.layers]
             host_weight_bytes -= offloaded.weight_bytes
+            reuses_graph = offloaded == placement.parts[-1] and all(gpu.backend != RPC for gpu in gpus)
         # Huge pages speed up a pass on the CPU. But only a mapped file can be paged out when memory runs short.
         in_huge_pages = (
             all(gpu.backend == RPC for gpu in gpus)
@@ -137,7 +139,8 @@ class LlamaCppEngine(ModelEngine):
         model = library.Model(self._paths[0], setup, gpus, in_huge_pages=in_huge_pages)
         if self.options.role == "verifier":
             logger.info(NEAR_TIES)
-        return LlamaCppTarget(model, self._describe_for_length(positions or self._facts.max_context), self._snapshots)
+        description = self._describe_for_length(positions or self._facts.max_context)
+        return LlamaCppTarget(model, replace(description, reuses_graph=reuses_graph), self._snapshots)
 
     def _describe_full_cache(self, gguf: GgufSource, sizes: TargetSizes, architecture: str) -> Description:
         """Describe the model with a KV cache that keeps every position, even in sliding-window layers."""
@@ -176,6 +179,8 @@ class LlamaCppEngine(ModelEngine):
             saves_prefixes=facts.moves_rows,
             saves_states=facts.recurrent and facts.moves_rows,
             cuts_anywhere=True,  # see NEAR_TIES
+            verifies_separately=facts.recurrent and self._snapshots > 0,
+            shares_cells=True,
         )
 
     def _describe_for_length(self, positions: int) -> Description:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import Options
+from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS
 
 CACHE_TYPES = {
     "f32": 0,
@@ -46,6 +47,12 @@ class Setup:
     """
     with_head: bool = False
     """Whether the blocks of an MTP head are loaded too."""
+    micro_batch_tokens: int = DEFAULT_MICRO_BATCH_TOKENS
+    """The most tokens that llama.cpp computes at once, which is its `n_ubatch`."""
+    moe_cache_bytes: int = 0
+    """The VRAM in which llama.cpp caches the most used of the experts that stay on the host."""
+    maps_experts: bool = False
+    """Whether the host's weights must stay in the memory-mapped file, so that the system can evict them."""
 
     @classmethod
     def of(cls, options: Options, threads: int = 1) -> Setup:
