@@ -1,0 +1,14 @@
+"""The version of dspark's arithmetic, to which the files of `--prefix-cache-dir` are bound.
+
+A stored prefix must have the bits that computing it again would give. Its key therefore covers this version and not the
+package's, so that an upgrade keeps the files unless it really computes something else.
+
+Raise `VERSION` with any change to the bits or the byte layout of saved KV entries, states or taps, in any engine.
+`tests/models/engines/test_arithmetic.py` has the known bits of the current version. A new release of llama.cpp or torch
+needs no new version, because the key covers theirs too.
+"""
+
+VERSION = 1
+
+LABEL = "dspark 0.5.0.dev0" if VERSION == 1 else f"arithmetic {VERSION}"
+"""The version as `Description.layout` spells it. The first release with such files put its own version there."""
