@@ -16,10 +16,9 @@ from dspark.drafters.on_llama_cpp.blocks import BlockDrafter, block_size
 from dspark.drafters.on_llama_cpp.chained import EagleDrafter, EagleNetwork, HeadNetwork
 from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, MAX_PASSES, Form, Graph
 from dspark.drafters.small_model.drafter import GPU_SLICE
-from dspark.models.config import RING_SPARE_TOKENS
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
-from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
+from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS, PLANNED, Footprint, Offload, OffloadedPart
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.engine import INDEXER_ARCHITECTURES, select_gpus
 from dspark.models.engines.llama_cpp.setup import Setup
@@ -73,9 +72,8 @@ def _max_batch_tokens(graph: Graph) -> int:
     """Return the maximum number of tokens in one pass of the drafter."""
     if not graph.in_passes:
         return max(_BATCH_TOKENS_WITH_LOGITS, block_size(graph))
-    return {Form.HEAD: RING_SPARE_TOKENS, Form.ASSISTANT: _ASSISTANT_BATCH_TOKENS}.get(
-        graph.form, _BATCH_TOKENS_WITH_LOGITS
-    )
+    by_form = {Form.HEAD: DEFAULT_MICRO_BATCH_TOKENS, Form.ASSISTANT: _ASSISTANT_BATCH_TOKENS}
+    return by_form.get(graph.form, _BATCH_TOKENS_WITH_LOGITS)
 
 
 def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedding_bytes: int) -> Footprint:
@@ -99,7 +97,7 @@ def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedd
     if inside:
         layers = 1
     elif options.n_gpu_layers in (None, AUTO_LAYERS):
-        layers = None
+        layers = PLANNED
     else:
         layers = 0 if options.n_gpu_layers == 0 else 1
     position_bytes = graph.position_bytes(setup_of(options))
@@ -156,7 +154,10 @@ def load(graph: Graph, target: TargetOutline, loading: LoadSettings) -> Drafter:
             context, len(graph.blocks), can_share_prefixes=graph.architecture not in INDEXER_ARCHITECTURES
         )
         drafter = MtpDrafter(network, sizes, slots, slot_length, stop_below, 0, loading.pool)
-    if beside or model.on_gpu:  # in the target's process, it prefills only one slice for each pass of the target
+    if beside:  # it prefills only one slice for each pass of the target, so a slice must keep up with a prefill chunk
+        target_setup = cast("LlamaCppTarget", beside.target).model.setup
+        drafter.slice_tokens = max(GPU_SLICE, target_setup.micro_batch_tokens)
+    elif model.on_gpu:
         drafter.slice_tokens = GPU_SLICE
     return drafter
 

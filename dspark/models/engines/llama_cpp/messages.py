@@ -24,6 +24,7 @@ _HARMLESS = (
     "to match the shared source cache",  # an assistant's KV cache is its target's
     ": sharing with layer",
     "dummy tokens",  # a worker's copy of a drafter has no tokenizer
+    "tensor overrides to CPU are used with mmap",  # experts on the host; it recommends an option that dspark lacks
 )
 """Phrases of expected warnings, which are logged as DEBUG."""
 

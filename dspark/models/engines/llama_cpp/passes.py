@@ -86,7 +86,9 @@ class Passes:
         """
         context = self._context
         count = len(chunk.tokens)
-        step = context.max_tokens if len(self._logit_indices_in(chunk)) <= context.max_outputs else context.max_outputs
+        step = context.max_tokens
+        if len(self._logit_indices_in(chunk)) > context.max_outputs:
+            step = min(step, context.max_outputs)
         for begin in range(0, count, step):
             yield chunk if count <= step else chunk.part(begin, begin + step)
 

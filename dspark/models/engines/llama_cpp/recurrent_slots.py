@@ -231,6 +231,7 @@ class RecurrentSlots(Slots):
         for chunk in chunks:  # a failed pass must leave these slots without a state
             self._sequences[chunk.slot].has_state = False
             self._sequences[chunk.slot].snapshot_floor = None
+            self._shared.cut(chunk.slot, chunk.start)
         passes.run(chunks)
         for chunk in chunks:
             self._lengths[chunk.slot] += len(chunk.tokens)

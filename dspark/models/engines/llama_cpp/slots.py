@@ -13,6 +13,7 @@ from dspark.models import saved
 from dspark.models.engines.llama_cpp.checksums import Checksums
 from dspark.models.engines.llama_cpp.library import Context
 from dspark.models.engines.llama_cpp.passes import Chunk, Passes
+from dspark.models.engines.shared_cells import SharedCells
 from dspark.models.saved import TRANSFER_BLOCK, Bytes, Saved
 from dspark.models.segments import Segment
 
@@ -38,11 +39,12 @@ class Slots:
         self.part_length = min(window or TRANSFER_BLOCK, TRANSFER_BLOCK)
         self._checksums = Checksums(context.uses_long_rope)
         self._lengths = [0] * slots  # the number of valid positions in each slot
+        self._shared = SharedCells()
 
     def check_capacity(self, segments: Sequence[Segment]) -> None:
-        """Raise MemoryError if the segments would overfill the KV pool. A shared cell counts once for each slot."""
-        growth = sum(segment.start + len(segment.tokens) - self._lengths[segment.slot] for segment in segments)
-        needed_cells = sum(self._lengths) + growth
+        """Raise MemoryError if the segments would overfill the KV pool. A shared cell counts once."""
+        kept_lengths = dict(enumerate(self._lengths)) | {segment.slot: segment.start for segment in segments}
+        needed_cells = self._shared.count(kept_lengths) + sum(len(segment.tokens) for segment in segments)
         if needed_cells > self.context.cells:
             raise MemoryError(
                 f"llama.cpp's KV cache is full: it holds {self.context.cells} positions, not {needed_cells}"
@@ -77,6 +79,7 @@ class Slots:
         if slot != source:
             self._prepare_overwrite(slot, start)
             self._share(source, slot, start, end)
+            self._shared.share(source, slot, end, start)
             self._lengths[slot] = end
 
     def save(self, slot: int, end: int, start: int = 0) -> Saved:
@@ -129,6 +132,7 @@ class Slots:
     def _truncate(self, slot: int, length: int) -> None:
         if length < self._lengths[slot] or not length:
             self.context.truncate(slot, length)
+        self._shared.cut(slot, length)
         self._lengths[slot] = length
 
     @staticmethod

@@ -16,7 +16,7 @@ from dspark.models.segments import ForwardResult, Segment
 
 MIN_BATCH_TOKENS = 32
 MAX_BATCH_TOKENS = 2048
-"""The maximum number of tokens in one llama.cpp pass. A longer input is split into several passes."""
+"""The maximum number of tokens in one llama.cpp pass, unless a micro-batch is larger. A longer input is split."""
 MAX_BATCH_OUTPUTS = 256
 """The maximum number of tokens with logits in one pass. A GPU reserves memory for that many."""
 MAX_CELLS = 1 << 30
@@ -48,13 +48,21 @@ class LlamaCppTarget:
             raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {max_slots} for this model")
         # A part that is being restored briefly takes all its cells, even if only a few of them are wanted.
         cells = slots * length if pool is None else min(slots * length, pool + TRANSFER_BLOCK - 1)
-        max_tokens = max(MIN_BATCH_TOKENS, min(cells, MAX_BATCH_TOKENS))
+        max_tokens = max(MIN_BATCH_TOKENS, min(cells, max(MAX_BATCH_TOKENS, model.setup.micro_batch_tokens)))
+        # Each context would allocate an expert cache of its own, and the plan has VRAM for one.
+        moe_cache_bytes = model.setup.moe_cache_bytes if length > MAX_TIMING_LENGTH else 0
         try:
             if cells > MAX_CELLS:
                 raise ModelConfigError("it has too many positions")
             if description.window:
                 ring_context = RingContext(
-                    model, description, slots, cells, max_tokens=max_tokens, max_outputs=MAX_BATCH_OUTPUTS
+                    model,
+                    description,
+                    slots,
+                    cells,
+                    max_tokens=max_tokens,
+                    max_outputs=MAX_BATCH_OUTPUTS,
+                    moe_cache_bytes=moe_cache_bytes,
                 )
                 return WindowSlots(ring_context, slots, length, window)
             context = library.Context(
@@ -65,6 +73,7 @@ class LlamaCppTarget:
                 max_outputs=MAX_BATCH_OUTPUTS,
                 snapshots=self._snapshots,
                 pin_windows=bool(window),
+                moe_cache_bytes=moe_cache_bytes,
             )
         except ModelConfigError as error:
             raise ModelConfigError(

@@ -14,7 +14,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from dspark.models.config import RING_SPARE_TOKENS
 from dspark.models.description import Description
 from dspark.models.engines.llama_cpp.library import Context, Model, TokenSpan
 from dspark.models.engines.llama_cpp.passes import Passes
@@ -22,9 +21,6 @@ from dspark.models.engines.llama_cpp.slots import Slots
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import TRANSFER_BLOCK, Bytes, Saved
 from dspark.models.segments import Segment
-
-_MIN_BATCH_TOKENS = 256
-"""The number of tokens that must fit one pass when all other slots are full, including their cells for rollback."""
 
 
 class RingContext(Context):
@@ -34,24 +30,36 @@ class RingContext(Context):
     """
 
     def __init__(
-        self, model: Model, description: Description, slots: int, cells: int, *, max_tokens: int, max_outputs: int
+        self,
+        model: Model,
+        description: Description,
+        slots: int,
+        cells: int,
+        *,
+        max_tokens: int,
+        max_outputs: int,
+        moe_cache_bytes: int = 0,
     ) -> None:
         self._slots = slots
         self._description = description
         self._rollback = description.rollback or 0
-        missing_cells = max((slots - 1) * self._rollback + _MIN_BATCH_TOKENS - RING_SPARE_TOKENS, 0)
+        micro_batch_tokens = model.setup.micro_batch_tokens
+        # So many tokens must fit one pass when all other slots are full, including their cells for rollback.
+        min_batch_tokens = max(micro_batch_tokens // 2, self._rollback)
+        missing_cells = max((slots - 1) * self._rollback + min_batch_tokens - micro_batch_tokens, 0)
         # llama.cpp allocates one window for each declared sequence, so declaring more of them adds cells.
         windows = slots + math.ceil(missing_cells / description.window)
         super().__init__(
             model,
             windows,
             cells,
-            max_tokens=min(max_tokens, RING_SPARE_TOKENS),
+            max_tokens=min(max_tokens, micro_batch_tokens),
             max_outputs=max_outputs,
             window_only=True,
+            moe_cache_bytes=moe_cache_bytes,
         )
         self.tracker = RollbackTracker(slots, self._rollback, description.window)
-        self._ring_cells = windows * description.window + RING_SPARE_TOKENS
+        self._ring_cells = windows * description.window + micro_batch_tokens
         self._max_batch_tokens = self.max_tokens
         self._pinned_end = [0] * slots
         """The position before which each slot's twin holds all cells that the slot still needs."""

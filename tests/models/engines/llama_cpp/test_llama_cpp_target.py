@@ -11,6 +11,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import library, target
+from dspark.models.engines.llama_cpp.library.binding import load_api
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.random_models.tiny_gguf import ARCHITECTURES, HIDDEN, KV_HEADS, LAYERS, VOCAB, WINDOW, write_gguf
 from dspark.targets.source import open_target
@@ -227,6 +228,7 @@ def test_a_batch_beyond_the_librarys_limits_takes_several_passes(files, name, mo
     model, dice = load(files[name]), random.Random(6)
     with monkeypatch.context() as patch:
         patch.setattr(target, "MAX_BATCH_TOKENS", 40)
+        patch.setattr(model.model, "setup", replace(model.model.setup, micro_batch_tokens=40))
         patch.setattr(target, "MAX_BATCH_OUTPUTS", 16)
         checked = Checked(model, 3)
     checked._fresh = model.new_cache(1, 160)
@@ -312,6 +314,28 @@ def test_slots_share_a_pool_that_refuses_more_and_changes_nothing(files, name):
     model.free_slot(cache, 0)
     model.free_slot(cache, 1)
     checked.forward(Segment(2, 0, tokens(dice, 500), 500))
+
+
+def test_a_shared_prefix_counts_once_in_the_pool(files):
+    checked, dice = Checked(load(files["lfm2"]), 2, 500, pool=257), random.Random(13)
+    model, cache = checked.model, checked.cache
+    checked.forward(Segment(0, 0, tokens(dice, 400), 400))
+    model.copy_kv(cache, 0, 1, 400)
+    model.restore_state(cache, model.save_state(cache, 0, 400), 1)
+    checked.texts[1] = checked.texts[0]
+    checked.forward(*(Segment(slot, 400, tokens(dice, 56), 456) for slot in range(2)))
+    with pytest.raises(MemoryError, match="holds 512 positions, not 513"):
+        checked.forward(Segment(1, 456, tokens(dice, 1)))
+
+
+@pytest.mark.parametrize(("name", "micro_batch_tokens"), [("lfm2", 2304), ("gemma2", 64), ("gemma2", 1024)])
+def test_the_micro_batch_reaches_the_library(files, name, micro_batch_tokens):
+    model = load(files[name])
+    model.model.setup = replace(model.model.setup, micro_batch_tokens=micro_batch_tokens)
+    checked, dice = Checked(model, 4, 1024), random.Random(14)
+    assert load_api().llama_n_ubatch(checked.cache.context._handle) == micro_batch_tokens
+    checked.forward(*(Segment(slot, 0, tokens(dice, 150)) for slot in range(4)))
+    checked.forward(*(Segment(slot, 140, tokens(dice, 70)) for slot in range(4)))
 
 
 def test_a_cache_of_8_bits_takes_what_is_stated_and_may_lie_on_a_gpu(files):

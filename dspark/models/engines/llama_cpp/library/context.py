@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.errors import DeviceFailedError
-from dspark.models.config import RING_SPARE_TOKENS, ModelConfigError
+from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import messages
 from dspark.models.engines.llama_cpp.library.binding import bind, bind_short_call, load_api
 from dspark.models.engines.llama_cpp.library.model import Model
@@ -59,7 +59,8 @@ class Context:
         snapshots: how many earlier states a recurrent model keeps for rolling back drafts.
         pin_windows: keep the cells that have left a sliding window, which a rollback or a cached prefix needs.
             llama.cpp overwrites them unless two sequences share them, so each sequence gets a twin.
-        window_only: give sliding-window layers only one window of cells for each sequence, plus `RING_SPARE_TOKENS`.
+        window_only: give sliding-window layers only one window of cells for each sequence, plus one micro-batch.
+        moe_cache_bytes: the VRAM in which to cache experts that stay on the host.
         fields: further fields of `llama_context_params`.
 
     Raises:
@@ -77,6 +78,7 @@ class Context:
         snapshots: int = 0,
         pin_windows: bool = False,
         window_only: bool = False,
+        moe_cache_bytes: int = 0,
         **fields: Any,
     ) -> None:
         api = load_api()
@@ -98,7 +100,8 @@ class Context:
         params.kv_unified = True
         params.swa_full = not window_only
         params.no_perf = True
-        params.n_ubatch = RING_SPARE_TOKENS
+        params.n_ubatch = setup.micro_batch_tokens
+        params.moe_cache_size = moe_cache_bytes
         for name, value in fields.items():
             setattr(params, name, value)
         with messages.defer_interrupt(), messages.capture_log() as self.init_log:

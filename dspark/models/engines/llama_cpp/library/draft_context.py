@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.config import RING_SPARE_TOKENS
+from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS
 from dspark.models.engines.llama_cpp.library.binding import bind_short_call, find_symbol, load_api
 from dspark.models.engines.llama_cpp.library.context import Context, TokenSpan
 from dspark.models.engines.llama_cpp.library.model import Model
@@ -39,12 +39,16 @@ class DraftContext(Context):
         sequences: int,
         cells: int,
         *,
-        max_tokens: int = RING_SPARE_TOKENS,
+        max_tokens: int = DEFAULT_MICRO_BATCH_TOKENS,
         is_head: bool = False,
         is_causal: bool = True,
         target: Context | None = None,
     ) -> None:
-        fields: dict[str, Any] = {"ctx_type": int(is_head), "ctx_other": target._handle if target else None}
+        fields: dict[str, Any] = {
+            "ctx_type": int(is_head),
+            "ctx_other": target._handle if target else None,
+            "n_ubatch": DEFAULT_MICRO_BATCH_TOKENS,  # a head in the target's file has the target's setup
+        }
         super().__init__(
             model, sequences, cells, max_tokens=max_tokens, max_outputs=sequences if is_head else max_tokens, **fields
         )

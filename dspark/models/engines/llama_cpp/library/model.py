@@ -84,6 +84,10 @@ class Model:
         cpu_buffer_type = bind("ggml_backend_cpu_buffer_type", c_void_p)()
         overrides = (c_void_p * 4)(ctypes.addressof(pattern_buffer), cpu_buffer_type)
         self._keep_alive: object = handles, tensor_split, pattern_buffer, overrides
+        if headers_only or in_huge_pages:
+            load_mode = api.LLAMA_LOAD_MODE_NONE
+        else:
+            load_mode = api.LLAMA_LOAD_MODE_MMAP if setup.maps_experts else api.LLAMA_LOAD_MODE_AUTO
         with servers.loading(self._proxies) if self._proxies else nullcontext() as on_progress:
             self.handle = load_model_file(
                 path,
@@ -94,7 +98,8 @@ class Model:
                 tensor_buft_overrides=ctypes.addressof(overrides) if gpus and cpu_moe_layers else None,
                 no_alloc=headers_only,
                 load_mtp=setup.with_head,
-                load_mode=api.LLAMA_LOAD_MODE_NONE if headers_only or in_huge_pages else api.LLAMA_LOAD_MODE_AUTO,
+                load_mode=load_mode,
+                use_extra_bufts=load_mode != api.LLAMA_LOAD_MODE_MMAP,  # repacking would copy the weights into RAM
                 in_huge_pages=in_huge_pages,
             )
             weakref.finalize(self, api.llama_model_free, self.handle)
