@@ -47,9 +47,22 @@ def cores() -> list[Core]:
     if records := system.core_records():
         return parse_windows_cores(records, allowed)
     if physical := system.sysctl("hw.physicalcpu"):  # a Mac does not say which is which
-        fast = system.sysctl("hw.perflevel0.physicalcpu") or physical
+        fast = _count_fast_mac_cores() or physical
         return [Core((number,), speed=1 if number < fast else 0) for number in range(physical)]
     return read_linux_cores(Path("/sys/devices"), allowed)
+
+
+def _count_fast_mac_cores() -> int:
+    """Return the number of a Mac's cores other than efficiency cores, or 0 if macOS lists no kinds of cores.
+
+    Level 0 is the fastest kind, and level 1 is usually "Efficiency". But an M5 Pro or Max has "Super" cores first, and
+    then twice as many "Performance" cores, whose clock is only 5 % lower.
+    """
+    count = system.sysctl("hw.perflevel0.physicalcpu")
+    for level in range(1, system.sysctl("hw.nperflevels")):
+        if system.sysctl_text(f"hw.perflevel{level}.name") == "Performance":
+            count += system.sysctl(f"hw.perflevel{level}.physicalcpu")
+    return count
 
 
 def fastest(candidates: Collection[Core]) -> list[Core]:

@@ -35,7 +35,7 @@ from dspark.system.processes import (
     termination_signals,
     wait_for_end_of_input,
 )
-from dspark.system.processors import allowed_cpus, core_records, processor_name, sysctl
+from dspark.system.processors import allowed_cpus, core_records, processor_name, sysctl, sysctl_text
 from dspark.system.sockets import EVENT_LOOP, make_interruptible, watch_readable
 from dspark.system.terminal import is_in_foreground, without_echo
 from dspark_proto.system import (
@@ -94,6 +94,7 @@ __all__ = [
     "sparse_memory",
     "supports_sparse_files",
     "sysctl",
+    "sysctl_text",
     "termination_signals",
     "trim_heap",
     "try_lock",

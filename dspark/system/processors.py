@@ -51,6 +51,11 @@ def sysctl(name: str) -> int:
     return int.from_bytes(_read_sysctl(name), sys.byteorder)
 
 
+def sysctl_text(name: str) -> str:
+    """Return the value of one of macOS's string sysctls, or an empty string if this system does not have it."""
+    return _read_sysctl(name).rstrip(b"\0").decode(errors="replace")
+
+
 def processor_name() -> str:
     """Return the CPU's model name on Windows and macOS, and an empty string elsewhere.
 
@@ -60,7 +65,7 @@ def processor_name() -> str:
         key_path = r"HARDWARE\DESCRIPTION\System\CentralProcessor\0"
         with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, key_path) as key:
             return str(winreg.QueryValueEx(key, "ProcessorNameString")[0]).strip()
-    return _read_sysctl("machdep.cpu.brand_string").rstrip(b"\0").decode(errors="replace")
+    return sysctl_text("machdep.cpu.brand_string")
 
 
 def _read_sysctl(name: str) -> bytes:

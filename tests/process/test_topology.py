@@ -2,12 +2,12 @@
 Ryzen from a published `lscpu -e`."""
 
 import struct
-from types import SimpleNamespace
 
 import pytest
 
 from dspark import system
 from dspark.process import topology
+from tests.process.sysctls import mock_sysctls
 
 SPARK = {
     "topology/thread_siblings_list": range(20),
@@ -77,24 +77,28 @@ def test_windows_does_too(cores, allowed, threads):
 
 
 @pytest.mark.parametrize(
-    ("numbers", "threads"), [({"hw.perflevel0.physicalcpu": 6, "hw.physicalcpu": 10}, 6), ({"hw.physicalcpu": 5}, 5)]
+    ("levels", "core_count", "threads"),
+    [
+        pytest.param([("Performance", 8), ("Efficiency", 2)], 10, 8, id="M1 Pro"),
+        pytest.param([("Super", 4), ("Efficiency", 6)], 10, 4, id="M5"),
+        pytest.param([("Super", 5), ("Performance", 10)], 15, 15, id="M5 Pro"),
+        pytest.param([("Super", 6), ("Performance", 12)], 18, 18, id="M5 Max"),
+        pytest.param([("", 6), ("", 4)], 10, 6, id="levels without names"),
+        pytest.param([], 5, 5, id="no levels"),
+    ],
 )
-def test_a_mac_counts_its_performance_cores_and_a_quota_bounds_all(monkeypatch, numbers, threads):
-    monkeypatch.setattr("dspark.system.sysctl", lambda name: numbers.get(name, 0))
+def test_a_mac_counts_its_performance_cores_and_a_quota_bounds_all(monkeypatch, levels, core_count, threads):
+    values = {"hw.physicalcpu": core_count, "hw.nperflevels": len(levels)}
+    for level, (name, count) in enumerate(levels):
+        values |= {f"hw.perflevel{level}.name": name, f"hw.perflevel{level}.physicalcpu": count}
+    mock_sysctls(monkeypatch, values)
     for quota, wanted in ((None, threads), (3, 3)):
         monkeypatch.setattr(topology, "cpu_quota", lambda quota=quota: quota)
         assert topology.default_threads() == wanted
 
 
 def test_a_mac_is_asked_for_numbers_and_for_its_processor(monkeypatch):
-    known = {b"hw.physicalcpu": struct.pack("i", 12), b"machdep.cpu.brand_string": b"Apple M3 Pro\0"}
-
-    def sysctlbyname(name, value, size, *unchanged):
-        if name in known:
-            value.raw, size._obj.value = known[name], len(known[name])
-        return -(name not in known)
-
-    monkeypatch.setattr(system.processors, "c_library", lambda: SimpleNamespace(sysctlbyname=sysctlbyname))
+    mock_sysctls(monkeypatch, {"hw.physicalcpu": 12, "machdep.cpu.brand_string": "Apple M3 Pro"})
     assert (system.sysctl("hw.physicalcpu"), system.sysctl("hw.other")) == (12, 0)
     assert system.processor_name() == "Apple M3 Pro"
 
