@@ -30,4 +30,19 @@ def free_memory(device: str, *, total: bool = False) -> int:
     import torch
 
     free_vram_bytes, total_vram_bytes = torch.cuda.mem_get_info(torch.device(device))
-    return total_vram_bytes if total else free_vram_bytes
+    if total:
+        return total_vram_bytes
+    if _has_unified_memory(device):
+        # CUDA counts the page cache as taken, though Linux drops it on demand. A model's download fills that cache.
+        return max(free_vram_bytes, min(free_bytes(), total_vram_bytes))
+    return free_vram_bytes
+
+
+def _has_unified_memory(device: str) -> bool:
+    """Return whether the GPU allocates from the host's RAM, as a DGX Spark's does.
+
+    AMD's integrated GPUs do not count, because they may have a part of the RAM that the host does not see.
+    """
+    import torch
+
+    return not torch.version.hip and bool(torch.cuda.get_device_properties(torch.device(device)).is_integrated)

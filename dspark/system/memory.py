@@ -50,7 +50,10 @@ def commit(memory: Memory, start: int, size: int) -> None:
 
 
 def decommit(memory: Memory, start: int, size: int) -> None:
-    """Give the whole pages within a range back to the system. In `sparse_memory` they then need a new `commit`."""
+    """Give the whole pages within a range back to the system. In `sparse_memory` they then need a new `commit`.
+
+    Their content is undefined until it is written again: macOS keeps the old bytes for as long as it has spare RAM.
+    """
     aligned_start = (start + mmap.PAGESIZE - 1) // mmap.PAGESIZE * mmap.PAGESIZE
     aligned_end = (start + size) // mmap.PAGESIZE * mmap.PAGESIZE
     aligned_size = aligned_end - aligned_start
@@ -61,6 +64,9 @@ def decommit(memory: Memory, start: int, size: int) -> None:
         win32.check(win32.kernel32.VirtualFree(address, c_size_t(aligned_size), MEM_DECOMMIT))
         if not vars(memory)["is_sparse"]:  # `anonymous_memory` must stay usable
             commit(memory, aligned_start, aligned_size)
+    elif sys.platform == "darwin":
+        # There MADV_DONTNEED only makes the pages the first to be compressed or swapped.
+        memory.madvise(mmap.MADV_FREE, aligned_start, aligned_size)
     else:
         memory.madvise(mmap.MADV_DONTNEED, aligned_start, aligned_size)
 

@@ -35,6 +35,7 @@ from dspark.models.engines.packed.native_support import obstacle
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.target_source import TargetSource
 from dspark.models.shapes import EMBED, target_shapes
+from dspark.startup.memory import free_memory
 from dspark.startup.speculative import shipped_drafter
 from dspark.targets.source import open_target
 from dspark.training import phrase_fitting, portable, transfer, vocabulary
@@ -328,7 +329,8 @@ def _say_gpu_estimate(job: Job, device: str, say: Callable[[str], None]) -> Esti
 
     Otherwise it warns, because the estimate assumes the longest texts, and cached VRAM may count as used.
     """
-    free, total = torch.cuda.mem_get_info(device)
+    free = free_memory(device)
+    total = free_memory(device, total=True)
     if (min_bytes := job.gpu_memory(surely=True)) > total:
         raise UserError(
             f"--device {device} has {total / 1e9:.1f} GB, and the run needs over {min_bytes / 1e9:.1f}: {REMEDY}"
