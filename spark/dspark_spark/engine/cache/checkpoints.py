@@ -17,10 +17,10 @@ from dspark_spark.engine.cache.index import CachedText, round_down, round_up
 from dspark_spark.engine.cache.prefix_cache import Matches
 from dspark_spark.engine.sequence import Sequence
 
-LONG_MESSAGE_CHUNKS = 4
-"""A message of more prefill chunks gets a checkpoint one chunk before its end, for another question on its document."""
-SPARE_GAP_CHUNKS = 2
-"""The prefill chunks between an answer's spare states, for a client that sends it back shortened or reformatted."""
+LONG_MESSAGE_STRIDES = 4
+"""A message of more strides gets a checkpoint one stride before its end, for another question on its document."""
+SPARE_GAP_STRIDES = 2
+"""The strides between an answer's spare states, for a client that sends it back shortened or reformatted."""
 REASONING_END = "</think>"
 """The token that ends reasoning. Reasoning comes back verbatim, but the template reformats the tool calls after it."""
 
@@ -33,6 +33,8 @@ class CheckpointPolicy:
     reasoning_end_ids: list[int]
     """The tokens of `REASONING_END`. They are looked for only if there is exactly one."""
     prefill_chunk: int
+    stride_tokens: int
+    """The unit of distances, as in `CacheConfig`."""
     min_gain_tokens: int
     """The number of tokens that a state must save where two prompts branch."""
     cuts_anywhere: bool
@@ -47,8 +49,8 @@ class CheckpointPolicy:
         length = text.prompt_length
         positions = message_ends(text.tokens[: length - 1], self.eos_ids)
         new_message_start = max([hit, *positions[:-1]])
-        if length - new_message_start > LONG_MESSAGE_CHUNKS * self.prefill_chunk:
-            positions.append(length - self.prefill_chunk)
+        if length - new_message_start > LONG_MESSAGE_STRIDES * self.stride_tokens:
+            positions.append(length - self.stride_tokens)
         if not self.cuts_anywhere:
             positions.append(length)  # otherwise a last message that ends shortly before a cut costs a whole chunk
         closest = max(matches, key=lambda other: (matches[other], other.last_used), default=CachedText())
@@ -63,14 +65,19 @@ class CheckpointPolicy:
         return [position for position in positions if 0 < position <= length]
 
     def place_spares(self, prompt_length: int, hit: int) -> set[int]:
-        """Return spare checkpoints for the uncached part of a long prompt, at doubling distances from its end."""
+        """Return spare checkpoints for the uncached part of a long prompt, at doubling distances from its end.
+
+        Each checkpoint ends a forward pass, so these go by prefill chunks instead of strides.
+        """
         if not self.can_save_states:
             return set()
         spares = set()
-        earliest = hit + SPARE_GAP_CHUNKS * self.prefill_chunk
-        distance = LONG_MESSAGE_CHUNKS * self.prefill_chunk
+        earliest = hit + SPARE_GAP_STRIDES * self.prefill_chunk
+        distance = LONG_MESSAGE_STRIDES * self.prefill_chunk
         while prompt_length - distance > earliest:
-            spares.add(round_down(prompt_length - distance, math.lcm(BLOCK, self.prefill_chunk)))
+            position = round_down(prompt_length - distance, math.lcm(BLOCK, self.prefill_chunk))
+            if position > hit:  # a chunk of an odd size rounds far down
+                spares.add(position)
             distance *= 2
         return spares
 
@@ -83,7 +90,7 @@ class CheckpointPolicy:
         """
         kept = positions[:1]
         for position, following in pairwise(positions[1:]):
-            max_gap = max(SPARE_GAP_CHUNKS * self.prefill_chunk, length - following)
+            max_gap = max(SPARE_GAP_STRIDES * self.stride_tokens, length - following)
             if position in expected or following - kept[-1] > max_gap:
                 kept.append(position)
         return {*kept, *positions[-1:]}
@@ -102,5 +109,5 @@ class CheckpointPolicy:
     def add_next_in_answer(self, sequence: Sequence) -> None:
         """Give a request that has passed all its checkpoints the next one, within its answer."""
         if not sequence.checkpoints and self.cuts_anywhere and self.can_save_states:
-            position = max(sequence.computed, sequence.prompt_length) + SPARE_GAP_CHUNKS * self.prefill_chunk
+            position = max(sequence.computed, sequence.prompt_length) + SPARE_GAP_STRIDES * self.stride_tokens
             sequence.checkpoints.append(round_up(position, BLOCK))

@@ -8,6 +8,9 @@ holds the first bytes of each of its keys. So the names alone tell how much of a
 A request first gets what the slots and the RAM tier have. What the disk has beyond that is loaded in place of its
 prefill, one piece at a time. A prompt is stored while it is computed, and an answer once it has ended.
 
+A state can take most of a GiB, so a chat stores a new one only every `STATE_INTERVAL_TOKENS`, and its newest at the
+shutdown. The states of its earlier turns are then *superseded*, and are the first files to be evicted.
+
 Invariants:
 
 - Keys and names are a stored format. Any change to them turns existing files into misses.
@@ -17,6 +20,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -47,6 +51,9 @@ STATE = "state"
 
 MIN_TOKENS = 64
 """The minimum number of tokens to store or load. Fewer are faster to compute."""
+STATE_INTERVAL_TOKENS = 2048
+"""The number of tokens that a state must add to the text's last stored one in order to be written before the shutdown.
+"""
 MAX_FILES_IN_FLIGHT = 4
 """The limit on pending writes, and on the pending reads of a request. Each such file occupies memory."""
 FLUSH_TIMEOUT_S = 10.0
@@ -77,8 +84,18 @@ class _Load:
     """The files that are left to restore, in order."""
     reads: deque[Future[Saved | None]] = field(default_factory=deque)
     """The reads that have been started, which are those of the first remaining files."""
-    state: Saved | None = None
-    """The recurrent state. It is read first, since the rest is useless without it, and restored last."""
+    state: HostBuffer | None = None
+    """The memory that the RAM tier has reserved for the recurrent state. The state is read first, since the rest is
+    useless without it, and restored last."""
+
+
+class _Write(NamedTuple):
+    """A pending write."""
+
+    text: CachedText
+    name: str
+    state: HostBuffer | None
+    """The state that is being written, which stays pinned in the RAM tier. It is None for other kinds of files."""
 
 
 @dataclass(slots=True)
@@ -103,9 +120,11 @@ class DiskTier:
         target = model.description
         if not (target.copies_prefixes and target.saves_prefixes and target.layout):
             raise UserError("--prefix-cache-dir: this engine cannot save the prefixes of this target: leave it out")
-        if target.saves_states and not cache.ram_tier.can_hold_states:
+        state_bytes = target.state_bytes(cache.slot_tokens)
+        if target.saves_states and cache.ram_tier.capacity_bytes < state_bytes:
             raise UserError(
-                "--prefix-cache-dir: this target's states pass through memory: give more --prefix-cache-gib"
+                "--prefix-cache-dir: this target's states pass through memory, which cannot hold one: "
+                f"give more --prefix-cache-gib (at least {math.ceil(100 * state_bytes / 2**30) / 100})"
             )
         self.has_work = False
         """Whether the last `advance` has left something to do."""
@@ -123,27 +142,31 @@ class DiskTier:
         }
         self._loads: deque[_Load] = deque()
         self._storing: dict[CachedText, _StoreProgress] = {}
-        self._writes: dict[Future[bool], tuple[CachedText, str]] = {}
-        """The pending writes, each with its text and the name of its file."""
+        self._postponed: dict[CachedText, int] = {}
+        """The texts with a state that waits for the shutdown, each with its time of last use."""
+        self._state_interval = STATE_INTERVAL_TOKENS
+        self._writes: dict[Future[bool], _Write] = {}
         self._just_copied = False
 
     def add_request(self, sequence: Sequence) -> None:
         """Start to load the request's hit, if any, and to store its text. It must have its slot and its lease."""
         _, text = self._cache.running[sequence.slot]
         self._storing[text] = _StoreProgress(time.time_ns())
+        self._postponed = {other: used_ns for other, used_ns in self._postponed.items() if other.states}
         files = self._match(sequence, text)
         if files:
             load = _Load(sequence, [file.name for file in files], deque(files))
             self._loads.append(load)
-            self._read_ahead(load)
             sequence.loading = True
             self.has_work = True
+            self._try_start(load)
 
     def stop_loading(self, sequence: Sequence) -> None:
         """Load nothing more for the request. Its text is still stored."""
         for load in list(self._loads):
             if load.sequence is sequence:
                 self._loads.remove(load)
+                self._release_state(load)
                 for read in load.reads:
                     read.cancel()
         sequence.loading = False
@@ -166,6 +189,9 @@ class DiskTier:
     def close(self, flush: bool) -> None:
         """Close the folder, once no request runs. With `flush`, first store what is left, within `FLUSH_TIMEOUT_S`."""
         deadline = time.monotonic() + FLUSH_TIMEOUT_S
+        self._state_interval = 0
+        for text, used_ns in reversed(self._postponed.items()):  # the time may not suffice for the oldest
+            self._storing[text] = _StoreProgress(used_ns)
         while flush and time.monotonic() < deadline:
             if not self.advance():
                 self._cache.advance(has_time=True)
@@ -245,6 +271,27 @@ class DiskTier:
 
     # Loading
 
+    def _try_start(self, load: _Load) -> None:
+        """Start to read, unless the RAM tier has no memory for the state.
+
+        The load then waits for the states that are in transit. If there are none, it ends as a miss.
+        """
+        if self._recurrent:
+            ram_tier = self._cache.ram_tier
+            position = load.remaining[0].end
+            if not ram_tier.can_reserve_state(position):
+                if not ram_tier.find_states_in_transit():
+                    self.stop_loading(load.sequence)
+                return
+            load.state = ram_tier.reserve_state(position)
+            ram_tier.pin_state(load.state)
+        self._read_ahead(load)
+
+    def _release_state(self, load: _Load) -> None:
+        if load.state is not None:
+            self._cache.ram_tier.unpin_state(load.state)
+            load.state = None
+
     def _read_ahead(self, load: _Load) -> None:
         while len(load.reads) < min(MAX_FILES_IN_FLIGHT, len(load.remaining)):
             file = load.remaining[len(load.reads)]
@@ -256,6 +303,9 @@ class DiskTier:
         for _ in range(len(self._loads)):
             self._loads.rotate(-1)
             load = self._loads[-1]
+            if self._recurrent and load.state is None:
+                self._try_start(load)
+                continue
             if self._cache.transfers.is_blocked(load.sequence.slot):
                 continue
             # A piece's taps come before its KV entries, and both are restored in one go.
@@ -299,7 +349,8 @@ class DiskTier:
             return
         *taps, (file, arrays) = contents.items()
         if file.kind == STATE:
-            load.state = arrays
+            assert load.state is not None
+            load.state.pieces[0] = arrays
             return
         sequence = load.sequence
         sequence.lost_state = self._recurrent  # until `_restore_state`, the slot's state does not fit its KV entries
@@ -310,8 +361,9 @@ class DiskTier:
 
     def _restore_state(self, load: _Load) -> None:
         sequence = load.sequence
-        cast(RecurrentTarget, self._model).restore_state(self._cache.kv_cache, load.state, sequence.slot)
-        load.state = None
+        assert load.state is not None
+        cast(RecurrentTarget, self._model).restore_state(self._cache.kv_cache, load.state.pieces[0], sequence.slot)
+        self._release_state(load)
         sequence.lost_state = False
         # A checkpoint here lets the next requests find the state in RAM.
         upcoming = [position for position in sequence.checkpoints if position > sequence.computed]
@@ -338,10 +390,7 @@ class DiskTier:
 
     def _store_piece(self) -> bool:
         """Start to write the next piece or state of some text. Return whether there was one."""
-        for write in [write for write in self._writes if write.done()]:
-            text, _ = self._writes.pop(write)
-            if not write.result():  # the pieces after a missing one would be useless
-                self._storing.pop(text, None)
+        self._collect_writes()
         running = {text: sequence for sequence, text in self._cache.running.values()}
         active = [text for text, progress in self._storing.items() if not (progress.is_paused and text in running)]
         locations = self._cache.locate_texts() if active else {}
@@ -354,9 +403,24 @@ class DiskTier:
                     return True
             elif text in running:
                 progress.is_paused = running[text].decoding
-            else:
+            elif not self._is_writing_state():
+                self._rank_states(text, self._find_stored_states(text), progress.used_ns)
                 del self._storing[text]
         return False
+
+    def _collect_writes(self) -> None:
+        """Deal with the writes that have ended."""
+        for future in [future for future in self._writes if future.done()]:
+            write = self._writes.pop(future)
+            if write.state is not None:
+                self._cache.ram_tier.unpin_state(write.state)
+            if not future.result():  # the pieces after a missing one would be useless
+                self._storing.pop(write.text, None)
+        if self._is_writing_state():
+            self.has_work = True
+
+    def _is_writing_state(self) -> bool:
+        return any(write.state is not None for write in self._writes.values())
 
     def _choose_goals(self, text: CachedText, sequence: Sequence | None) -> dict[str, int]:
         """Return the position up to which each kind of file is due. `sequence` is None once the request has ended."""
@@ -392,8 +456,8 @@ class DiskTier:
         existing_names = []
         has_written = False
         for kind, goal in goals.items():
-            if kind == STATE and (has_written or stored_until[KV] < goal):
-                break
+            if kind == STATE:
+                continue
             for file, source in self._list_files(kind, text, location, stored_until[kind], goal):
                 existing = self._find_file(kind, text, file.start, file.end)
                 if existing.end == file.end:
@@ -407,10 +471,53 @@ class DiskTier:
                 stored_until[kind] = goal
         if existing_names:
             self._files.touch(existing_names, progress.used_ns)
+        if self._recurrent and not has_written and stored_until[KV] >= goals[STATE]:
+            return self._write_next_state(text, progress, goals[STATE])
         return has_written
 
+    def _write_next_state(self, text: CachedText, progress: _StoreProgress, goal: int) -> bool:
+        """Start to write the next state up to `goal` that is worth it now. Return whether a write began.
+
+        Only one state is written at a time, because the RAM tier cannot evict it meanwhile.
+        """
+        if self._is_writing_state():
+            return False
+        stored = self._find_stored_states(text)
+        for position, buffer in sorted(self._find_storable_states(text).items()):
+            if position in stored or not progress.stored_until[STATE] < position <= goal:
+                continue
+            if any(0 < position - other < self._state_interval for other in stored):
+                self._postponed[text] = progress.used_ns
+                continue
+            if not self._is_readable(buffer):
+                return False
+            file = self._name_file(STATE, text, position - BLOCK, position)
+            # This comes first, so that the write evicts what it supersedes instead of another text.
+            self._rank_states(text, stored | {position: file.name}, progress.used_ns)
+            progress.stored_until[STATE] = position
+            return self._start_write(text, file, buffer, progress.used_ns)
+        progress.stored_until[STATE] = goal
+        return False
+
+    def _find_stored_states(self, text: CachedText) -> dict[int, str]:
+        """Return the names of the stored states that belong to the text, by position."""
+        starts = (start for start in self._files.list_starts(STATE) if start < text.cached_tokens)
+        files = (self._find_file(STATE, text, start, start + BLOCK) for start in starts)
+        return {file.end: file.name for file in files if file.keys}
+
+    def _rank_states(self, text: CachedText, stored: dict[int, str], used_ns: int) -> None:
+        """Touch the `stored` states that serve the text's end or a predicted branch. The others are superseded."""
+        if not stored:
+            return
+        useful = {
+            max((position for position in stored if position <= branch), default=0)
+            for branch in (*text.predicted_branches, text.cached_tokens)
+        }
+        self._files.touch([name for position, name in stored.items() if position in useful], used_ns)
+        self._files.demote([name for position, name in stored.items() if position not in useful])
+
     def _is_being_written(self, file: _File) -> bool:
-        return any(name.startswith(file.name) for _, name in self._writes.values())
+        return any(write.name.startswith(file.name) for write in self._writes.values())
 
     def _is_readable(self, source: _Source) -> bool:
         """Return whether no transfer is still filling the source."""
@@ -421,26 +528,24 @@ class DiskTier:
         arrays = self._gather_content(file, source)
         if arrays is None:
             return False
-        write = self._files.write(file.name, file.keys, arrays, used_ns)
-        self._writes[write] = (text, file.name)
+        state = cast(HostBuffer, source) if file.kind == STATE else None
+        if state is not None:
+            self._cache.ram_tier.pin_state(state)
+        self._writes[self._files.write(file.name, file.keys, arrays, used_ns)] = _Write(text, file.name, state)
         return True
 
     def _list_files(
         self, kind: str, text: CachedText, location: Location, stored_until: int, goal: int
     ) -> Iterator[tuple[_File, _Source]]:
-        """Yield the files of one kind between `stored_until` and `goal`, each with the source of its content."""
+        """Yield the KV or tap files between `stored_until` and `goal`, each with the source of its content."""
         if stored_until >= goal:
             return
         piece_starts = range(round_down(stored_until, TRANSFER_BLOCK), goal, TRANSFER_BLOCK)
         if kind == KV:
             for start in piece_starts:
                 yield self._name_file(KV, text, start, min(goal, start + TRANSFER_BLOCK)), location
-        elif kind == TAPS:
-            yield from self._list_tap_files(text, piece_starts, goal)
         else:
-            for position, buffer in sorted(self._find_storable_states(text).items()):
-                if stored_until < position <= goal:
-                    yield self._name_file(STATE, text, position - BLOCK, position), buffer
+            yield from self._list_tap_files(text, piece_starts, goal)
 
     def _list_tap_files(self, text: CachedText, piece_starts: range, goal: int) -> Iterator[tuple[_File, _Source]]:
         """Yield a file for the taps that are cached without a gap at the end of each piece.

@@ -25,6 +25,9 @@ from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.transfers import HostBuffer
 
+EARLIER_STATE_WEIGHT = 0.25
+"""The assumed probability of a hit at an earlier state of a prompt, relative to that at its last state."""
+
 
 def round_down(count: int, multiple: int) -> int:
     return count - count % multiple
@@ -74,6 +77,8 @@ class CachedText:
     states: dict[int, CachedState] = field(default_factory=dict)
     """The recurrent states by position. The last may lie in the block after `cached_tokens`, in which case the KV
     entries are valid up to it."""
+    predicted_branches: list[int] = field(default_factory=list)
+    """The positions of the prompt at which later prompts are likely to branch off, if the target has states."""
     spare_checkpoints: set[int] = field(default_factory=set)
     """The checkpoints of the request at which a state is saved only if the RAM tier has free memory."""
 
@@ -199,13 +204,22 @@ class PrefixIndex:
 
     def state_eviction_cost(self, state: CachedState) -> float:
         """Return the eviction cost of a state for the holder that would miss it most. A spare state costs nothing."""
-        cost = 0.0
-        for text, expects_hit in state.holders.items():
-            if expects_hit:
-                expected = (other.position for other in text.states.values() if other.holders[text])
-                fallback = max((position for position in expected if position < state.position), default=0)
-                cost = max(cost, (state.position - fallback) / self._age(text))
-        return cost
+        holders = (text for text, expects_hit in state.holders.items() if expects_hit)
+        return max((self._weigh_state(text, state.position) / self._age(text) for text in holders), default=0.0)
+
+    def _weigh_state(self, text: CachedText, position: int) -> float:
+        """Return the tokens that a state is worth to this text, which are usually those since the state before it.
+
+        The prompt's last state is worth the whole text. Every further turn starts there or later, so it must outlast
+        the text's earlier states, and those of short side requests.
+        """
+        expected = [state.position for state in text.states.values() if state.holders[text]]
+        gained_tokens = position - max((other for other in expected if other < position), default=0)
+        if position > text.prompt_length:
+            return gained_tokens
+        if any(position < other <= text.prompt_length for other in expected):
+            return EARLIER_STATE_WEIGHT * gained_tokens
+        return max(gained_tokens, min(position, self.count_unique_tokens(text)))
 
     def _age(self, text: CachedText) -> int:
         return 1 + self.clock - text.last_used

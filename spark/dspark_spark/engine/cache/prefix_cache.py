@@ -18,14 +18,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from dspark.models.message_ends import OPENING
 from dspark.models.saved import TRANSFER_BLOCK, pool_slack
 from dspark.models.segments import Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.index import CachedText, PrefixIndex, round_down
+from dspark_spark.engine.cache.index import CachedState, CachedText, PrefixIndex, round_down
 from dspark_spark.engine.cache.pool import KVPool
 from dspark_spark.engine.cache.ram_tier import RamTier
 from dspark_spark.engine.cache.transfers import HostBuffer, Location, TransferQueue
@@ -34,9 +34,20 @@ from dspark_spark.monitoring.metrics import PrefixCounts
 
 COPIED_PER_COMPUTED = 16
 """The number of tokens whose KV entries can be copied in about the time that computing one takes."""
+MAX_STRIDE_TOKENS = 256
+"""The limit on `CacheConfig.stride_tokens`, so that a GPU's large prefill chunks do not make hits coarser."""
 
 Matches: TypeAlias = dict[CachedText, int]
 """The number of leading tokens, in whole blocks, that each cached text has in common with a request."""
+
+
+class Hit(NamedTuple):
+    """The cached prefix from which a request can start. A miss has an empty source."""
+
+    source: CachedText
+    length: int = 0
+    state: CachedState | None = None
+    """The state at its end, for a target that needs one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,9 +70,14 @@ class CacheConfig:
     """The number of KV entries that a transfer copies at a time."""
 
     @property
+    def stride_tokens(self) -> int:
+        """The unit of the distances in the cache's heuristics, such as those between checkpoints."""
+        return min(self.prefill_chunk, MAX_STRIDE_TOKENS)
+
+    @property
     def min_gain_tokens(self) -> int:
         """The number of tokens that a text or a state must save in order to be worth offloading."""
-        return self.prefill_chunk // 4
+        return self.stride_tokens // 4
 
 
 class PrefixCache:
@@ -81,6 +97,7 @@ class PrefixCache:
             pool_with_slack += pool_slack(config.slots, config.max_drafts, config.piece_tokens)
         self.kv_cache = model.new_cache(config.slots, config.slot_tokens, pool_with_slack)
         """The target's KV cache."""
+        self.slot_tokens = config.slot_tokens
         self.pool = KVPool(model, self.kv_cache, config.slots, config.pool_tokens)
         self.transfers = TransferQueue(model, self.kv_cache, self.pool, config.piece_tokens)
         self.free = {slot: CachedText() for slot in range(config.slots)}
@@ -124,16 +141,18 @@ class PrefixCache:
         matches = self._match(text)
         text.branch_position = max(matches.values(), default=0)
         text.last_used = self._index.clock
-        source, hit = self._find_longest_hit(sequence, text, self._drop_slow_matches(matches))
-        self._index.insert(text, round_down(hit, BLOCK))
-        supersedes_source = hit > 0 and self._supersedes(text, source)
-        if hit and not supersedes_source:
+        matches = self._drop_slow_matches(matches)
+        hit = self._claim_hit(text, matches, self._find_longest_hit(sequence, text, matches))
+        source = hit.source
+        self._index.insert(text, round_down(hit.length, BLOCK))
+        supersedes_source = hit.length > 0 and self._supersedes(text, source)
+        if hit.length and not supersedes_source:
             self._remove_earlier_turns(text, source)
 
         # 2. Choose a slot, and move its old text out.
         source_slot = self._slots_by_text().get(source)
-        is_ram_hit = hit > 0 and source_slot is None
-        if source_slot in self.free and (supersedes_source or not self._fits_beside(sequence, source)):
+        is_ram_hit = hit.length > 0 and source_slot is None
+        if source_slot in self.free and (supersedes_source or not self._fits_beside(sequence, hit)):
             slot = source_slot
         else:
             slot = self._find_cheapest_slot(list(self.free))
@@ -145,16 +164,17 @@ class PrefixCache:
 
         # 3. Bring the hit into the slot.
         if is_ram_hit:
-            self.transfers.add_kv(self.ram_tier.buffers[source], slot, hit)
+            self.transfers.add_kv(self.ram_tier.buffers[source], slot, hit.length)
             if supersedes_source:
                 self.ram_tier.remove(source)
-            elif 2 * hit >= source.cached_tokens:
+            elif 2 * hit.length >= source.cached_tokens:
                 source.last_used = self._index.clock  # a system prompt, for example, must not age while it is in use
-        elif hit and source_slot is not None and source_slot != slot:
-            self.transfers.add_kv(source_slot, slot, hit)
+        elif source_slot is not None and source_slot != slot:
+            self.transfers.add_kv(source_slot, slot, hit.length)
         self.running[slot] = sequence, text
         sequence.slot = slot
-        sequence.computed = hit
+        sequence.computed = hit.length
+        self._set_up_states(sequence, text, hit)
         self.transfers.block(slot)
 
     def save_checkpoints(self, sequence: Sequence, new_tokens: int = 0) -> None:
@@ -270,13 +290,20 @@ class PrefixCache:
             if backlog[other] <= max(self.transfers.piece_tokens, COPIED_PER_COMPUTED * (hits[other] - immediate_hit))
         }
 
-    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> tuple[CachedText, int]:
-        """Return the source and the length of the longest hit, or an empty text and 0. A free slot wins a tie."""
+    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> Hit:
+        """Return the longest hit, without changing anything. A free slot wins a tie."""
         hits = {other: self._align_hit(sequence, min(common, other.cached_tokens)) for other, common in matches.items()}
         hit = self._limit_to_cached_taps(sequence, text, max(hits.values(), default=0))
         if not hit:
-            return CachedText(), 0
-        return next(other for other in hits if hits[other] >= hit), hit
+            return Hit(CachedText())
+        return Hit(next(other for other in hits if hits[other] >= hit), hit)
+
+    def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
+        """Secure what the hit needs besides KV entries, before anything is evicted. Return it, or else a miss."""
+        return hit
+
+    def _set_up_states(self, sequence: Sequence, text: CachedText, hit: Hit) -> None:
+        """Restore the hit's state and plan the checkpoints, if the target has states. The request has its slot."""
 
     def _align_hit(self, sequence: Sequence, cached_tokens: int) -> int:
         """Return how many of the `cached_tokens` the request can start from."""
@@ -320,7 +347,7 @@ class PrefixCache:
         """
         for other in (*self.free.values(), *self.ram_tier.buffers):
             common = text.match(other)
-            branches_near_end = other.prompt_length - common <= max(self._config.prefill_chunk, common // 16)
+            branches_near_end = other.prompt_length - common <= max(self._config.stride_tokens, common // 16)
             shares_a_third = other.cached_tokens <= 3 * common
             is_passed_twice = other.branch_position < common < text.branch_position
             if other is not source and branches_near_end and shares_a_third and is_passed_twice:
@@ -330,10 +357,10 @@ class PrefixCache:
                     self._index.remove(other)
                     self._mark_empty(self._slots_by_text()[other])
 
-    def _fits_beside(self, sequence: Sequence, source: CachedText) -> bool:
+    def _fits_beside(self, sequence: Sequence, hit: Hit) -> bool:
         """Return whether the KV pool can hold the new request, its source and the running requests all at once."""
         running_tokens = sum(len(other.tokens) for other, _ in self.running.values())
-        return len(sequence.tokens) + source.kv_tokens + running_tokens <= self.pool.capacity_tokens
+        return len(sequence.tokens) + hit.source.kv_tokens + running_tokens <= self.pool.capacity_tokens
 
     def _evict_from_free_slots(self, budget_tokens: float) -> None:
         """Offload the texts of free slots, or else evict their ends, until they need no more than `budget_tokens`."""
@@ -344,8 +371,8 @@ class PrefixCache:
             slot = self._find_cheapest_slot(idle or occupied)
             text = self.free[slot]
             keep_tokens = max(0, text.kv_tokens - int(excess))
-            # Evicting whole chunks frees enough memory to last for a while.
-            keep_tokens = round_down(keep_tokens, math.lcm(BLOCK, self._config.prefill_chunk))
+            stride = self._config.stride_tokens  # evicting whole strides frees enough memory to last for a while
+            keep_tokens = round_down(keep_tokens, max(self.hit_alignment, round_down(stride, BLOCK)))
             is_offloaded = self.ram_tier.insert(text, slot, keep_tokens=keep_tokens)
             if is_offloaded or not text.cached_tokens:
                 self._mark_empty(slot)

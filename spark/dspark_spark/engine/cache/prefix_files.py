@@ -31,6 +31,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from io import FileIO
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -53,6 +54,8 @@ MAX_ARRAYS = 4096
 SCAN_INTERVAL_S = 0.2
 """The interval at which the folder is checked for the files of other servers."""
 LOCK_TIMEOUT_S = 10.0
+DEMOTED_NS = 10**18
+"""The time of last use of the files that are evicted first. It lies in 2001, which every file system can store."""
 _NAME = re.compile(r"(?:rows|taps|state)-([0-9]+)-[0-9a-f]+")
 _ALIGN = 64
 _PAGE = 4096
@@ -150,6 +153,12 @@ class PrefixFiles:
         matches = [(other, _common_prefix_length(name, other)) for other in neighbours]
         return max(matches, key=lambda match: match[1], default=("", 0))
 
+    def list_starts(self, kind: str) -> set[int]:
+        """Return the positions at which the stored files of this kind start, whichever texts they belong to."""
+        names = self._names
+        from_first = names[bisect_left(names, kind) :]
+        return set(map(_start_position, takewhile(lambda name: name.startswith(kind), from_first)))
+
     def read(self, name: str, keys: bytes, dependents: Iterable[str] = ()) -> Future[Saved | None]:
         """Start to read a file whose keys must begin with `keys`. The result is its other arrays, or None on failure.
 
@@ -168,6 +177,10 @@ class PrefixFiles:
     def touch(self, names: list[str], used_ns: int) -> None:
         """Advance the time of last use of these files, which postpones their eviction."""
         self._writer.submit(self._touch, names, used_ns)
+
+    def demote(self, names: list[str]) -> None:
+        """Make these files the first to be evicted, also by other servers, until somebody touches them."""
+        self._writer.submit(self._demote, names)
 
     def remove(self, names: list[str]) -> None:
         """Remove these files in the background. They stop matching at once."""
@@ -295,6 +308,11 @@ class PrefixFiles:
             with suppress(OSError):
                 if os.stat(self._path_of(name), dir_fd=self._dir_fd).st_mtime_ns < used_ns:
                     os.utime(self._path_of(name), ns=(used_ns, used_ns), dir_fd=self._dir_fd)
+
+    def _demote(self, names: list[str]) -> None:
+        for name in names:
+            with suppress(OSError):
+                os.utime(self._path_of(name), ns=(DEMOTED_NS, DEMOTED_NS), dir_fd=self._dir_fd)
 
     def _remove(self, names: list[str]) -> None:
         for name in names:

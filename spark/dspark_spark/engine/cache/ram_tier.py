@@ -6,11 +6,15 @@ knows what a buffer holds, so it can as well be the serialized state of another 
 Invariants:
 
 - `used_bytes` never exceeds the capacity. A buffer counts from the moment at which its transfer is queued.
+- A state counts for as long as it is *in transit* to a slot, or to or from the disk, even if no text holds it. Evicting
+  it meanwhile would free nothing. The exception is a state that is larger than the whole tier. One such state at a
+  time may pass from slot to slot, or the `n` choices of a call would each compute their prompt.
 - Nothing is evicted for the sake of something whose own eviction cost is lower.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from typing import Any, cast
 
@@ -50,21 +54,56 @@ class RamTier:
         self._kv_cache = kv_cache
         self._index = index
         self._transfers = transfers
-        self._capacity_bytes = capacity_bytes
+        self.capacity_bytes = capacity_bytes
         self._tap_bytes_per_token = tap_bytes_per_token
         self._hit_alignment = hit_alignment
         self._min_unique_tokens = min_unique_tokens
+        self._pinned_states: list[HostBuffer] = []
 
     @property
     def used_bytes(self) -> int:
         """The size of all texts with their taps, and of all states."""
-        text_bytes = sum(buffer.size_bytes for buffer in self.buffers.values())
-        state_bytes = sum(self._model.description.state_bytes(state.position) for state in self._index.offloaded_states)
-        return text_bytes + state_bytes
+        states = (state.buffer for state in self._index.offloaded_states if state.buffer is not None)
+        return sum(buffer.size_bytes for buffer in {*self.buffers.values(), *states, *self.find_states_in_transit()})
+
+    def find_states_in_transit(self) -> set[HostBuffer]:
+        """Return the buffers of the states that are pinned, or that a transfer has yet to restore."""
+        sources = (transfer.source for transfer in self._transfers.pending if transfer.state_position is not None)
+        return {*self._pinned_states, *(source for source in sources if isinstance(source, HostBuffer))}
+
+    def pin_state(self, buffer: HostBuffer) -> None:
+        """Count a state's buffer as in transit until `unpin_state`. It must be in this tier, or just reserved."""
+        self._pinned_states.append(buffer)
+
+    def unpin_state(self, buffer: HostBuffer) -> None:
+        self._pinned_states.remove(buffer)
+
+    def can_reserve_state(self, position: int) -> bool:
+        """Return whether the state for a hit at `position` can pass through, evicting nothing that is worth more."""
+        if self.state_fits(position):
+            return True
+        size_bytes = self._model.description.state_bytes(position)
+        if size_bytes > self.capacity_bytes:
+            return not self.find_states_in_transit()
+        staying = self.find_states_in_transit()
+        for entry, cost in self._list_eviction_costs(None).items():
+            buffer = entry.buffer if isinstance(entry, CachedState) else self.buffers[entry]
+            if cost > position and buffer is not None:
+                staying.add(buffer)
+        staying_bytes = sum(buffer.size_bytes for buffer in staying)
+        return staying_bytes + size_bytes <= self.capacity_bytes
+
+    def reserve_state(self, position: int) -> HostBuffer:
+        """Evict for a state that `can_reserve_state` has allowed. Return an empty buffer, to be put in transit."""
+        size_bytes = self._model.description.state_bytes(position)
+        if size_bytes > self.capacity_bytes:
+            return HostBuffer()
+        self._evict_for_state(position, math.inf)
+        return HostBuffer(size_bytes)
 
     def state_fits(self, position: int) -> bool:
         """Return whether a further state, at this position, fits without evicting anything."""
-        return self.used_bytes + self._model.description.state_bytes(position) <= self._capacity_bytes
+        return self.used_bytes + self._model.description.state_bytes(position) <= self.capacity_bytes
 
     def insert(self, text: CachedText, slot: int, pinned: CachedText | None = None, keep_tokens: int = 0) -> bool:
         """Offload as much of a text as is worth the memory, and evict the rest. Return whether any was offloaded.
@@ -74,7 +113,7 @@ class RamTier:
             pinned: a text of this tier that is about to be restored, and must not be evicted.
             keep_tokens: how many tokens may stay in the slot instead. They do, unless more can be offloaded.
         """
-        if self._capacity_bytes and text.cached_tokens and self._model.description.saves_prefixes:
+        if self.capacity_bytes and text.cached_tokens and self._model.description.saves_prefixes:
             fitting_tokens = self._count_fitting_tokens(text, pinned)
             if fitting_tokens < text.cached_tokens:
                 self._index.evict(text, max(fitting_tokens, keep_tokens))
@@ -89,18 +128,12 @@ class RamTier:
 
     def insert_state(self, state: CachedState, pinned: CachedText | None = None) -> bool:
         """Offload a state that exists only in its slot, if it is worth the memory. Return whether it was."""
-        while not self.state_fits(state.position):
-            if not self._evict_cheapest(self._index.state_eviction_cost(state), pinned):
-                return False
-        state.buffer = self.copy_state_to_host(state)
+        if not self._evict_for_state(state.position, self._index.state_eviction_cost(state), pinned):
+            return False
+        state.buffer = HostBuffer(self._model.description.state_bytes(state.position))
+        self._transfers.add_state(state.slot, state.buffer, state.position)
         self._index.offloaded_states[state] = None
         return True
-
-    def copy_state_to_host(self, state: CachedState) -> HostBuffer:
-        """Queue a transfer of the state from its slot into a new buffer, without inserting that into the tier."""
-        buffer = HostBuffer()
-        self._transfers.add_state(state.slot, buffer, state.position)
-        return buffer
 
     def remove(self, text: CachedText) -> None:
         """Remove a text, without counting it as evicted."""
@@ -118,10 +151,11 @@ class RamTier:
 
     def _count_fitting_tokens(self, text: CachedText, pinned: CachedText | None) -> int:
         """Count the leading tokens that would fit beside the text's last state if all but `pinned` were evicted."""
-        budget_bytes = self._capacity_bytes
+        in_transit = self.find_states_in_transit()
+        budget_bytes = self.capacity_bytes - sum(buffer.size_bytes for buffer in in_transit)
         if pinned is not None:
             budget_bytes -= self.buffers[pinned].size_bytes
-        if text.states:
+        if text.states and text.states[text.last_state_position].buffer not in in_transit:
             budget_bytes -= self._model.description.state_bytes(text.last_state_position)
         lengths = range(self._hit_alignment, text.cached_tokens + 1, self._hit_alignment)
         return self._hit_alignment * bisect_right(lengths, budget_bytes, key=self._text_bytes)
@@ -151,26 +185,42 @@ class RamTier:
             for transfer in self._transfers.pending
             if isinstance(transfer.source, HostBuffer) and transfer.source.is_evicted
         }
-        must_wait = self.used_bytes + sum(draining.values()) > self._capacity_bytes
+        must_wait = self.used_bytes + sum(draining.values()) > self.capacity_bytes
         self._transfers.add_kv(slot, buffer, length, draining if must_wait else ())
 
     def _evict_until_fits(self, text: CachedText, pinned: CachedText | None) -> bool:
         """Evict cheaper entries until the text fits. Return whether it does."""
         while self._is_worth_offloading(text):  # an eviction may take one of the text's own states
-            lacks_memory = self.used_bytes + self._text_bytes(self._index.longest_hit(text)) > self._capacity_bytes
+            lacks_memory = self.used_bytes + self._text_bytes(self._index.longest_hit(text)) > self.capacity_bytes
             if not lacks_memory and len(self.buffers) < MAX_OFFLOADED_TEXTS:
                 return True
             if not self._evict_cheapest(self._index.eviction_cost(text), pinned, include_states=lacks_memory):
                 break
         return False
 
-    def _evict_cheapest(self, max_cost: float, pinned: CachedText | None, *, include_states: bool = True) -> bool:
-        """Evict the entry with the lowest eviction cost, unless that exceeds `max_cost`. Return whether one went."""
+    def _evict_for_state(self, position: int, max_cost: float, pinned: CachedText | None = None) -> bool:
+        """Evict entries that cost at most `max_cost` until a state at this position fits. Return whether it does."""
+        while not self.state_fits(position):
+            if not self._evict_cheapest(max_cost, pinned):
+                return False
+        return True
+
+    def _list_eviction_costs(
+        self, pinned: CachedText | None, *, include_states: bool = True
+    ) -> dict[CachedText | CachedState, float]:
+        """Return the entries that can be evicted, with their costs."""
         costs: dict[CachedText | CachedState, float] = {
             text: self._index.eviction_cost(text) for text in self.buffers if text is not pinned
         }
         if include_states:
-            costs |= {state: self._index.state_eviction_cost(state) for state in self._index.offloaded_states}
+            in_transit = self.find_states_in_transit()
+            evictable = (state for state in self._index.offloaded_states if state.buffer not in in_transit)
+            costs |= {state: self._index.state_eviction_cost(state) for state in evictable}
+        return costs
+
+    def _evict_cheapest(self, max_cost: float, pinned: CachedText | None, *, include_states: bool = True) -> bool:
+        """Evict the entry with the lowest eviction cost, unless that exceeds `max_cost`. Return whether one went."""
+        costs = self._list_eviction_costs(pinned, include_states=include_states)
         cheapest = min(costs, key=lambda entry: costs[entry], default=None)
         if cheapest is None or costs[cheapest] > max_cost:
             return False

@@ -11,7 +11,8 @@ from dspark.models.segments import Target
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.checkpoints import REASONING_END, CheckpointPolicy
 from dspark_spark.engine.cache.index import CachedState, CachedText, round_down
-from dspark_spark.engine.cache.prefix_cache import CacheConfig, Matches, PrefixCache
+from dspark_spark.engine.cache.prefix_cache import CacheConfig, Hit, Matches, PrefixCache
+from dspark_spark.engine.cache.transfers import HostBuffer
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.text import EngineTokenizer
@@ -28,28 +29,14 @@ class StateCache(PrefixCache):
             eos_ids=frozenset(tokenizer.eos_ids),
             reasoning_end_ids=tokenizer.encode(REASONING_END),
             prefill_chunk=config.prefill_chunk,
+            stride_tokens=config.stride_tokens,
             min_gain_tokens=config.min_gain_tokens,
             cuts_anywhere=self._cuts_anywhere,
             can_save_states=self.ram_tier.can_hold_states,
         )
         self._contexts = contexts
-        self._hit_state: CachedState | None = None
-        """The state that `_find_longest_hit` has chosen. It is set only while a request is given its slot."""
-
-    def allocate(self, sequence: Sequence) -> None:
-        """Give the request a slot, restore the state at the end of its hit, and plan its checkpoints."""
-        super().allocate(sequence)
-        slot = sequence.slot
-        state = self._hit_state
-        self._hit_state = None
-        if state is not None and (state.buffer is not None or state.slot != slot):
-            buffer = state.buffer or self.ram_tier.copy_state_to_host(state)
-            self.transfers.add_state(buffer, slot, state.position)
-        sequence.last_taps = state.taps if state else None
-        _, text = self.running[slot]
-        expected = self._plan_checkpoints(sequence, text)
-        self._prune_inherited_states(text, expected, hit=sequence.computed)
-        self.transfers.block(slot)
+        self._claimed_buffer: HostBuffer | None = None
+        """The buffer of the hit's state, which stays pinned while a request is given its slot."""
 
     def save_checkpoints(self, sequence: Sequence, new_tokens: int = 0) -> None:
         self._policy.add_at_reasoning_end(sequence, new_tokens)
@@ -69,8 +56,8 @@ class StateCache(PrefixCache):
         if keep and has_kv_entries and end > text.last_state_position and not sequence.lost_state:
             self._index.attach_state(text, CachedState(end, slot, taps=sequence.last_taps), expects_hit=True)
 
-    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> tuple[CachedText, int]:
-        """Find the longest hit that ends at a state, and note the predicted branches in `sequence.checkpoints`."""
+    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> Hit:
+        """Return the longest hit that ends at a state."""
         max_hit = sequence.max_hit_tokens
         candidates = [
             (other, state)
@@ -85,19 +72,45 @@ class StateCache(PrefixCache):
             longest = max(state.position for _, state in candidates)
             tokens_with_taps = self._taps.cached(sequence.tokens[:longest], text.salt, len(sequence.tokens))
             candidates = [(other, state) for other, state in candidates if state.has_taps(tokens_with_taps)]
-        if candidates:
-            source, self._hit_state = max(candidates, key=lambda pair: (pair[1].position, matches[pair[0]]))
-            hit = self._hit_state.position
-        else:
-            source = CachedText()
-            self._hit_state = None
-            hit = 0
+        candidates.sort(key=lambda pair: (pair[1].position, matches[pair[0]]), reverse=True)
+        hits = (Hit(source, state.position, state) for source, state in candidates)
+        return next((hit for hit in hits if self._can_copy_state(hit) or self._may_take_over(hit)), Hit(CachedText()))
+
+    def _can_copy_state(self, hit: Hit) -> bool:
+        """Return whether the hit's state can get into another slot. Its way there leads through the RAM tier."""
+        return hit.state is None or hit.state.buffer is not None or self.ram_tier.can_reserve_state(hit.length)
+
+    def _may_take_over(self, hit: Hit) -> bool:
+        """Return whether the source's slot is free, and the hit is worth evicting the rest of that text."""
+        is_free = hit.source in self.free.values()
+        return is_free and (len(self.free) == 1 or hit.source.cached_tokens <= 3 * hit.length)
+
+    def _fits_beside(self, sequence: Sequence, hit: Hit) -> bool:
+        return super()._fits_beside(sequence, hit) and self._can_copy_state(hit)
+
+    def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
         # The text inherits all states now, because the source may be evicted before they are pruned.
-        for state in list(source.states.values()):
-            if state.position <= hit:
+        for state in list(hit.source.states.values()):
+            if state.position <= hit.length:
                 self._index.attach_state(text, state, expects_hit=False)
-        sequence.checkpoints = self._policy.predict_branches(text, matches, hit)
-        return source, hit
+        self._claimed_buffer = hit.state.buffer if hit.state else None
+        if self._claimed_buffer is not None:
+            self.ram_tier.pin_state(self._claimed_buffer)
+        text.predicted_branches = self._policy.predict_branches(text, matches, hit.length)
+        return hit
+
+    def _set_up_states(self, sequence: Sequence, text: CachedText, hit: Hit) -> None:
+        if self._claimed_buffer is not None:
+            self.transfers.add_state(self._claimed_buffer, sequence.slot, hit.length)
+            self.ram_tier.unpin_state(self._claimed_buffer)
+            self._claimed_buffer = None
+        elif hit.state is not None and hit.state.slot != sequence.slot:
+            buffer = self.ram_tier.reserve_state(hit.length)
+            self.transfers.add_state(hit.state.slot, buffer, hit.length)
+            self.transfers.add_state(buffer, sequence.slot, hit.length)
+        sequence.last_taps = hit.state.taps if hit.state else None
+        expected = self._plan_checkpoints(sequence, text)
+        self._prune_inherited_states(text, expected, hit.length)
 
     def _find_transient_states(
         self, sequence: Sequence, text: CachedText, matches: Matches
@@ -128,7 +141,7 @@ class StateCache(PrefixCache):
         hit = sequence.computed
         checkpoints = set()
         expected = set()
-        for branch in sequence.checkpoints:
+        for branch in text.predicted_branches:
             aligned = round_down(branch, self.hit_alignment)
             if aligned > hit:
                 checkpoints.add(aligned)

@@ -35,7 +35,7 @@ class HostBuffer:
     """A copy in RAM of a text's KV entries, or of a recurrent state."""
 
     size_bytes: int = 0
-    """The size of the KV entries and their taps. It is 0 for a state."""
+    """The size of the KV entries and their taps, or of the state."""
     pieces: dict[int, Any] = field(default_factory=dict)
     """The opaque data that the target saved, by the first position of each piece. A state is one piece at 0."""
     is_evicted: bool = False

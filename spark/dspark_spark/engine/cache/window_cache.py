@@ -13,7 +13,7 @@ from dspark.models.segments import WindowTarget
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText
-from dspark_spark.engine.cache.prefix_cache import Matches
+from dspark_spark.engine.cache.prefix_cache import Hit, Matches
 from dspark_spark.engine.cache.state_cache import StateCache
 from dspark_spark.engine.cache.transfers import HostBuffer
 from dspark_spark.engine.sequence import Sequence
@@ -22,29 +22,21 @@ from dspark_spark.engine.sequence import Sequence
 class WindowCache(StateCache):
     """A `StateCache` whose states are sliding windows."""
 
-    def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> tuple[CachedText, int]:
-        """Find the longest hit, and copy its window at once if a running request's next pass may overwrite that."""
-        source, hit = super()._find_longest_hit(sequence, text, matches)
-        state = self._hit_state
-        if state is None or state.buffer is not None or state.slot not in self.running:
-            return source, hit
-        state.buffer = self._copy_window(source, state.slot, hit)
-        if state.buffer is not None:
-            return source, hit
-        # Memory ran out, so the hit becomes a miss.
-        self._index.remove(text)
-        self._hit_state = None
-        sequence.checkpoints = self._policy.predict_branches(text, matches, 0)
-        return CachedText(), 0
+    def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
+        """Copy the hit's window at once if a running request's next pass may overwrite it."""
+        state = hit.state
+        if state is not None and state.buffer is None and state.slot in self.running:
+            state.buffer = self._copy_window(hit.source, state.slot, hit.length)
+            if state.buffer is None:
+                hit = Hit(CachedText())
+        return super()._claim_hit(text, matches, hit)
 
     def _copy_window(self, source: CachedText, slot: int, position: int) -> HostBuffer | None:
         """Return a buffer with the window that ends at `position`, or None if memory does not suffice."""
-        key = (source, position)
-        for transfer in self.transfers.pending:
-            if isinstance(transfer.source, HostBuffer) and transfer.source.key == key:
-                return transfer.source  # it was made for another choice of the same call, for example
-        window = if_memory_allows(cast(WindowTarget, self._model).save_state, self.kv_cache, slot, position)
-        return None if window is None else HostBuffer(pieces={0: window}, key=key)
+        buffer = self.ram_tier.reserve_state(position)
+        buffer.key = (source, position)
+        buffer.pieces[0] = if_memory_allows(cast(WindowTarget, self._model).save_state, self.kv_cache, slot, position)
+        return None if buffer.pieces[0] is None else buffer
 
     def _find_transient_states(
         self, sequence: Sequence, text: CachedText, matches: Matches
@@ -54,6 +46,8 @@ class WindowCache(StateCache):
         max_hit = self._align_hit(sequence, max(matches.values(), default=0))
         max_hit = self._limit_to_cached_taps(sequence, text, max_hit)
         found = []
+        # A window may just have been copied, for example for another choice of the same call.
+        copied_windows = {buffer.key: buffer for buffer in self.ram_tier.find_states_in_transit()}
         for other, common in matches.items():
             hit = min(max_hit, common, other.cached_tokens)
             if not hit:
@@ -64,7 +58,7 @@ class WindowCache(StateCache):
                 and not self.transfers.count_backlog(slot, writing=False)
                 and hit in model.starts(self.kv_cache, slot)
             ):
-                found.append((other, CachedState(hit, slot)))
+                found.append((other, CachedState(hit, slot, copied_windows.get((other, hit)))))
             for position, state in other.states.items():
                 if hit < position <= model.description.window and state.buffer is not None:
                     found.append((other, CachedState(hit, state.slot, state.buffer)))
