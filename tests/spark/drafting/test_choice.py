@@ -147,5 +147,5 @@ def test_after_a_farewell_the_local_drafter_starts_at_once_and_each_event_has_on
         "stopped the local drafter, which frees 0 MiB",
         "restarting the local drafter, because laptop is leaving",
         "verifier local joined",  # the worker's line
-        "the local drafter is ready",
+        "the local drafter has started",
     ]

@@ -48,8 +48,9 @@ class Journal:
         offer = f"wire {terms.version.text}, {terms.max_slots} slots, depth {terms.max_depth}"
         if self._epoch is None and self.is_local:
             # Every `dspark serve` prints this line, and its user never chose the address or the wire version.
+            # It avoids the word "ready", which scripts search for to find the line with the server's URL.
             fields = logs.event("joined", worker=self._address, cause="accepted")
-            logger.info("the local drafter is ready: up to %d draft tokens per step", terms.max_depth, extra=fields)
+            logger.info("the local drafter has started: up to %d draft tokens per step", terms.max_depth, extra=fields)
         elif self._epoch is None:
             self._log(logging.INFO, "joined", "accepted", f"joined: {offer}")
         else:
