@@ -86,7 +86,7 @@ def test_ranks_compare_weights_and_not_names(tiny_pair, retrained, tmp_path, mon
             groups.run_worker(place, ModelOptions(max_context=64), None, settings)
         return joining.value.args[0]
 
-    monkeypatch.setattr(groups, "_process", stop)
+    monkeypatch.setattr(groups, "_rank_process", stop)
     first, second = facts(shutil.copytree(tiny_pair.drafter, tmp_path / "first")), facts(retrained)
     assert [name for name in first if first[name] != second[name]] == ["--drafter (digest of its weights)"]
 
