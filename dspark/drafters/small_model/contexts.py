@@ -57,6 +57,8 @@ class _Line:
     """The state checkpoints by position, least recently used first. Lines with the same prefix share them."""
     written: int = 0
     """The number of positions that occupy memory in the KV pool."""
+    freed_at: int = 0
+    """The number of contexts that had been opened when the line lost its last one."""
 
 
 @dataclass(slots=True)
@@ -111,14 +113,17 @@ class ModelContexts:
         self._lines = [_Line(number) for number in range(slots)]
         self._free = list(self._lines)  # the one that has been free for longest comes first
         self._contexts: dict[int, _Context] = {}
+        self._opened_count = 0
 
     def open(self, slot: int, scope: Hashable) -> None:
         self.close(slot)
         self._contexts[slot] = _Context(scope)
+        self._opened_count += 1
 
     def close(self, slot: int) -> None:
         context = self._contexts.pop(slot, None)
         if context is not None and context.line is not None:
+            context.line.freed_at = self._opened_count
             self._free.append(context.line)
 
     def text(self, slot: int) -> list[int]:
@@ -272,7 +277,7 @@ class ModelContexts:
         shortfall = sum(line.written for line in self._lines) - (self._pool or 0)
         if shortfall <= 0:
             return
-        for line in (*self._free, *self._lines):
+        for line in (*sorted(self._free, key=self._eviction_cost), *self._lines):
             is_free = line in self._free and line not in ends
             keep = 0 if is_free else len(line.tokens)
             evictable = line.written - max(keep, ends.get(line, 0))
@@ -309,7 +314,7 @@ class ModelContexts:
         if context.line is None:
             source, count = self._longest_prefix(context)
             continues = count and source in self._free and 2 * count >= len(source.tokens)
-            line = source if continues else self._free[0]
+            line = source if continues else min(self._free, key=self._eviction_cost)
             if line is not source or not count:
                 if self._window and count > _last_checkpoint(source, count):
                     self._save_state(source, count)
@@ -329,6 +334,10 @@ class ModelContexts:
             context.line = line
             context.matched = count
         return context.line
+
+    def _eviction_cost(self, line: _Line) -> float:
+        """Return a free line's tokens over its age, so that a long chat outlasts short side requests."""
+        return len(line.tokens) / (1 + self._opened_count - line.freed_at)
 
     def _longest_prefix(self, context: _Context) -> tuple[_Line, int]:
         if not self._copies_prefixes:
