@@ -2,6 +2,7 @@
 
 import weakref
 from dataclasses import replace
+from itertools import chain
 
 import numpy as np
 
@@ -94,6 +95,9 @@ class DescribedTarget(Hashing):
 
     def _check_pool(self, cache):
         cells = sum(map(len, cache))
+        if cells > self._pool and self.description.shares_cells:
+            # An entry is a large integer, and only `copy_kv` puts the same object into two slots.
+            cells = len(set(map(id, chain(*cache))))
         assert cells <= self._pool
 
 

@@ -91,6 +91,7 @@ class Host(Process):
         self.system = SimSystem(self)
         self.target = ToyTarget(models, options.context_max, self.traffic.text, ledger)
         self.target.lacks_memory = options.pooled
+        self.target.description = replace(self.target.description, shares_cells=options.shares_cells)
         self.ranks: Ranks | None = None
         self.engine: Engine | None = None
 

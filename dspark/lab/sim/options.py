@@ -116,6 +116,11 @@ class Options:
         """The engine's `kv_cache_tokens`."""
         return self.context_max * max(1, self.slots // 4) if self.pooled else None
 
+    @property
+    def shares_cells(self) -> bool:
+        """Whether slots share the memory of a copied prefix, as on llama.cpp. Most worlds with a KV pool do."""
+        return self.pooled and self.ranks == 1 and self.depth % 3 > 0
+
 
 DENSE_EVERY = 3
 """Rounds per fault where the kinds are given."""

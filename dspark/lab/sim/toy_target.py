@@ -96,7 +96,7 @@ class ToyTarget:
         return Cache([[_EMPTY] * length for _ in range(slots)], [0] * slots, pool or slots * length)
 
     def copy_kv(self, cache: Cache, source: int, slot: int, count: int, start: int = 0) -> None:
-        self._move(count - start)
+        self._move(0 if self.description.shares_cells else count - start)
         self._put(cache, slot, start, cache.rows[source][start:count])
 
     def saved_bytes(self, cache: Cache, count: int) -> int:
@@ -126,7 +126,10 @@ class ToyTarget:
     def _put(self, cache: Cache, slot: int, start: int, rows: list[tuple[int, int]]) -> None:
         cache.rows[slot][start : start + len(rows)] = rows
         cache.taken[slot] = max(cache.taken[slot], start + len(rows))
-        if sum(cache.taken) > cache.pool:
+        cells = sum(cache.taken)
+        if cells > cache.pool and self.description.shares_cells:  # a shared cell is one object in several slots
+            cells = len({id(cell) for cell in chain(*cache.rows) if cell is not _EMPTY})
+        if cells > cache.pool:
             self._ledger.violate("leaked", f"the slots take {cache.taken} positions of a pool of {cache.pool}")
 
     def forward(

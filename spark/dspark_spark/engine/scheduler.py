@@ -3,6 +3,9 @@
 Requests are ordered by priority, lowest number first, and then by arrival. The last running one in that order is
 preempted when a more urgent request does not fit, or when the running ones outgrow the KV pool.
 
+A request that does not fit into the KV pool is *blocked*. Later ones of its priority that fit may overtake it, so that
+a short side request does not wait for a whole answer. After `MAX_OVERTAKES` of them, the others wait behind it.
+
 Invariants:
 
 - A preempted request keeps its text, its random numbers and its place in the order. When it resumes, it recomputes
@@ -27,11 +30,22 @@ Entry: TypeAlias = tuple[Sequence, Sink]
 HEADROOM_TOKENS = 16
 """The number of tokens by which every request must be able to grow when one is admitted. Without this headroom, the new
 one would be preempted at once."""
+MAX_OVERTAKES = 8
+"""The number of requests that may overtake a blocked one. Each can delay it, so this keeps it from starving."""
+MAX_BLOCKED = 16
+"""The number of blocked requests that the scheduler looks past. Each costs a lookup in the prefix cache."""
 
 
 def _scheduling_order(entry: Entry) -> tuple[int, int]:
     sequence, _ = entry
     return sequence.request.priority, sequence.arrival
+
+
+def _may_overtake(sequence: Sequence, blocked: list[Sequence]) -> bool:
+    return len(blocked) <= MAX_BLOCKED and all(
+        other.request.priority == sequence.request.priority and other.times_overtaken < MAX_OVERTAKES
+        for other in blocked
+    )
 
 
 class Scheduler:
@@ -54,6 +68,8 @@ class Scheduler:
         self._on_start = on_start
         self._on_stop = on_stop
         self._arrivals = count()
+        self._may_start = True
+        """Whether anything has happened that could let a waiting request start. Decoding only fills the KV pool."""
 
     @property
     def free(self) -> list[int]:
@@ -86,26 +102,17 @@ class Scheduler:
         if name in self.running or any(other.request.request_id == name for other, _ in self.waiting):
             raise ValueError(f"request_id {name!r} is running already: give every request its own")
         sequence.arrival = next(self._arrivals)
+        self._may_start = True
         insort(self.waiting, (sequence, sink), key=_scheduling_order)
 
     def admit(self, has_transfer_time: bool) -> None:
-        """Start waiting requests in their order for as long as they fit, and keep all within the KV pool.
+        """Start the waiting requests that fit, and keep all within the KV pool.
 
         `has_transfer_time` says whether the prefix cache may copy a piece of its KV transfers now.
         """
-        deferred: list[Sequence] = []  # capacity is reserved for them while another request computes their prompt
-        while len(deferred) < len(self.waiting):
-            sequence = self.waiting[len(deferred)][0]
-            if not self._preempt_for([*deferred, sequence]):
-                break
-            if self._cache.should_defer(sequence):
-                deferred.append(sequence)
-                continue
-            self._cache.allocate(sequence)
-            self.running[sequence.request.request_id] = self.waiting.pop(len(deferred))
-            self._on_start(sequence)
-            sequence.lost_hit = False
-        while sum([len(sequence.tokens) for sequence, _ in self.running.values()]) > self._cache.pool.capacity_tokens:
+        if self.waiting and self._may_start:
+            self._start_waiting()
+        while self._cache.count_cells(self.sequences()) > self._cache.pool.capacity_tokens:
             self._preempt_last()
         for sequence in self._cache.advance(has_transfer_time):
             sequence.lost_hit = True
@@ -115,12 +122,14 @@ class Scheduler:
         """Take the request of this id out of the waiting list."""
         for index, (sequence, _) in enumerate(self.waiting):
             if sequence.request.request_id == request_id:
+                self._may_start = True
                 return self.waiting.pop(index)
         return None
 
     def release(self, sequence: Sequence, keep: bool = True) -> Sink:
         """Free the slot of a running request, and return its sink. With `keep`, its KV entries stay cached."""
         self._cache.release(sequence, keep)
+        self._may_start = True
         return self.running.pop(sequence.request.request_id)[1]
 
     def suspend(self, sequence: Sequence, *, preempted: bool = True) -> None:
@@ -130,22 +139,50 @@ class Scheduler:
         sequence.suspend()
         insort(self.waiting, (sequence, sink), key=_scheduling_order)
 
-    def _preempt_for(self, new: list[Sequence]) -> bool:
-        """Preempt less urgent requests, if that is enough to let the `new` ones run. Return whether they fit now."""
-        priority = new[-1].request.priority
-        protected = [sequence for sequence in self.sequences() if sequence.request.priority <= priority]
-        if not self._fits(new, protected):
-            return False
-        while not self._fits(new, self.sequences()):
-            self._preempt_last()
-        return True
+    def _start_waiting(self) -> None:
+        reserved: list[int] = []  # the KV entries of each request that waits for another to compute its prompt
+        blocked: list[Sequence] = []
+        while (index := len(reserved) + len(blocked)) < len(self.waiting):
+            sequence, _ = self.waiting[index]
+            if not _may_overtake(sequence, blocked):
+                break
+            # A preempted request overtakes nobody, since it would soon be preempted again.
+            was_preempted = sequence.cached_tokens is not None
+            if (blocked and was_preempted) or not self._preempt_for(sequence, reserved):
+                blocked.append(sequence)
+            elif self._cache.should_defer(sequence):
+                reserved.append(self._cache.count_new_cells(sequence, self.sequences()))
+            else:
+                self._cache.allocate(sequence)
+                self.running[sequence.request.request_id] = self.waiting.pop(index)
+                self._on_start(sequence)
+                sequence.lost_hit = False
+                for other in blocked:
+                    other.times_overtaken += 1
+        # Prefill and transfers can lengthen the hit of a waiting request, and so reduce what it needs.
+        is_prefilling = not all(other.decoding for other in self.sequences())
+        self._may_start = bool(reserved) or is_prefilling or self._cache.transfers.busy
 
-    def _fits(self, new: list[Sequence], staying: list[Sequence]) -> bool:
-        requests = len(new) + len(staying)
-        if requests > len(self._cache.free) + len(self.running):
+    def _preempt_for(self, sequence: Sequence, reserved: list[int]) -> bool:
+        """Preempt less urgent requests, if that is enough to let this one run. Return whether it fits now."""
+        protected = [other for other in self.sequences() if other.request.priority <= sequence.request.priority]
+        while self._fits(sequence, reserved, protected):
+            if len(protected) == len(self.running) or self._fits(sequence, reserved, self.sequences()):
+                return True
+            self._preempt_last()
+        return False
+
+    def _fits(self, sequence: Sequence, reserved: list[int], staying: list[Sequence]) -> bool:
+        """Return whether the request has a slot and its KV entries beside the `reserved` and the `staying` requests."""
+        cache = self._cache
+        requests = 1 + len(reserved) + len(staying)
+        if requests > len(cache.free) + len(self.running):
             return False
-        needed_tokens = sum(len(sequence.tokens) for sequence in (*new, *staying)) + HEADROOM_TOKENS * requests
-        return requests == 1 or needed_tokens <= self._cache.pool.capacity_tokens
+        taken_tokens = cache.count_cells(staying) + sum(reserved) + HEADROOM_TOKENS * requests
+        free_tokens = cache.pool.capacity_tokens - taken_tokens
+        if requests == 1 or len(sequence.tokens) <= free_tokens:
+            return True
+        return cache.count_new_cells(sequence, staying) <= free_tokens
 
     def _preempt_last(self) -> None:
         sequence, _ = max(self.running.values(), key=_scheduling_order)

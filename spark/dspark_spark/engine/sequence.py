@@ -77,6 +77,8 @@ class Sequence:
     last_accepted: int | None = None
     counters: SequenceCounters = field(default_factory=SequenceCounters)
     arrival: int = 0
+    times_overtaken: int = 0
+    """The number of later requests that have started while this one did not fit into the KV pool."""
     prefill_end: int = 0
     """The number of tokens to compute before decoding: the prompt, or all tokens after a preemption or forced tokens.
     """

@@ -1,13 +1,18 @@
 """The accounting of the KV pool, which is the memory that all slots share (`--kv-cache-tokens`).
 
 Memory is freed lazily: a slot keeps whatever it has once written until another slot needs that memory.
+
+If the target `shares_cells`, a prefix that several slots hold counts once. A slot must then be `detach`ed before
+another request overwrites it. The counts are upper bounds on what the target really uses.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Any
 
+from dspark.models.engines.shared_cells import SharedCells
 from dspark.models.segments import Target
 
 
@@ -21,15 +26,20 @@ class KVPool:
         """The limit for all slots together. The KV cache itself is larger by `pool_slack`."""
         self._model = model
         self._kv_cache = kv_cache
+        self._shared = SharedCells()
+
+    def exceeds(self, limit_tokens: float) -> bool:
+        """Return whether the slots together occupy more than this many KV entries."""
+        return sum(self.allocated) > limit_tokens and self._count_distinct(self.allocated) > limit_tokens
 
     def can_grow(self, slot: int, length: int) -> bool:
         """Return whether the slot can hold `length` tokens while the others keep what they have."""
         growth = length - self.allocated[slot]
-        return growth <= 0 or sum(self.allocated) + growth <= self.capacity_tokens
+        return growth <= 0 or not self.exceeds(self.capacity_tokens - growth)
 
     def shortfall(self, needed_tokens: list[int]) -> int:
         """Return how many KV entries must be freed before every slot can hold its `needed_tokens`."""
-        total = sum(map(max, self.allocated, needed_tokens))
+        total = self._count_distinct(map(max, self.allocated, needed_tokens))
         return int(max(0, total - self.capacity_tokens))
 
     def grow(self, slot: int, length: int) -> None:
@@ -40,4 +50,21 @@ class KVPool:
     def shrink(self, slot: int, length: int) -> None:
         """Free the slot's memory after its first `length` entries."""
         self.allocated[slot] = length
+        self._shared.cut(slot, length)
         self._model.free_slot(self._kv_cache, slot, length)
+
+    def share(self, source: int, slot: int, length: int) -> None:
+        """Replace the slot's contents with the first `length` cells of `source`, which takes no memory."""
+        self.shrink(slot, 0)
+        self._model.copy_kv(self._kv_cache, source, slot, length)
+        self.allocated[slot] = length
+        self._shared.share(source, slot, length)
+
+    def detach(self, slot: int, length: int, shared_length: int) -> None:
+        """Prepare to overwrite the slot after `length` entries, of which `shared_length` may still count as shared."""
+        if self._shared.count_common(slot, dict(enumerate(self.allocated))) > shared_length:
+            self.shrink(slot, min(length, self.allocated[slot]))
+            self._shared.cut(slot, shared_length)
+
+    def _count_distinct(self, lengths: Iterable[int]) -> int:
+        return self._shared.count(dict(enumerate(lengths)))

@@ -20,6 +20,7 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
+from dspark.models.engines.shared_cells import SharedCells
 from dspark.models.message_ends import OPENING
 from dspark.models.saved import TRANSFER_BLOCK, pool_slack
 from dspark.models.segments import Target
@@ -100,6 +101,8 @@ class PrefixCache:
         self.slot_tokens = config.slot_tokens
         self.pool = KVPool(model, self.kv_cache, config.slots, config.pool_tokens)
         self.transfers = TransferQueue(model, self.kv_cache, self.pool, config.piece_tokens)
+        self._shared = SharedCells()
+        """The cells that the slots share once all transfers are complete."""
         self.free = {slot: CachedText() for slot in range(config.slots)}
         """The slots without a request, and their texts. Empty slots come first, and then the oldest."""
         self.running: dict[int, tuple[Sequence, CachedText]] = {}
@@ -163,6 +166,9 @@ class PrefixCache:
             self.ram_tier.insert(old_text, slot, pinned=source if is_ram_hit else None)
 
         # 3. Bring the hit into the slot.
+        kept_tokens = hit.length if slot == source_slot else 0
+        self.transfers.add_detach(slot, kept_tokens)
+        self._shared.cut(slot, self.transfers.count_shareable(kept_tokens))
         if is_ram_hit:
             self.transfers.add_kv(self.ram_tier.buffers[source], slot, hit.length)
             if supersedes_source:
@@ -171,6 +177,7 @@ class PrefixCache:
                 source.last_used = self._index.clock  # a system prompt, for example, must not age while it is in use
         elif source_slot is not None and source_slot != slot:
             self.transfers.add_kv(source_slot, slot, hit.length)
+            self._shared.share(source_slot, slot, self.transfers.count_shareable(hit.length))
         self.running[slot] = sequence, text
         sequence.slot = slot
         sequence.computed = hit.length
@@ -206,10 +213,10 @@ class PrefixCache:
         for slot, (sequence, _) in self.running.items():
             if not self.transfers.is_blocked(slot):
                 self.pool.grow(slot, len(sequence.tokens))
-        if not self.transfers.busy and sum(self.pool.allocated) <= self.pool.capacity_tokens:
+        if not self.transfers.busy and not self.pool.exceeds(self.pool.capacity_tokens):
             return []
         needed_tokens = {slot: len(sequence.tokens) for slot, (sequence, _) in self.running.items()}
-        self._evict_from_free_slots(self.pool.capacity_tokens - sum(needed_tokens.values()))
+        self._evict_from_free_slots(needed_tokens)
         needed_tokens |= {slot: text.kv_tokens for slot, text in self.free.items()}
         lost = self.transfers.advance([needed_tokens[slot] for slot in sorted(needed_tokens)], has_time)
         for location in lost:
@@ -220,6 +227,26 @@ class PrefixCache:
                 self._index.remove(self.free[slot])
                 self._mark_empty(slot)
         return [sequence for slot, (sequence, _) in self.running.items() if slot in lost]
+
+    def count_cells(self, running: list[Sequence]) -> int:
+        """Count the KV entries that these running requests need in the KV pool. Shared ones count once."""
+        return self._shared.count({sequence.slot: len(sequence.tokens) for sequence in running})
+
+    def count_new_cells(self, sequence: Sequence, running: list[Sequence]) -> int:
+        """Count the KV entries that a waiting request would add to those of these running ones, if it started now."""
+        if not self._model.description.shares_cells:
+            return len(sequence.tokens)
+        self._index_running()
+        text = self._make_text(sequence)
+        hit = self._find_longest_hit(sequence, text, self._drop_slow_matches(self._match(text)))
+        source_slot = self._slots_by_text().get(hit.source)
+        if source_slot is None:
+            return len(sequence.tokens)
+        lengths = {other.slot: len(other.tokens) for other in running}
+        shared_tokens = self.transfers.count_shareable(hit.length)
+        if source_slot not in lengths:
+            shared_tokens = min(shared_tokens, self._shared.count_common(source_slot, lengths))
+        return len(sequence.tokens) - shared_tokens
 
     def should_defer(self, sequence: Sequence) -> bool:
         """Return whether the request should wait for a running one that is about to compute more of its prompt.
@@ -359,12 +386,19 @@ class PrefixCache:
 
     def _fits_beside(self, sequence: Sequence, hit: Hit) -> bool:
         """Return whether the KV pool can hold the new request, its source and the running requests all at once."""
-        running_tokens = sum(len(other.tokens) for other, _ in self.running.values())
-        return len(sequence.tokens) + hit.source.kv_tokens + running_tokens <= self.pool.capacity_tokens
+        lengths = {slot: len(other.tokens) for slot, (other, _) in self.running.items()}
+        lengths[self._slots_by_text()[hit.source]] = hit.source.kv_tokens
+        new_tokens = len(sequence.tokens) - self.transfers.count_shareable(hit.length)
+        return self._shared.count(lengths) + new_tokens <= self.pool.capacity_tokens
 
-    def _evict_from_free_slots(self, budget_tokens: float) -> None:
-        """Offload the texts of free slots, or else evict their ends, until they need no more than `budget_tokens`."""
-        while (excess := sum(text.kv_tokens for text in self.free.values()) - budget_tokens) > 0:
+    def _count_excess(self, running_tokens: dict[int, int]) -> float:
+        """Count the KV entries by which the running requests and the free slots' texts exceed the KV pool."""
+        free_tokens = {slot: text.kv_tokens for slot, text in self.free.items()}
+        return self._shared.count(running_tokens | free_tokens) - self.pool.capacity_tokens
+
+    def _evict_from_free_slots(self, running_tokens: dict[int, int]) -> None:
+        """Offload the texts of free slots, or else evict their ends, until they fit beside the `running_tokens`."""
+        while (excess := self._count_excess(running_tokens)) > 0:
             self._index_running()
             occupied = [slot for slot, text in self.free.items() if text.kv_tokens]
             idle = [slot for slot in occupied if not self.transfers.count_backlog(slot, writing=True)]

@@ -3,6 +3,8 @@
 The prefix cache updates its index as if a transfer took no time, and queues a `Transfer` here. The queue copies one
 *piece* of a few hundred tokens at a time, between forward passes, so that no stream stalls for a whole text.
 
+If the target `shares_cells`, most of a copy between slots is only a *link*, which takes neither time nor memory.
+
 Invariants:
 
 - Transfers that share a location run in the order in which they were queued, unless both only read it. So each finds
@@ -62,6 +64,8 @@ class Transfer:
     """The transfers to wait for, besides those that share a location with this one."""
     last_served: int = -1
     """The serial number of the last piece that was copied, for round-robin scheduling."""
+    is_link: bool = False
+    """Whether its one piece is shared instead of copied. A slot's link to itself detaches what follows that piece."""
 
     def touches(self, location: Location) -> bool:
         return location in (self.source, self.destination)
@@ -91,9 +95,28 @@ class TransferQueue:
     def busy(self) -> bool:
         return bool(self.pending or self._blocked or self._invalid_slots)
 
+    def count_shareable(self, length: int) -> int:
+        """Count the cells of a hit in a slot that stay shared for as long as both slots keep their texts.
+
+        The last ones do not. A rollback may compute them again, and the disk tier restores whole pieces.
+        """
+        target = self._model.description
+        if not target.shares_cells:
+            return 0
+        stable_tokens = max(0, length - (target.rollback or 0) - 1)
+        return stable_tokens - stable_tokens % self.piece_tokens
+
+    def add_detach(self, slot: int, length: int) -> None:
+        """Queue the end of all sharing after the slot's first `length` entries, which a new request will overwrite."""
+        if self._model.description.shares_cells:
+            self.pending.append(Transfer(slot, slot, [range(length)], is_link=True))
+
     def add_kv(self, source: Location, destination: Location, length: int, after: Collection[Transfer] = ()) -> None:
         """Queue a transfer of the first `length` KV entries."""
-        starts = range(0, length, self.piece_tokens)
+        linked = self.count_shareable(length) if isinstance(source, int) and isinstance(destination, int) else 0
+        if linked:
+            self.pending.append(Transfer(source, destination, [range(linked)], is_link=True))
+        starts = range(linked, length, self.piece_tokens)
         pieces = [range(start, min(start + self.piece_tokens, length)) for start in starts]
         # A slot is filled from its start. A text is offloaded from its end, so that each piece frees memory.
         if not isinstance(destination, HostBuffer):
@@ -141,6 +164,7 @@ class TransferQueue:
         return sum(
             len(piece)
             for transfer in self.pending
+            if not transfer.is_link
             if transfer.destination == location or (writing and transfer.source == location)
             for piece in transfer.pieces
         )
@@ -162,6 +186,7 @@ class TransferQueue:
             lost |= self._cancel_dependents(slot, self.pending)
         self._invalid_slots.clear()
         while True:
+            lost |= self._make_links()
             max_freed = sum(self._pool.allocated) if self._exceeds_slack() else freeing_budget
             freeing_budget -= self._free_unused(needed_tokens, max_freed)
             is_urgent = self._exceeds_slack()
@@ -183,9 +208,28 @@ class TransferQueue:
                 if not if_memory_allows(self._copy_piece, transfer):
                     lost |= self._fail(transfer)
 
+    def _make_links(self) -> set[Location]:
+        """Carry out the links that wait for no earlier transfer. Return the locations that are lost."""
+        lost: set[Location] = set()
+        for link in [transfer for transfer in self.pending if transfer.is_link]:
+            is_due = link in self.pending and not any(map(link.depends_on, self.pending[: self.pending.index(link)]))
+            if is_due and not if_memory_allows(self._make_link, link):
+                lost |= self._fail(link)
+        return lost
+
+    def _make_link(self, link: Transfer) -> None:
+        source = cast(int, link.source)
+        slot = cast(int, link.destination)
+        length = len(link.pieces[0])
+        if source == slot:
+            self._pool.detach(slot, length, self.count_shareable(length))
+        else:
+            self._pool.share(source, slot, length)
+        self.pending.remove(link)
+
     def _exceeds_slack(self) -> bool:
         """Return whether the slots exceed the pool's capacity by more than the one piece that `pool_slack` allows."""
-        return sum(self._pool.allocated) > self._pool.capacity_tokens + self.piece_tokens
+        return self._pool.exceeds(self._pool.capacity_tokens + self.piece_tokens)
 
     def _free_unused(self, needed_tokens: list[int], max_tokens: int) -> int:
         """Free unused KV entries, in whole pieces, until the pool has no shortfall. Return how many were freed."""
@@ -251,7 +295,7 @@ class TransferQueue:
             for index, transfer in enumerate(self.pending)
             if not any(map(transfer.depends_on, self.pending[:index])) and self._next_piece_fits(transfer)
         ]
-        if sum(self._pool.allocated) > self._pool.capacity_tokens:
+        if self._pool.exceeds(self._pool.capacity_tokens):
             runnable = [transfer for transfer in runnable if transfer in pinning] or runnable
         return min(runnable, key=lambda transfer: transfer.last_served, default=None)
 
