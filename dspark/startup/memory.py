@@ -19,7 +19,10 @@ def memory_for(models: Iterable[Footprint], device: str, device_count: int = 1, 
     host_bytes = free_memory("cpu", total=total)
     if not any(model.on_gpu for model in models):  # asking torch would take VRAM from a GPU that only llama.cpp uses
         return Memory(host_bytes * device_count)
-    return Memory(host_bytes, free_memory(device, total=total) * device_count)
+    gpu_bytes = free_memory(device, total=total) * device_count
+    if _has_unified_memory(device):  # such a machine has one GPU, so each GPU comes with a host of its own
+        return Memory(host_bytes * device_count, gpu_bytes, is_unified=True)
+    return Memory(host_bytes, gpu_bytes)
 
 
 def free_memory(device: str, *, total: bool = False) -> int:
@@ -45,4 +48,6 @@ def _has_unified_memory(device: str) -> bool:
     """
     import torch
 
-    return not torch.version.hip and bool(torch.cuda.get_device_properties(torch.device(device)).is_integrated)
+    if torch.version.hip or not torch.cuda.is_available():
+        return False
+    return bool(torch.cuda.get_device_properties(torch.device(device)).is_integrated)

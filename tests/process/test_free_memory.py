@@ -7,11 +7,13 @@ from unittest.mock import Mock
 import pytest
 
 from dspark import system
+from dspark.models.engines.footprint import Footprint
 from dspark.process import host_memory
 from dspark.startup import memory
+from dspark.startup.memory_use import GIB, Memory
 from tests.process.sysctls import mock_sysctls
 
-GIB = 1 << 30
+ON_GPU = Footprint(max_context=2048, on_gpu=True)
 BUSY_MAC = {
     "vm.pagesize": 16384,
     "vm.page_free_count": 3025,
@@ -56,6 +58,7 @@ def test_other_systems_state_what_is_available(monkeypatch):
 
 def mock_gpu(monkeypatch, free_gib, total_gib, is_integrated, hip=None):
     monkeypatch.setattr(memory, "check_device", lambda device: None)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
     monkeypatch.setattr("torch.version.hip", hip)
     monkeypatch.setattr("torch.cuda.mem_get_info", lambda device: (free_gib * GIB, total_gib * GIB))
     monkeypatch.setattr("torch.cuda.get_device_properties", lambda device: SimpleNamespace(is_integrated=is_integrated))
@@ -66,7 +69,9 @@ def test_the_page_cache_takes_nothing_from_a_dgx_spark(monkeypatch, cuda_free_gi
     """An owner measured these sizes before and after writing a file of 60 GiB (unslothai/unsloth#10704)."""
     mock_host(monkeypatch, total_gib=121, available_gib=available_gib, sysctls={})
     mock_gpu(monkeypatch, free_gib=cuda_free_gib, total_gib=121, is_integrated=1)
-    assert memory.free_memory("cuda") == available_gib * GIB
+    for count in (1, 2):
+        ram_bytes = count * available_gib * GIB
+        assert memory.memory_for([ON_GPU], "cuda", count) == Memory(ram_bytes, ram_bytes, is_unified=True)
     assert memory.free_memory("cuda", total=True) == 121 * GIB
 
 
@@ -74,7 +79,7 @@ def test_the_page_cache_takes_nothing_from_a_dgx_spark(monkeypatch, cuda_free_gi
 def test_the_hosts_ram_adds_nothing_to_dedicated_vram(monkeypatch, is_integrated, hip):
     mock_host(monkeypatch, total_gib=64, available_gib=60, sysctls={})
     mock_gpu(monkeypatch, free_gib=7, total_gib=24, is_integrated=is_integrated, hip=hip)
-    assert memory.free_memory("cuda") == 7 * GIB
+    assert memory.memory_for([ON_GPU], "cuda", 2) == Memory(60 * GIB, 14 * GIB)
 
 
 @pytest.mark.skipif(not system.IS_POSIX, reason="Windows has no madvise")
