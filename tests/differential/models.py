@@ -1,0 +1,99 @@
+"""The tiny targets and drafters of the differential test. Their weights are random, and drafts are often accepted."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from unittest.mock import patch
+
+from dspark.random_models import tiny_gguf, tiny_pair
+from tests.drafters.on_llama_cpp import tiny
+from tests.llama_cpp_models import write_qwen
+
+MAX_POSITIONS = 2048
+
+
+@dataclass(frozen=True)
+class Model:
+    """A target, with the source of its drafts."""
+
+    write_target: Callable[[Path], Path | str]
+    write_drafter: Callable[[Path, Path], Path] | None = None
+    """None for prompt lookup, and for a drafter that dspark finds in or beside the target's file."""
+    engine: str = "packed"
+    uses_prompt_lookup: bool = False
+    takes_draft_window: bool = True
+    ranks: int = 1
+    contexts: tuple[int, ...] = (500, 760)
+    tolerance: float = 0.0
+    """The most by which batching may change a logit. The packed pass promises equal bits."""
+
+    def write(self, folder):
+        """Write the files, and return the target's path and the fields of its --speculative-config."""
+        target = self.write_target(folder)
+        if self.write_drafter:
+            return str(target), {"model": str(self.write_drafter(folder / "drafter", target))}
+        return str(target), {"method": "suffix"} if self.uses_prompt_lookup else {}
+
+
+def write_dense(folder, **config):
+    return tiny_pair.write_target(
+        folder / "target", scale=0.04, head_dim=32, max_position_embeddings=MAX_POSITIONS, **config
+    )
+
+
+def write_sliding_window(folder):
+    return write_dense(
+        folder, architecture="Qwen3ForCausalLM", use_sliding_window=True, sliding_window=100, max_window_layers=1
+    )
+
+
+def write_recurrent(folder):
+    return tiny_pair.write_target_with_head(folder / "target", max_position_embeddings=MAX_POSITIONS)
+
+
+def write_recurrent_gguf(folder):
+    with patch.object(tiny_pair, "write_target_with_head", return_value=write_recurrent(folder)):
+        return write_qwen(folder)
+
+
+def with_sliding_window(write_drafter=None, **fields):
+    """Return a model whose context is long enough for its ring buffers to wrap around."""
+    return Model(write_sliding_window, write_drafter, contexts=(1100,), **fields)
+
+
+def on_llama_cpp(write_target, tolerance=0.01, **fields):
+    return Model(write_target, engine="llama.cpp", tolerance=tolerance, **fields)
+
+
+def gguf_with_drafter(name, **fields):
+    return on_llama_cpp(lambda folder: tiny.PAIRS[name](folder)[0], **fields)
+
+
+def gguf_with_lookup(architecture):
+    def write_target(folder):
+        with patch.object(tiny_gguf, "WINDOW", 96):
+            return tiny_gguf.write_gguf(folder / "model.gguf", architecture, pre="gpt-2")
+
+    return on_llama_cpp(write_target, uses_prompt_lookup=True)
+
+
+MODELS = {
+    "dense-dspark": Model(write_dense, tiny_pair.write_drafter),
+    "dense-dspark-two_ranks": Model(write_dense, tiny_pair.write_drafter, ranks=2),
+    "window-dspark": with_sliding_window(tiny_pair.write_drafter),
+    "window-dspark-two_ranks": with_sliding_window(tiny_pair.write_drafter, ranks=2),
+    "window-draft_model": with_sliding_window(tiny_pair.write_sibling),
+    "window-lookup": with_sliding_window(uses_prompt_lookup=True),
+    "recurrent-mtp": Model(write_recurrent),
+    "recurrent-draft_model": Model(write_recurrent, tiny_pair.write_sibling),
+    "gguf-qwen-mtp": on_llama_cpp(write_recurrent_gguf),
+    "gguf-glm-mtp": gguf_with_drafter("glm"),
+    "gguf-step-mtp": gguf_with_drafter("step"),
+    # llama.cpp takes GELU from a table of f16 values, which magnifies the last bits of its input.
+    "gguf-gemma-assistant": gguf_with_drafter("gemma", tolerance=0.2, takes_draft_window=False),
+    "gguf-llama-eagle3": gguf_with_drafter("eagle3"),
+    "gguf-llama-dspark": gguf_with_drafter("dspark"),
+    "gguf-olmo2-lookup": gguf_with_lookup("olmo2"),
+    "gguf-lfm2-lookup": gguf_with_lookup("lfm2"),
+    "gguf-mamba-lookup": gguf_with_lookup("mamba"),
+}
