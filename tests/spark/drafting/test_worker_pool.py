@@ -4,12 +4,14 @@ import ctypes
 import mmap
 import random
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from dspark.drafters.draft_window import with_draft_window
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.weights import address_of
+from dspark_spark.engine.step import Step
 from dspark_workers import server
 from tests.rig import build_rig, plain_settings
 
@@ -49,13 +51,34 @@ def resident_pages(cache):
     return sum(byte & 1 for byte in pages.raw)
 
 
-def test_requests_that_outgrow_it_together_all_finish_within_its_memory(served):
-    (whole, large), (pooled, small) = served(None), served(LENGTH)
-    texts = []
-    for rig in (whole, pooled):
-        rig.finish(*(readers := [rig.ask(text) for text in TEXTS]))
-        texts.append([reader.ids for reader in readers])
-    assert texts[0] == texts[1]
+def collect_drafts(rig, prompts):
+    """Answer the prompts at once, and return the drafts of every round by the text that they follow.
+
+    They come with their confidences, which show damage to a context that is too slight to change a token.
+    """
+    drafts = {}
+    decide = Step.decide
+
+    def record_and_decide(step, method):
+        for sequence, proposal in step.batch.decoding:
+            if proposal:
+                drafts[tuple(sequence.tokens)] = (proposal.tokens, proposal.confidences)
+        decide(step, method)
+
+    with patch.object(Step, "decide", record_and_decide):
+        rig.finish(*[rig.ask(prompt, max_tokens=48) for prompt in prompts])
+    return drafts
+
+
+def test_requests_that_outgrow_it_together_get_the_same_drafts_or_none_within_its_memory(served):
+    whole, large = served(None)
+    pooled, small = served(LENGTH)
+    expected = collect_drafts(whole, TEXTS)
+    drafts = collect_drafts(pooled, TEXTS)
+    # After a round without drafts, the next rounds may start at other positions.
+    common_texts = sorted(drafts.keys() & expected.keys())
+    assert len({text[: len(TEXTS[0])] for text in common_texts}) > 1, "no request has taken over freed memory"
+    assert [drafts[text] for text in common_texts] == [expected[text] for text in common_texts]
     assert (whole.wire.worker.counters.failed_steps, pooled.wire.worker.counters.failed_steps > 0) == (0, True)
     assert resident_pages(small) < resident_pages(large) / 2
 
