@@ -154,7 +154,11 @@ def doctor(
     ] = None,
     gpu_memory: Annotated[
         str | None,
-        typer.Option(metavar="SIZE", help="The same with this much VRAM; 'shared' for a Mac or a DGX Spark."),
+        typer.Option(
+            metavar="SIZE",
+            help="The same with this much VRAM. Give 'shared' for unified memory, or for a Mac 'shared:SIZE' with "
+            "Metal's working set, which is about two thirds of its RAM.",
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:

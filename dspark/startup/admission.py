@@ -11,8 +11,12 @@ from dataclasses import replace
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, ModelEngine
+from dspark.models.engines.llama_cpp import offload
+from dspark.models.files.gguf_target import GgufSource
 from dspark.startup.memory_use import Memory
 from dspark.startup.pair import DescribedTarget
+
+MMAP_REMEDY = "--mmap-experts serves it more slowly, by reading its experts from disk as they are needed"
 
 
 def admit(target: DescribedTarget, installed: Memory) -> None:
@@ -22,13 +26,15 @@ def admit(target: DescribedTarget, installed: Memory) -> None:
     capacity_bytes = installed.gpu_bytes if footprint.on_gpu else installed.host_bytes
     if footprint.offload:  # its layers can be divided between RAM and VRAM
         capacity_bytes += sum(gpu.total for gpu in footprint.offload.gpus if not gpu.shares_memory)
-    if footprint.weight_bytes <= capacity_bytes:
+    if footprint.weight_bytes - footprint.pageable_bytes <= capacity_bytes:
         return
 
     device = f"--device {engine.options.device}" if footprint.on_gpu else "memory"
     ranks = f" on {engine.options.ranks} ranks" if engine.options.ranks > 1 else ""
     smaller_files = target.located.files.smaller_ggufs(capacity_bytes) if engine.dtype.startswith(PACKED) else ""
     remedy = _suggest_remedy(engine, capacity_bytes)
+    if could_map_experts(engine, capacity_bytes):
+        remedy += f"; {MMAP_REMEDY}"
     if smaller_files:
         remedy += f"; smaller files there are {smaller_files}"
     raise ModelConfigError(
@@ -36,6 +42,14 @@ def admit(target: DescribedTarget, installed: Memory) -> None:
         f"{footprint.weight_bytes / 1e9:,.1f} GB on the engine {engine.name} ({engine.dtype}), and {device} has "
         f"{capacity_bytes / 1e9:,.1f} GB{ranks}: {remedy}"
     )
+
+
+def could_map_experts(engine: ModelEngine, capacity_bytes: float) -> bool:
+    """Return whether the target is a MoE GGUF whose weights fit into `capacity_bytes` only with --mmap-experts."""
+    if not isinstance(engine.source, GgufSource) or engine.options.mmap_experts or engine.options.ranks > 1:
+        return False
+    expert_bytes = sum(offload.list_expert_bytes(engine))
+    return engine.weight_bytes() - expert_bytes <= capacity_bytes < engine.weight_bytes()
 
 
 def _suggest_remedy(engine: ModelEngine, capacity_bytes: float) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
+from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS, Footprint, Offload, OffloadedPart
 
 GIB = 1 << 30
 MARGIN_BYTES = GIB
@@ -39,7 +39,7 @@ class CacheShape(NamedTuple):
 
 
 class Usage(NamedTuple):
-    """The bytes that one or more models take of one kind of memory."""
+    """The bytes that one or more models take of one kind of memory. Compute buffers count as `kv_bytes`."""
 
     weight_bytes: float
     kv_bytes: float
@@ -55,7 +55,8 @@ def sum_usage(usages: Sequence[Usage]) -> Usage:
 
 def gpu_usage(model: Footprint, shape: CacheShape) -> Usage:
     """Return what the model takes on all its GPUs together."""
-    return _usage(model, _gpu_part(model), shape, _gpu_count(model))
+    usage = _usage(model, _gpu_part(model), shape, _gpu_count(model))
+    return Usage(usage.weight_bytes + _moe_cache_bytes(model), usage.kv_bytes)
 
 
 def host_usage(model: Footprint, shape: CacheShape) -> Usage:
@@ -67,7 +68,22 @@ def host_usage(model: Footprint, shape: CacheShape) -> Usage:
     )
     usage = _usage(model, on_host, shape, device_count=1)
     saved_state_bytes = shape.slots * model.states_per_slot * model.saved_state_bytes
-    return Usage(usage.weight_bytes, usage.kv_bytes + saved_state_bytes)
+    weight_bytes = usage.weight_bytes - pageable_host_bytes(model) + _moe_cache_bytes(model) * (1 - dedicated_share)
+    return Usage(weight_bytes, usage.kv_bytes + saved_state_bytes)
+
+
+def pageable_host_bytes(model: Footprint) -> float:
+    """Return the size of the memory-mapped experts on the host, which `host_usage` leaves out."""
+    return min(model.pageable_bytes, model.offload.host_expert_bytes) if model.offload else model.pageable_bytes
+
+
+def obtainable_host_bytes(model: Footprint, free_bytes: float) -> float:
+    """Return the most RAM that the model can get on a host with `free_bytes`.
+
+    macOS compresses and swaps other programs to give Metal its working set, however little memory is free.
+    """
+    gpus = model.offload.gpus if model.offload else ()
+    return max([free_bytes, *(gpu.free for gpu in gpus if gpu.is_metal)])
 
 
 def cached_tokens(model: Footprint, shape: CacheShape) -> int:
@@ -102,17 +118,16 @@ def _gpu_count(model: Footprint) -> int:
 
 
 def _gpu_part(model: Footprint) -> OffloadedPart:
-    """Return the part of the model that the GPUs hold. Until the planner has placed the layers, all of them count."""
-    offload = model.offload
-    if offload:
-        return offload.parts[-1 if offload.layers is None else offload.layers]
+    """Return the part of the model that the GPUs hold."""
+    if model.offload:
+        return model.offload.gpu_part
     return OffloadedPart(model.weight_bytes, 1) if model.on_gpu else OffloadedPart()
 
 
 def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_count: int) -> Usage:
     bytes_per_token = part.kv_fraction * model.position_bytes
     if part.kv_fraction:
-        bytes_per_token += device_count * model.score_bytes
+        bytes_per_token += device_count * model.score_bytes * model.micro_batch_tokens / DEFAULT_MICRO_BATCH_TOKENS
     # A context that is shorter than the sliding window fills only part of the window's ring buffer.
     ring_share = (
         min(shape.context_tokens, model.max_context, model.ring_positions) / model.ring_positions
@@ -120,4 +135,16 @@ def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_coun
         else 1
     )
     state_bytes = part.kv_fraction * (shape.slots * model.slot_bytes * ring_share + model.spare_bytes)
-    return Usage(part.weight_bytes, state_bytes + cached_tokens(model, shape) * bytes_per_token)
+    buffer_bytes = device_count * _extra_buffer_bytes(model, shape) if part.weight_bytes else 0
+    return Usage(part.weight_bytes, state_bytes + buffer_bytes + cached_tokens(model, shape) * bytes_per_token)
+
+
+def _extra_buffer_bytes(model: Footprint, shape: CacheShape) -> float:
+    """Return the compute buffers that a large micro-batch needs on each device, beyond what the margin covers."""
+    cache_tokens = cached_tokens(model, shape)
+    extra_tokens = max(min(model.micro_batch_tokens, cache_tokens) - DEFAULT_MICRO_BATCH_TOKENS, 0)
+    return extra_tokens * (model.activation_bytes + cache_tokens * model.mask_bytes)
+
+
+def _moe_cache_bytes(model: Footprint) -> int:
+    return model.offload.moe_cache_bytes if model.offload and model.offload.gpu_layers else 0

@@ -1,38 +1,38 @@
 """Plans memory: chooses the GPU layers, the context, the slots and the cache sizes that fit a machine.
 
 The planner is pure arithmetic on footprints. It neither measures a machine nor changes an engine, so it can plan for
-any machine. It keeps the sizes that the user has given, and chooses the others so that all caches can be full at once.
+any machine. It keeps the sizes that the user has given, and chooses the others so that all caches can be full at once
+while a safety margin stays free.
 
-Memory is allocated in this order:
-
-1. Put as many layers as possible on the GPUs, and give one request the longest context that then fits.
-2. Drop an optional drafter if it costs the target GPU layers, or context below `PREFERRED_CONTEXT_TOKENS`.
-3. Add slots for concurrent requests.
-4. Enlarge the KV pool that the slots share.
+1. Try every combination of a context up to 32K tokens, one or two slots, a place for the drafter or none, and a
+   micro-batch size. Give each as many GPU layers as fit, offloading MoE experts to the host before whole layers. Take
+   the combination with the best `Rank`.
+2. If that one misses a goal, rank the same combinations with an 8-bit KV cache too. A context beyond 32K is never
+   worth that.
+3. If nothing fits, take the smallest configuration, and report that it does not fit.
+4. Spend the remaining memory on some GPU layers of a draft model, a longer context, more slots and a larger KV pool.
 5. Give part of the remaining RAM to the prefix cache.
 
-A plan is *tight* if it leaves layers on the host, or a context below `TIGHT_CONTEXT_TOKENS`. The fallbacks follow, and
-each of them allocates again:
+A dropped drafter is replaced by the same drafter on other machines if there are any, or else by prompt lookup. Whether
+other machines hold some of the target's layers is decided earlier, in `spread`.
 
-6. If the plan is tight, quantise the KV cache to 8 bits where that improves it.
-7. If it is still tight, drop an optional drafter in the target's process where that improves it.
-8. Replace a dropped drafter: with the same drafter on other machines if there are any, or else with prompt lookup.
-
-Whether other machines hold some of the target's layers is decided earlier, in `spread`.
+Whatever fits a machine also fits a larger one, so more memory never gives a plan of a lower rank.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from itertools import product
 from typing import NamedTuple, TypeVar
 
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.footprint import Footprint
+from dspark.models.engines.device import RPC
+from dspark.models.engines.footprint import PLANNED, Footprint
 from dspark.startup.capacity import VERIFIER_SLOTS
 from dspark.startup.memory_use import (
     GIB,
@@ -44,6 +44,8 @@ from dspark.startup.memory_use import (
     gpu_overhead_bytes,
     gpu_usage,
     host_usage,
+    obtainable_host_bytes,
+    pageable_host_bytes,
     sum_usage,
     usable_vram_bytes,
 )
@@ -51,23 +53,48 @@ from dspark.startup.request import AUTO, MemoryRequest, given_or
 
 MIN_CONTEXT_TOKENS = 2048
 """The shortest context that the planner chooses, even where it does not fit."""
-TIGHT_CONTEXT_TOKENS = 16_384
-"""The context below which an 8-bit KV cache is a smaller loss than the missing tokens."""
+ESSENTIAL_CONTEXT_TOKENS = 16_384
+"""The context that a coding agent needs to work at all. It comes before everything else."""
 PREFERRED_CONTEXT_TOKENS = 32_768
 """The context that reasoning models need. Up to here the KV cache may use its hard limit, and later the soft one."""
+ESSENTIAL_SAVED_STATES = 2
+"""The states without which a recurrent or sliding-window model recomputes a chat whose last answer was edited."""
+SAVED_STATES_PER_SLOT = 4
+"""The recurrent states that a chat saves: after its system prompt, its last question, its prompt and its answer."""
+SAVED_KV_OVERHEAD = 1.05
+"""The size of a prefix in the RAM tier, with its headers, relative to its size in the KV cache."""
 SLOT_GROWTH_TOLERANCE = 0.1
 """The share by which further slots may grow the KV cache past its soft limit."""
 MAX_PREFIX_CACHE_GIB = 8.0
 """The most RAM that the prefix cache gets by default."""
-SAVED_STATES_PER_SLOT = 4
-"""The recurrent states that a chat saves: after its system prompt, its last question, its prompt and its answer."""
 
-Candidate = TypeVar("Candidate")
+Option = TypeVar("Option")
+
+
+class Rank(NamedTuple):
+    """The planner's goals, the most important first. Ranks compare as tuples, and greater is better."""
+
+    essential_context_tokens: int
+    saved_states: int
+    gpu_layers: int
+    """The layers whose dense weights and KV cache are on a GPU, wherever their experts are."""
+    has_second_slot: bool
+    survives_side_request: bool
+    """Whether a chat stays cached while another request runs: in its own slot, or else in the RAM tier."""
+    has_target_specific_drafter: bool
+    preferred_context_tokens: int
+    has_all_experts_on_gpu: bool
+    has_unquantised_kv_cache: bool
+    has_drafter: bool
+    has_drafter_on_gpu: bool
+    micro_batch_tokens: int
+    """Each pass over a prompt uploads the host's experts to the GPU, so there fewer and larger passes are faster."""
+    gpu_expert_bytes: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrafterCost:
-    """The memory that drafting takes on the target's machine, and when the planner may save it."""
+    """The memory that drafting takes on the target's machine, and whether the planner may save it."""
 
     workers: Sequence[Footprint] = ()
     """One equal footprint for each local worker."""
@@ -76,10 +103,11 @@ class DrafterCost:
     max_tap_tokens: int | None = None
     """The most tokens of a slot whose taps are kept, or None if the drafter reads the whole context."""
     is_optional: bool = False
-    """Whether dspark chose the drafter. One that the user named is never dropped."""
-    is_large: bool = False
-    """Whether it has enough weights of its own to compete with the target (step 2)."""
-    is_in_process: bool = False
+    """Whether it may be dropped. One that the user named never is."""
+    is_target_specific: bool = False
+    """Whether it was trained for this target, like an MTP head. A generic draft model gains less, and ranks lower."""
+    is_in_target_file: bool = False
+    """Whether llama.cpp loads it as part of the target, so that it stays on the host if the whole target does."""
     has_remote_workers: bool = False
 
 
@@ -116,19 +144,21 @@ class Context:
 
 
 class GpuLayers(NamedTuple):
-    """The division of a model's layers between GPUs and host. `is_planned` is False if the user gave the number."""
+    """The division of a model between GPUs and host. `is_planned` is False if the user gave the number of layers."""
 
     offloaded: int
     total: int
     device_names: str
     is_planned: bool
+    cpu_moe_layers: int
+    """The number of first layers whose MoE experts stay on the host."""
+    micro_batch_tokens: int
 
-
-class Quality(NamedTuple):
-    """The two things that fallbacks try to improve, the more important first. Greater is better."""
-
-    has_all_gpu_layers: bool
-    useful_context_tokens: int
+    def __str__(self) -> str:
+        layers = f"{self.offloaded} of {self.total} layers are on {self.device_names}"
+        if self.offloaded and self.cpu_moe_layers:
+            return f"{layers}, and the experts of {self.cpu_moe_layers} stay in RAM"
+        return layers
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,13 +170,17 @@ class Plan:
     kv_pool_tokens: int
     """The most tokens that all slots hold together."""
     prefix_cache_gib: float
+    needed_prefix_cache_gib: float
+    """The smallest prefix cache with which a chat stays cached across a side request, such as one for its title."""
     peak_usage: Memory
-    """The memory of the weights and of full KV caches, without the prefix cache."""
+    """The memory of the weights and of full KV caches, without the prefix cache and memory-mapped experts."""
+    fits: bool
+    """Whether all of that leaves the safety margins free."""
     gpu_layers: GpuLayers | None
     """The target's layers, or None if its engine cannot divide them."""
     draft_gpu_layers: GpuLayers | None
-    has_int8_kv_cache: bool = False
-    drafter_fallback: DrafterFallback | None = None
+    has_int8_kv_cache: bool
+    drafter_fallback: DrafterFallback | None
     """What replaces the local drafter, or None if it stays."""
 
     @property
@@ -155,24 +189,16 @@ class Plan:
         return self.kv_pool_tokens < self.slots * self.context.tokens
 
     @property
-    def quality(self) -> Quality:
-        layers = self.gpu_layers
-        lacks_layers = layers is not None and layers.is_planned and layers.offloaded < layers.total
-        return Quality(not lacks_layers, min(self.context.tokens, PREFERRED_CONTEXT_TOKENS))
-
-    @property
-    def is_tight(self) -> bool:
-        is_short = self.context.limited_by is ContextLimit.MEMORY and self.context.tokens < TIGHT_CONTEXT_TOKENS
-        return is_short or not self.quality.has_all_gpu_layers
+    def keeps_chat_cached(self) -> bool:
+        return self.prefix_cache_gib >= self.needed_prefix_cache_gib
 
     def __str__(self) -> str:
         requests = f"up to {self.slots} requests at once" if self.slots > 1 else "1 request at a time"
         if self.slots > 1 and self.is_pool_shared:
             requests += f", which share a KV cache of {self.kv_pool_tokens:,} tokens"
         parts = [str(self.context), requests]
-        layers = self.gpu_layers
-        if layers:
-            parts.append(f"{layers.offloaded} of {layers.total} layers are on {layers.device_names}")
+        if self.gpu_layers:
+            parts.append(str(self.gpu_layers))
         if self.has_int8_kv_cache:
             parts.append("the KV cache has 8 bits to save memory (--kv-cache-dtype f16 keeps 16)")
         if self.prefix_cache_gib:
@@ -192,36 +218,57 @@ def make_plan(
     `find_int8_target` returns the target's footprint with an 8-bit KV cache, or None if it cannot have one. It opens
     the model again, so it is called only when needed.
     """
-    # Steps 1 to 5.
-    plan = _allocate(target, free, request, drafter)
+    _check_request(target, free, request)
+    longest = _longest_context(target.max_context, request)
+    lengths = _context_lengths_up_to(longest.tokens) if request.max_context is AUTO else [longest.tokens]
+    ranked_lengths = [tokens for tokens in lengths if tokens <= PREFERRED_CONTEXT_TOKENS] or lengths
+    smallest_shape = CacheShape(given_or(request.slots, 1), lengths[0], lengths[0])
+    requested = _Layout(target, drafter, smallest_shape, free, request)
 
-    # Step 6: quantise the KV cache.
-    has_int8_kv_cache = False
-    int8_target = find_int8_target() if plan.is_tight and request.allows_int8_kv_cache else None
+    # Step 1: rank all combinations.
+    candidates = _fitting_combinations(requested, ranked_lengths)
+
+    # Step 2: rank them with an 8-bit KV cache too.
+    misses_goal = not any(_meets_main_goals(layout, requested, ranked_lengths[-1]) for layout in candidates)
+    may_quantise = request.allows_int8_kv_cache and ranked_lengths[-1] <= PREFERRED_CONTEXT_TOKENS
+    int8_target = find_int8_target() if misses_goal and may_quantise else None
     if int8_target is not None:
-        int8_plan = _allocate(int8_target, free, request, drafter)
-        if int8_plan.quality > plan.quality:
-            plan = int8_plan
-            target = int8_target
-            has_int8_kv_cache = True
+        quantised = replace(requested, target=int8_target, has_int8_kv_cache=True)
+        candidates += _fitting_combinations(quantised, ranked_lengths)
 
-    # Step 7: drop a drafter in the target's process. An MTP head shares the target's matrices, so step 2 kept it.
-    if plan.is_tight and drafter.is_optional and drafter.is_in_process:
-        target_only = _allocate(target, free, request, NO_DRAFTER)
-        if target_only.quality > plan.quality:
-            plan = replace(target_only, drafter_fallback=choose_drafter_fallback(drafter.has_remote_workers))
+    # Step 3: if nothing fits, take the smallest configuration.
+    layout = max(candidates, key=_rank) if candidates else _last_resort(requested)
 
-    # Step 8: replace a dropped drafter. Prompt lookup takes no memory, but a remote drafter's taps are kept here.
-    if plan.drafter_fallback is DrafterFallback.REMOTE_ONLY:
-        taps_only = replace(drafter, workers=(), is_optional=False)
-        remote_plan = make_plan(target, free, request, taps_only, find_int8_target)
-        plan = replace(remote_plan, drafter_fallback=DrafterFallback.REMOTE_ONLY)
+    # Step 4: spend the remaining memory.
+    layout = _add_draft_layers(layout, drafter)
+    layout = _lengthen_context(layout, lengths)
+    layout = _add_slots(layout)
+    layout = _enlarge_pool(layout)
+    _check_zero_filled_caches(layout)
 
-    return replace(plan, has_int8_kv_cache=has_int8_kv_cache or plan.has_int8_kv_cache)
+    # Step 5: the prefix cache.
+    prefix_cache_gib = given_or(request.prefix_cache_gib, _default_prefix_cache_gib(layout))
+
+    tokens = layout.shape.context_tokens
+    workers = layout.drafter.workers
+    is_drafter_dropped = bool(drafter.workers) and not workers
+    return Plan(
+        context=longest if tokens == longest.tokens else Context(tokens, target.max_context, ContextLimit.MEMORY),
+        slots=layout.shape.slots,
+        kv_pool_tokens=layout.shape.pool_tokens,
+        prefix_cache_gib=prefix_cache_gib,
+        needed_prefix_cache_gib=layout.chat_cache_gib(),
+        peak_usage=Memory(layout.usage(_Device.HOST).total_bytes, layout.usage(_Device.GPU).total_bytes),
+        fits=bool(candidates),
+        gpu_layers=_describe_layers(target, layout.target),
+        draft_gpu_layers=_describe_layers(drafter.workers[0], workers[0]) if workers else None,
+        has_int8_kv_cache=layout.has_int8_kv_cache,
+        drafter_fallback=choose_drafter_fallback(drafter.has_remote_workers) if is_drafter_dropped else None,
+    )
 
 
 def choose_drafter_fallback(has_remote_workers: bool) -> DrafterFallback:
-    """Return what drafts in place of a dropped drafter (step 8).
+    """Return what drafts in place of a dropped drafter.
 
     Compute buffers are only estimated, so a drafter that fits the plan can still fail to load. The loader then
     follows the same rule.
@@ -237,48 +284,6 @@ def check_context(requested_tokens: int, model_max_tokens: int) -> None:
         )
 
 
-def _allocate(target: Footprint, free: Memory, request: MemoryRequest, drafter: DrafterCost) -> Plan:
-    """Run steps 1 to 5."""
-    if request.max_context is not AUTO:
-        check_context(request.max_context, target.max_context)
-    reserved_gib = given_or(request.prefix_cache_gib, 0.0)
-    if reserved_gib:
-        _check_prefix_cache_size(target, free.host_bytes, reserved_gib)
-    available = Memory(free.host_bytes - reserved_gib * GIB, free.gpu_bytes)
-
-    # Step 1: GPU layers, and the context of one request.
-    layout, context, shape = _fit_layers_and_context(_Layout(target, drafter, available, request))
-    gpu_layers = _describe_layers(target, layout.target)
-
-    # Step 2: drop an optional drafter that takes too much from the target.
-    if drafter.workers and drafter.is_optional and drafter.is_large:
-        target_only = _allocate(target, free, request, NO_DRAFTER)
-        loses_context = context.tokens < target_only.quality.useful_context_tokens
-        loses_layers = gpu_layers and target_only.gpu_layers and gpu_layers.offloaded < target_only.gpu_layers.offloaded
-        if loses_context or loses_layers or not layout.fits_drafter(shape):
-            return replace(target_only, drafter_fallback=choose_drafter_fallback(drafter.has_remote_workers))
-
-    # Step 3: slots.
-    shape = _add_slots(layout, shape)
-
-    # Step 4: the KV pool.
-    shape = _enlarge_pool(layout, shape)
-    _check_zero_filled_caches(layout.models, free.host_bytes, shape)
-
-    # Step 5: the prefix cache.
-    prefix_cache_gib = _size_prefix_cache(layout, shape) if request.prefix_cache_gib is AUTO else reserved_gib
-
-    return Plan(
-        context=context,
-        slots=shape.slots,
-        kv_pool_tokens=shape.pool_tokens,
-        prefix_cache_gib=prefix_cache_gib,
-        peak_usage=Memory(layout.usage(shape, _Device.HOST).total_bytes, layout.usage(shape, _Device.GPU).total_bytes),
-        gpu_layers=gpu_layers,
-        draft_gpu_layers=_describe_layers(drafter.workers[0], layout.drafter.workers[0]) if drafter.workers else None,
-    )
-
-
 class _Device(Enum):
     """The two kinds of memory. All GPUs count as one."""
 
@@ -287,7 +292,10 @@ class _Device(Enum):
 
 
 class _KvBudget(NamedTuple):
-    """The limits for all KV caches on one device. The soft limit leaves memory to activations and other programs."""
+    """The limits for all KV caches on one device, which are negative if the weights alone exceed it.
+
+    The hard limit leaves only the safety margin. The soft limit also leaves memory to other programs.
+    """
 
     soft_bytes: float
     hard_bytes: float
@@ -295,99 +303,237 @@ class _KvBudget(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Layout:
-    """The target and its local drafters on one machine. It answers whether a KV cache of some shape fits there."""
+    """One configuration of the target, its local drafters and their caches. It answers whether it fits a machine."""
 
     target: Footprint
     drafter: DrafterCost
+    shape: CacheShape
     free: Memory
     request: MemoryRequest
+    has_int8_kv_cache: bool = False
+    reserved_cache_gib: float = 0
+    """The RAM that is set aside for the prefix cache, where the user has not given its size."""
 
     @property
     def models(self) -> list[Footprint]:
-        return [*self.drafter.workers, self.target]
+        workers = self.drafter.workers
+        if self.drafter.is_in_target_file and self.target.offload and self.target.offload.layers == 0:
+            workers = [worker.with_gpu_layers(0) for worker in workers]
+        return [*workers, self.target]
 
-    def usage(self, shape: CacheShape, device: _Device) -> Usage:
+    def with_context(self, tokens: int) -> _Layout:
+        return replace(self, shape=CacheShape(self.shape.slots, tokens, tokens))
+
+    def usage(self, device: _Device) -> Usage:
         """Return what all models take of the device. Taps count as KV cache on the host."""
-        padded = shape._replace(slots=shape.slots + self.request.padding_slots)
+        padded = self.shape._replace(slots=self.shape.slots + self.request.padding_slots)
         if device is _Device.GPU:
             return sum_usage([gpu_usage(model, padded) for model in self.models])
-        tap_context_tokens = min(shape.context_tokens, self.drafter.max_tap_tokens or shape.context_tokens)
+        tap_context_tokens = min(padded.context_tokens, self.drafter.max_tap_tokens or padded.context_tokens)
         tap_tokens = cached_tokens(self.target, padded._replace(context_tokens=tap_context_tokens))
         taps = Usage(weight_bytes=0, kv_bytes=tap_tokens * self.drafter.tap_bytes_per_token)
-        return sum_usage([taps, *(host_usage(model, padded) for model in self.models)])
+        models = [replace(model, on_gpu=False) for model in self.models] if self.free.is_unified else self.models
+        return sum_usage([taps, *(host_usage(model, padded) for model in models)])
 
-    def kv_budget(self, shape: CacheShape, device: _Device) -> _KvBudget:
-        """Return how much of the device the KV caches may take beside the weights."""
-        weight_bytes = self.usage(shape, device).weight_bytes
+    def kv_budget(self, device: _Device, weight_bytes: float) -> _KvBudget:
+        """Return how much of the device the KV caches may take beside its weights and the prefix cache."""
         if device is _Device.HOST:
-            left_bytes = max(self.free.host_bytes - weight_bytes, 0)
+            taken_bytes = weight_bytes + given_or(self.request.prefix_cache_gib, 0) * GIB
+            left_bytes = obtainable_host_bytes(self.target, self.free.host_bytes) - taken_bytes
+            hard_bytes = _after_margin(left_bytes, MARGIN_BYTES) - self.reserved_cache_gib * GIB
             # A preallocated KV cache takes all its RAM at once, from a host that has other uses for it.
             is_preallocated = not (self.target.on_gpu or self.target.cache_grows)
-            soft_bytes = left_bytes / 4 if is_preallocated else left_bytes / 2
-            return _KvBudget(soft_bytes, max(left_bytes / 2, left_bytes - MARGIN_BYTES))
+            idle_bytes = max(self.idle_host_bytes() - taken_bytes, 0)
+            soft_bytes = idle_bytes / 4 if is_preallocated else idle_bytes / 2
+            return _KvBudget(min(soft_bytes, hard_bytes), hard_bytes)
 
         # The limits below already leave one process's overhead free, so the largest is not counted here.
-        overheads = sorted(gpu_overhead_bytes(model) for model in self.models)
-        used_bytes = weight_bytes + sum(overheads[:-1])
-        offload = next((model.offload for model in reversed(self.models) if model.offload), None)
+        models = self.models
+        overheads = sorted(gpu_overhead_bytes(model) for model in models)
+        taken_bytes = weight_bytes + sum(overheads[:-1])
+        offload = next((model.offload for model in reversed(models) if model.offload), None)
         if offload and not self.target.on_gpu:
-            left_bytes = max(usable_vram_bytes(offload) - used_bytes, 0)
+            left_bytes = usable_vram_bytes(offload) - taken_bytes
             return _KvBudget(left_bytes, left_bytes)
-        left_bytes = max(self.free.gpu_bytes - used_bytes, 0)
-        return _KvBudget(left_bytes / 2, max(left_bytes / 2, left_bytes - 2 * MARGIN_BYTES))
+        left_bytes = self.free.gpu_bytes - taken_bytes
+        return _KvBudget(left_bytes / 2, _after_margin(left_bytes, 2 * MARGIN_BYTES))
 
-    def fits_context(self, shape: CacheShape) -> bool:
-        """Return whether this context fits, before any slots are added."""
+    def idle_host_bytes(self) -> float:
+        """Return the RAM that can be taken without displacing other programs or memory-mapped experts."""
+        return self.free.host_bytes - pageable_host_bytes(self.target)
+
+    def fits_on(self, device: _Device) -> bool:
+        """Return whether the device holds its part, before step 4 adds slots."""
+        usage = self.usage(device)
+        budget = self.kv_budget(device, usage.weight_bytes)
+        requested_shape = self.shape._replace(slots=given_or(self.request.slots, 1))
+        is_modest = cached_tokens(self.target, requested_shape) <= PREFERRED_CONTEXT_TOKENS
+        # A context that cannot be any shorter may use the hard limit too.
+        is_shortest = self.request.max_context is not AUTO or self.shape.context_tokens <= MIN_CONTEXT_TOKENS
+        return usage.kv_bytes <= (budget.hard_bytes if is_modest or is_shortest else budget.soft_bytes)
+
+    def fits(self) -> bool:
         # With a sliding window only the rotary tables grow with the context. They may take 1 % of the memory.
         free_bytes = self.free.gpu_bytes if self.target.on_gpu else self.free.host_bytes
-        if shape.context_tokens * self.target.table_bytes > free_bytes / 100:
+        if self.shape.context_tokens * self.target.table_bytes > free_bytes / 100:
             return False
-        may_use_hard_limit = cached_tokens(self.target, shape) <= PREFERRED_CONTEXT_TOKENS
-        for device in _Device:
-            budget = self.kv_budget(shape, device)
-            limit_bytes = budget.hard_bytes if may_use_hard_limit else budget.soft_bytes
-            if self.usage(shape, device).kv_bytes > limit_bytes:
-                return False
-        return True
+        return self.fits_on(_Device.HOST) and self.fits_on(_Device.GPU)
 
-    def fits_growth(self, current: CacheShape, larger: CacheShape, tolerance: float) -> bool:
+    def can_grow_to(self, larger: CacheShape, tolerance: float) -> bool:
         """Return whether the larger shape fits. Growth by a share up to `tolerance` may exceed the soft limit."""
+        grown = replace(self, shape=larger)
         for device in _Device:
-            budget = self.kv_budget(current, device)
-            current_bytes = self.usage(current, device).kv_bytes
-            tolerated_bytes = min(budget.hard_bytes, (1 + tolerance) * current_bytes)
-            if self.usage(larger, device).kv_bytes > max(current_bytes, budget.soft_bytes, tolerated_bytes):
+            current = self.usage(device)
+            budget = self.kv_budget(device, current.weight_bytes)
+            tolerated_bytes = min(budget.hard_bytes, (1 + tolerance) * current.kv_bytes)
+            if grown.usage(device).kv_bytes > max(current.kv_bytes, budget.soft_bytes, tolerated_bytes):
                 return False
         return True
 
-    def fits_drafter(self, shape: CacheShape) -> bool:
-        """Return whether the drafter's device holds all weights and KV caches that are placed on it."""
-        if self.target.cache_grows:  # it takes memory only as it fills, so it is enough that a short context fits
-            tokens = min(MIN_CONTEXT_TOKENS, shape.context_tokens)
-            shape = CacheShape(shape.slots, tokens, tokens)
-        device = _Device.GPU if self.drafter.workers[0].on_gpu else _Device.HOST
-        budget_bytes = self.kv_budget(shape, device).hard_bytes
-        return budget_bytes > 0 and self.usage(shape, device).kv_bytes <= budget_bytes
+    def states_gib(self, count: int) -> float:
+        """Return the size of a prefix cache that holds this many saved states."""
+        return _round_up_to_gib(count * self.target.saved_state_bytes)
+
+    def chat_cache_gib(self) -> float:
+        """Return the size of a prefix cache with which a chat of up to 32K tokens survives a side request."""
+        needed_bytes: float = ESSENTIAL_SAVED_STATES * self.target.saved_state_bytes
+        if self.shape.slots == 1:  # the side request takes the chat's slot
+            tokens = min(self.shape.context_tokens, PREFERRED_CONTEXT_TOKENS)
+            needed_bytes += SAVED_KV_OVERHEAD * tokens * (self.target.position_bytes + self.drafter.tap_bytes_per_token)
+        return _round_up_to_gib(needed_bytes)
 
 
-def _fit_layers_and_context(unplaced: _Layout) -> tuple[_Layout, Context, CacheShape]:
-    """Place the layers, and choose the longest context that fits beside them (step 1)."""
-    request = unplaced.request
-    longest = _longest_context(unplaced.target.max_context, request)
-    lengths = _context_lengths_up_to(longest.tokens) if request.max_context is AUTO else [longest.tokens]
-    shapes = [CacheShape(given_or(request.slots, 1), tokens, tokens) for tokens in lengths]
-    shortest = shapes[0]
-    preferred = _largest(shapes, lambda shape: shape.context_tokens <= PREFERRED_CONTEXT_TOKENS)
+def _rank(layout: _Layout) -> Rank:
+    offload = layout.target.offload
+    workers = layout.drafter.workers
+    draft_offload = workers[0].offload if workers else None
+    # Where the user has sized the prefix cache, the planner gives nothing up for its sake.
+    cache_gib = layout.reserved_cache_gib if layout.request.prefix_cache_gib is AUTO else math.inf
+    return Rank(
+        essential_context_tokens=min(layout.shape.context_tokens, ESSENTIAL_CONTEXT_TOKENS),
+        saved_states=_largest(range(ESSENTIAL_SAVED_STATES + 1), lambda count: layout.states_gib(count) <= cache_gib),
+        gpu_layers=offload.gpu_layers if offload else 0,
+        has_second_slot=layout.shape.slots > 1,
+        survives_side_request=layout.chat_cache_gib() <= cache_gib,
+        has_target_specific_drafter=bool(workers) and layout.drafter.is_target_specific,
+        preferred_context_tokens=layout.shape.context_tokens,
+        has_all_experts_on_gpu=offload is None or offload.host_expert_bytes == 0,
+        has_unquantised_kv_cache=not layout.has_int8_kv_cache,
+        has_drafter=bool(workers),
+        has_drafter_on_gpu=draft_offload is not None and draft_offload.gpu_layers > 0,
+        micro_batch_tokens=layout.target.micro_batch_tokens,
+        gpu_expert_bytes=offload.gpu_expert_bytes if offload else 0,
+    )
 
-    layout = _place_layers(unplaced, shortest, preferred)
-    chosen = _largest(shapes, layout.fits_context)
-    if chosen.context_tokens < preferred.context_tokens:
-        # If the host's RAM is what limits the context, the VRAM that was set aside for it can hold more layers.
-        layout = _place_layers(unplaced, shortest, chosen)
 
-    if chosen.context_tokens == longest.tokens:
-        return layout, longest, chosen
-    return layout, Context(chosen.context_tokens, longest.model_max_tokens, ContextLimit.MEMORY), chosen
+def _meets_main_goals(layout: _Layout, requested: _Layout, preferred_tokens: int) -> bool:
+    """Return whether the layout reaches every goal that ranks above an unquantised KV cache."""
+    ideal_shape = CacheShape(given_or(requested.request.slots, 2), preferred_tokens, preferred_tokens)
+    ideal = replace(requested, shape=ideal_shape, reserved_cache_gib=math.inf)
+    return _rank(layout) > _rank(replace(ideal, has_int8_kv_cache=True))
+
+
+def _fitting_combinations(requested: _Layout, lengths: Sequence[int]) -> list[_Layout]:
+    """Return the combinations that fit, except those whose short context rules them out (step 1)."""
+    request = requested.request
+    slot_counts = [1, 2] if request.slots is AUTO else [request.slots]
+    drafters = list(_drafter_choices(requested.drafter))
+    placements_by_batch = [_placements(target, request) for target in _micro_batch_choices(requested.target)]
+
+    fitting: list[_Layout] = []
+    for tokens in reversed(lengths):
+        for slots, drafter, placements in product(slot_counts, drafters, placements_by_batch):
+            layout = replace(requested, drafter=drafter, shape=CacheShape(slots, tokens, tokens))
+            layout = _fill_gpus(layout, placements)
+            has_larger_batch = layout.target.micro_batch_tokens > requested.target.micro_batch_tokens
+            if layout.fits() and (_uploads_experts(layout.target) or not has_larger_batch):
+                fitting.append(_reserve_prefix_cache(layout))
+        if fitting and tokens <= ESSENTIAL_CONTEXT_TOKENS:
+            break
+    return fitting
+
+
+def _drafter_choices(drafter: DrafterCost) -> Iterator[DrafterCost]:
+    """Yield the drafter on the GPU, on the host and dropped, as far as the planner may choose."""
+    offload = drafter.workers[0].offload if drafter.workers else None
+    if offload and offload.layers is PLANNED:
+        yield _with_draft_layers(drafter, offload.total_layers)
+        yield _with_draft_layers(drafter, 0)
+    else:
+        yield drafter
+    if drafter.workers and drafter.is_optional:
+        # Prompt lookup takes no memory, but a remote drafter's taps are kept here.
+        yield replace(drafter, workers=()) if drafter.has_remote_workers else NO_DRAFTER
+
+
+def _with_draft_layers(drafter: DrafterCost, layers: int) -> DrafterCost:
+    return replace(drafter, workers=[worker.with_gpu_layers(layers) for worker in drafter.workers])
+
+
+def _micro_batch_choices(target: Footprint) -> Iterator[Footprint]:
+    yield target
+    if target.offload and target.offload.moe_micro_batch_tokens > target.micro_batch_tokens:
+        yield replace(target, micro_batch_tokens=target.offload.moe_micro_batch_tokens)
+
+
+def _uploads_experts(target: Footprint) -> bool:
+    offload = target.offload
+    return offload is not None and offload.gpu_layers > 0 and offload.host_expert_bytes > 0
+
+
+def _placements(model: Footprint, request: MemoryRequest) -> list[Footprint]:
+    """Return the ways to divide the model between host and GPUs, by ascending use of VRAM.
+
+    A token reads all of a layer's dense weights and KV cache, but only a few of its experts. So the GPU first gets all
+    layers without their experts, and then the experts, from the last layer down.
+    """
+    offload = model.offload
+    if offload is None or offload.layers is not PLANNED:
+        return [model]
+    if not request.allows_host_layers:
+        return [model.with_gpu_layers(offload.total_layers)]
+    layer_counts = range(offload.total_layers + 1)
+    # Several GPUs share the layers by their number, so the last would get all those with experts. And on an RPC
+    # server, each layer whose experts are here would add a round trip to every pass.
+    has_one_local_gpu = len(offload.gpus) == 1 and offload.gpus[0].backend != RPC
+    if not (request.allows_host_experts and has_one_local_gpu):
+        return [model.with_gpu_layers(layers) for layers in layer_counts]
+
+    moe_layers = len(offload.expert_bytes)
+    placed = [replace(offload, layers=layers, cpu_moe_layers=moe_layers) for layers in layer_counts]
+    if not (model.pageable_bytes and offload.gpus[0].shares_memory):  # there they would only shrink the page cache
+        placed += [replace(placed[-1], cpu_moe_layers=layers) for layers in reversed(range(moe_layers))]
+    return [replace(model, offload=one) for one in placed]
+
+
+def _fill_gpus(layout: _Layout, placements: Sequence[Footprint]) -> _Layout:
+    target = _largest(placements, lambda placed: replace(layout, target=placed).fits_on(_Device.GPU))
+    return replace(layout, target=target)
+
+
+def _reserve_prefix_cache(layout: _Layout) -> _Layout:
+    """Set aside as much of the RAM that keeps a chat cached as fits, unless the user has sized the prefix cache."""
+    if layout.request.prefix_cache_gib is not AUTO:
+        return layout
+    sizes_gib = [layout.states_gib(count) for count in range(ESSENTIAL_SAVED_STATES + 1)]
+    if layout.request.kv_cache_tokens is AUTO and layout.chat_cache_gib() <= MAX_PREFIX_CACHE_GIB:
+        sizes_gib.append(layout.chat_cache_gib())
+    reserving = [replace(layout, reserved_cache_gib=gib) for gib in sizes_gib]
+    return _largest(reserving, lambda one: one.fits_on(_Device.HOST))
+
+
+def _last_resort(requested: _Layout) -> _Layout:
+    """Return the smallest configuration, for a machine on which nothing fits (step 3).
+
+    It may still work, since the system can evict memory-mapped weights, and some KV caches take memory only as they
+    fill. With such a cache the drafter stays if it fits beside a short context.
+    """
+    placements = _placements(requested.target, requested.request)
+    drafters = _drafter_choices(requested.drafter)
+    layouts = [_fill_gpus(replace(requested, drafter=drafter), placements) for drafter in drafters]
+    if requested.target.cache_grows:
+        return next((layout for layout in layouts if layout.with_context(MIN_CONTEXT_TOKENS).fits()), layouts[-1])
+    return layouts[-1]
 
 
 def _longest_context(model_max_tokens: int, request: MemoryRequest) -> Context:
@@ -408,108 +554,119 @@ def _context_lengths_up_to(max_tokens: int) -> list[int]:
     return [*(tokens for tokens in round_lengths if MIN_CONTEXT_TOKENS <= tokens < max_tokens), max_tokens]
 
 
-def _place_layers(layout: _Layout, shortest: CacheShape, preferred: CacheShape) -> _Layout:
-    """Choose the GPU layers of the target, and then those of the drafters in the VRAM that is left.
+def _add_draft_layers(layout: _Layout, requested: DrafterCost) -> _Layout:
+    """Give the remaining VRAM to a drafter that did not fit there whole (step 4)."""
+    if not layout.drafter.workers:
+        return layout
+    placed = _describe_layers(requested.workers[0], layout.drafter.workers[0])
+    if placed is None or not placed.is_planned:
+        return layout
+    layer_counts = range(placed.offloaded, placed.total + 1)
+    layouts = [replace(layout, drafter=_with_draft_layers(requested, layers)) for layers in layer_counts]
+    return _largest(layouts, lambda one: one.fits_on(_Device.GPU))
 
-    Having all layers on the GPUs is worth even the `shortest` context. If some must stay on the host in any case, the
-    others leave VRAM for the `preferred` one.
+
+def _lengthen_context(layout: _Layout, lengths: Sequence[int]) -> _Layout:
+    """Grow a context that has reached `PREFERRED_CONTEXT_TOKENS` as far as fits (step 4)."""
+    current_tokens = layout.shape.context_tokens
+    if current_tokens < PREFERRED_CONTEXT_TOKENS:
+        return layout
+    return _largest([layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], _Layout.fits)
+
+
+def _add_slots(layout: _Layout) -> _Layout:
+    """Add as many slots as fit, unless the user has given their number (step 4)."""
+    if layout.request.slots is not AUTO:
+        return layout
+    shapes = [layout.shape._replace(slots=slots) for slots in range(layout.shape.slots, VERIFIER_SLOTS + 1)]
+    return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, SLOT_GROWTH_TOLERANCE)))
+
+
+def _enlarge_pool(layout: _Layout) -> _Layout:
+    """Grow the KV pool from one context towards a full context for every slot (step 4)."""
+    shape = layout.shape
+    requested_tokens = layout.request.kv_cache_tokens
+    all_slots_tokens = shape.slots * shape.context_tokens
+    max_tokens = min(all_slots_tokens, given_or(requested_tokens, all_slots_tokens))
+    if not layout.target.has_kv_pool:  # every slot has its own memory, which is counted already
+        return replace(layout, shape=shape._replace(pool_tokens=max_tokens))
+    step_tokens = max(1024, max_tokens // 1024)
+    sizes = [*range(shape.context_tokens, max_tokens, step_tokens), max_tokens]
+    shapes = [shape._replace(pool_tokens=tokens) for tokens in sizes]
+    tolerance = 0 if requested_tokens is AUTO else math.inf  # a requested size may use the hard limit
+    return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, tolerance)))
+
+
+def _default_prefix_cache_gib(layout: _Layout) -> float:
+    """Return the default size of the prefix cache's RAM tier (step 5).
+
+    It gets a quarter of the remaining RAM, or none if the user has bounded the KV cache. A recurrent model has few
+    cache hits without saved states, so those get what they need in either case, up to half of the remaining RAM. It
+    keeps what was reserved for it, and never uses the safety margin.
     """
-    workers = layout.drafter.workers
-    placed_workers = [worker for worker in workers if not worker.offload or worker.offload.layers is not None]
-    target = _offload_most_layers(layout.target, shortest, neighbours=placed_workers)
-    if target.offload and target.offload.layers != len(target.offload.parts) - 1:
-        target = _offload_most_layers(layout.target, preferred, neighbours=placed_workers)
-    if workers:
-        worker = _offload_most_layers(workers[0], preferred, neighbours=[target], replicas=len(workers))
-        workers = [worker] * len(workers)
-    return replace(layout, target=target, drafter=replace(layout.drafter, workers=workers))
+    usage = layout.usage(_Device.HOST)
+    left_bytes = max(layout.idle_host_bytes() - usage.total_bytes, 0)
+    state_bytes = min(SAVED_STATES_PER_SLOT * layout.shape.slots * layout.target.saved_state_bytes, left_bytes / 2)
+    kv_bytes = left_bytes / 4 if layout.request.kv_cache_tokens is AUTO else 0
+    wanted_gib = max(math.ceil(state_bytes / GIB * 10), math.floor(kv_bytes / GIB * 10)) / 10
 
-
-def _offload_most_layers(
-    model: Footprint, shape: CacheShape, neighbours: Sequence[Footprint], replicas: int = 1
-) -> Footprint:
-    """Return the model with as many GPU layers as fit beside its `neighbours`, unless the user has given the number."""
-    offload = model.offload
-    if offload is None or offload.layers is not None:
-        return model
-
-    def vram_bytes(models: Sequence[Footprint]) -> float:
-        return sum(gpu_usage(one, shape).total_bytes + gpu_overhead_bytes(one) for one in models)
-
-    # `vram_bytes` counts each process's overhead, so the margins are added back.
-    budget_bytes = usable_vram_bytes(offload) + MARGIN_BYTES * len(offload.gpus) - vram_bytes(neighbours)
-    candidates = [replace(model, offload=replace(offload, layers=layers)) for layers in range(len(offload.parts))]
-    return _largest(candidates, lambda candidate: vram_bytes([candidate] * replicas) <= budget_bytes)
+    unreserved_bytes = layout.kv_budget(_Device.HOST, usage.weight_bytes).hard_bytes - usage.kv_bytes
+    available_gib = math.floor((layout.reserved_cache_gib + unreserved_bytes / GIB) * 100) / 100
+    return max(layout.reserved_cache_gib, min(wanted_gib, available_gib, MAX_PREFIX_CACHE_GIB))
 
 
 def _describe_layers(requested: Footprint, placed: Footprint) -> GpuLayers | None:
     if requested.offload is None or placed.offload is None:
         return None
-    assert placed.offload.layers is not None
     return GpuLayers(
-        offloaded=placed.offload.layers,
-        total=len(placed.offload.parts) - 1,
+        offloaded=placed.offload.gpu_layers,
+        total=placed.offload.total_layers,
         device_names=placed.offload.device_names,
-        is_planned=requested.offload.layers is None,
+        is_planned=requested.offload.layers is PLANNED,
+        cpu_moe_layers=placed.offload.cpu_moe_layers,
+        micro_batch_tokens=placed.micro_batch_tokens,
     )
 
 
-def _add_slots(layout: _Layout, shape: CacheShape) -> CacheShape:
-    """Add as many slots as fit, unless the user has given their number (step 3)."""
-    if layout.request.slots is not AUTO:
-        return shape
-    candidates = [shape._replace(slots=slots) for slots in range(1, VERIFIER_SLOTS + 1)]
-    return _largest(candidates, lambda larger: layout.fits_growth(shape, larger, SLOT_GROWTH_TOLERANCE))
+def _after_margin(left_bytes: float, margin_bytes: float) -> float:
+    """Return what remains after a safety margin, which takes at most half of the memory that is left."""
+    return left_bytes - min(margin_bytes, left_bytes / 2)
 
 
-def _enlarge_pool(layout: _Layout, shape: CacheShape) -> CacheShape:
-    """Grow the KV pool from one context towards a full context for every slot (step 4)."""
-    requested_tokens = layout.request.kv_cache_tokens
-    all_slots_tokens = shape.slots * shape.context_tokens
-    max_tokens = min(all_slots_tokens, given_or(requested_tokens, all_slots_tokens))
-    if not layout.target.has_kv_pool:  # every slot has its own memory, which step 3 has counted
-        return shape._replace(pool_tokens=max_tokens)
-    step_tokens = max(1024, max_tokens // 1024)
-    sizes = [*range(shape.context_tokens, max_tokens, step_tokens), max_tokens]
-    candidates = [shape._replace(pool_tokens=tokens) for tokens in sizes]
-    tolerance = 0 if requested_tokens is AUTO else math.inf  # a requested size may use the hard limit
-    return _largest(candidates, lambda larger: layout.fits_growth(shape, larger, tolerance))
+def _round_up_to_gib(size_bytes: float) -> float:
+    """Return the size in GiB, rounded up to two decimals."""
+    return math.ceil(size_bytes / GIB * 100) / 100
 
 
-def _size_prefix_cache(layout: _Layout, shape: CacheShape) -> float:
-    """Return the default size of the prefix cache's RAM tier, in GiB with one decimal (step 5).
-
-    It gets a quarter of the remaining RAM, or none if the user has bounded the KV cache. A recurrent model has few
-    cache hits without saved states, so those get what they need in either case, up to half of the remaining RAM.
-    """
-    left_bytes = max(layout.free.host_bytes - layout.usage(shape, _Device.HOST).total_bytes, 0)
-    state_bytes = min(SAVED_STATES_PER_SLOT * shape.slots * layout.target.saved_state_bytes, left_bytes / 2)
-    kv_bytes = left_bytes / 4 if layout.request.kv_cache_tokens is AUTO else 0
-    tenths_of_gib = max(math.ceil(state_bytes / GIB * 10), math.floor(kv_bytes / GIB * 10))
-    return min(MAX_PREFIX_CACHE_GIB, tenths_of_gib / 10)
+def _largest(options: Sequence[Option], fits: Callable[[Option], bool]) -> Option:
+    """Return the last of the ascending options that fits, or the first if none does."""
+    fitting_count = bisect_left(options, True, key=lambda option: not fits(option))
+    return options[max(fitting_count - 1, 0)]
 
 
-def _largest(candidates: Sequence[Candidate], fits: Callable[[Candidate], bool]) -> Candidate:
-    """Return the last of the ascending candidates that fits, or the first if none does."""
-    fitting_count = bisect_left(candidates, True, key=lambda candidate: not fits(candidate))
-    return candidates[max(fitting_count - 1, 0)]
-
-
-def _check_prefix_cache_size(target: Footprint, host_bytes: float, requested_gib: float) -> None:
-    """Raise UserError if the requested prefix cache exceeds the RAM that the weights leave."""
-    free_bytes = host_bytes if target.on_gpu or target.offload else host_bytes - target.weight_bytes
-    if not 0 < requested_gib * GIB <= free_bytes:
+def _check_request(target: Footprint, free: Memory, request: MemoryRequest) -> None:
+    """Raise UserError for a context that the target lacks, or a prefix cache that exceeds the free RAM."""
+    if request.max_context is not AUTO:
+        check_context(request.max_context, target.max_context)
+    requested_gib = given_or(request.prefix_cache_gib, 0)
+    free_bytes = free.host_bytes
+    if not (target.on_gpu or target.offload):
+        free_bytes -= target.weight_bytes - target.pageable_bytes
+    if requested_gib and not 0 < requested_gib * GIB <= free_bytes:
         raise UserError(
             f"--prefix-cache-gib {requested_gib:g}: only {max(free_bytes, 0) / GIB:.1f} GiB of memory are free beside "
             "the weights: give less, or leave it out"
         )
 
 
-def _check_zero_filled_caches(models: Sequence[Footprint], host_bytes: float, shape: CacheShape) -> None:
+def _check_zero_filled_caches(layout: _Layout) -> None:
     """Raise ModelConfigError for a KV cache that would get the process killed while llama.cpp fills it with zeros.
 
     Weights count for at most half of the RAM, because they are memory-mapped and the system can evict them.
     """
+    models = layout.models
+    shape = layout.shape
+    host_bytes = obtainable_host_bytes(layout.target, layout.free.host_bytes)
     usages = [host_usage(replace(model, states_per_slot=0), shape) for model in models]
     needed_bytes = sum(usage.kv_bytes for model, usage in zip(models, usages, strict=True) if model.cache_is_cleared)
     left_bytes = host_bytes - min(sum_usage(usages).weight_bytes, host_bytes / 2)

@@ -36,5 +36,9 @@ class MemoryRequest:
     enable_prefix_caching: bool = True
     allows_int8_kv_cache: bool = False
     """Whether the planner may quantise the KV cache when memory is tight."""
+    allows_host_layers: bool = True
+    """Whether the planner may leave parts of the target on the host when VRAM is short (`--fit`)."""
+    allows_host_experts: bool = False
+    """Whether it may choose `--n-cpu-moe` for that, instead of leaving whole layers there."""
     padding_slots: int = 0
     """Slots that take memory but serve no request. A worker on a GPU has one to pad its batches."""

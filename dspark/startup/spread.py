@@ -61,11 +61,12 @@ def _divide_for_shape(model: Footprint, offload: Offload, host_bytes: float, sha
     """
     score_bytes = shape.pool_tokens * model.score_bytes  # needed on every device that has layers
     bytes_of_last_layers = [
-        gpu_usage(replace(model, score_bytes=0, offload=replace(offload, layers=layers)), shape).total_bytes
+        gpu_usage(replace(model, score_bytes=0).with_gpu_layers(layers), shape).total_bytes
         for layers in range(len(offload.parts))
     ]
     # The embedding stays on the host, also where the output head is a copy of it.
-    embedding_bytes = max(model.weight_bytes - offload.parts[-1].weight_bytes, offload.parts[1].weight_bytes)
+    movable_bytes = replace(offload, layers=offload.total_layers).gpu_part.weight_bytes
+    embedding_bytes = max(model.weight_bytes - movable_bytes, offload.parts[1].weight_bytes)
     host_bytes -= score_bytes + embedding_bytes
     lent_ram_bytes = sum(max(gpu.free - MARGIN_BYTES - score_bytes, 0) for gpu in offload.gpus if gpu.kind == RAM)
 

@@ -6,7 +6,7 @@ of a hub model are on disk, so the user sees a refusal, or the memory plan, befo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 
@@ -14,14 +14,15 @@ from dspark.drafters.draft_window import max_cached_taps, max_running_taps
 from dspark.drafters.mtp import companion
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
-from dspark.models.engines.engine import PACKED, Options
+from dspark.models.engines.device import RPC
+from dspark.models.engines.engine import PACKED, ModelEngine, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
 from dspark.startup import admission, memory
-from dspark.startup.memory_use import GIB, Memory
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
 from dspark.startup.pair import DescribedTarget, Pair, find_pair
 from dspark.startup.plan import NO_DRAFTER, DrafterCost, DrafterFallback, GpuLayers, Plan, make_plan
-from dspark.startup.request import MemoryRequest
+from dspark.startup.request import AUTO, MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.outline import SourceOutline
 from dspark.targets.source import LocatedTarget
@@ -106,7 +107,51 @@ def fit(
     elif plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP:
         pair = pair.with_prompt_lookup(_explain_dropped_drafter(pair, workers), say)
     say(str(plan))
+    for warning in _list_warnings(pair, plan, request, free, has_ram_tier):
+        say(f"warning: {warning}")
     return pair, plan
+
+
+def _list_warnings(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory, has_ram_tier: bool) -> Iterator[str]:
+    if not plan.fits:
+        yield _explain_lack_of_memory(pair, free)
+    elif has_ram_tier and not plan.keeps_chat_cached:
+        yield _explain_uncached_chat(plan, request)
+    if _has_experts_before_layers(plan, pair.engine.footprint()):
+        yield "whole layers stay in RAM while experts take VRAM, which is slow: give a larger --n-cpu-moe"
+
+
+def _explain_lack_of_memory(pair: Pair, free: Memory) -> str:
+    explanation = (
+        "the model does not fit the free memory with a full KV cache: free some memory, take a smaller file, or lower "
+        "any --max-context, --slots, --n-gpu-layers or batch size that you gave"
+    )
+    if admission.could_map_experts(pair.engine, free.host_bytes - MARGIN_BYTES):
+        return f"{explanation}; {admission.MMAP_REMEDY}"
+    return explanation
+
+
+def _explain_uncached_chat(plan: Plan, request: MemoryRequest) -> str:
+    if request.prefix_cache_gib is not AUTO or request.kv_cache_tokens is not AUTO:
+        remedy = f"give --prefix-cache-gib {plan.needed_prefix_cache_gib:g}"
+    else:
+        remedy = "free some memory, take a smaller file, or give a shorter --max-context"
+    if request.slots == 1:
+        remedy += "; --slots 2 needs less"
+    return (
+        "a long chat will be recomputed after a side request, such as one for its title, because the prefix cache has "
+        f"{plan.prefix_cache_gib:g} of the {plan.needed_prefix_cache_gib:g} GiB that would keep it: {remedy}"
+    )
+
+
+def _has_experts_before_layers(plan: Plan, target: Footprint) -> bool:
+    """Return whether a larger --n-cpu-moe, which the planner was not free to choose, would fit more layers."""
+    layers = plan.gpu_layers
+    if layers is None or target.offload is None or not layers.is_planned:
+        return False
+    placed = replace(target.offload, layers=layers.offloaded, cpu_moe_layers=layers.cpu_moe_layers)
+    is_local = all(gpu.backend != RPC for gpu in placed.gpus)
+    return is_local and layers.offloaded < layers.total and placed.gpu_expert_bytes > 0
 
 
 def _drafter_cost(
@@ -138,15 +183,14 @@ def _drafter_cost(
             finished_tokens = max_cached_taps(spec, target.max_context, pair.engine.description.saves_states)
             max_tap_tokens = (max_tap_tokens + finished_tokens) // 2
 
-    # The bundled DSpark drafters are tiny, and an MTP head in the target's file shares the target's matrices.
-    is_large = not pair.in_process.is_inside if pair.in_process else pair.drafter.in_passes
+    is_worth_dropping = pair.in_process is not None or pair.drafter.in_passes  # the bundled DSpark drafters are tiny
     return DrafterCost(
         workers=workers * device_count,
         tap_bytes_per_token=tap_bytes_per_token,
         max_tap_tokens=max_tap_tokens,
-        is_optional=not pair.is_named,
-        is_large=is_large,
-        is_in_process=pair.in_process is not None,
+        is_optional=is_worth_dropping and not pair.is_named,
+        is_target_specific=spec.tap_width > 0,
+        is_in_target_file=pair.in_process is not None and pair.in_process.is_inside,
         has_remote_workers=has_remote_workers,
     )
 
@@ -168,7 +212,7 @@ def _explain_dropped_drafter(pair: Pair, workers: Sequence[Footprint]) -> str:
     name = "mtp" if FINAL_NORM in pair.drafter.config.target_layer_ids else pair.drafter.directory
     weight_gib = sum(worker.weight_bytes for worker in workers) / GIB
     return (
-        f"the drafter ({weight_gib:.1f} GiB and its KV cache) would take memory from the target's layers or context: "
+        f"the drafter ({weight_gib:.1f} GiB and its KV cache) would take memory from the target's layers or caches: "
         f"add --invite to run it on a second machine, or insist with --drafter {name}"
     )
 
@@ -199,11 +243,22 @@ def download(pair: Pair, say: Say, gpu_layers: GpuLayers | None = None) -> Pair:
     target = download_target(pair.target)
     if target is not pair.target:
         pair = _read_drafter_again(replace(pair, target=target), say)
-    if gpu_layers and gpu_layers.is_planned:
-        pair.engine.options = replace(pair.engine.options, n_gpu_layers=gpu_layers.offloaded)
+    if gpu_layers:
+        pair.engine.options = _apply_gpu_layers(pair.engine, gpu_layers)
     if pair.in_process and pair.in_process.is_inside:
         pair.engine.options = replace(pair.engine.options, with_head=True)
     return pair
+
+
+def _apply_gpu_layers(engine: ModelEngine, planned: GpuLayers) -> Options:
+    """Return the engine's options with the planner's choices added."""
+    # A number that the user gave may be larger, to include the experts of an MTP head.
+    options = replace(engine.options, n_cpu_moe=max(engine.options.n_cpu_moe, planned.cpu_moe_layers))
+    if planned.is_planned:
+        options = replace(options, n_gpu_layers=planned.offloaded)
+    if planned.micro_batch_tokens > engine.footprint().micro_batch_tokens:
+        options = replace(options, ubatch_size=planned.micro_batch_tokens)
+    return options
 
 
 def _read_drafter_again(pair: Pair, say: Say) -> Pair:

@@ -23,6 +23,7 @@ from dspark.models.engines.llama_cpp.setup import Setup
 from dspark_workers.server import find_drafter
 
 EVERYTHING = "-ngl 20 -ts 3/1 -ncmoe 4 -ctk q8_0 -ctv q4_0 -fa on"
+FOR_TARGETS = "-b 4096 -ub 1024 -fit off --moe-cache-mib 3 --mmap-experts --spec-draft-n-max 2"
 FOR_DRAFTS = "-ngld all -cmoed -ctkd bf16 -ctvd q5_1"
 
 
@@ -80,6 +81,7 @@ def test_the_gpu_is_taken_unless_something_else_was_asked_for(machine_of, words,
 @pytest.mark.parametrize(
     ("words", "wanted"),
     [
+        (FOR_TARGETS, Setup(-1)),
         (EVERYTHING, Setup(-1, (3, 1), 0, "f16", "f16", "on")),
         (f"{EVERYTHING} -cmoe {FOR_DRAFTS}", Setup(-1, (3, 1), llama_options.EVERY_LAYER, "bf16", "q5_1", "on")),
     ],
@@ -87,7 +89,7 @@ def test_the_gpu_is_taken_unless_something_else_was_asked_for(machine_of, words,
 def test_a_local_worker_gets_the_draft_models_values_and_not_the_targets(machine_of, words, wanted):
     own = llama_options.for_local_worker(machine_of("serve", *words.split()))
     arguments = binding.arguments(own, without=(*ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY, "target"))
-    assert setup_of(machine_of("worker", *arguments)) == wanted
+    assert setup_of(machine_of("worker", *arguments)) == setup_of(own) == wanted
 
 
 def test_a_worker_hands_them_to_the_engine_of_its_draft_model(sibling_pair, monkeypatch):
@@ -130,3 +132,10 @@ def test_no_other_engine_ignores_them(monkeypatch, options, said):
 def test_without_a_target_it_gets_the_default_that_is_a_gguf(options):
     machine, _ = default_pair.choose(ModelOptions(default_pair.TARGET, **options), Http(), "{}", lambda name: False)
     assert machine == ModelOptions("embedded", **options)
+
+
+@pytest.mark.parametrize("role", ["serve", "spark"])
+def test_a_verifier_takes_the_options_for_batches_and_experts(machine_of, role):
+    options = machine_of(role, *FOR_TARGETS.split())
+    assert (options.max_num_batched_tokens, options.fit) == (4096, "off")
+    assert setup_of(options) == Setup(-1, micro_batch_tokens=1024, moe_cache_bytes=3 << 20, maps_experts=True)

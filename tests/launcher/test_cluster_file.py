@@ -306,3 +306,8 @@ def test_lenders_dial_their_group_with_its_secret(cluster):
     for number, one in enumerate(lenders):
         given = [one[name] for name in ("lend", "lender_number", "threads", "lend_cache_gib", "secret_file")]
         assert (list(one["words"]), given) == (["[fd00::1]:4000"], [True, number, 3, 9, Path("/home/u/s")])
+
+
+def test_a_group_takes_batch_sizes_as_numbers(cluster):
+    options = Demands.of(cluster("groups: {g: {ub: 1024, moe_cache_mib: 64}}").services["g"]).engine_options()
+    assert (options.ubatch_size, options.moe_cache_mib) == (1024, 64)

@@ -25,37 +25,42 @@ _UNIT_BYTES = {"M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 
 def examine(options: ModelOptions, memory: str | None, gpu_memory: str | None) -> Report:
-    """Plan for a machine with the sizes that the user typed, without reading any weights. Raises UserError."""
+    """Report the plan for a machine with the sizes that the user typed. Raises UserError."""
+    lines: list[str] = []
+    pair, plan = plan_for_machine(options, memory, gpu_memory, lines.append)
+    report = Report()
+    report.facts = _describe_plan(pair, plan, has_gpu=gpu_memory is not None)
+    report.findings += [line.removeprefix("warning: ") for line in lines if line.startswith("warning: ")]
+    report.usable = plan.fits
+    return report
+
+
+def plan_for_machine(
+    options: ModelOptions, memory: str | None, gpu_memory: str | None, say: steps.Say
+) -> tuple[Pair, Plan]:
+    """Choose the drafter and plan the memory as `dspark serve` would there, without reading any weights."""
     host_bytes = free_bytes() if memory is None else _parse_size("--memory", memory)
     gpus = () if gpu_memory is None else (_make_gpu(gpu_memory, host_bytes),)
-    free = Memory(host_bytes, gpus[0].free if gpus else 0)
+    free = Memory(host_bytes, gpus[0].free, gpus[0].shares_memory) if gpus else Memory(host_bytes)
     located = locate(options.target)
-    report = Report()
     if gpus and options.engine == AUTO:
         if isinstance(located.source, GgufSource):
             options = replace(options, engine=LLAMA)
         else:
             options = replace(options, device="cuda")
-            report.findings.append("a directory runs on a GPU only with --device cuda, and the plan is for that")
+            say("warning: a directory runs on a GPU only with --device cuda, and the plan is for that")
     options = llama_options.apply_defaults(options, device_is_given=False)
     process_setup.prepare(options)
 
-    lines: list[str] = []
     target = steps.describe(located, replace(process_setup.engine_options(options), role="verifier", gpus=gpus))
-    pair, plan = steps.fit(
-        steps.choose(target, SpeculativeConfig(), lines.append, local_workers=1),
+    return steps.fit(
+        steps.choose(target, SpeculativeConfig(), say, local_workers=1),
         model_setup.memory_request(options),
-        lines.append,
+        say,
         worker_options=replace(process_setup.draft_engine_options(options), gpus=gpus),
         worker_count=1,
         free=free,
     )
-    report.facts = _describe_plan(pair, plan, has_gpu=bool(gpus))
-    report.findings += [line.removeprefix("warning: ") for line in lines if line.startswith("warning: ")]
-    if plan.peak_usage.host_bytes > free.host_bytes or plan.peak_usage.gpu_bytes > free.gpu_bytes:
-        report.findings.append("it does not fit this machine even with the shortest context: take a smaller file")
-        report.usable = False
-    return report
 
 
 def _describe_plan(pair: Pair, plan: Plan, has_gpu: bool) -> dict[str, object]:
@@ -64,10 +69,13 @@ def _describe_plan(pair: Pair, plan: Plan, has_gpu: bool) -> dict[str, object]:
         layers = f"{plan.gpu_layers.offloaded} of {plan.gpu_layers.total}"
     else:
         layers = "all" if has_gpu else "none"
+    cpu_moe_layers = plan.gpu_layers.cpu_moe_layers if plan.gpu_layers else 0
+    experts = {"layers with experts in RAM": cpu_moe_layers} if cpu_moe_layers else {}
     unquantised_dtype = "f16" if pair.engine.options.packed else pair.engine.dtype
     return {
         "engine": pair.engine.name,
         "layers on the GPU": layers,
+        **experts,
         "context": plan.context.tokens,
         "slots": plan.slots,
         "tokens of all slots": plan.kv_pool_tokens,
@@ -80,7 +88,14 @@ def _describe_plan(pair: Pair, plan: Plan, has_gpu: bool) -> dict[str, object]:
 
 
 def _make_gpu(size: str, host_bytes: int) -> Device:
-    """Return the GPU that --gpu-memory describes. One with unified memory is limited only by the host's RAM."""
+    """Return the GPU that --gpu-memory describes.
+
+    One with unified memory is limited only by the host's RAM, unless `shared:SIZE` gives it Metal's working set.
+    """
+    kind, has_size, working_set = size.partition(":")
+    if has_size and kind.strip().lower() == SHARED:
+        working_set_bytes = _parse_size("--gpu-memory", working_set)
+        return Device("MTL0", "a hypothetical Mac", "gpu", working_set_bytes, working_set_bytes, "MTL")
     is_shared = size.strip().lower() == SHARED
     vram_bytes = host_bytes + MARGIN_BYTES if is_shared else _parse_size("--gpu-memory", size)
     return Device("GPU0", "a hypothetical GPU", "igpu" if is_shared else "gpu", vram_bytes, vram_bytes, "")

@@ -159,7 +159,7 @@ def _divide_layers(model: Footprint, names: list[str], options: ModelOptions, sh
     if not used_names:
         say("the model fits this machine after all, so no lender is used")
         return options
-    total = len(offload.parts) - 1
+    total = offload.total_layers
     shares = [f"{device.name} ({device.free / GIB:.1f} GiB free) takes {count}" for device, count in placement if count]
     say(
         f"{shortage}, so its {total} layers are spread: {', '.join(shares)}, "

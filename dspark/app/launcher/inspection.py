@@ -44,7 +44,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import has_drafter, weight_files
 from dspark.process import nvidia
 from dspark.process.api_keys import read_api_keys
-from dspark.process.host_memory import memory_limits
+from dspark.process.host_memory import free_bytes
 from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.memory_use import Memory
@@ -66,7 +66,7 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
         "versions": _versions(),
         "interfaces": _interfaces(),
         "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],
-        "memory": min(psutil.virtual_memory().available, *memory_limits(), sys.maxsize),
+        "memory": free_bytes(),
         "shared_memory": shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else None,
         "memlock": -1 if lockable is None else lockable,
         "cores": cores.choose().threads,

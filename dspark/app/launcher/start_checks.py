@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_type_hints
 
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
 from dspark.app.options import llama_options
@@ -49,7 +49,10 @@ def _engine_options(service: Service) -> Options:
     for one in fields(ModelOptions):
         if one.name in _FOR_ENGINES and (flag := f"--{one.name.replace('_', '-')}") in service.options:
             text = service.option(flag)
-            given[one.name] = True if one.default is False else int(text or 0) if one.name[:2] == "n_" else text
+            if one.default is False:
+                given[one.name] = True
+            else:
+                given[one.name] = int(text or 0) if _is_integer(one.name) else text
     if service.is_spread:
         if given.setdefault("engine", AUTO) not in (AUTO, LLAMA):
             raise UserError(f"--engine {given['engine']}: only {LLAMA} spreads a model over machines: leave it out")
@@ -61,6 +64,11 @@ def _engine_options(service: Service) -> Options:
     if given.keys() - {"device"}:
         register.candidates(options, here=False)  # it brings numpy, which a launcher does without otherwise
     return options
+
+
+def _is_integer(field_name: str) -> bool:
+    annotation = get_type_hints(ModelOptions)[field_name]
+    return int in (annotation, *get_args(annotation))
 
 
 def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:

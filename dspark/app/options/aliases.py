@@ -13,9 +13,11 @@ OTHER_NAMES = {
     "--target": ("--model", "-m", "--model-path", "--hf-repo", "-hf"),
     "--max-context": ("--max-model-len", "--context-length", "--ctx-size", "-c"),
     "--slots": ("--max-num-seqs", "--max-running-requests", "--parallel", "-np"),
+    "--max-num-batched-tokens": ("--batch-size", "-b", "--chunked-prefill-size"),
+    "--ubatch-size": ("-ub",),
     "--tensor-parallel-size": ("-tp", "--tp-size"),
     "--drafter": ("--model-draft", "-md", "--speculative-model", "--speculative-draft-model-path", "-hfd"),
-    "--num-speculative-tokens": ("--draft-max", "--draft"),
+    "--num-speculative-tokens": ("--spec-draft-n-max", "--draft-max", "--draft"),
     "--speculative-config": ("-sc",),
     "--copy": ("--prompt-lookup",),
     "--no-copy": ("--no-prompt-lookup",),
@@ -27,6 +29,7 @@ OTHER_NAMES = {
     "--threads": ("-t",),
     "--n-gpu-layers": ("-ngl", "--gpu-layers"),
     "--tensor-split": ("-ts",),
+    "--fit": ("-fit",),
     "--n-cpu-moe": ("-ncmoe",),
     "--cpu-moe": ("-cmoe",),
     "--cache-type-k": ("-ctk",),
@@ -71,11 +74,17 @@ _INSTEAD = {
     "--download-dir": "downloads go where the variable HF_HUB_CACHE or HF_HOME says",
     "--hf-token -hft": "run `hf auth login`, or set the variable HF_TOKEN",
     "-hff --hf-file": "name a repository's GGUF by its tag or its name, as in --target ORG/NAME:Q8_0",
-    "--max-num-batched-tokens --enable-chunked-prefill --chunked-prefill-size -b --batch-size -ub --ubatch-size "
-    "-cb --cont-batching": "continuous batching and chunked prefill are always on; --slots limits the batch size",
+    "--enable-chunked-prefill -cb --cont-batching": (
+        "continuous batching and chunked prefill are always on; --slots and --max-num-batched-tokens limit a batch"
+    ),
+    "-fitt --fit-target -fitc --fit-ctx": (
+        "dspark leaves 1 GiB of VRAM free: --n-gpu-layers, --n-cpu-moe and --max-context override its plan"
+    ),
     "--block-size": "the KV cache has no block size to set; --kv-cache-tokens limits its total size",
     "-cram --cache-ram --kv-offloading-size": "--prefix-cache-gib sets the RAM of the prefix cache",
-    "--mlock --no-mmap": "dspark chooses itself how weights are read: leave it out",
+    "--mlock --mmap -lm --load-mode": (
+        "dspark chooses itself how weights are read: leave it out, or give --mmap-experts if a MoE GGUF exceeds the RAM"
+    ),
     "--seed -s": "a seed belongs to a request: send it as the field `seed`",
     "--temp --temperature --top-p --top-k --min-p -n --n-predict": (
         """requests carry sampling parameters; --override-generation-config '{"temperature": 0.5}' sets defaults"""
@@ -83,7 +92,9 @@ _INSTEAD = {
     "--speculative-algorithm --speculative-method --spec-type": (
         """--speculative-config '{"method": "ngram"}' names a method; without one, it follows from --drafter"""
     ),
-    "--draft-min --draft-p-min": "the depth adapts by itself; --stop-below says when a draft model ends its chain",
+    "--draft-min --draft-p-min --spec-draft-n-min --spec-draft-p-min": (
+        "the depth adapts by itself; --stop-below says when a draft model ends its chain"
+    ),
     "--enable-lora --lora-modules --lora": "dspark has no adapters: merge yours into the weights, and serve those",
     "--mmproj --limit-mm-per-prompt": "dspark serves text only: leave it out",
     "--ssl-keyfile --ssl-certfile --ssl-key-file --ssl-cert-file": (

@@ -31,13 +31,18 @@ def apply_defaults(options: ModelOptions, device_is_given: bool, *, is_worker: b
 def for_local_worker(options: ModelOptions) -> ModelOptions:
     """Return the options of a worker that a server starts.
 
-    As in llama.cpp, a draft model inherits neither the target's layer placement nor its KV cache types.
+    As in llama.cpp, a draft model inherits neither the target's layer placement nor its KV cache types. It keeps
+    its default batch sizes too.
     """
     defaults = ModelOptions()
     inherited = replace(
         options,
         n_gpu_layers=defaults.n_gpu_layers,
         n_cpu_moe=defaults.n_cpu_moe,
+        moe_cache_mib=defaults.moe_cache_mib,
+        mmap_experts=defaults.mmap_experts,
+        max_num_batched_tokens=defaults.max_num_batched_tokens,
+        ubatch_size=defaults.ubatch_size,
         cache_type_k=defaults.cache_type_k,
         cache_type_v=defaults.cache_type_v,
         tensor_split=defaults.tensor_split if options.rpc else options.tensor_split,

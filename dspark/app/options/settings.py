@@ -26,6 +26,9 @@ from dspark.process import logs
 from dspark.startup.capacity import VERIFIER_SLOTS, WORKER_SLOTS
 from dspark.startup.request import AUTO, Auto
 
+MIN_BATCH_TOKENS = 64
+"""The smallest batch that can be requested. It holds a request's deepest round, which must not be divided."""
+
 
 @dataclass(frozen=True, slots=True)
 class ModelOptions:
@@ -40,6 +43,11 @@ class ModelOptions:
         "prefix_cache_dir",
         "prefix_cache_dir_gib",
         "rpc",
+        "max_num_batched_tokens",
+        "ubatch_size",
+        "fit",
+        "moe_cache_mib",
+        "mmap_experts",
     )
     DRAFT_ONLY: ClassVar[tuple[str, ...]] = (
         "n_gpu_layers_draft",
@@ -86,13 +94,23 @@ class ModelOptions:
             "are preempted; at a worker they wait for drafts.",
         ),
     ] = AUTO
+    max_num_batched_tokens: Annotated[
+        int | Auto,
+        Option(
+            min=MIN_BATCH_TOKENS,
+            show_default="256, or --ubatch-size with llama.cpp on a GPU",
+            help="The most prompt tokens of one engine step (chunked prefill). Larger steps can compute a prompt "
+            "faster, but delay the tokens of other requests.",
+        ),
+    ] = AUTO
     prefix_cache_gib: Annotated[
         float | Auto,
         Option(
             min=0,
             help="The RAM, in GiB, for cached prefixes that were evicted from their slot; 0 keeps none. The default "
-            "is a quarter of what the weights and the KV cache leave, and at most 8. With --kv-cache-tokens, it "
-            "covers only the saved states of a model that has them, such as Qwen3.5 or Gemma 4.",
+            "is a quarter of what the weights and the KV cache leave, or what keeps one chat cached, and at most 8. "
+            "With --kv-cache-tokens, it covers only the saved states of a model that has them, such as Qwen3.5 or "
+            "Gemma 4.",
         ),
     ] = AUTO
     prefix_cache_dir: Annotated[
@@ -110,10 +128,42 @@ class ModelOptions:
         ),
     ] = None
     tensor_split: common.TensorSplit = ""
+    fit: Annotated[
+        Literal["on", "off"],
+        common.llama_option("Whether experts and layers that exceed the VRAM stay in RAM. Other engines ignore it."),
+    ] = "on"
     n_cpu_moe: Annotated[
-        int, common.llama_option("Keep the MoE experts of the first N layers in RAM.", min=0, metavar="N")
-    ] = 0
+        int | Auto,
+        common.llama_option(
+            "Keep the MoE experts of the first N layers in RAM. With one GPU and --n-gpu-layers auto, a target's "
+            "default is the smallest number with which all layers fit.",
+            min=0,
+            metavar="N",
+        ),
+    ] = AUTO
     cpu_moe: Annotated[bool, common.llama_option("Keep all MoE experts in RAM.", "--cpu-moe")] = False
+    moe_cache_mib: Annotated[
+        int,
+        common.llama_option(
+            "The VRAM, in MiB, for llama.cpp's experimental cache of the experts that stay in RAM.", min=0, metavar="N"
+        ),
+    ] = 0
+    mmap_experts: Annotated[
+        bool,
+        common.llama_option(
+            "Serve a MoE GGUF that exceeds the RAM, by reading its experts from disk as they are needed.",
+            "--mmap-experts",
+        ),
+    ] = False
+    ubatch_size: Annotated[
+        int | Auto,
+        common.llama_option(
+            "The most tokens that are computed at once: by default 512, or 2048 on a GPU with experts in RAM. On "
+            "other engines it limits an engine step.",
+            min=MIN_BATCH_TOKENS,
+            metavar="N",
+        ),
+    ] = AUTO
     cache_type_k: Annotated[str, common.cache_type(f"The type of the KV cache's keys: {', '.join(CACHE_TYPES)}.")] = (
         "f16"
     )

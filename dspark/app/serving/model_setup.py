@@ -134,7 +134,9 @@ def memory_request(options: ModelOptions) -> MemoryRequest:
         kv_cache_tokens=options.kv_cache_tokens,
         prefix_cache_gib=options.prefix_cache_gib,
         enable_prefix_caching=options.enable_prefix_caching,
-        allows_int8_kv_cache=options.kv_cache_dtype == "auto" and options.max_context is AUTO,
+        allows_int8_kv_cache=options.kv_cache_dtype == "auto",
+        allows_host_layers=options.fit == "on",
+        allows_host_experts=options.n_cpu_moe is AUTO,
     )
 
 
@@ -158,9 +160,8 @@ def announce_loading(model: ResolvedModel) -> None:
         details.append(f"quantised to {requested.quantization}")
     offload = engine.footprint().offload if engine.gpus else None
     if offload:
-        total = len(offload.parts) - 1
         gpu_names = " and ".join(gpu.name for gpu in offload.gpus)
-        details.append(f"{total if offload.layers is None else offload.layers} of {total} layers on {gpu_names}")
+        details.append(f"{offload.gpu_layers} of {offload.total_layers} layers on {gpu_names}")
     elif engine.options.device != "cpu":
         details.append(f"on {engine.options.device}")
     threads = engine.options.threads

@@ -24,6 +24,11 @@ class Device(NamedTuple):
     backend: str
 
     @property
+    def is_metal(self) -> bool:
+        """Whether it is a Mac's GPU, whose memory is the working set that macOS recommends for one program."""
+        return self.backend in ("MTL", "Metal")
+
+    @property
     def shares_memory(self) -> bool:
         """Whether it has no memory but the host's."""
-        return self.kind == "igpu" or self.backend in ("MTL", "Metal")
+        return self.kind == "igpu" or self.is_metal

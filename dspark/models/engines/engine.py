@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from dspark import __version__
 from dspark.models.config import ModelConfigError
+from dspark.models.engines import arithmetic
 from dspark.models.engines.footprint import Footprint
 
 if TYPE_CHECKING:
@@ -35,6 +35,10 @@ AUTO_LAYERS = -1
 ALL_LAYERS = -2
 PACKED = "packed"
 PACKED16 = "packed16"
+DEFAULT_PREFILL_CHUNK_TOKENS = 256
+"""The prompt tokens of one engine step. On a CPU, larger chunks are no faster, and delay other requests for longer."""
+_ACTIVATION_BYTES_PER_HIDDEN_UNIT = 96
+"""A token's compute buffers over the hidden size. llama.cpp reserves 56 to 88 bytes for Qwen's and Gemma's models."""
 
 
 class OutOfScopeError(ModelConfigError):
@@ -61,6 +65,10 @@ class Options:
 
     A verifier can work with `DeviceLogits`. A draft model may be less exact, because it cannot change the output.
     """
+    max_num_batched_tokens: int | None = None
+    """The most prompt tokens of an engine step, or None to let the engine choose."""
+    ubatch_size: int | None = None
+    """The most tokens that are computed at once, or None to let the engine choose."""
     n_gpu_layers: int | None = None
     """The number of layers to offload. None or a negative number means all, unless the planner finds too little VRAM.
 
@@ -68,6 +76,8 @@ class Options:
     """
     tensor_split: str = ""
     n_cpu_moe: int = 0
+    moe_cache_mib: int = 0
+    mmap_experts: bool = False
     cache_type_k: str = "f16"
     cache_type_v: str = "f16"
     flash_attn: str = "auto"
@@ -104,7 +114,9 @@ class Options:
         layers = self.n_gpu_layers
         if layers not in (None, 0, AUTO_LAYERS) and not self.rpc:
             return f"--n-gpu-layers {'all' if layers == ALL_LAYERS else layers}"
-        names = ["rpc", "n_cpu_moe", "cache_type_k", "cache_type_v"]
+        if self.mmap_experts:
+            return "--mmap-experts"
+        names = ["rpc", "n_cpu_moe", "moe_cache_mib", "cache_type_k", "cache_type_v"]
         if self.role != "draft model":  # a draft model inherits its target's split without asking for it
             names.append("tensor_split")
         given = [name for name in names if getattr(self, name) != getattr(defaults, name)]
@@ -163,6 +175,11 @@ class ModelEngine(ABC):
     def weight_bytes(self) -> float:
         """Return the bytes of device memory that the weights will take, on all ranks together."""
 
+    def prefill_chunk_tokens(self) -> int:
+        """Return how many prompt tokens an engine step computes. Here a step is one pass, so both options limit it."""
+        limits = (self.options.max_num_batched_tokens, self.options.ubatch_size)
+        return min(filter(None, limits), default=DEFAULT_PREFILL_CHUNK_TOKENS)
+
     def footprint(self) -> Footprint:
         """Return the memory needs that follow from the description. An engine with layer offload adds to them."""
         description = self.description
@@ -176,6 +193,8 @@ class ModelEngine(ABC):
             cache_grows=description.cache_grows,
             has_kv_pool=description.has_kv_pool,
             ring_positions=description.ring_positions,
+            micro_batch_tokens=self.prefill_chunk_tokens(),
+            activation_bytes=_ACTIVATION_BYTES_PER_HIDDEN_UNIT * description.hidden_size,
             on_gpu=self.options.device != "cpu",
         )
 
@@ -195,7 +214,7 @@ class ModelEngine(ABC):
             options = self.options
             layout_parts = [self.layout, self.kernels, self.dtype, options.quantization, options.cache_bits]
             layout_parts.append(f"window {model.description.window}")
-            model.description = replace(model.description, layout="; ".join((f"dspark {__version__}", *layout_parts)))
+            model.description = replace(model.description, layout="; ".join((arithmetic.LABEL, *layout_parts)))
         return suppressing(model, suppressed, self.description.vocab_size, share.predicted if share else None)
 
     @abstractmethod

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
 from dspark.models.engines.device import RPC, Device
 
 DEFAULT_MICRO_BATCH_TOKENS = 512
 """The default of llama.cpp's `n_ubatch`. The planner's safety margin covers the buffers of a pass of this size."""
-PLANNED = None
+
+
+class Planned(Enum):
+    """The type of `PLANNED`."""
+
+    PLANNED = auto()
+
+
+PLANNED: Final = Planned.PLANNED
 """The number of GPU layers that is left to the planner."""
 
 
@@ -28,11 +37,45 @@ class Offload:
 
     gpus: Sequence[Device]
     parts: Sequence[OffloadedPart]
-    """What the GPUs hold for each number of offloaded layers, from none to all."""
-    layers: int | None = None
-    """The number of layers to offload, or None to let the planner choose."""
+    """What the GPUs hold for each number of offloaded layers, from none to all, with all their experts."""
+    layers: int | Planned = PLANNED
+    """The number of layers to offload."""
     split: tuple[float, ...] = ()
     """Each GPU's share, as in `--tensor-split`. If it is empty, the shares follow the free memory."""
+    expert_bytes: Sequence[int] = ()
+    """The size of each layer's MoE experts. It is empty for a dense model."""
+    cpu_moe_layers: int = 0
+    """The number of first layers whose experts stay on the host, as in `--n-cpu-moe`."""
+    moe_cache_bytes: int = 0
+    """The VRAM that caches some of the host's experts."""
+    moe_micro_batch_tokens: int = 0
+    """The micro-batch that the planner may choose if experts stay on the host, or 0 if it has no choice."""
+
+    @property
+    def total_layers(self) -> int:
+        return len(self.parts) - 1
+
+    @property
+    def gpu_layers(self) -> int:
+        """The number of layers on the GPUs. Until the planner has placed them, all of them count."""
+        return self.total_layers if self.layers is PLANNED else self.layers
+
+    @property
+    def gpu_part(self) -> OffloadedPart:
+        """What the GPUs hold of the model."""
+        with_experts = self.parts[self.gpu_layers]
+        first_gpu_layer = self.total_layers - self.gpu_layers
+        left_behind_bytes = sum(self.expert_bytes[first_gpu_layer : self.cpu_moe_layers])
+        return OffloadedPart(with_experts.weight_bytes - left_behind_bytes, with_experts.kv_fraction)
+
+    @property
+    def host_expert_bytes(self) -> int:
+        first_gpu_layer = self.total_layers - self.gpu_layers
+        return sum(self.expert_bytes[: max(first_gpu_layer, self.cpu_moe_layers)])
+
+    @property
+    def gpu_expert_bytes(self) -> int:
+        return sum(self.expert_bytes) - self.host_expert_bytes
 
     @property
     def dedicated_fraction(self) -> float:
@@ -53,6 +96,8 @@ class Footprint:
 
     max_context: int
     weight_bytes: float = 0
+    pageable_bytes: float = 0
+    """The part of `weight_bytes` that need not fit into RAM, which is the experts with `--mmap-experts`."""
     position_bytes: int = 0
     slot_bytes: int = 0
     spare_bytes: int = 0
@@ -66,8 +111,17 @@ class Footprint:
 
     The operating system grants an allocation that is too large, and then kills the process that writes to it.
     """
+    micro_batch_tokens: int = DEFAULT_MICRO_BATCH_TOKENS
+    """The most tokens that are computed at once."""
+    activation_bytes: int = 0
+    """The bytes of compute buffers for each token of a micro-batch."""
+    mask_bytes: int = 0
+    """The bytes of the attention mask, for each token of a micro-batch and each position of each slot."""
     score_bytes: int = 0
-    """The bytes of a pass's attention scores, for each position of each slot, on every device that has layers."""
+    """The bytes of a default micro-batch's attention scores, for each position of each slot.
+
+    Every device that has layers needs them.
+    """
     table_bytes: int = 0
     """The bytes for each position of the context, with any number of slots, if the KV cache keeps only a window."""
     states_per_slot: int = 0
@@ -80,3 +134,8 @@ class Footprint:
     vram_overhead_share: float = 1
     """The model's share of a process's VRAM overhead on each GPU, which is all but weights and KV cache."""
     offload: Offload | None = None
+
+    def with_gpu_layers(self, layers: int) -> Footprint:
+        """Return the footprint with this many layers on the GPUs of its `offload`."""
+        assert self.offload is not None
+        return replace(self, offload=replace(self.offload, layers=layers))

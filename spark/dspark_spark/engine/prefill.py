@@ -11,6 +11,8 @@ from dspark_spark.engine.sequence import Sequence
 SMALL_CHUNK_DIVISOR = 4
 """The factor by which a long prompt's chunks shrink while other requests decode, whose tokens each chunk delays.
 """
+MAX_SCORED_CHUNK_TOKENS = 64
+"""The longest chunk of a prompt that is scored, which needs a whole row of logits for each of its tokens."""
 
 
 class PrefillPlanner:
@@ -24,6 +26,9 @@ class PrefillPlanner:
         self._budget_tokens = budget_tokens
         self._rollback = rollback
         self._small_chunk_tokens = max(1, budget_tokens // SMALL_CHUNK_DIVISOR) if cuts_anywhere else budget_tokens
+        self._scored_chunk_tokens = self._small_chunk_tokens
+        if cuts_anywhere:
+            self._scored_chunk_tokens = min(self._small_chunk_tokens, MAX_SCORED_CHUNK_TOKENS)
         self._passed_over: int | None = None  # the arrival of the oldest prompt, if it did not fit the last step
 
     def chunks(self, running: list[Sequence]) -> list[tuple[Sequence, int]]:
@@ -48,9 +53,12 @@ class PrefillPlanner:
         chunks = []
         tokens_left = self._budget_tokens
         for sequence in prompts:
-            # A prompt that is scored needs a whole row of logits for each token of its chunk.
-            is_small = sequence.scores_prompt or (others_decode and sequence.prefill_end > self._budget_tokens)
-            max_chunk = self._small_chunk_tokens if is_small else self._budget_tokens
+            if sequence.scores_prompt:
+                max_chunk = self._scored_chunk_tokens
+            elif others_decode and sequence.prefill_end > self._budget_tokens:
+                max_chunk = self._small_chunk_tokens
+            else:
+                max_chunk = self._budget_tokens
             chunk = self._cut_at_checkpoint(sequence, min(max_chunk, sequence.to_prefill))
             if chunk <= tokens_left:
                 tokens_left -= chunk

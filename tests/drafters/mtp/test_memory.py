@@ -39,7 +39,7 @@ def planned(dense, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(
-    ("gib", "options"), [(33, {}), (50, {"device": "cpu"}), (12, {"device": "cpu", "gpu_gib": 32})]
+    ("gib", "options"), [(48, {}), (80, {"device": "cpu"}), (12, {"device": "cpu", "gpu_gib": 32})]
 )
 def test_each_local_head_shortens_the_context(planned, gib, options):
     alone, beside = (planned(gib, workers=workers, **options) for workers in (0, 4 if "gpu_gib" in options else 1))

@@ -53,6 +53,8 @@ SNAPSHOT_BUDGET_BYTES = 256 << 20
 """The memory for each slot's snapshots, unless `MIN_SNAPSHOTS` need more. Each draft of a round needs a snapshot."""
 WINDOW_ROLLBACK = 32
 """The rollback of a sliding window, which is the maximum draft depth. A draft model that works ahead needs twice it."""
+_MASK_BYTES = 2
+"""The size of one entry of the attention mask, which is in fp16."""
 NEAR_TIES = (
     "llama.cpp's logits depend on the batch, so drafts and other requests can change greedy text where two tokens "
     "nearly tie; sampling stays exact for the logits that it computes"
@@ -82,6 +84,7 @@ class LlamaCppEngine(ModelEngine):
         self._short_context = original_context if "rope_factors_long.weight" in file.tensors else 0
         self._full_cache_description = self._describe_full_cache(gguf, sizes, architecture)
         self.description = self._describe_for_length(facts.max_context)
+        self._check_moe_options()
 
     @staticmethod
     def check_machine() -> None:
@@ -108,11 +111,26 @@ class LlamaCppEngine(ModelEngine):
         return LlamaCppTokenizer(library.Vocabulary(paths[0]))
 
     def weight_bytes(self) -> float:
-        return sum(path.stat().st_size for path in self._paths)
+        return sum(path.stat().st_size for path in self._paths) - offload.lazy_bytes(self)
+
+    def prefill_chunk_tokens(self) -> int:
+        options = self.options
+        if options.max_num_batched_tokens:  # llama.cpp divides it into micro-batches
+            return options.max_num_batched_tokens
+        has_local_gpu = options.n_gpu_layers != 0 and any(gpu.backend != RPC for gpu in self.gpus)
+        return Setup.of(options).micro_batch_tokens if has_local_gpu else super().prefill_chunk_tokens()
 
     def footprint(self) -> Footprint:
+        general = super().footprint()
+        head_bytes = offload.mtp_head_bytes(self) if self.gpus else 0  # with a GPU, the drafter's footprint has them
+        ring_cell_bytes = self._facts.window_bytes if self.description.window else 0  # rings hold a micro-batch too
         return replace(
-            super().footprint(),
+            general,
+            weight_bytes=general.weight_bytes - head_bytes,
+            pageable_bytes=sum(offload.list_expert_bytes(self)) if self.options.mmap_experts else 0,
+            micro_batch_tokens=Setup.of(self.options).micro_batch_tokens,
+            activation_bytes=general.activation_bytes + ring_cell_bytes,
+            mask_bytes=_MASK_BYTES,
             states_per_slot=1 if self._facts.recurrent else 0,  # the checkpoint of `RecurrentSlots`
             cache_is_cleared=True,
             score_bytes=offload.score_bytes(self),
@@ -127,12 +145,12 @@ class LlamaCppEngine(ModelEngine):
         placement = offload.describe(self)
         reuses_graph = False
         if placement and gpus:
-            offloaded = placement.parts[-1 if placement.layers is None else placement.layers]
-            host_weight_bytes -= offloaded.weight_bytes
-            reuses_graph = offloaded == placement.parts[-1] and all(gpu.backend != RPC for gpu in gpus)
+            host_weight_bytes -= placement.gpu_part.weight_bytes
+            reuses_graph = placement.gpu_layers == placement.total_layers and all(gpu.backend != RPC for gpu in gpus)
         # Huge pages speed up a pass on the CPU. But only a mapped file can be paged out when memory runs short.
         in_huge_pages = (
             all(gpu.backend == RPC for gpu in gpus)
+            and not setup.maps_experts
             and huge_pages.are_offered()
             and host_weight_bytes <= host_memory.free_bytes() / 2
         )
@@ -141,6 +159,14 @@ class LlamaCppEngine(ModelEngine):
             logger.info(NEAR_TIES)
         description = self._describe_for_length(positions or self._facts.max_context)
         return LlamaCppTarget(model, replace(description, reuses_graph=reuses_graph), self._snapshots)
+
+    def _check_moe_options(self) -> None:
+        options = self.options
+        if (options.mmap_experts or options.moe_cache_mib) and not offload.list_expert_bytes(self):
+            flag = "--mmap-experts" if options.mmap_experts else "--moe-cache-mib"
+            raise ModelConfigError(f"{flag}: {self.source.name} is not a MoE model: leave it out")
+        if options.moe_cache_mib and not self.gpus:
+            raise ModelConfigError("--moe-cache-mib: this cache is in VRAM, and llama.cpp uses no GPU: leave it out")
 
     def _describe_full_cache(self, gguf: GgufSource, sizes: TargetSizes, architecture: str) -> Description:
         """Describe the model with a KV cache that keeps every position, even in sliding-window layers."""

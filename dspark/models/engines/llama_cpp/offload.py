@@ -1,20 +1,25 @@
-"""Layer offload: when a GPU makes llama.cpp the preferred engine, and how much VRAM each number of layers takes."""
+"""Layer offload: when a GPU makes llama.cpp the preferred engine, and where it puts each of a GGUF's tensors."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 
 import numpy as np
 
+from dspark.models.engines.device import RPC
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
-from dspark.models.engines.footprint import Offload, OffloadedPart
+from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS, PLANNED, Offload, OffloadedPart, Planned
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 
-_UBATCH_TOKENS = 512
-"""llama.cpp's `n_ubatch`, the number of tokens whose attention is computed at once."""
+MOE_MICRO_BATCH_TOKENS = 2048
+"""The default micro-batch with experts on the host, which llama.cpp uploads to the GPU for each pass over a prompt."""
+_LAZY_TENSOR = "per_layer_token_embd.weight"
+_LAZY_ARCHITECTURES = frozenset({"deepseek41", "gemma4", "qwen4exp"})
+_LAZY_ABOVE_BYTES = 4 << 30
 _LAYER = re.compile(r"blk\.(\d+)\.")
 _EXPERTS = re.compile(r"\.ffn_(up|down|gate|gate_up)_(ch|)exps")
 _FLOAT_TYPES = ("F32", "F16", "BF16")
@@ -42,7 +47,7 @@ def score_bytes(engine: ModelEngine) -> int:
     """
     if engine.options.flash_attn != "off":
         return 0
-    return _UBATCH_TOKENS * _read_hyperparameter(engine, "attention.head_count") * 4
+    return DEFAULT_MICRO_BATCH_TOKENS * _read_hyperparameter(engine, "attention.head_count") * 4
 
 
 def describe(engine: ModelEngine) -> Offload | None:
@@ -51,13 +56,69 @@ def describe(engine: ModelEngine) -> Offload | None:
         return None
     parts = _list_parts(engine)
     layers = engine.options.n_gpu_layers
+    requested_layers: int | Planned
     if layers is None or layers == AUTO_LAYERS:
-        requested_layers = None
+        requested_layers = PLANNED
     elif 0 <= layers < len(parts):
         requested_layers = layers
     else:
         requested_layers = len(parts) - 1
-    return Offload(engine.gpus, parts, requested_layers, Setup.of(engine.options).tensor_split)
+    setup = Setup.of(engine.options)
+    expert_bytes = list_expert_bytes(engine)
+    return Offload(
+        gpus=engine.gpus,
+        parts=parts,
+        layers=requested_layers,
+        split=setup.tensor_split,
+        expert_bytes=expert_bytes,
+        cpu_moe_layers=min(setup.cpu_experts, len(expert_bytes)),
+        moe_cache_bytes=setup.moe_cache_bytes,
+        moe_micro_batch_tokens=_choose_moe_micro_batch(engine) if expert_bytes else 0,
+    )
+
+
+def list_expert_bytes(engine: ModelEngine) -> list[int]:
+    """Return the size of each layer's MoE experts, or an empty list for a dense model."""
+    sizes = [0] * engine.description.layers
+    for layer, name, size_bytes in _layer_tensors(engine):
+        if layer < len(sizes) and _EXPERTS.search(name):
+            sizes[layer] += size_bytes
+    return sizes if any(sizes) else []
+
+
+def mtp_head_bytes(engine: ModelEngine) -> int:
+    """Return the size of the MTP blocks in the model's file."""
+    return sum(size_bytes for layer, _, size_bytes in _layer_tensors(engine) if layer >= engine.description.layers)
+
+
+def lazy_bytes(engine: ModelEngine) -> int:
+    """Return the size of the lookup table that llama.cpp leaves on disk and reads row by row, or 0.
+
+    It does that only for a large table, and not beside an integrated GPU of CUDA or Vulkan, which cannot map files.
+    """
+    assert isinstance(engine.source, GgufSource)
+    file = engine.source.file.container
+    if _LAZY_TENSOR not in file.tensors or file.required("general.architecture") not in _LAZY_ARCHITECTURES:
+        return 0
+    table_bytes = int(file.tensors[_LAZY_TENSOR].n_bytes)
+    can_map = engine.options.mmap_experts or all(gpu.is_metal or not gpu.shares_memory for gpu in engine.gpus)
+    return table_bytes if can_map and table_bytes > _LAZY_ABOVE_BYTES else 0
+
+
+def _choose_moe_micro_batch(engine: ModelEngine) -> int:
+    """Return the `moe_micro_batch_tokens` of a MoE model. llama.cpp uploads no experts to an RPC server."""
+    options = engine.options
+    if options.ubatch_size or all(gpu.backend == RPC for gpu in engine.gpus):
+        return 0
+    return min(MOE_MICRO_BATCH_TOKENS, options.max_num_batched_tokens or MOE_MICRO_BATCH_TOKENS)
+
+
+def _layer_tensors(engine: ModelEngine) -> Iterator[tuple[int, str, int]]:
+    """Yield the layer, the name and the size in bytes of each tensor that belongs to a layer."""
+    assert isinstance(engine.source, GgufSource)
+    for name, tensor in engine.source.file.container.tensors.items():
+        if match := _LAYER.match(name):
+            yield int(match[1]), name, int(tensor.n_bytes)
 
 
 def _list_parts(engine: ModelEngine) -> list[OffloadedPart]:
@@ -71,12 +132,11 @@ def _list_parts(engine: ModelEngine) -> list[OffloadedPart]:
     layer_count = engine.description.layers
     blocks = _read_hyperparameter(engine, "block_count")
     block_bytes = [0] * (blocks + 1)  # the last entry is the LM head
+    for layer, _, size_bytes in _layer_tensors(engine):
+        if layer < layer_count:
+            block_bytes[layer] += size_bytes
     for name, tensor in tensors.items():
-        if match := _LAYER.match(name):
-            layer = int(match[1])
-            if layer < layer_count and not (layer < engine.options.n_cpu_moe and _EXPERTS.search(name)):
-                block_bytes[layer] += int(tensor.n_bytes)
-        elif name.startswith("output") or (name == "token_embd.weight" and "output.weight" not in tensors):
+        if name.startswith("output") or (name == "token_embd.weight" and "output.weight" not in tensors):
             block_bytes[blocks] += int(tensor.n_bytes)
     blocks_without_kv = 1 + blocks - layer_count
     parts = []

@@ -69,6 +69,7 @@ class Setup:
             raise ModelConfigError(
                 f"--flash-attn off does not go with a cache of values in {value_type}: leave one out"
             )
+        micro_batch_tokens = options.ubatch_size or DEFAULT_MICRO_BATCH_TOKENS
         return cls(
             gpu_layers=-1 if options.n_gpu_layers is None else max(options.n_gpu_layers, -1),
             tensor_split=_parse_tensor_split(options.tensor_split),
@@ -78,6 +79,9 @@ class Setup:
             flash_attention=options.flash_attn,
             threads=options.threads or threads,
             with_head=options.with_head,
+            micro_batch_tokens=min(micro_batch_tokens, options.max_num_batched_tokens or micro_batch_tokens),
+            moe_cache_bytes=0 if options.n_gpu_layers == 0 else options.moe_cache_mib << 20,
+            maps_experts=options.mmap_experts,
         )
 
 

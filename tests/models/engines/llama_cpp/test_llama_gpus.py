@@ -147,7 +147,7 @@ def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded,
         embedded.file.container, "tensors", {n.replace("_up.", "_up_exps."): t for n, t in tensors.items()}
     )
     engine.options = replace(engine.options, n_cpu_moe=1)
-    assert offload.describe(engine).parts[-1].weight_bytes == whole.weight_bytes - size[".0.ffn_up"]
+    assert offload.describe(engine).gpu_part.weight_bytes == whole.weight_bytes - size[".0.ffn_up"]
 
 
 def planned(tiny, capsys, **options):
@@ -159,13 +159,13 @@ def planned(tiny, capsys, **options):
     return model.max_context, model.pair.engine.options.n_gpu_layers, draft_layers, capsys.readouterr().out
 
 
-def test_auto_takes_all_layers_then_the_context_then_the_drafters_layers(plug_in, tiny, capsys):
+def test_auto_takes_the_context_then_all_layers_then_the_drafters_layers(plug_in, tiny, capsys):
     plug_in("Vulkan", GIB)
     engine = register.choose(open_target(tiny), Options())
     least, need, drafter = (needs(engine, 2, tokens) for tokens in (MIN_CONTEXT_TOKENS, 4096, 2 * DEFAULT_DRAFT_WINDOW))
     every = LAYERS + 1
     for free, wanted in [
-        (least[-1], (2048, every, 0)),
+        (least[-1], (4096, 3, 0)),
         (need[-1], (4096, every, 0)),
         (need[-1] + MARGIN_BYTES + drafter[3] - 1, (4096, every, 2)),  # each process has a margin
         (2 * need[-1] + MARGIN_BYTES, (4096, every, every)),
@@ -202,7 +202,9 @@ def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
     usual, without = (register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off"))
     assert needs(without, 2, 4096)[-1] - needs(usual, 2, 4096)[-1] == 4096 * 512 * HEADS * 4
     plug_in("Vulkan", int(MARGIN_BYTES + needs(without, 2, 4095)[-1]))
-    engines = [register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off")]
+    engines = [
+        register.choose(open_target(tiny), Options(flash_attn=mode, n_gpu_layers=99)) for mode in ("auto", "off")
+    ]
     assert [context_of(engine, GIB, 2) for engine in engines] == [4096, 3584]
     assert [context_of(engine, 2 * needs(usual, 2, 4096)[-1], 2, offload=None) for engine in engines] == [4096, 2048]
 
