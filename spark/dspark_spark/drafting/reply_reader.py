@@ -43,8 +43,19 @@ class ReplyReader:
         self._audits_all = audit_rate == 1
         self._audits = AuditPlan(audit_rate, secrets.randbits(64))
 
-    def read(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady], *, rows: bool = True) -> Answers:
-        """Takes every reply out of `ready` and releases its staging. Without `rows`, q is not looked at."""
+    def read(
+        self,
+        asked: dict[int, DraftRequest],
+        ready: dict[int, ProposalReady],
+        keep_fillers: bool = False,
+        *,
+        rows: bool = True,
+    ) -> Answers:
+        """Takes every reply out of `ready` and releases its staging. Without `rows`, q is not looked at.
+
+        With `keep_fillers`, a chain that has any draft keeps its requested length. A filler's row is the distribution
+        that it came from, so verifying it is exact.
+        """
         answers = Answers()
         slowest_us = 0
         for slot, request in asked.items():
@@ -58,7 +69,8 @@ class ReplyReader:
             except RowError as error:
                 self._link.invalid(request.lease, str(error))
             else:
-                if self._fillers and 0 in reply.confidences:
+                keeps_length = keep_fillers and reply.confidences[0] > 0
+                if self._fillers and not keeps_length and 0 in reply.confidences:
                     proposal = proposal.cut(reply.confidences.index(0))
                 if not (rows and proposal.tokens) or self._passes_audit(request, proposal, answers):
                     answers.proposals[slot] = proposal

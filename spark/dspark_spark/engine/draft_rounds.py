@@ -9,6 +9,7 @@ Invariant: sources and depths are chosen before anything is drawn, and from noth
 from __future__ import annotations
 
 from dspark.startup.speculative import PromptLookupSettings
+from dspark_proto import Lane
 from dspark_spark.drafting.client import Ask, DraftClient, Pending
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch
@@ -112,6 +113,9 @@ class DraftRounds:
             if self._counts_late:
                 tally.drafted += depth
                 sequence.counters.drafted += depth
+                if depth and self._planner is not None and sequence.lane is Lane.GREEDY and not round_.holds_size:
+                    asked = round_.asked[sequence.slot].depth
+                    self._planner.record_greedy_chain(asked, proposals[sequence.slot].confidences)
         return deepest
 
     def leave(self, sequence: Sequence, tally: Tally) -> None:
@@ -135,6 +139,8 @@ class DraftRounds:
         if lookup_drafts:
             self.backoff.record_lookup_draft()
             batch.decoding = [(sequence, lookup_drafts.get(sequence.slot)) for sequence, _ in batch.decoding]
+        elif self._planner is not None and all(planned.values()) and self._planner.leaves_depth_to_drafter():
+            planned = limits
         for sequence, lookup_draft in batch.decoding:
             sequence.round += 1
             if lookup_draft is not None:
@@ -155,11 +161,12 @@ class DraftRounds:
                 tally.asked(counted)
                 sequence.counters.drafted += counted
                 sequence.last_accepted = None
-        curve = None
+        round_ = GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, tokens, None)
         if self._planner is not None and pending.asked:
-            curve = self._planner.curve(len(batch.decoding))
+            round_.holds_size = self._planner.holds_size(len(batch.decoding))
+            round_.curve = None if round_.holds_size else self._planner.curve(len(batch.decoding))
             self._planner.plan_ahead()
-        return GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, tokens, curve)
+        return round_
 
     def _choose_lookup_drafts(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:
         """Return the lookup drafts that are better than the `planned` drafts of a worker, or than none, by slot."""

@@ -198,6 +198,8 @@ class Engine:
                 pass_seconds or make_forward_timer(model, tokenizer.encode(PROFILED_TEXT)),
                 in_passes=bool(drafter and drafter.in_passes),
                 even_passes=target.even_passes,
+                reuses_graph=target.reuses_graph,
+                verifies_separately=target.verifies_separately,
             )
         self.contexts: DraftContexts | None = None
         if drafter and link:
@@ -339,7 +341,7 @@ class Engine:
             proposals: dict[int, Proposal] = {}
             if round_.replies is not None and self.contexts is not None:
                 self.stopwatch.lap = "validate"
-                answers = self.contexts.client.reader.read(round_.asked, round_.replies.ready)
+                answers = self.contexts.client.reader.read(round_.asked, round_.replies.ready, round_.holds_size)
                 proposals = answers.proposals
                 step.drafter_s += answers.drafter_s
                 drafted_depth = self.rounds.count_arrived(round_, proposals, tally)

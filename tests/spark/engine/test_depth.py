@@ -9,17 +9,15 @@ from unittest.mock import Mock
 import pytest
 
 from dspark_proto import Lane
-from dspark_spark.engine.pacing.account import DraftAccount
-from dspark_spark.engine.pacing.depth import (
+from dspark_spark.engine.pacing.acceptance_rates import (
     DECAY_PER_STEP,
     LANE_WEIGHT,
-    MAX_PLAN_AGE_STEPS,
     PRIOR_RATE,
     PRIOR_WEIGHT,
     AcceptanceHistory,
-    DepthPlanner,
-    StepTiming,
 )
+from dspark_spark.engine.pacing.account import DraftAccount
+from dspark_spark.engine.pacing.depth import MAX_PLAN_AGE_STEPS, DepthPlanner, StepTiming
 from dspark_spark.engine.pacing.draft_times import DraftTimes
 from dspark_spark.engine.pacing.pass_times import PassTimes
 from tests.spark.engine.pass_times import DEPTH, flat, steep
@@ -64,15 +62,15 @@ def test_estimates_start_at_the_prior_and_fade_back_to_it() -> None:
 
 def test_a_request_starts_with_what_its_lane_has_seen() -> None:
     made = after(flat, accepted=1)
-    rates = made._estimate_rates(5, Lane.RATIO)
+    rates = made._acceptance.estimate(5, Lane.RATIO)
     assert rates[0] > 0.95
     assert rates[1] < 0.1
     assert rates[3] == pytest.approx(PRIOR_RATE)  # never reached
-    assert made._estimate_rates(5, Lane.GREEDY) == pytest.approx([PRIOR_RATE] * DEPTH)
+    assert made._acceptance.estimate(5, Lane.GREEDY) == pytest.approx([PRIOR_RATE] * DEPTH)
     made.record_acceptance(5, Lane.RATIO, 1, 0)
-    assert made._estimate_rates(5, Lane.RATIO)[0] < rates[0] * LANE_WEIGHT / (LANE_WEIGHT + 0.5)
+    assert made._acceptance.estimate(5, Lane.RATIO)[0] < rates[0] * LANE_WEIGHT / (LANE_WEIGHT + 0.5)
     made.forget(5)
-    assert made._estimate_rates(5, Lane.RATIO)[0] > made._estimate_rates(0, Lane.RATIO)[0] * 0.9
+    assert made._acceptance.estimate(5, Lane.RATIO)[0] > made._acceptance.estimate(0, Lane.RATIO)[0] * 0.9
     assert PRIOR_WEIGHT > 0
 
 
@@ -287,7 +285,7 @@ def test_each_kind_of_load_rests_by_itself() -> None:
 def test_drafts_that_are_paid_for_count_in_the_time_of_a_round() -> None:
     made = planner(expensive)
     turns(made, 10, draft_s=0.007)
-    assert made.curve(1).seconds(2) == pytest.approx(expensive(2) + 0.007)
+    assert made.curve(1).seconds(2) == pytest.approx(expensive(2) + 0.007, rel=0.01)
 
 
 def test_drafting_that_does_not_pay_rests_and_is_tried_ever_more_rarely() -> None:
@@ -321,10 +319,10 @@ def test_the_log_says_why_drafting_rests(caplog: pytest.LogCaptureFixture) -> No
 
 def test_a_lane_that_nobody_uses_remembers() -> None:
     made = after(flat, accepted=0)
-    known = made._estimate_rates(9, Lane.RATIO)[0]
+    known = made._acceptance.estimate(9, Lane.RATIO)[0]
     for _ in range(300):
         made.plan({1: (Lane.GREEDY, DEPTH)}, 1)
-    assert made._estimate_rates(9, Lane.RATIO)[0] == known < 0.1
+    assert made._acceptance.estimate(9, Lane.RATIO)[0] == known < 0.1
 
 
 def test_requests_that_cannot_draft_get_nothing() -> None:
@@ -379,7 +377,7 @@ def test_wide_passes_that_were_profiled_on_a_busy_machine_are_timed_again() -> N
         return len(passes)
 
     serve(100)
-    assert times.curve(1).seconds(6) == pytest.approx(0.2)
+    assert times.curve(1).seconds(6) == pytest.approx(0.2, rel=0.01)
     serve(60)
     assert times.curve(1).seconds(6) == pytest.approx(0.01)
     assert 0 < serve(10_000) < 10

@@ -179,7 +179,7 @@ def test_depth_falls_with_acceptance_in_the_middle_of_a_request(parts: Parts, mo
     assert asked[0] == max(asked) > 1
     assert sum(asked[-20:]) / 20 < asked[0] / 2
     assert reader.last.stats.accepted < 0.6 * reader.last.stats.verified
-    assert not rig.engine.core.planner._request_history  # type: ignore[union-attr]
+    assert not rig.engine.core.planner._acceptance._request_history  # type: ignore[union-attr]
     rig.check_books()
     rig.check_idle()
 
@@ -193,8 +193,8 @@ def test_the_engine_measures_itself(parts: Parts) -> None:
     assert made is not None
     assert made._times is not None
     assert any(kind.draft_times for kind in made._loads.values())
-    assert set(made._times._calibration_for(1)._shape) >= set(_profile_sizes(4 * (DEPTH + 1)))
-    assert made._times._calibration_for(1)._scale > 0
+    assert set(made._times._curve_for(1)._fit.seconds()) >= set(_profile_sizes(4 * (DEPTH + 1)))
+    assert made._times._curve_for(1)._batches
     rig.check_idle()
 
 
@@ -230,11 +230,11 @@ def test_a_slow_model_starts_after_one_sweep_and_is_profiled_further_when_idle(p
         return rows * (3.0 if len(passes) <= 8 else 1.0)
 
     engine = adaptive(parts, measure, monkeypatch).engine
-    assert (engine.core.planner.curve(1).seconds(2), len(passes)) == (6.0, 8)
+    assert (engine.core.planner.curve(1).seconds(2), len(passes)) == (pytest.approx(6.0, rel=0.01), 8)
     engine.start()
     assert complete.wait(120)
     engine.stop()
-    assert (engine.core.planner.curve(1).seconds(2), len(passes)) == (2.0, 24)
+    assert (engine.core.planner.curve(1).seconds(2), len(passes)) == (pytest.approx(2.0, rel=0.01), 24)
 
 
 def test_a_server_that_is_never_idle_makes_the_pass_that_is_due(parts, monkeypatch) -> None:

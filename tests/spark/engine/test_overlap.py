@@ -356,7 +356,7 @@ def test_adaptive_depths_and_early_stops_in_two_groups(parts: Parts, monkeypatch
     rig.finish(*readers)
     assert texts(readers) == expected(parts, temperature=0.0)
     assert 0 < rig.total("spec_decode_num_verified_tokens_total") < rig.total("spec_decode_num_draft_tokens_total")
-    assert not rig.engine.core.planner._request_history  # type: ignore[union-attr]
+    assert not rig.engine.core.planner._acceptance._request_history  # type: ignore[union-attr]
     rig.check_books()
     rig.check_idle()
 

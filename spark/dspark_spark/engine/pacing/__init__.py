@@ -8,8 +8,8 @@ The aim is the most committed tokens per second. The cost model of one engine st
 
 Here ai is the probability that draft i is accepted if all before it are. Every term is measured on the running server.
 
-- `pass_times` measures the forward pass, and `draft_times` the wait for drafts.
-- `depth` estimates the acceptance rates, and chooses the depths that maximize committed / seconds.
+- `pass_times` measures the forward pass, `curve_fit` smooths those times, and `draft_times` measures drafting.
+- `acceptance_rates` estimates the ai, and `depth` chooses the depths that maximize committed / seconds.
 - `early_stop` shortens the proposals that come back, with the drafter's confidences in place of those rates.
 - `account` records what speculation has really gained, and pauses it where it loses time.
 - `backoff` decides how much bookkeeping a step does during such a pause.

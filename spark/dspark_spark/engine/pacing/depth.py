@@ -1,9 +1,10 @@
 """Chooses how many drafts each request asks for in the next round, for the most expected tokens per second.
 
-The package's docstring states the cost model. Its acceptance rates are estimated for each draft position on three
-levels: a fixed prior, the history of the acceptance mode (`Lane`), and the history of the request. Each level is the
-prior of the next. Histories decay towards the optimistic prior, so a depth that was given up is tried again. Whether to
-draft at all is measured instead of estimated (`account`).
+The package's docstring states the cost model. Its acceptance rates are estimated (`acceptance_rates`). Whether to
+draft at all is measured instead (`account`).
+
+Where a change of the batch's size costs the target more than the early stop gains, the size is *held*: rounds are
+verified exactly as planned, and a plan moves to another size only for a clear gain.
 
 Invariants:
 
@@ -11,6 +12,7 @@ Invariants:
   draw: earlier acceptance, earlier timings, and the number of requests. Together with fresh random numbers in every
   round, this keeps the ratio mode exact (see `dspark.sampling.stopping_rules`). The other modes need nothing.
 - The drafter's confidences count only in `early_stop`, where a stopping rule sees them in the order of their making.
+  Only those of greedy chains, which involve no draw, also affect later plans.
 - With a MoE target, the time of a pass reveals something about its tokens, rejected drafts included. That time is
   learned after the pass, and a round keeps the times with which it was planned. So it affects only later rounds.
 
@@ -23,14 +25,16 @@ Source: DSpark paper 2607.05147, section 5: throughput, with past rounds in plac
 from __future__ import annotations
 
 import logging
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
+from math import prod
 from statistics import median
 
-from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, survivals
+from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, expected_tokens, survivals
 from dspark_proto import Lane
+from dspark_spark.engine.pacing.acceptance_rates import AcceptanceRates
 from dspark_spark.engine.pacing.account import DraftAccount, straggler_penalty
 from dspark_spark.engine.pacing.draft_times import RECENT_SAMPLES, DraftLine, DraftTimes
 from dspark_spark.engine.pacing.pass_times import PassTimes
@@ -38,16 +42,6 @@ from dspark_spark.engine.prompt_lookup.choice import Baseline
 
 logger = logging.getLogger(__name__)
 
-DECAY_PER_STEP = 0.98
-"""The weight that an observation of acceptance keeps after one step. Its half-life is 34 steps."""
-PRIOR_RATE = 0.8
-"""The acceptance rate that is assumed for a draft position without observations."""
-PRIOR_WEIGHT = 4.0
-"""The number of observations that `PRIOR_RATE` counts as in the estimate for an acceptance mode."""
-LANE_WEIGHT = 8.0
-"""The number of observations that the rate of its acceptance mode counts as in the estimate for a request."""
-DECAY_AT_TRIAL = 0.1
-"""The weight that older observations keep when speculation resumes after a failed trial."""
 MAX_PLAN_AGE_STEPS = 8
 """The number of steps for which the same requests reuse a plan. One step changes the estimates little, and planning
 takes 3 % of a small model's step."""
@@ -58,36 +52,15 @@ EXPENSIVE_VERIFICATION_SHARE = 0.3
 drafts pay then."""
 CHEAP_DRAFTING_SHARE = 0.25
 """A draft model's drafts are cheap if making them takes less than this share of the time for verifying them."""
-
-
-@dataclass
-class AcceptanceHistory:
-    """Decaying counts of how often each draft position was reached, and how often its draft was then accepted."""
-
-    depth: int
-    _accepted: list[float] = field(init=False)
-    _reached: list[float] = field(init=False)
-
-    def __post_init__(self) -> None:
-        self._accepted = [0.0] * self.depth
-        self._reached = [0.0] * self.depth
-
-    def decay(self, factor: float = DECAY_PER_STEP) -> None:
-        """Multiply the weight of all observations so far by `factor`."""
-        self._accepted = [value * factor for value in self._accepted]
-        self._reached = [value * factor for value in self._reached]
-
-    def record(self, verified: int, accepted: int) -> None:
-        """Record a round that accepted the first `accepted` of its drafts. Those after a rejected one say nothing."""
-        for position in range(min(accepted + 1, verified)):
-            self._reached[position] += 1
-            if position < accepted:
-                self._accepted[position] += 1
-
-    def rates(self, prior: Sequence[float], weight: float) -> list[float]:
-        """Return each position's acceptance rate, given that it is reached. `prior` counts as `weight` observations."""
-        counts = zip(self._accepted, self._reached, prior, strict=True)
-        return [(accepted + weight * guess) / (reached + weight) for accepted, reached, guess in counts]
+QUICK_DRAFT_SHARE = 0.1
+"""A greedy chain that ends by itself gets the full depth if a draft takes less than this share of a plain step."""
+DOUBTFUL_SURVIVAL = 0.25
+"""A drafter that extends a chain whose survival is below this does not count as ending its chains by itself."""
+EARLY_STOP_GAIN_DRAFTS = 2.0
+"""What the early stop saves for each request, in units of the time to verify a draft, as found in simulations. Where a
+change of the batch's size costs more, the size is held instead."""
+HELD_SIZE_MARGIN = 0.04
+"""The share by which another size must promise to be faster than the held one. Estimates differ that much by chance."""
 
 
 @dataclass(slots=True)
@@ -124,6 +97,8 @@ class Costs:
     whole_round: StepCurve
     """The forward pass, sampling, and the median wait for drafts."""
     drafting: DraftLine
+    holds_size: bool
+    """Whether rounds are verified whole, with any fillers, so that the target can replay its graph."""
 
 
 @dataclass(slots=True)
@@ -149,6 +124,10 @@ class LoadStats:
     timed_rounds: int = 0
     """The number of rounds whose drafting has been timed."""
     costs: Costs | None = None
+    held_size: int = 0
+    """The batch tokens of the last plan that was made while the size was held."""
+    chains_end_in_doubt: bool = False
+    """Whether the drafter has been seen to end unlikely chains by itself. It is set only for a lone greedy request."""
 
 
 class DepthPlanner:
@@ -160,6 +139,8 @@ class DepthPlanner:
         measure: times a forward pass over a number of tokens. See `make_forward_timer`.
         in_passes: whether the drafter is autoregressive, so that each draft takes it a pass.
         even_passes: whether the target's passes take the same time for any tokens, which is not so with MoE.
+        reuses_graph: whether a change of the batch's size slows the target's next passes.
+        verifies_separately: whether each request with drafts takes the target a pass of its own.
     """
 
     def __init__(
@@ -170,20 +151,21 @@ class DepthPlanner:
         *,
         in_passes: bool = False,
         even_passes: bool = True,
+        reuses_graph: bool = False,
+        verifies_separately: bool = False,
     ) -> None:
         self._is_autoregressive = in_passes
         self._even_passes = even_passes
-        self._max_depth = depth
+        self._reuses_graph = reuses_graph
+        self._verifies_separately = verifies_separately
         self._max_batch_tokens = max_batch_tokens
         self._measure = measure
         self._times: PassTimes | None = None
-        self._lane_history: dict[Lane, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
-        self._request_history: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
+        self._acceptance = AcceptanceRates(depth)
         self._loads: dict[tuple[int, frozenset[Lane]], LoadStats] = {}
         self._load = LoadStats(DraftAccount(1))
         self._decoding = 1
         self._plans: list[CachedPlan] = []  # the one that was last asked for comes first
-        self._pending_outcomes: list[tuple[int, Lane, int, int]] = []
 
     def begin_step(self, decoding: int, lanes: frozenset[Lane]) -> bool:
         """Select the load of a new step, and return whether it should ask for drafts.
@@ -198,9 +180,7 @@ class DepthPlanner:
         account = self._load.account
         if account.is_paused and account.count_paused_step():
             logger.info("speculation resumes for a trial")
-            self._apply_outcomes()
-            for history in (*(self._lane_history[lane] for lane in lanes), *self._request_history.values()):
-                history.decay(DECAY_AT_TRIAL)
+            self._acceptance.decay_for_trial(lanes)
         return not account.is_paused
 
     def will_draft(self, decoding: int, lanes: frozenset[Lane]) -> bool:
@@ -228,7 +208,7 @@ class DepthPlanner:
         if plan and plan.age_steps < max_age and plan.batch_tokens == batch_tokens and plan.limits == limits:
             plan.age_steps += 1
         else:
-            self._decay_histories(limits, plan.age_steps if plan else 1)
+            self._acceptance.decay({slot: lane for slot, (lane, _) in limits.items()}, plan.age_steps if plan else 1)
             plan = self._make_plan(limits, batch_tokens)
             plans = [other for other in plans[: MAX_CACHED_PLANS - 1] if other.limits.keys().isdisjoint(limits)]
         self._plans = [] if account.is_paused else [plan, *plans]  # a plan without drafts starts a pause
@@ -243,10 +223,10 @@ class DepthPlanner:
                 self._plans[0].age_steps = 0
 
     def _make_plan(self, limits: Mapping[int, tuple[Lane, int]], batch_tokens: int) -> CachedPlan:
-        rates = {slot: self._estimate_rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
+        rates = {slot: self._acceptance.estimate(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
         depths = self._choose_depths(limits, list(rates.values()), Load(len(limits), batch_tokens))
-        expected_tokens = {slot: list(accumulate(map(float, survivals(rates[slot])), initial=1.0)) for slot in rates}
-        return CachedPlan(limits, batch_tokens, depths, expected_tokens)
+        tokens = {slot: list(accumulate(map(float, survivals(rates[slot])), initial=1.0)) for slot in rates}
+        return CachedPlan(limits, batch_tokens, depths, tokens)
 
     def _choose_depths(
         self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load
@@ -260,12 +240,52 @@ class DepthPlanner:
         budget = best_budget([survivals(chain) for chain in rates], load, curve, penalty_s, costs.drafting.per_draft_s)
         self._load.account.record_plan(budget)
         depths = admit(FixedBudget(budget), rates, load)
+        if budget and costs.holds_size:
+            return dict(zip(limits, self._prefer_held_size(depths, rates, load), strict=True))
         verification_s = float(costs.target.seconds(load.rows + budget) - no_drafts_s)
         is_cheap = load.requests == 1 and 0 < costs.drafting.seconds(budget) < CHEAP_DRAFTING_SHARE * verification_s
         return {
             slot: min(limit, self._add_spare_drafts(lane, depth, is_cheap))
             for (slot, (lane, limit)), depth in zip(limits.items(), depths, strict=True)
         }
+
+    def _prefer_held_size(self, best_depths: list[int], rates: list[list[float]], load: Load) -> list[int]:
+        """Return depths that keep the batch at its size, unless `best_depths` are clearly faster."""
+        costs = self._costs(load.requests)
+
+        def tokens_per_s(depths: list[int]) -> float:
+            tokens = sum(expected_tokens(survivals(chain[:depth])) for chain, depth in zip(rates, depths, strict=True))
+            return float(tokens / (costs.target.seconds(load.rows + sum(depths)) + costs.drafting.seconds(max(depths))))
+
+        depths = admit(FixedBudget(self._load.held_size - load.rows), rates, load)
+        if not any(depths) or tokens_per_s(best_depths) > (1 + HELD_SIZE_MARGIN) * tokens_per_s(depths):
+            depths = best_depths
+        self._load.held_size = load.rows + sum(depths)
+        return depths
+
+    def leaves_depth_to_drafter(self) -> bool:
+        """Return whether a lone greedy request that is planned any drafts should ask for all that it can take.
+
+        A chain that ends when in doubt grows long only where its drafts are likely to be accepted. A cap from average
+        acceptance would cut just those chains, and at a place that moves with the noise of the timings.
+        """
+        if not self._load.chains_end_in_doubt:
+            return False
+        costs = self._costs(1)
+        return not costs.holds_size and costs.drafting.seconds(1) < QUICK_DRAFT_SHARE * costs.target.seconds(1)
+
+    def record_greedy_chain(self, asked: int, confidences: Sequence[float]) -> None:
+        """Learn whether the drafter ends its chains when in doubt, which depends on options of the worker."""
+        if self._decoding > 1:
+            return
+        if prod(confidences[:-1]) < DOUBTFUL_SURVIVAL:
+            self._load.chains_end_in_doubt = False
+        elif 0 < len(confidences) < asked:
+            self._load.chains_end_in_doubt = True
+
+    def holds_size(self, requests: int) -> bool:
+        """Return whether a round of this many requests is verified whole, including its fillers."""
+        return self._costs(requests).holds_size
 
     def _add_spare_drafts(self, lane: Lane, depth: int, is_cheap: bool) -> int:
         """Return how many drafts to ask for, where `depth` drafts pay on average.
@@ -289,7 +309,11 @@ class DepthPlanner:
         if stats.costs is None or stats.costs.forward is not forward:
             target = forward.plus(0.0, median(stats.sampling_times_s))
             drafting = stats.draft_times.line()
-            stats.costs = Costs(forward, target, target.plus(drafting.median_s, 0.0), drafting)
+            # The mean over three drafts for each request is steadier than the cost of the first.
+            draft_each_s = (target.seconds(4 * requests) - target.seconds(requests)) / 3
+            change_s = self._pass_times().size_change_s
+            holds_size = change_s > 0 and change_s > EARLY_STOP_GAIN_DRAFTS * draft_each_s
+            stats.costs = Costs(forward, target, target.plus(drafting.median_s, 0.0), drafting, holds_size)
         return stats.costs
 
     def estimate_without_lookup(self, depths: Mapping[int, int], requests: int) -> Baseline:
@@ -301,7 +325,20 @@ class DepthPlanner:
         draft_s = costs.drafting.seconds(max(depths.values())) if drafts else 0.0
         seconds = float(costs.target.seconds(batch_tokens)) + draft_s
         penalty_tokens = 0.0 if drafts else requests * straggler_penalty(requests)
-        return Baseline(costs.target, batch_tokens, committed_tokens, seconds, drafts, draft_s, penalty_tokens)
+        pass_times = self._pass_times()
+        # Leaving the usual size is one change, and returning to it another. The early stop has no usual size.
+        detour_s = 2 * pass_times.size_change_s if costs.holds_size or not drafts else 0.0
+        return Baseline(
+            costs.target,
+            batch_tokens,
+            committed_tokens,
+            seconds,
+            drafts,
+            draft_s,
+            penalty_tokens,
+            detour_s,
+            pass_times.last_size,
+        )
 
     def is_verification_expensive(self, requests: int) -> bool:
         """Return whether one draft for each request lengthens a step by more than `EXPENSIVE_VERIFICATION_SHARE`.
@@ -318,23 +355,16 @@ class DepthPlanner:
         return max(0.0, float(seconds(half) + seconds(batch_tokens - half) - seconds(batch_tokens)))
 
     def expected_tokens(self, slot: int, depth: int) -> float:
-        """Return the expected acceptance length of a request. `depth` must not exceed that of the last plan."""
+        """Return the expected acceptance length of a request. `depth` must not exceed its limit in the last plan."""
         return self._plans[0].expected_tokens[slot][depth] if self._plans and depth else 1.0
 
     def record_acceptance(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
-        """Queue the outcome of a request's round for later, since nothing reads it while a plan is reused."""
-        self._pending_outcomes.append((slot, lane, verified, accepted))
-
-    def _apply_outcomes(self) -> None:
-        for slot, lane, verified, accepted in self._pending_outcomes:
-            self._lane_history[lane].record(verified, accepted)
-            self._request_history[slot].record(verified, accepted)
-        self._pending_outcomes.clear()
+        """Record the outcome of a request's round."""
+        self._acceptance.record(slot, lane, verified, accepted)
 
     def forget(self, slot: int) -> None:
         """Drop the history and the plans of a request that leaves its slot."""
-        self._apply_outcomes()
-        self._request_history.pop(slot, None)
+        self._acceptance.forget(slot)
         self._plans = [plan for plan in self._plans if slot not in plan.limits]
 
     def forget_drafter(self) -> None:
@@ -389,18 +419,11 @@ class DepthPlanner:
 
     def _pass_times(self) -> PassTimes:
         if self._times is None:
-            self._times = PassTimes(self._max_batch_tokens, self._measure, even_passes=self._even_passes)
+            self._times = PassTimes(
+                self._max_batch_tokens,
+                self._measure,
+                even_passes=self._even_passes,
+                reuses_graph=self._reuses_graph,
+                verifies_separately=self._verifies_separately,
+            )
         return self._times
-
-    def _decay_histories(self, limits: Mapping[int, tuple[Lane, int]], steps: int) -> None:
-        """Age the histories of these requests and of their acceptance modes. An unused mode keeps its history."""
-        self._apply_outcomes()
-        for lane in {lane for lane, _ in limits.values()}:
-            self._lane_history[lane].decay(DECAY_PER_STEP**steps)
-        for slot in limits:
-            self._request_history[slot].decay(DECAY_PER_STEP**steps)
-
-    def _estimate_rates(self, slot: int, lane: Lane) -> list[float]:
-        self._apply_outcomes()
-        lane_rates = self._lane_history[lane].rates([PRIOR_RATE] * self._max_depth, PRIOR_WEIGHT)
-        return self._request_history[slot].rates(lane_rates, LANE_WEIGHT)

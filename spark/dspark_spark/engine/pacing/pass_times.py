@@ -1,24 +1,29 @@
 """Estimates how long the target's forward pass takes on this machine, by its *size*: the number of its tokens.
 
 1. At start-up a few sizes are timed on an empty context. The fastest time of each makes the *profile*.
-2. Real steps calibrate the profile, with one factor for all sizes and another for each size.
-3. A size that was profiled as too slow is never planned, so no real step corrects it. Therefore a *spot check* times
-   one of the larger sizes now and then. If that is much faster than the profile says, all sizes are timed again.
+2. One curve is fitted through the profile and the passes of real steps (`curve_fit`).
+3. Sizes that were profiled as far too slow are never planned, so no real step corrects them. Therefore a *spot check*
+   times one of the larger sizes now and then. If that is much faster than the profile says, all sizes are timed again.
+
+On a GPU, llama.cpp builds a new graph when the size changes, captures it in the second pass of that size, and replays
+it from the third on. For such a target the curve has the times of replays, and a change of size has a cost of its own.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from itertools import combinations, cycle
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import cycle
+from statistics import median
 
 from dspark.models.segments import Segment, Target
 from dspark.sampling.stopping_rules import StepCurve
+from dspark_spark.engine.pacing.curve_fit import CurveFit
 
 MAX_PROFILED_TOKENS = 16
-"""The largest size that is profiled. Beyond it the curve is extrapolated linearly, until real steps correct it."""
+"""The largest size that is profiled. Beyond it the curve is extrapolated, until real steps correct it."""
 SWEEPS = 3
 """The number of times that each size is timed."""
 PROFILED_TEXT = (
@@ -28,7 +33,7 @@ PROFILED_TEXT = (
 )
 """The text of profiled passes. In a MoE model, one repeated token would reuse the same experts, and look cheap."""
 STEPS_PER_REBUILD = 8
-"""The number of observed steps after which a curve is rebuilt. That takes 1 % of a small model's step."""
+"""The number of observed steps after which a curve is rebuilt. Each step would be too often for a small model."""
 STARTUP_BUDGET_S = 0.3
 """The profiling time after which the server starts, once each size has been timed. The rest waits until it is idle."""
 MIN_CHECK_INTERVAL_STEPS = 128
@@ -37,32 +42,51 @@ MAX_CHECK_INTERVAL_STEPS = 2048
 """The longest interval between two spot checks."""
 STALE_PROFILE_SHARE = 0.8
 """A spot check that takes less than this share of its profiled time shows that the machine was busy when profiled."""
-SCALE_WEIGHT = 0.1
-"""The weight of a new step in the moving average of the factor for all sizes."""
-MIN_SHAPE_WEIGHT = 0.02
-"""The weight that a new step eventually has in the moving average of the factor for its own size."""
-PROFILE_WEIGHT_STEPS = 6
-"""The number of real steps that a size's profile counts as. It comes from a few noisy passes on an empty context, so
-the first real steps weigh more than `MIN_SHAPE_WEIGHT`."""
-MAX_SHAPE_GROWTH = 0.02
-"""The share by which one step can raise the factor for its size. A size that looks too slow is not planned again."""
+ASSUMED_NOISE = 0.1
+"""The standard deviation of a time as a share of its value, until repeated passes show it. A MoE model's profile always
+has this much, because the tokens of one text happen to share many experts or few."""
+MIN_NOISE = 0.02
+"""The least noise that is believed, however well repeated passes agree."""
+NOISE_SAMPLES = 32
+"""The number of latest repetitions of a size from which the noise is estimated."""
+KEPT_REBUILDS = 32
+"""The number of latest rebuilds whose real passes are fitted again when the profile has changed."""
+PASSES_BEFORE_REPLAY = 2
+"""The number of slower passes after a change of size, where the target reuses its graph."""
 
 
 class PassTimes:
-    """The profile of the forward pass, with its calibration. `measure` runs a pass of some size, and returns its time.
+    """The profile of the forward pass, and the fitted curves. `measure` runs a pass of some size, and returns its time.
 
-    Without `even_passes`, as with MoE, each number of requests has its own calibration. The tokens of one request share
-    more experts than those of different requests, so four tokens of four requests say little about four tokens of one.
+    The keywords are those of the target's `Description`. Without `even_passes`, as with MoE, each number of requests
+    has its own curve. The tokens of one request share more experts than those of different requests, so four tokens of
+    four requests say little about four tokens of one.
     """
 
-    def __init__(self, max_batch_tokens: int, measure: Callable[[int], float], *, even_passes: bool = True) -> None:
+    def __init__(
+        self,
+        max_batch_tokens: int,
+        measure: Callable[[int], float],
+        *,
+        even_passes: bool = True,
+        reuses_graph: bool = False,
+        verifies_separately: bool = False,
+    ) -> None:
         self._max_batch_tokens = max_batch_tokens
         self._measure = measure
         self._even_passes = even_passes
+        self._reuses_graph = reuses_graph
+        self._verifies_separately = verifies_separately
+        self._curves: dict[int, _FittedCurve] = {}
+        self._recent_sizes = deque([0] * PASSES_BEFORE_REPLAY, maxlen=PASSES_BEFORE_REPLAY)
+        self.size_change_s = 0.0
+        """The time that the passes after a change of size lose in all, or 0 unless the target reuses its graph."""
         sizes = _profile_sizes(min(max_batch_tokens, MAX_PROFILED_TOKENS))
         # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
         self._pending_sizes = sizes * SWEEPS
         self._fastest_s = dict.fromkeys(sizes, math.inf)
+        self._fastest_before_replay_s = dict.fromkeys(sizes, math.inf)
+        self._profile_noise = _Noise()
         larger_sizes = [size for size in sizes if size > 2]
         larger_sizes.sort(key=lambda size: abs(size - MAX_PROFILED_TOKENS // 2))
         self._check_sizes = cycle(larger_sizes or sizes)
@@ -90,6 +114,7 @@ class PassTimes:
 
     def _spot_check(self) -> None:
         size = next(self._check_sizes)
+        self._prepare_replay(size)
         if self._measure(size) < STALE_PROFILE_SHARE * self._fastest_s[size]:
             self._pending_sizes = list(self._fastest_s)
             self._check_interval_steps = MIN_CHECK_INTERVAL_STEPS
@@ -100,25 +125,48 @@ class PassTimes:
     def _time_next(self) -> float:
         # The largest size goes first, so that the cold first pass does not make a step without drafts look slow.
         size = self._pending_sizes.pop()
+        preparation_s = self._prepare_replay(size)
         seconds = self._measure(size)
+        self._fastest_before_replay_s[size] = min(preparation_s, self._fastest_before_replay_s[size])
         self._fastest_s[size] = min(seconds, self._fastest_s[size])
-        return seconds
+        self._profile_noise.observe(size, seconds)
+        return preparation_s + seconds
+
+    def _prepare_replay(self, size: int) -> float:
+        """Run the passes after which this size is replayed, if the target needs any. Return their time."""
+        return sum(self._measure(size) for _ in range(PASSES_BEFORE_REPLAY)) if self._reuses_graph else 0.0
 
     def _build_profile(self) -> None:
-        seconds = dict(self._fastest_s) if self._even_passes else _concave_envelope(self._fastest_s)
-        max_batch_tokens = self._max_batch_tokens
-        if max_batch_tokens > MAX_PROFILED_TOKENS:
-            half = MAX_PROFILED_TOKENS // 2
-            per_token_s = max(0.0, seconds[MAX_PROFILED_TOKENS] - seconds[half]) / half
-            seconds[max_batch_tokens] = seconds[MAX_PROFILED_TOKENS] + per_token_s * (
-                max_batch_tokens - MAX_PROFILED_TOKENS
-            )
-        profile = StepCurve(seconds)
-        self._calibrations: dict[int, _Calibration] = defaultdict(lambda: _Calibration(profile, max_batch_tokens))
+        losses_s = [
+            self._fastest_before_replay_s[size] - PASSES_BEFORE_REPLAY * replay_s
+            for size, replay_s in self._fastest_s.items()
+        ]
+        self.size_change_s = max(0.0, median(losses_s))
+        for requests, curve in self._curves.items():
+            curve.restart(self._fit_profile(requests))
+
+    def _fit_profile(self, requests: int) -> CurveFit:
+        max_size = self._max_batch_tokens
+        every_size = range(1, min(max_size, MAX_PROFILED_TOKENS) + 1)
+        sizes = {*every_size, *_profile_sizes(max_size)}
+        is_separate = self._verifies_separately and requests > 1
+        if is_separate:
+            sizes |= {requests, 2 * requests}  # between them, each draft adds a pass
+        noise = self._profile_noise.estimate() if self._even_passes else ASSUMED_NOISE
+        fit = CurveFit(sorted(sizes), self._fastest_s, noise, is_moe=not self._even_passes)
+        if is_separate:
+            one_pass = StepCurve(fit.seconds())
+            fit.move_to({size: _separate_passes_s(one_pass, requests, size) for size in sizes})
+        return fit
 
     def curve(self, requests: int) -> StepCurve:
         """Return the time of a pass with this many requests, by its size."""
-        return self._calibration_for(requests).curve
+        return self._curve_for(requests).curve
+
+    @property
+    def last_size(self) -> int:
+        """The size of the last real pass, if a change of size costs anything."""
+        return self._recent_sizes[-1]
 
     def observe(self, requests: int, size: int, seconds: float) -> None:
         """Record the time of a real pass. One that is larger than `max_batch_tokens` is ignored."""
@@ -130,65 +178,74 @@ class PassTimes:
             self.is_check_due = True
             # A server that has never been idle finishes only one more sweep.
             del self._pending_sizes[len(self._fastest_s) :]
-        self._calibration_for(requests).observe(size, seconds)
+        if self.size_change_s:
+            if self._recent_sizes.count(size) < PASSES_BEFORE_REPLAY:
+                # The bound matters if a cold start has inflated the cost of a change.
+                seconds = max(seconds - self.size_change_s / PASSES_BEFORE_REPLAY, seconds / 2)
+            self._recent_sizes.append(size)
+        self._curve_for(requests).observe(size, seconds)
 
-    def _calibration_for(self, requests: int) -> _Calibration:
-        return self._calibrations[0 if self._even_passes else requests]
+    def _curve_for(self, requests: int) -> _FittedCurve:
+        if self._even_passes and not self._verifies_separately:
+            requests = 1
+        if requests not in self._curves:
+            self._curves[requests] = _FittedCurve(self._fit_profile(requests))
+        return self._curves[requests]
 
 
-class _Calibration:
-    """A profile that real steps correct: seconds = profile(size) * scale * shape[size].
+class _Noise:
+    """The noise of the clock, estimated from how much a pass differs from the last one of its size."""
 
-    A long context makes passes of every size slower, and only a few sizes occur at a time. So an observation moves the
-    scale of the whole curve quickly, and the shape at its own size slowly.
-    """
-
-    def __init__(self, profile: StepCurve, max_batch_tokens: int) -> None:
-        self._profile = profile
-        self._curve = profile
-        self._scale = 0.0
-        self._steps_since_rebuild = 0
-        self._shape = dict.fromkeys(_profile_sizes(max_batch_tokens), 1.0)
-        self._steps_by_size: Counter[int] = Counter()
-
-    @property
-    def curve(self) -> StepCurve:
-        if self._steps_since_rebuild >= STEPS_PER_REBUILD:
-            seconds = {size: self._profiled_s(size) * self._scale * shape for size, shape in self._shape.items()}
-            self._curve = StepCurve(seconds)
-            self._steps_since_rebuild = 0
-        return self._curve
+    def __init__(self) -> None:
+        self._last_s: dict[int, float] = {}
+        self._differences = deque([ASSUMED_NOISE] * 3, maxlen=NOISE_SAMPLES)
 
     def observe(self, size: int, seconds: float) -> None:
-        shape = self._shape.get(size, 1.0)
-        ratio = seconds / self._profiled_s(size)
-        if self._scale:
-            self._steps_since_rebuild += 1
-        else:  # the profile ran on an empty context, so the first real step replaces its scale at once
-            self._scale = ratio
-            self._steps_since_rebuild += STEPS_PER_REBUILD
-        ratio = min(ratio, 2 * shape * self._scale)  # a stall says nothing about other steps
-        self._scale += SCALE_WEIGHT * (ratio / shape - self._scale)
-        self._steps_by_size[size] += 1
-        weight = max(MIN_SHAPE_WEIGHT, 1 / (PROFILE_WEIGHT_STEPS + self._steps_by_size[size]))
-        change = weight * (ratio / self._scale - shape)
-        self._shape[size] = shape + min(change, MAX_SHAPE_GROWTH * shape)
+        if size in self._last_s:
+            self._differences.append(abs(math.log(seconds / self._last_s[size])))
+        self._last_s[size] = seconds
 
-    def _profiled_s(self, size: int) -> float:
-        return float(self._profile.seconds(size))
+    def estimate(self) -> float:
+        """Return the standard deviation, which for normal noise is within 5 % of the median difference."""
+        return max(MIN_NOISE, median(self._differences))
 
 
-def _concave_envelope(seconds: Mapping[int, float]) -> dict[int, float]:
-    """Return the lowest curve above these times on which no token costs more than the token before it.
+class _FittedCurve:
+    """A `CurveFit` that takes real passes in batches. `curve` is replaced and never changed, so a round can keep it."""
 
-    A MoE model behaves like that on average, while the tokens of one text happen to share many experts or few. A dip in
-    the curve would attract drafts that do not pay, and the steep rise after it would stop those that do.
-    """
-    envelope = dict(seconds)
-    for left, size, right in combinations(sorted(seconds), 3):
-        interpolated = seconds[left] + (seconds[right] - seconds[left]) * (size - left) / (right - left)
-        envelope[size] = max(envelope[size], interpolated)
-    return envelope
+    def __init__(self, fit: CurveFit) -> None:
+        self._noise = _Noise()
+        self._new_passes: list[tuple[int, float]] = []
+        self._batches: deque[list[tuple[int, float]]] = deque(maxlen=KEPT_REBUILDS)
+        self.restart(fit)
+
+    def restart(self, fit: CurveFit) -> None:
+        """Go on from the fit of a new profile, without losing the recent real passes."""
+        self._fit = fit
+        for passes in self._batches:
+            fit.update(passes, self._noise.estimate())
+        self.curve = StepCurve(fit.seconds())
+
+    def observe(self, size: int, seconds: float) -> None:
+        self._new_passes.append((size, seconds))
+        if self._batches and len(self._new_passes) < STEPS_PER_REBUILD:  # the first pass sets the level at once
+            return
+        for new_pass in self._new_passes:
+            self._noise.observe(*new_pass)
+        self._fit.update(self._new_passes, self._noise.estimate())
+        self.curve = StepCurve(self._fit.seconds())
+        self._batches.append(self._new_passes)
+        self._new_passes = []
+
+
+def _separate_passes_s(one_pass: StepCurve, requests: int, size: int) -> float:
+    """Return the time of a batch in which each request with drafts runs alone. The drafts are spread evenly."""
+    if size <= requests:
+        return float(one_pass.seconds(size))
+    depth, deeper_requests = divmod(size - requests, requests)
+    other_requests = requests - deeper_requests
+    others_s = other_requests * one_pass.seconds(1 + depth) if depth else one_pass.seconds(other_requests)
+    return float(deeper_requests * one_pass.seconds(2 + depth) + others_s)
 
 
 def _profile_sizes(max_batch_tokens: int) -> list[int]:
@@ -207,9 +264,13 @@ def make_forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], fl
     `text` holds the tokens of `PROFILED_TEXT`. A size gets the same tokens each time, so that its times can be
     compared. The next size gets others, so that it does not find its experts in the CPU's cache. If the target
     `replays` after a rollback, a pass with drafts is also charged a second pass over half its tokens.
+
+    A size with more drafts than the target can roll back occurs only with several requests. It is timed without any
+    rollback, because one such sequence would take two passes and a copy of the recurrent state, which no round does.
     """
     cache = model.new_cache(1, MAX_PROFILED_TOKENS)
     vocab = model.description.vocab_size
+    rollback = model.description.rollback
     cold_sizes = set(range(1, MAX_PROFILED_TOKENS + 1) if model.description.needs_warmup else ())
 
     def time_pass(size: int) -> float:
@@ -217,11 +278,13 @@ def make_forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], fl
             cold_sizes.remove(size)
             time_pass(size)
         first = sum(_profile_sizes(size)[:-1])
-        segment = Segment(0, 0, [text[index % len(text)] % vocab for index in range(first, first + size)])
+        tokens = [text[index % len(text)] % vocab for index in range(first, first + size)]
+        fits_one_round = rollback is None or size <= 1 + rollback
+        segment = Segment(0, 0, tokens, None if fits_one_round else size)
         started = time.perf_counter()
         model.forward(cache, [segment], logit_rows=list(range(size)))
         if size > 1 and model.description.replays:
-            model.forward(cache, [Segment(0, 0, segment.tokens[: size // 2], size)], logit_rows=[])
+            model.forward(cache, [Segment(0, 0, tokens[: size // 2], size)], logit_rows=[])
         return time.perf_counter() - started
 
     return time_pass

@@ -43,7 +43,9 @@ class GroupRound:
     tokens: float
     """The number of tokens that the round is expected to commit."""
     curve: StepCurve | None
-    """The step times as they were known when the round began, if depths are adaptive."""
+    """The step times as they were known when the round began, or None if the round has no early stop."""
+    holds_size: bool = False
+    """Whether fillers are verified too, so that the batch has its planned size. It is fixed when the round begins."""
 
     def drop(self, sequence: Sequence) -> bool:
         """Remove a request that has ended, and release its reply if that has arrived.

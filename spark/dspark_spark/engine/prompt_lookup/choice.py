@@ -38,6 +38,14 @@ class Baseline:
     """The part of `seconds` that is spent on drafting."""
     penalty_tokens: float = 0.0
     """The gain that all lookup drafts together must exceed, since they make requests end unevenly (`account`)."""
+    detour_s: float = 0.0
+    """The time that the target loses for its graph, if the batch has neither the planned size nor `last_size`."""
+    last_size: int = 0
+
+    def target_s(self, batch_tokens: int) -> float:
+        """Return the target's time for a batch of this size, including any detour."""
+        seconds = float(self.curve.seconds(batch_tokens))
+        return seconds if batch_tokens in (self.batch_tokens, self.last_size) else seconds + self.detour_s
 
 
 def choose_depths_by_gain(offers: Mapping[int, Offer], baseline: Baseline) -> dict[int, int]:
@@ -66,11 +74,13 @@ def choose_depths_by_gain(offers: Mapping[int, Offer], baseline: Baseline) -> di
             worker_gain = max(0.0, worker_accepted - baseline_tokens_per_s * worker_cost_s)
 
         # 3. Find the lookup depth with the best throughput. For a single request that may be far above the baseline.
+        # Once a request has changed the size, the others need not pay for the detour.
+        time_of = baseline.target_s if batch_tokens == baseline.batch_tokens else baseline.curve.seconds
         best_tokens_per_s = 0.0
         lookup_depth = 0
         lookup_gain = 0.0
         for depth, accepted in enumerate(accumulate(_survivals(offer, MIN_SURVIVAL)), start=1):
-            seconds = baseline.curve.seconds(base_batch_tokens + depth)
+            seconds = time_of(base_batch_tokens + depth)
             tokens_per_s = (base_committed + accepted) / (seconds + others_draft_s)
             if tokens_per_s > best_tokens_per_s:
                 best_tokens_per_s = tokens_per_s
