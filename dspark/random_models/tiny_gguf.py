@@ -10,6 +10,7 @@ import gguf
 import numpy as np
 from gguf import TokenType
 
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
 
 HIDDEN = 64
@@ -63,17 +64,21 @@ def write_gguf(
         tensors[name] = values.astype(np.float32)
     sizes = {"context_length": 4096, "embedding_length": HIDDEN, "block_count": LAYERS, **numbers}
     sizes["attention.layer_norm_rms_epsilon"] = 1e-5
-    merged = [merge.replace(" ", "") for merge in MERGES]
-    start = 256 + len(MERGES)
-    more = {TokenType.NORMAL: merged, TokenType.CONTROL: list(CONTROL), TokenType.USER_DEFINED: list(USER_DEFINED)}
-    vocabulary = byte_vocabulary(more, MERGES, pre, start, start + 1, TEMPLATE)
     tensors_per_part = -(-len(tensors) // parts) if parts > 1 else 0
-    with new_gguf(path, architecture, sizes, vocabulary, split_max_tensors=tensors_per_part) as writer:
+    with new_gguf(path, architecture, sizes, make_vocabulary(pre), split_max_tensors=tensors_per_part) as writer:
         if change:
             change(writer, tensors)
         for name, values in tensors.items():
             writer.add_tensor(name, values)
     return str(writer.format_shard_names(path)[0])
+
+
+def make_vocabulary(pre: str) -> GgufTokenizer:
+    """Return the `VOCAB` tokens and the chat template, with the pre-tokenizer of this name."""
+    merged = [merge.replace(" ", "") for merge in MERGES]
+    start = 256 + len(MERGES)
+    more = {TokenType.NORMAL: merged, TokenType.CONTROL: list(CONTROL), TokenType.USER_DEFINED: list(USER_DEFINED)}
+    return byte_vocabulary(more, MERGES, pre, start, start + 1, TEMPLATE)
 
 
 _HEAD = HIDDEN // HEADS

@@ -20,7 +20,8 @@ from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
 from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS, PLANNED, Footprint, Offload, OffloadedPart
 from dspark.models.engines.llama_cpp import library
-from dspark.models.engines.llama_cpp.engine import INDEXER_ARCHITECTURES, select_gpus
+from dspark.models.engines.llama_cpp.engine import select_gpus
+from dspark.models.engines.llama_cpp.indexer_slots import INDEXER_ARCHITECTURES
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.native import step_library
 from dspark.targets.outline import TargetOutline

@@ -34,10 +34,12 @@ class Answer:
 
     tokens: list = field(default_factory=list)
     rounds: dict = field(default_factory=dict)
+    logprobs: list = field(default_factory=list)
     last: object = None
 
     def take(self, delta):
         self.tokens += delta.token_ids
+        self.logprobs += delta.logprobs
         self.last = delta
 
 
@@ -100,8 +102,9 @@ def served(target, config=None, *, apart=False, worker=None, decoding=None, stop
             decoding=decoding, drafting=Drafting(stop_below=stop_below), worker_addresses=addresses
         )
         spark = Verifier(model, verifier, SamplingDefaults()).load()
-        stack.callback(spark.engine.link.close)
-        wait_until(lambda: spark.engine.link.pump() or spark.engine.link.up)
+        if pair.drafter:
+            stack.callback(spark.engine.link.close)
+            wait_until(lambda: spark.engine.link.pump() or spark.engine.link.up)
         yield Served(spark, pair)
 
 

@@ -3,8 +3,7 @@
 import pytest
 
 from dspark.app.options.settings import Decoding, RequestGroups
-from dspark.drafters.on_llama_cpp import loading
-from dspark.models.engines.llama_cpp import engine, library
+from dspark.models.engines.llama_cpp import library
 from dspark_spark.monitoring.alarm import PROPOSALS, ZeroAcceptance
 from dspark_workers.worker import Worker
 from tests.drafters.mtp.heads import Named
@@ -29,6 +28,14 @@ def assert_alike(ours, others):
     assert same >= 0.9 * met > 0.8 * sum(len(one.rounds) for one in ours)
 
 
+def assert_text_is_the_targets(server, prompts, answers):
+    """Compare with answers that use neither drafts nor any KV entry of an earlier request."""
+    for index, (prompt, answer) in enumerate(zip(prompts, answers, strict=True)):
+        (plain,) = server.answers(prompt, tokens=len(answer.tokens), speculate=False, salt=f"plain {index}")
+        assert (plain.last.cached_tokens, plain.last.stats.verified) == (0, 0)
+        assert answer.tokens == plain.tokens
+
+
 def share_accepted(answers):
     return sum(one.last.stats.accepted for one in answers) / sum(one.last.stats.verified for one in answers)
 
@@ -38,9 +45,7 @@ def test_the_text_is_the_targets_and_the_drafts_are_those_of_a_request_alone_or_
     target, drafter = files(name)
     with served(target) as own:
         prompts, answers = conversation(own)
-        assert [one.tokens for one in answers] == [
-            one.tokens for one in own.answers(*prompts, speculate=False, salt="-")
-        ]
+        assert_text_is_the_targets(own, prompts, answers)
         assert (0 if name in BY_CHANCE else 0.2) < share_accepted(answers) < 0.9
         assert all(one.last.stats.target_only_steps <= 2 for one in answers)
         assert_alike(answers[2:], own.answers(prompts[2], salt="no hit"))
@@ -61,27 +66,10 @@ def test_the_text_is_the_targets_and_the_drafts_are_those_of_a_request_alone_or_
 def test_a_window_moves_in_a_pool_that_holds_one_request_and_a_half(name, files):
     prompts = [letters(seed, 150) for seed in range(3)]
     with served(files(name)[0], {"draft_reach": 64}, max_context=256, kv_cache_tokens=384) as own:
-        answers, alone = (own.answers(*prompts, tokens=100, speculate=on) for on in (True, False))
-    assert [one.tokens for one in answers] == [one.tokens for one in alone]
+        answers = own.answers(*prompts, tokens=100)
+        assert_text_is_the_targets(own, prompts, answers)
     assert share_accepted(answers) > (0 if name in BY_CHANCE else 0.2)
     assert all(one.last.stats.target_only_steps <= 8 for one in answers)
-
-
-def test_caches_that_cannot_share_rows_are_never_asked_to(files, monkeypatch):
-    def drafts():
-        with served(files("glm")[0]) as own:
-            own.answers(letters(1, 200))
-            return own.answers(letters(1, 60) + letters(2, 9), letters(1, 60) + letters(3, 9))
-
-    shared, restored, restore = drafts(), [], library.DraftContext.restore
-    monkeypatch.setattr(loading, "INDEXER_ARCHITECTURES", {"glm4moe"})
-    monkeypatch.setattr(library.DraftContext, "share", None)  # it would abort
-    monkeypatch.setattr(library.DraftContext, "restore", lambda *words: restored.append(restore(*words)))
-    assert_alike(shared, drafts())
-    assert restored
-    monkeypatch.setattr(engine, "INDEXER_ARCHITECTURES", {"glm4moe"})
-    monkeypatch.setattr(library.Context, "share", None)
-    assert_alike(shared, drafts())
 
 
 @pytest.mark.parametrize("name", ["glm", "step", "gemma", "eagle3", "dspark", "dflash2"])

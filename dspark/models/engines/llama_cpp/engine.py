@@ -17,6 +17,8 @@ from dspark.models.engines.device import RPC, Device
 from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import library, llama_install, offload, probe
+from dspark.models.engines.llama_cpp.indexer_slots import INDEXER_ARCHITECTURES, CompressedSlots, IndexerSlots
+from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
 from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.engines.llama_cpp.target import HEADER_BYTES, LlamaCppTarget
@@ -45,8 +47,6 @@ _LAST_LAYER_TAP_ARCHITECTURES = frozenset(
     {"deepseek4", "mimo2", "minimax-m3", "mistral-large4", "nemotron_h", "nemotron_h_moe"}
 )
 """The architectures that also give their last layer's output, which their DSpark and DFlash drafters read."""
-INDEXER_ARCHITECTURES = frozenset({"glm5-next", "qwen4exp"})
-"""The architectures that abort if a sequence shares only a part of another's KV entries. So do their MTP heads."""
 MIN_SNAPSHOTS = 3
 MAX_SNAPSHOTS = 16
 SNAPSHOT_BUDGET_BYTES = 256 << 20
@@ -73,8 +73,7 @@ class LlamaCppEngine(ModelEngine):
         sizes = gguf.file.sizes()
         facts = probe.probe_model(self._paths[0], file_digest(self._paths), Setup.of(options))
         architecture = file.required("general.architecture")
-        if architecture in INDEXER_ARCHITECTURES:
-            facts = replace(facts, moves_rows=False)
+        self._recurrent_slots = _choose_recurrent_slots(facts, architecture)
         self._facts = facts
         self.gpus = [*_remote_devices(options), *select_gpus(options)]
         self._snapshots = _count_snapshots(facts, options)
@@ -158,7 +157,9 @@ class LlamaCppEngine(ModelEngine):
         if self.options.role == "verifier":
             logger.info(NEAR_TIES)
         description = self._describe_for_length(positions or self._facts.max_context)
-        return LlamaCppTarget(model, replace(description, reuses_graph=reuses_graph), self._snapshots)
+        return LlamaCppTarget(
+            model, replace(description, reuses_graph=reuses_graph), self._snapshots, self._recurrent_slots
+        )
 
     def _check_moe_options(self) -> None:
         options = self.options
@@ -179,8 +180,10 @@ class LlamaCppEngine(ModelEngine):
         saved_state_bytes = 0
         rollback = None
         if facts.recurrent:
-            header_bytes = HEADER_BYTES * (facts.window + sizes.layers)
-            saved_state_bytes = facts.state_bytes + facts.window * facts.position_bytes + header_bytes
+            # llama.cpp reports no window for DeepSeek-V4, but saves one with its state.
+            window = facts.window if facts.moves_rows else file.required(f"{architecture}.attention.sliding_window")
+            header_bytes = HEADER_BYTES * (window + sizes.layers)
+            saved_state_bytes = facts.state_bytes + window * facts.position_bytes + header_bytes
             rollback = self._snapshots or MAX_REPLAY_TOKENS
         return Description(
             sizes.hidden_size,
@@ -195,15 +198,15 @@ class LlamaCppEngine(ModelEngine):
             slot_bytes=slot_bytes,
             saved_state_bytes=saved_state_bytes,
             spare_bytes=spare_sequences * slot_bytes,
-            has_kv_pool=True,
+            has_kv_pool=facts.moves_rows,
             eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
             tap_layers=_list_tap_layers(facts, architecture),
             head_width=gguf.file.head_width(),
             rollback=rollback,
             replays=facts.recurrent and not self._snapshots,
-            copies_prefixes=facts.moves_rows,
+            copies_prefixes=True,
             saves_prefixes=facts.moves_rows,
-            saves_states=facts.recurrent and facts.moves_rows,
+            saves_states=facts.recurrent,
             cuts_anywhere=True,  # see NEAR_TIES
             verifies_separately=facts.recurrent and self._snapshots > 0,
             shares_cells=True,
@@ -239,6 +242,12 @@ def _require_gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
     if not isinstance(source, GgufSource):
         raise OutOfScopeError("it reads only GGUF files")
     return source, gguf_paths(source.path)
+
+
+def _choose_recurrent_slots(facts: probe.Facts, architecture: str) -> type[RecurrentSlots]:
+    if not facts.moves_rows:
+        return CompressedSlots
+    return IndexerSlots if architecture in INDEXER_ARCHITECTURES else RecurrentSlots
 
 
 def _list_tap_layers(facts: probe.Facts, architecture: str) -> tuple[int, ...]:

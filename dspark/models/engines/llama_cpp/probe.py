@@ -29,7 +29,7 @@ from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.process.shared_files import put_bytes
 
 TIMEOUT_S = 300
-_PROBE_VERSION = 2
+_PROBE_VERSION = 3
 """The version of the questions. It is part of the cache key, so answers to other versions are not used."""
 # llama.cpp reports the size of a KV cache only in its log, to a hundredth of a MiB. A large cache makes that precise.
 _CELLS = 1 << 16
@@ -157,6 +157,9 @@ def _read_facts(model: library.Model, context: library.Context) -> Facts:
     states_mib = sum(float(match[1]) for line, match in sizes if match and " rs_seq" in line)
     states_mib += 0.005  # the log may have rounded down
     shares_entries = not any("DSV4" in line for line in lines)  # DeepSeek-V4's KV cache compresses positions
+    if not shares_entries:  # each sequence has cells of its own
+        kv_caches_mib = [size / _SEQUENCES for size in kv_caches_mib]
+        states_mib = _compressor_state_bytes(lines) * _SEQUENCES * (1 + context.snapshots) / 2**20
     has_window_cache = len(kv_caches_mib) == 2 and any(line.startswith("llama_kv_cache_iswa") for line in lines)
     has_rings = has_window_cache and shares_entries and model.has_plain_cells and not model.recurrent
     return Facts(
@@ -170,6 +173,13 @@ def _read_facts(model: library.Model, context: library.Context) -> Facts:
         ends={spelling: token for token, spelling in read_end_tokens(model)},
         window_bytes=math.ceil(kv_caches_mib[1] * 2**20 / _CELLS) if has_rings else 0,
     )
+
+
+def _compressor_state_bytes(lines: list[str]) -> int:
+    """Return the bytes of DeepSeek-V4's state from its logged shapes. Without weights, the logged size is 0."""
+    shapes = re.findall(r"state = (\d+) x (\d+), .* layers = (\d+)", "\n".join(lines))
+    element_bytes = 8  # a value and its score, both in fp32
+    return element_bytes * sum(math.prod(map(int, shape)) for shape in shapes)
 
 
 def _examine_drafter(path: Path, target: Path, *, is_head: bool) -> None:

@@ -95,9 +95,12 @@ class Slots:
         self._prepare_overwrite(slot, start)
         self._restore_parts(arrays[1:], slot, start, end)
 
-    def _save_parts(self, slot: int, start: int, end: int) -> list[Bytes]:
+    def _require_scratch(self) -> None:
         if self.length <= MAX_TIMING_LENGTH:
-            raise MemoryError("so short a KV cache has no scratch sequence for saving entries")
+            raise MemoryError("so short a KV cache has no scratch sequence for KV transfers")
+
+    def _save_parts(self, slot: int, start: int, end: int) -> list[Bytes]:
+        self._require_scratch()
         parts = []
         for begin in range(start, end, self.part_length):
             try:

@@ -30,12 +30,20 @@ class LlamaCppTarget:
     """A target that llama.cpp computes. The protocols in `dspark.models.segments` describe its methods.
 
     It is not thread-safe, and its results are valid until the next pass. `snapshots` goes to `library.Context`.
+    `recurrent_slots` is the class of the KV cache if the model has a recurrent state.
     """
 
-    def __init__(self, model: library.Model, description: Description, snapshots: int = 0) -> None:
+    def __init__(
+        self,
+        model: library.Model,
+        description: Description,
+        snapshots: int = 0,
+        recurrent_slots: type[RecurrentSlots] = RecurrentSlots,
+    ) -> None:
         self.description = description
         self.model = model
         self._snapshots = snapshots
+        self._recurrent_slots = recurrent_slots
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Slots:
         """Create a KV cache, which allocates all its memory at once. Raises ModelConfigError."""
@@ -48,6 +56,9 @@ class LlamaCppTarget:
             raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {max_slots} for this model")
         # A part that is being restored briefly takes all its cells, even if only a few of them are wanted.
         cells = slots * length if pool is None else min(slots * length, pool + TRANSFER_BLOCK - 1)
+        if not description.has_kv_pool:  # llama.cpp then gives this many cells to each sequence
+            cells = length
+        has_scratch = description.saves_prefixes and length > MAX_TIMING_LENGTH
         max_tokens = max(MIN_BATCH_TOKENS, min(cells, max(MAX_BATCH_TOKENS, model.setup.micro_batch_tokens)))
         # Each context would allocate an expert cache of its own, and the plan has VRAM for one.
         moe_cache_bytes = model.setup.moe_cache_bytes if length > MAX_TIMING_LENGTH else 0
@@ -67,7 +78,7 @@ class LlamaCppTarget:
                 return WindowSlots(ring_context, slots, length, window)
             context = library.Context(
                 model,
-                slots + 1 if length > MAX_TIMING_LENGTH else slots,  # one more is the scratch sequence
+                slots + 1 if has_scratch else slots,
                 cells,
                 max_tokens=max_tokens,
                 max_outputs=MAX_BATCH_OUTPUTS,
@@ -82,7 +93,7 @@ class LlamaCppTarget:
             ) from None
         if description.rollback is None:
             return Slots(context, slots, length, window)
-        return RecurrentSlots(context, slots, length, description.rollback)
+        return self._recurrent_slots(context, slots, length, description.rollback)
 
     def copy_kv(self, cache: Slots, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy(source, slot, count, start)

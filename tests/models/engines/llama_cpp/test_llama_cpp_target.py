@@ -92,10 +92,14 @@ def test_descriptions(files):
 @pytest.mark.parametrize(("name", "role"), [*((name, None) for name in ARCHITECTURES), ("lfm2", "draft model")])
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3, 4))])
 def test_any_calls_that_the_description_allows(files, name, role, seed):
-    model, dice = load(files[name], role=role), random.Random(seed)
+    make_random_calls(load(files[name], role=role), random.Random(seed))
+
+
+def make_random_calls(model, dice, steps=40):
+    """Check random passes, rollbacks and KV transfers on three slots."""
     own, checked, lowest, kept = model.description, Checked(model, 3), [0] * 3, []
     cache, texts = checked.cache, checked.texts
-    for _ in range(40):
+    for _ in range(steps):
         segments = []
         for slot in dice.sample(range(3), dice.randint(1, 3)):
             start = dice.choice([len(texts[slot]), dice.randint(lowest[slot], len(texts[slot]))])
@@ -111,8 +115,9 @@ def test_any_calls_that_the_description_allows(files, name, role, seed):
         if count and dice.random() < 0.4:
             state = model.save_state(cache, source, count) if own.saves_states else None
             rows = dice.randint(count, len(texts[source]))
-            kept.append((texts[source][:count], model.save_kv(cache, source, rows), state))
-            if dice.random() < 0.5:
+            saved = model.save_kv(cache, source, rows) if own.saves_prefixes else None
+            kept.append((texts[source][:count], saved, state))
+            if saved and dice.random() < 0.5:
                 text, saved, state = dice.choice(kept)
                 model.restore_kv(cache, saved, slot, len(text))
             else:

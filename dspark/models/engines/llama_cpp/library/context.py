@@ -208,8 +208,8 @@ class Context:
         remove = bind_short_call("llama_memory_seq_rm")
         return all(remove(self._memory, sequence + offset, length, -1) for offset in self._sequence_offsets)
 
-    def share(self, source: int, sequence: int, start: int, end: int) -> None:
-        """Add the cells [start, end) of `source` to `sequence`, without copying them.
+    def share(self, source: int, sequence: int, start: int = 0, end: int = -1) -> None:
+        """Add the cells [start, end) of `source` to `sequence`, without copying them. The default is all cells.
 
         A recurrent state is shared too, whatever its position is.
         """
@@ -256,15 +256,23 @@ class Context:
         bind_short_call("llama_memory_seq_rm")(self._memory, sequence, 0, position)
 
     def forget_window(self, sequence: int) -> None:
-        """Remove a sequence's cells in the sliding-window layers, and keep those in the other layers.
+        """Remove a sequence's cells in the sliding-window layers, and keep those in the other layers."""
+        self._restore_invalid_state(sequence, state_only=True)
 
-        llama.cpp has no call for that. But it clears those cells when it refuses a saved state, so this method restores
-        a state that claims too many cells.
+    def forget_undeclared(self, sequence: int) -> None:
+        """Empty an undeclared sequence of a cache with an indexer and a recurrent state, which `truncate` refuses."""
+        self._restore_invalid_state(sequence, state_only=False)
+
+    def _restore_invalid_state(self, sequence: int, *, state_only: bool) -> None:
+        """Restore a state that claims too many cells.
+
+        When llama.cpp refuses a state, it removes the cells that the state would have replaced. No other call removes
+        exactly those.
         """
         invalid_state = (c_uint8 * 16).from_buffer((c_uint32 * 4)(_IO_MAGIC, sequence, 1, 1 << 31))
         with messages.capture_log() as log:
             bind_short_call("llama_state_seq_set_data_ext")(
-                self._handle, invalid_state, len(invalid_state), sequence, True
+                self._handle, invalid_state, len(invalid_state), sequence, state_only
             )
             log.clear()
 
