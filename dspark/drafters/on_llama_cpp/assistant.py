@@ -12,7 +12,7 @@ import numpy as np
 
 from dspark.drafters.kind import Chain, ColocatedTarget, Outlook
 from dspark.drafters.mtp.network import Hidden, widened
-from dspark.drafters.small_model.drafter import belief
+from dspark.drafters.on_llama_cpp import top_k
 from dspark.models.engines.llama_cpp.library import DraftContext, TokenSpan
 from dspark.models.segments import Taps
 
@@ -55,6 +55,7 @@ class Assistant:
         return False
 
     def begin(self, chains: Sequence[Chain]) -> None:
+        top_k.prepare_round(self._context, chains)
         beside = self._beside
         self._anchors = {}
         for slot in (chain.slot for chain in chains if chain.slot in self._last_taps):
@@ -72,7 +73,7 @@ class Assistant:
             context.run_with_states(spans, np.stack([self._states[chain.slot] for chain in ready]))
             slots = [chain.slot for chain in ready]
             self._states |= zip(slots, context.states(len(ready)).copy(), strict=True)
-            logits_by_slot = dict(zip(slots, context.logits(len(ready)), strict=True))
+            logits_by_slot = dict(zip(slots, context.draft_logits(len(ready)), strict=True))
         for chain in chains:
             logits = logits_by_slot.get(chain.slot)
-            yield None if logits is None else Outlook(logits, belief(logits, chain.policy, self._scratch))
+            yield None if logits is None else top_k.make_outlook(logits, chain.policy, self._scratch)

@@ -10,9 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from dspark.drafters.kind import Chain
+from dspark.drafters.kind import Chain, Outlook
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.network import HeadRows, Hidden
+from dspark.drafters.on_llama_cpp import top_k
 from dspark.models.engines.llama_cpp.library import NO_TOKEN, DraftContext, TokenSpan
 from dspark.models.segments import Logits, Taps
 
@@ -48,8 +49,8 @@ class _Network:
             self._context.truncate(slot, count + self._position_offset)
 
     def logits(self, ids: Sequence[range]) -> Logits:
-        """Return the last pass's logits for the whole vocabulary. These drafters have no shortlist of `ids`."""
-        return self._context.logits(self._output_count)
+        """Return the last pass's `DraftContext.draft_logits`. These drafters have no shortlist of `ids`."""
+        return self._context.draft_logits(self._output_count)
 
     def _run(
         self, spans: Sequence[TokenSpan], states: Hidden, *, split_last: bool, skip_outputs: bool = False
@@ -147,6 +148,21 @@ class EagleNetwork(_Network):
         span = TokenSpan(self._scratch, 0, [NO_TOKEN] * len(taps), range(len(taps)))
         self._context.run_with_states([span], taps, encode=True)
         return self._context.states(len(taps)).copy()
+
+
+class HeadDrafter(MtpDrafter):
+    """An `MtpDrafter` whose context may give only the highest logits. `arguments` are those of the base class."""
+
+    def __init__(self, context: DraftContext, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._context = context
+
+    def begin(self, chains: Sequence[Chain]) -> None:
+        top_k.prepare_round(self._context, chains)
+        super().begin(chains)
+
+    def _outlook(self, chain: Chain, batch_logits: Logits) -> Outlook:
+        return top_k.make_outlook(batch_logits, chain.policy, self._scratch)
 
 
 class EagleDrafter(MtpDrafter):

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 from dspark.drafters.kind import Drafter, LoadSettings
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.kind import STOP_BELOW
-from dspark.drafters.on_llama_cpp import standalone
+from dspark.drafters.on_llama_cpp import standalone, top_k
 from dspark.drafters.on_llama_cpp.assistant import Assistant
 from dspark.drafters.on_llama_cpp.blocks import BlockDrafter, block_size
-from dspark.drafters.on_llama_cpp.chained import EagleDrafter, EagleNetwork, HeadNetwork
+from dspark.drafters.on_llama_cpp.chained import EagleDrafter, EagleNetwork, HeadDrafter, HeadNetwork
 from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, MAX_PASSES, Form, Graph
 from dspark.drafters.small_model.drafter import GPU_SLICE
 from dspark.models.engines.device import Device
@@ -129,9 +129,7 @@ def load(graph: Graph, target: TargetOutline, loading: LoadSettings) -> Drafter:
     if graph.form is Form.ASSISTANT:
         assert beside is not None
         assert target_context is not None
-        context = library.DraftContext(
-            model, beside.cache.slots, target_context.cells, max_tokens=max_tokens, is_head=True, target=target_context
-        )
+        context = _new_head_context(model, beside.cache.slots, target_context.cells, max_tokens, target_context)
         # Otherwise the prefill of Gemma 4 E2B or E4B would run all layers instead of half of them.
         target_context.taps_only_outputs = True
         return Assistant(context, beside, graph.vocab_size, stop_below)
@@ -150,17 +148,26 @@ def load(graph: Graph, target: TargetOutline, loading: LoadSettings) -> Drafter:
         context = library.DraftContext(model, slots + 1, cells, max_tokens=max_tokens, target=target_context)
         drafter = EagleDrafter(EagleNetwork(context, slots), sizes, slots, slot_length, stop_below, 0, loading.pool)
     else:
-        context = library.DraftContext(model, slots, cells, max_tokens=max_tokens, is_head=True)
+        context = _new_head_context(model, slots, cells, max_tokens)
         network = HeadNetwork(
             context, len(graph.blocks), can_share_prefixes=graph.architecture not in INDEXER_ARCHITECTURES
         )
-        drafter = MtpDrafter(network, sizes, slots, slot_length, stop_below, 0, loading.pool)
+        drafter = HeadDrafter(context, network, sizes, slots, slot_length, stop_below, 0, loading.pool)
     if beside:  # it prefills only one slice for each pass of the target, so a slice must keep up with a prefill chunk
         target_setup = cast("LlamaCppTarget", beside.target).model.setup
         drafter.slice_tokens = max(GPU_SLICE, target_setup.micro_batch_tokens)
     elif model.on_gpu:
         drafter.slice_tokens = GPU_SLICE
     return drafter
+
+
+def _new_head_context(
+    model: library.Model, slots: int, cells: int, max_tokens: int, target: library.Context | None = None
+) -> library.DraftContext:
+    context = library.DraftContext(model, slots, cells, max_tokens=max_tokens, is_head=True, target=target)
+    if top_k.should_select(model):
+        context.select_top_k(top_k.TOP_K)
+    return context
 
 
 def _load_model(graph: Graph, target: TargetOutline, loading: LoadSettings) -> library.Model:

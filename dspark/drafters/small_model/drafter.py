@@ -166,9 +166,14 @@ class ModelDrafter(ModelSlots[Outlook]):
         return [token if token < self._vocab_size else 0 for token in tokens]
 
 
-def belief(logits: Logits, policy: DraftPolicy, scratch: Logits) -> float:
-    """Estimate the log-odds of acceptance from the top token's probability. `scratch` must be as long as `logits`."""
+def belief(logits: Logits, policy: DraftPolicy, scratch: Logits, tail_tokens: int = 0) -> float:
+    """Estimate the log-odds of acceptance from the top token's probability. `scratch` must be as long as `logits`.
+
+    If `logits` are only the highest ones, the others count as `tail_tokens` more tokens with the lowest of them.
+    """
     np.exp(np.subtract(logits, logits.max(), out=scratch), out=scratch)
     others = float(scratch.sum()) - 1
+    if tail_tokens:
+        others += tail_tokens * float(scratch.min())
     offset, slope = COLD_BELIEF if policy.cold else SAMPLED_BELIEF
     return offset + slope * max(min(-log(max(others, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)

@@ -10,11 +10,12 @@
 from dspark.models.engines.llama_cpp.library.backends import devices, gpus, serve_rpc
 from dspark.models.engines.llama_cpp.library.binding import PINNED, SWITCH, cpu_features, obstacle, version
 from dspark.models.engines.llama_cpp.library.context import MAX_SEQUENCES, Context, TokenSpan
-from dspark.models.engines.llama_cpp.library.draft_context import NO_TOKEN, DraftContext
+from dspark.models.engines.llama_cpp.library.draft_context import CANDIDATE, NO_TOKEN, DraftContext
 from dspark.models.engines.llama_cpp.library.model import Model
 from dspark.models.engines.llama_cpp.library.vocabulary import TokenAttribute, Vocabulary
 
 __all__ = [
+    "CANDIDATE",
     "MAX_SEQUENCES",
     "NO_TOKEN",
     "PINNED",

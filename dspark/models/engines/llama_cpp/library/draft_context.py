@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import weakref
 from collections.abc import Sequence
 from ctypes import c_bool, c_int32, c_size_t, c_void_p
 from typing import Any
@@ -18,6 +19,8 @@ from dspark.models.segments import FINAL_NORM
 
 NO_TOKEN = -1
 """The placeholder in a `TokenSpan` for a position that has only a hidden state."""
+CANDIDATE = np.dtype([("id", np.int32), ("logit", np.float32)])
+"""A token that the device has selected, with its logit."""
 
 
 class _Embedding(ctypes.Structure):
@@ -57,6 +60,43 @@ class DraftContext(Context):
         load_api().llama_set_causal_attn(self._handle, is_causal)
         symbol = find_symbol(load_api(), f"llama_batch_ext_set_embd_{'state' if is_head else 'token'}")
         self._attach_state = ctypes.PYFUNCTYPE(c_bool, c_void_p, c_int32, _Embedding)(symbol)
+        self._top_k = 0
+
+    def select_top_k(self, count: int) -> None:
+        """Let the device select the `count` highest logits of each output. A sequence may have one output per pass."""
+        api = load_api()
+        for sequence in range(self._declared_sequences):
+            chain = api.llama_sampler_chain_init(api.llama_sampler_chain_default_params())
+            weakref.finalize(self, api.llama_sampler_free, chain)
+            api.llama_sampler_chain_add(chain, api.llama_sampler_init_top_k(count))
+            api.llama_set_sampler(self._handle, sequence, chain)
+        self._top_k = count
+
+    def stop_selecting(self) -> None:
+        """Make later passes give all logits again."""
+        if self._top_k:
+            for sequence in range(self._declared_sequences):
+                load_api().llama_set_sampler(self._handle, sequence, None)
+            self._top_k = 0
+
+    def draft_logits(self, outputs: int) -> NDArray[Any]:
+        """Return a row for each output of the last pass: the selected `CANDIDATE`s in any order, or else all logits."""
+        if not self._top_k:
+            return self.logits(outputs)
+        indices = range(-outputs, 0)  # a negative index counts outputs, while a positive one would count tokens
+        if bind_short_call("llama_get_sampled_candidates_count_ith")(self._handle, -1) != self._top_k:
+            # A backend without a top-k operator has passed all logits through.
+            logits = self._read_rows("llama_get_logits_ith", indices, self._model.vocab_size)
+            self.stop_selecting()
+            return logits
+        candidates = np.empty((outputs, self._top_k), CANDIDATE)
+        candidates["id"] = self._read_rows("llama_get_sampled_candidates_ith", indices, self._top_k)
+        candidates["logit"] = self._read_rows("llama_get_sampled_logits_ith", indices, self._top_k)
+        return candidates
+
+    def _read_rows(self, getter: str, indices: range, width: int) -> NDArray[Any]:
+        get_row = bind_short_call(getter)
+        return np.stack([np.ctypeslib.as_array(get_row(self._handle, index), (width,)) for index in indices])
 
     def run_with_states(self, spans: Sequence[TokenSpan], states: NDArray[np.float32], *, encode: bool = False) -> None:
         """Run one forward pass with a row of `states` for each token. A token may be `NO_TOKEN`.

@@ -1,0 +1,53 @@
+"""Lets the GPU select a head's highest logits, so that a draft does not move the whole vocabulary to the host.
+
+The worker builds the draft distribution from what arrives, draws from it and sends it, as it does with all logits.
+`TOP_K` is the most that a sparse distribution can hold, so that distribution is the same either way. A dense one needs
+all logits, and the first request for one switches the selection off.
+
+Block drafters and EAGLE-3 do not use this. Their passes have many outputs, and llama.cpp would allocate three more rows
+of the vocabulary's size in host memory for each of them, and one more in VRAM.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.drafters.kind import Chain, DraftPolicy, Outlook
+from dspark.drafters.small_model.drafter import belief
+from dspark.models.engines.device import RPC
+from dspark.models.engines.llama_cpp.library import CANDIDATE, DraftContext, Model
+from dspark.models.segments import Logits
+from dspark_proto import SupportPolicy
+
+TOP_K = int(max(SupportPolicy))
+TAIL_TOKENS = 2 * TOP_K
+"""All tokens that are not selected count as this many with the lowest selected logit.
+
+That is their mass if probabilities fall with the rank to the power of 1.5, which fits SmolLM2-135M. Ignoring them would
+overstate the confidence of uncertain drafts.
+"""
+
+
+def should_select(model: Model) -> bool:
+    """Return whether to select on the device. A CPU gains nothing, and an RPC server does not say whether it can."""
+    return model.on_gpu and all(gpu.backend != RPC for gpu in model.gpus) and model.vocab_size > TOP_K
+
+
+def prepare_round(context: DraftContext, chains: Sequence[Chain]) -> None:
+    """Stop selecting if a chain sends dense distributions. It stays off, since each switch plans the graphs anew."""
+    if any(chain.policy.support == SupportPolicy.DENSE and not chain.policy.certain for chain in chains):
+        context.stop_selecting()
+
+
+def make_outlook(row: NDArray[Any], policy: DraftPolicy, scratch: Logits) -> Outlook:
+    """Turn a row of `DraftContext.draft_logits` into a prediction. `scratch` is as long as the vocabulary."""
+    if row.dtype != CANDIDATE:
+        return Outlook(row, belief(row, policy, scratch))
+    by_id = np.argsort(row["id"])
+    logits = row["logit"][by_id]
+    tail_tokens = min(TAIL_TOKENS, len(scratch) - len(row))
+    return Outlook(logits, belief(logits, policy, scratch[: len(row)], tail_tokens), ids=row["id"][by_id])

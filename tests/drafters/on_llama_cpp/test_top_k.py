@@ -1,0 +1,111 @@
+"""A head whose highest logits are selected on the device drafts as it does with all logits.
+
+llama.cpp's CPU backend has the same operator, so these tests force the selection on there. With DSPARK_TEST_GPU_LAYERS
+and a build for a GPU, they force nothing.
+"""
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from dspark.drafters.kind import DraftPolicy
+from dspark.drafters.on_llama_cpp import top_k
+from dspark.models.engines.device import RPC
+from dspark.models.engines.llama_cpp.library import CANDIDATE
+from dspark.models.engines.llama_cpp.library.binding import load_api
+from dspark.sampling.dyadic import sparse_row
+from dspark_proto import Lane
+from tests.drafters.on_llama_cpp.served import letters, served
+
+GPU_LAYERS = int(os.environ.get("DSPARK_TEST_GPU_LAYERS", "0"))
+GREEDY = DraftPolicy(0.0, 1, Lane.RATIO)
+SAMPLED = {"temperature": 1.0, "seed": 1, "lane": "ratio"}
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp", "unprobed")]
+
+
+def draft(target, config=None, *, selects=True, **sampling):
+    """Answer two requests at once. Return their drafts, and every prediction of the head."""
+    outlooks = []
+    make_outlook = top_k.make_outlook
+
+    def record(row, *arguments):
+        outlooks.append(make_outlook(row.copy(), *arguments))
+        return outlooks[-1]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(top_k, "make_outlook", record)
+        if not (selects and GPU_LAYERS):
+            patch.setattr(top_k, "should_select", lambda _: selects)
+        with served(target, config, n_gpu_layers=GPU_LAYERS, n_gpu_layers_draft=GPU_LAYERS) as server:
+            answers = server.answers(letters(1, 9), letters(2, 20), tokens=12, **sampling)
+    # The verifier repeats each draw from the distribution that was sent, and verifies no draft that differs.
+    assert all(answer.last.stats.verified and answer.last.stats.target_only_steps <= 2 for answer in answers)
+    return [answer.rounds for answer in answers], outlooks
+
+
+@pytest.mark.parametrize(("name", "sampling"), [("glm", {}), ("step", SAMPLED), ("gemma", SAMPLED)])
+def test_the_device_selects_the_highest_logits_and_the_drafts_stay(files, name, sampling):
+    drafts, outlooks = draft(files(name)[0], **sampling)
+    expected_drafts, whole_outlooks = draft(files(name)[0], selects=False, **sampling)
+    assert drafts == expected_drafts
+    for selected, whole in zip(outlooks, whole_outlooks, strict=True):
+        np.testing.assert_allclose(np.sort(selected.logits), np.sort(whole.logits)[-top_k.TOP_K :], atol=1e-4)
+        np.testing.assert_allclose(selected.logits, whole.logits[selected.ids], atol=1e-4)
+        assert selected.confidence_logit == pytest.approx(whole.confidence_logit, abs=0.05)
+
+
+def test_dense_distributions_get_all_logits(files):
+    _, outlooks = draft(files("glm")[0], {"draft_support": "dense"}, **SAMPLED)
+    assert all(outlook.ids is None for outlook in outlooks)
+
+
+def test_a_backend_that_cannot_select_gives_all_logits(files, monkeypatch):
+    api = load_api()
+    monkeypatch.setattr(api, "llama_sampler_init_top_k", lambda _: api.llama_sampler_init_mirostat_v2(0, 5.0, 0.1))
+    drafts, outlooks = draft(files("glm")[0])  # no backend has that sampler
+    assert all(outlook.ids is None for outlook in outlooks)
+    assert drafts == draft(files("glm")[0], selects=False)[0]
+
+
+@pytest.mark.parametrize(("backends", "selects"), [((), False), (("CUDA",), True), ((RPC, "CUDA"), False)])
+def test_only_local_gpus_select(backends, selects):
+    gpus = [SimpleNamespace(backend=backend) for backend in backends]
+    assert top_k.should_select(SimpleNamespace(gpus=gpus, on_gpu=bool(gpus), vocab_size=248_320)) == selects
+
+
+def selected_and_whole(logits):
+    """Return the predictions from the highest of these logits, and from all of them."""
+    candidates = np.array([(token, logits[token]) for token in logits.argsort()[-top_k.TOP_K :]], CANDIDATE)
+    return [top_k.make_outlook(row, GREEDY, np.empty_like(logits)) for row in (candidates, logits)]
+
+
+def test_a_long_tail_changes_neither_the_distribution_nor_the_confidence():
+    ranks = 1 + np.random.default_rng(0).permutation(248_320)
+    logits = np.float32(-1.5 * np.log(ranks))
+    selected, whole = selected_and_whole(logits)
+    assert selected.confidence_logit == pytest.approx(whole.confidence_logit, abs=0.01)
+    row = sparse_row(selected.logits, selected.ids, 1.0, top_k.TOP_K)
+    expected = sparse_row(logits, None, 1.0, top_k.TOP_K)
+    assert (row.ids.tolist(), row.counts.tolist()) == (expected.ids.tolist(), expected.counts.tolist())
+
+
+@pytest.mark.slow
+def test_the_confidences_of_a_real_model_stay_calibrated():
+    """`TAIL_TOKENS` was chosen with another model and other texts. `-s` prints the errors."""
+    import torch
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    name = "HuggingFaceTB/SmolLM2-360M-Instruct"
+    model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    tokens = AutoTokenizer.from_pretrained(name)(Path(os.__file__).read_text()[:4000]).input_ids[:400]
+    with torch.no_grad():
+        logits = model(torch.tensor([tokens])).logits[0].numpy()
+    beliefs = np.array([[outlook.confidence_logit for outlook in selected_and_whole(row)] for row in logits])
+    selected, whole = 1 / (1 + np.exp(-beliefs.T))
+    errors = np.abs(selected - whole)
+    print(f"\nconfidences differ by {errors.mean():.4f} on average, and by at most {errors.max():.4f}")
+    assert errors.mean() < 0.005
+    assert errors.max() < 0.05
