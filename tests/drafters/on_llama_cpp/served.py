@@ -11,6 +11,7 @@ import numpy as np
 from dspark.app.options.settings import Decoding, Drafting, Link, ModelOptions, WorkerHttp
 from dspark.app.serving import model_setup, worker_setup
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.models.segments import Segment
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.requests.defaults import SamplingDefaults
@@ -67,6 +68,41 @@ class Served:
         return list(answers.values())
 
 
+class Traffic:
+    """Requests that arrive while others run."""
+
+    def __init__(self, server):
+        self._runner = server.spark.engine
+        self.requests = []
+
+    def start(self, prompt, max_tokens, priority=0, **sampling):
+        """Submit a greedy request, and run the engine until it has its first token."""
+        answer = Answer()
+        params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True, logprobs=0, **sampling)
+        request = GenerateRequest(str(len(self.requests)), tuple(prompt), params, priority=priority)
+        self.requests.append((prompt, answer))
+        self._runner.submit(request, answer.take)
+        while not answer.last:
+            self._runner.step()
+        return answer
+
+    def finish(self):
+        while not all(answer.last.finish_reason for _, answer in self.requests):
+            self._runner.step()
+
+    def check_against_plain_passes(self):
+        model = self._runner.core.model
+        for prompt, answer in self.requests:
+            assert answer.last.finish_reason == "length", answer.last.error
+            text = prompt + answer.tokens[:-1]
+            whole = [Segment(0, 0, text, len(text))]
+            answer_rows = range(len(prompt) - 1, len(text))
+            logits = model.forward(model.new_cache(1, len(text)), whole, logit_rows=answer_rows).logits
+            assert answer.tokens == logits.argmax(1).tolist()
+            expected = logits.max(1) - np.logaddexp.reduce(logits, 1)
+            np.testing.assert_allclose([entry.logprob for entry in answer.logprobs], expected, atol=2e-3)
+
+
 def machine_of(target, **options):
     drafts = {"cache_type_k_draft": "f32", "cache_type_v_draft": "f32"}
     usual = {"engine": "llama.cpp", "dtype": "packed", "threads": 1, "slots": 3, "max_context": 1024}
@@ -99,7 +135,9 @@ def served(target, config=None, *, apart=False, worker=None, decoding=None, stop
         if worker:
             model = replace(model, pair=replace(pair, drafts_locally=False))
         verifier = VerifierOptions(
-            decoding=decoding, drafting=Drafting(stop_below=stop_below), worker_addresses=addresses
+            decoding=decoding,
+            drafting=Drafting(stop_below=stop_below, copy=False),  # no prompt lookup beside a drafter
+            worker_addresses=addresses,
         )
         spark = Verifier(model, verifier, SamplingDefaults()).load()
         if pair.drafter:

@@ -1,4 +1,4 @@
-"""The drafts of every kind against those of llama.cpp's server. `-s` prints the counts.
+"""The drafts of every kind, and the hits of a chat, against those of llama.cpp's server. `-s` prints the counts.
 
 DSPARK_TEST_LLAMA_SERVER names the program. DSPARK_TEST_GPU_LAYERS puts both on the GPU of a build that has one.
 """
@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 
 import httpx
@@ -14,10 +15,14 @@ import numpy as np
 import pytest
 
 from dspark.app.serving.local_worker import free_port
+from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.passes import Passes
+from dspark.random_models.tiny_gguf import VOCAB
 from tests.drafters.on_llama_cpp import tiny
-from tests.drafters.on_llama_cpp.served import TOKENS, agreement, by_place, conversation, served
+from tests.drafters.on_llama_cpp.served import TOKENS, Traffic, agreement, by_place, conversation, letters, served
+from tests.indexer_models import VOCABULARY, write_indexer_model
 from tests.processes import wait_until
+from tests.state_models import count_rows
 
 SERVER, LAYERS = os.environ.get("DSPARK_TEST_LLAMA_SERVER"), int(os.environ.get("DSPARK_TEST_GPU_LAYERS", "0"))
 pytestmark = [
@@ -30,33 +35,39 @@ PATIENCE_S = 1200
 TYPES = {"glm": "mtp", "step": "mtp", "gemma": "mtp", "eagle3": "eagle3", "dspark": "dspark", "dflash": "dflash"}
 
 
-def of_llama_server(target, drafter, kind, depth, prompts, log):
-    """Its answers, and from its log the drafts of each in turn. Only a new slot has zeros for a head's first row."""
+@contextmanager
+def llama_server(arguments, log):
+    """Run llama-server, and yield a function that asks it for the greedy answer to a prompt."""
     port = free_port()
-    words = f"--host 127.0.0.1 --port {port} -c 4096 -np {len(prompts)} -t 1 -fa off -v --swa-full --fit off"
-    words += f" -ctk f32 -ctv f32 -ctkd f32 -ctvd f32 -ngl {LAYERS} -ngld {LAYERS} --no-spec-draft-backend-sampling"
-    words += f" --spec-type draft-{kind} --spec-draft-n-max {depth} --spec-draft-p-min 0 --cache-ram 0"
-    command = [SERVER, "-m", target, *(["-md", drafter] if drafter else []), *words.split()]
+    common = f"--host 127.0.0.1 --port {port} -c 4096 -t 1 -fa off -v --fit off -ctk f32 -ctv f32 -ngl {LAYERS}"
     with (
         log.open("w") as out,
         httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=PATIENCE_S) as client,
     ):
 
-        def answer(slot):
-            asked = {"n_predict": TOKENS, "temperature": 0, "id_slot": slot, "return_tokens": True}
-            return client.post("/completion", json={"prompt": prompts[slot], **asked}).json()
+        def answer(prompt, **fields):
+            usual = {"prompt": prompt, "n_predict": TOKENS, "temperature": 0, "return_tokens": True}
+            return client.post("/completion", json=usual | fields).json()
 
-        server = subprocess.Popen(command, stdout=out, stderr=out)
+        server = subprocess.Popen([SERVER, *common.split(), *arguments], stdout=out, stderr=out)
         try:
             wait_until(
                 lambda: "listening on" in log.read_text(errors="replace") or server.poll() is not None, PATIENCE_S
             )
             wait_until(lambda: client.get("/health").is_success, PATIENCE_S)
-            with ThreadPoolExecutor() as threads:
-                answers = list(threads.map(answer, range(len(prompts))))
+            yield answer
         finally:
             server.terminate()
             server.wait()
+
+
+def of_llama_server(target, drafter, kind, depth, prompts, log):
+    """Its answers, and from its log the drafts of each in turn. Only a new slot has zeros for a head's first row."""
+    words = f"-np {len(prompts)} --swa-full -ctkd f32 -ctvd f32 -ngld {LAYERS} --no-spec-draft-backend-sampling"
+    words += f" --spec-type draft-{kind} --spec-draft-n-max {depth} --spec-draft-p-min 0 --cache-ram 0"
+    arguments = ["-m", target, *(["-md", drafter] if drafter else []), *words.split()]
+    with llama_server(arguments, log) as answer, ThreadPoolExecutor() as threads:
+        answers = list(threads.map(lambda slot: answer(prompts[slot], id_slot=slot), range(len(prompts))))
     rounds = [[] for _ in prompts]
     for slot, place, token in re.findall(
         r"seq_id (\d), draft candidate +0, pos +(\d+): +(\d+)", log.read_text(errors="replace")
@@ -96,3 +107,63 @@ def agreement_with_late_taps(target, places, monkeypatch):
         same, met = agreement([one.rounds for one in conversation(wrong)[1]], places)
     print(f"with the taps of each pass moved by a row: {same} of {met}")
     return same / met
+
+
+def chat_with_side_requests(ask):
+    """Hold a chat, and return the tokens that were computed for some of its prompts, and all answers.
+
+    `ask` takes a prompt, and returns its answer and that number.
+    """
+
+    def message(seed, length):
+        return [VOCABULARY.bos_id, *letters(seed, length), VOCABULARY.eos_id]
+
+    header = [VOCABULARY.bos_id, *letters(0, 2)]
+    system = message(1, 600)
+    computed = {}
+    answers = []
+
+    def turn(history, name=None):
+        answer, count = ask(history + header)
+        answers.append(answer)
+        if name:
+            computed[f"{name}, of {len(history + header)}"] = count
+        return [*history, *header, *answer, VOCABULARY.eos_id]
+
+    chat = turn(system + message(2, 260))
+    chat = turn(chat + message(3, 30), "second turn")
+    turn(system + message(4, 30), "another chat with that system prompt")
+    for seed in range(5, 8):
+        turn(message(seed, 100))
+    chat = turn(chat + message(8, 30), "third turn, after four other chats")
+    turn(chat[: -TOKENS - 1] + chat[-10:] + message(9, 30), "fourth turn, without the last answer's reasoning")
+    return computed, answers
+
+
+@pytest.mark.parametrize("name", ["qwen4exp", "glm5-next"])
+def test_a_second_turn_computes_no_more_than_in_llama_server(name, tmp_path, monkeypatch):
+    """dspark's tokens are counted at the call into llama.cpp, from the request's arrival to its first token."""
+    target = write_indexer_model(tmp_path, name)
+    rows = count_rows(monkeypatch, library.Context, "run")
+
+    def ask_dspark(prompt):
+        rows.clear()
+        answer = traffic.start(prompt, TOKENS, allowed_token_ids=tuple(tiny.LETTERS))
+        count = sum(rows)
+        traffic.finish()
+        return answer.tokens, count
+
+    def ask_llama_server(prompt):
+        reply = complete(prompt, logit_bias=[[token, False] for token in range(VOCAB) if token not in tiny.LETTERS])
+        return reply["tokens"], reply["timings"]["prompt_n"]
+
+    with served(target, slots=2, max_context=2048) as server:
+        traffic = Traffic(server)
+        ours, our_answers = chat_with_side_requests(ask_dspark)
+    with llama_server(["-m", target, "-np", "2"], tmp_path / "log") as complete:
+        theirs, their_answers = chat_with_side_requests(ask_llama_server)
+    for request, count in ours.items():
+        print(f"\n{name}, {request}: dspark computes {count}, llama-server {theirs[request]}", end="")
+    assert our_answers == their_answers
+    second_turn = next(iter(ours))
+    assert 0 < ours[second_turn] <= theirs[second_turn]

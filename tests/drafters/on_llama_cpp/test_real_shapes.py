@@ -56,7 +56,7 @@ def test_beside_an_assistant_a_prompt_skips_the_layers_without_a_cache(files, tm
         core = server.spark.engine.core
     few, every = (
         widened(core.model.forward(cache, parts, tap_layers=[FINAL_NORM], logit_rows=[39, 47, 48]).taps)
-        for cache in (core.cache.rows, core.model.new_cache(2, 64))
+        for cache in (core.cache.kv_cache, core.model.new_cache(2, 64))
     )
     assert np.flatnonzero(few.any(1)).tolist() == [39, 47, 48]
     np.testing.assert_allclose(few[[39, 47, 48]], every[[39, 47, 48]], atol=0.03)

@@ -4,6 +4,7 @@ import pytest
 
 from dspark.app.options.settings import Decoding, RequestGroups
 from dspark.models.engines.llama_cpp import library
+from dspark_spark.engine.pacing.pass_times import make_forward_timer
 from dspark_spark.monitoring.alarm import PROPOSALS, ZeroAcceptance
 from dspark_workers.worker import Worker
 from tests.drafters.mtp.heads import Named
@@ -106,11 +107,30 @@ def test_an_inert_drafter_raises_the_alarm(name, files):
         assert ZeroAcceptance.NAME in own.spark.metrics.alarms.raised
 
 
-def test_the_planner_times_its_passes_beside_a_drafter_that_reads_the_cache(files):
-    with served(files("gemma")[0], decoding=Decoding(draft_deadline_ms=60_000)) as own:
-        own.spark.engine.core.planner.warm_up()
-        answers, alone = (own.answers(letters(1, 9), letters(2, 40), speculate=on) for on in (True, False))
-    assert [one.tokens for one in answers] == [one.tokens for one in alone]
+def test_the_planner_times_its_passes_beside_a_drafter_that_reads_the_cache(files, monkeypatch):
+    """A pass is timed before every step. The planner is told that drafts cost nothing, so that it verifies them."""
+    timers = []
+
+    def make_flat_timer(*arguments):
+        timers.append(make_forward_timer(*arguments))
+        return lambda size: 1.0
+
+    def time_a_pass_and_step():
+        timers[0](4)
+        return step()
+
+    prompts = [letters(1, 9), letters(2, 40)]
+    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", make_flat_timer)
+    with served(files("gemma")[0], decoding=Decoding(draft_deadline_ms=60_000)) as planned:
+        step = planned.spark.engine.step
+        monkeypatch.setattr(planned.spark.engine, "step", time_a_pass_and_step)
+        answers = planned.answers(*prompts)
+    assert all(answer.last.stats.accepted >= 10 for answer in answers)
+    with served(files("gemma")[0]) as untimed:
+        assert_text_is_the_targets(untimed, prompts, answers)
+        expected = untimed.answers(*prompts)
+    same, met = agreement([one.rounds for one in answers], [one.rounds for one in expected])
+    assert same == met >= 4  # with other depths, only some rounds begin at the same position
 
 
 def test_two_groups_take_turns_in_the_targets_cache(files):

@@ -3,15 +3,13 @@
 import random
 from functools import cache
 
-import numpy as np
 import pytest
 
 from dspark.models.engines.llama_cpp import indexer_slots, library
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import Segment
-from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.scheduler import Scheduler
-from tests.drafters.on_llama_cpp.served import Answer, letters, served
+from tests.drafters.on_llama_cpp.served import Traffic, letters, served
 from tests.indexer_models import METADATA, write_indexer_model
 from tests.models.engines.llama_cpp.test_llama_cpp_target import Checked, load, make_random_calls, tokens
 from tests.state_models import count_rows
@@ -90,41 +88,6 @@ def test_a_compressed_cache_takes_what_is_stated(files, name):
     assert stated_bytes / 2**20 == pytest.approx(allocated_mib, rel=0.01)
     model.forward(slots, [Segment(0, 0, tokens(random.Random(4), 50), 50)], logit_rows=[])
     assert model.save_state(slots, 0, 50)[1].nbytes <= description.saved_state_bytes
-
-
-class Traffic:
-    """Requests that arrive while others run."""
-
-    def __init__(self, server):
-        self._runner = server.spark.engine
-        self.requests = []
-
-    def start(self, prompt, max_tokens, priority=0):
-        """Submit a greedy request, and run the engine until it has its first token."""
-        answer = Answer()
-        params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True, logprobs=0)
-        request = GenerateRequest(str(len(self.requests)), tuple(prompt), params, priority=priority)
-        self.requests.append((prompt, answer))
-        self._runner.submit(request, answer.take)
-        while not answer.last:
-            self._runner.step()
-        return answer
-
-    def finish(self):
-        while not all(answer.last.finish_reason for _, answer in self.requests):
-            self._runner.step()
-
-    def check_against_plain_passes(self):
-        model = self._runner.core.model
-        for prompt, answer in self.requests:
-            assert answer.last.finish_reason == "length", answer.last.error
-            text = prompt + answer.tokens[:-1]
-            whole = [Segment(0, 0, text, len(text))]
-            answer_rows = range(len(prompt) - 1, len(text))
-            logits = model.forward(model.new_cache(1, len(text)), whole, logit_rows=answer_rows).logits
-            assert answer.tokens == logits.argmax(1).tolist()
-            expected = logits.max(1) - np.logaddexp.reduce(logits, 1)
-            np.testing.assert_allclose([entry.logprob for entry in answer.logprobs], expected, atol=2e-3)
 
 
 @architectures("qwen4exp", "deepseek4")
