@@ -105,14 +105,15 @@ def test_hits_beside_running_requests_with_drafts_and_a_preemption(files, name, 
         assert not first.last.finish_reason
         assert suspended
         traffic.finish()
-        # This hit ends within a block of four positions, whose keys the indexer pools.
+        # These hits may end within a block of four positions, whose keys the indexer pools.
         second_turn = traffic.start(prompt + first.tokens + letters(4, 9), 20)
         other_turn = traffic.start(prompt + letters(2, 6) + branch.tokens + letters(5, 9), 20)
         traffic.finish()
         traffic.check_against_plain_passes()
     assert branch.last.cached_tokens >= 272
-    assert second_turn.last.cached_tokens >= 320
-    assert other_turn.last.cached_tokens >= 304
+    # Both hits reach into the answers, but an answer's last round may be computed again.
+    assert second_turn.last.cached_tokens >= 304
+    assert other_turn.last.cached_tokens >= 288
     stats = [answer.last.stats for _, answer in traffic.requests]
     assert 0 < sum(one.accepted for one in stats) < sum(one.verified for one in stats)
 
