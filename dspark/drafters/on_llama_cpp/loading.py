@@ -18,7 +18,14 @@ from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, MAX_PASSES, F
 from dspark.drafters.small_model.drafter import GPU_SLICE
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
-from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS, PLANNED, Footprint, Offload, OffloadedPart
+from dspark.models.engines.footprint import (
+    DEFAULT_MICRO_BATCH_TOKENS,
+    PLANNED,
+    Footprint,
+    Offload,
+    OffloadedPart,
+    Planned,
+)
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.engine import select_gpus
 from dspark.models.engines.llama_cpp.indexer_slots import INDEXER_ARCHITECTURES
@@ -95,6 +102,7 @@ def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedd
     offloaded = OffloadedPart(sum(size for name, size in sizes.items() if name not in host_tensors), 1)
     gpus = beside.gpus if beside else select_gpus(options)[-1:]
     # To the planner, the whole drafter is a single layer.
+    layers: int | Planned
     if inside:
         layers = 1
     elif options.n_gpu_layers in (None, AUTO_LAYERS):

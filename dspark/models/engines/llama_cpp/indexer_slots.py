@@ -12,6 +12,7 @@ from typing import NamedTuple
 from dspark.models.engines.llama_cpp.library import MAX_SEQUENCES, Context
 from dspark.models.engines.llama_cpp.passes import Chunk, Passes
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
+from dspark.models.engines.llama_cpp.slots import require_scratch
 from dspark.models.saved import TRANSFER_BLOCK, Bytes
 from dspark.models.segments import Segment
 
@@ -29,77 +30,84 @@ class _Staged(NamedTuple):
     end: int
 
 
-class IndexerSlots(RecurrentSlots):
-    """The slots of `INDEXER_ARCHITECTURES`, which can drop a range of positions although they cannot share one.
+class _RangeCutter:
+    """Shares a range of positions by giving the `scratch` sequence the whole source, and dropping the rest.
 
-    A range is shared by giving the scratch sequence the whole source, and dropping the rest. That takes time in
-    proportion to the source, and an offload asks for one block after the other. So a longer range is first staged in an
-    undeclared sequence, which takes no memory, and the blocks are cut from that.
-
-    Invariant: nothing is staged during a pass, or while a slot receives KV entries. The staged cells may be needed
-    then. A pass would also pool the indexer's keys from the range's first position on, in cells that a slot shares.
+    That takes time in proportion to the source, and an offload asks for one block after the other. So a longer range
+    can be staged in an undeclared sequence, which takes no memory, and the blocks are then cut from that.
     """
 
-    def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
-        super().__init__(context, slots, length, rollback)
-        self._staging = self._scratch + 1
+    def __init__(self, context: Context, scratch: int, empty_state: Bytes) -> None:
+        self._context = context
+        self._scratch = scratch
+        self._empty_state = empty_state
+        self._staging = scratch + 1
         self._staged: _Staged | None = None
 
-    def copy(self, source: int, slot: int, end: int, start: int = 0) -> None:
-        self._unstage()
-        super().copy(source, slot, end, start)
+    def share(self, source: int, sequence: int, start: int, end: int) -> None:
+        """Add the cells [start, end) of `source` to `sequence`, without a state. Either may be the scratch sequence."""
+        context = self._context
+        scratch = self._scratch
+        if source != scratch:
+            context.share(source, scratch)
+        context.restore(self._empty_state, scratch, state_only=True)  # a sequence with a state cannot be truncated
+        context.truncate(scratch, end)
+        context.forget_before(scratch, start)
+        if sequence != scratch:
+            context.share(scratch, sequence)
+            context.truncate(scratch)
 
-    def _restore_parts(self, parts: Sequence[Bytes], slot: int, start: int, end: int) -> None:
-        self._unstage()
-        super()._restore_parts(parts, slot, start, end)
-
-    def _run(self, passes: Passes, chunks: Sequence[Chunk]) -> None:
-        self._unstage()
-        super()._run(passes, chunks)
-
-    def _share(self, source: int, sequence: int, start: int, end: int) -> None:
-        if sequence == self._scratch:
-            self._cut_into_scratch(self._stage(source, start, end), start, end)
-        else:
-            self._share_through_scratch(source, sequence, start, end)
-
-    def _share_through_scratch(self, source: int, sequence: int, start: int, end: int) -> None:
-        self._require_scratch()
-        try:
-            self._cut_into_scratch(source, start, end)
-            self.context.share(self._scratch, sequence)
-        finally:
-            self.context.truncate(self._scratch)
-
-    def _cut_into_scratch(self, source: int, start: int, end: int) -> None:
-        """Leave the scratch sequence with the cells [start, end) of `source`, and without a state."""
-        if source != self._scratch:
-            self.context.share(source, self._scratch)
-        self.context.restore(self._empty_state, self._scratch, state_only=True)
-        self.context.truncate(self._scratch, end)
-        self.context.forget_before(self._scratch, start)
-
-    def _stage(self, slot: int, start: int, end: int) -> int:
-        """Return a short sequence that has one block [start, end) of the slot, or the slot if it is short itself."""
-        length = self._lengths[slot]
+    def stage(self, slot: int, length: int, start: int, end: int) -> int:
+        """Return a short sequence with one block [start, end) of a slot of `length` positions. It may be the slot."""
         if length <= STAGED_POSITIONS or self._staging >= MAX_SEQUENCES:
             return slot
         staged = self._staged
         if staged is None or staged.slot != slot or not staged.start <= start <= end <= staged.end:
-            self._unstage()
+            self.unstage()
             first = start - start % STAGED_POSITIONS
             staged = _Staged(slot, first, min(first + STAGED_POSITIONS, length))
-            self._share_through_scratch(slot, self._staging, staged.start, staged.end)
+            self.share(slot, self._staging, staged.start, staged.end)
             self._staged = staged
         return self._staging
 
-    def _unstage(self) -> None:
+    def unstage(self) -> None:
+        """Release the staged cells."""
         if self._staged is not None:
-            # `forget_undeclared` zeroes the cells that have no other owner, which is slow on a GPU.
-            self.context.share(self._staging, self._scratch)
-            self.context.forget_undeclared(self._staging)
-            self.context.truncate(self._scratch)
+            # `forget_undeclared` would zero the cells that have no other owner, one write to the device at a time.
+            self._context.share(self._staging, self._scratch)
+            self._context.forget_undeclared(self._staging)
+            self._context.truncate(self._scratch)
             self._staged = None
+
+
+class IndexerSlots(RecurrentSlots):
+    """The slots of `INDEXER_ARCHITECTURES`, which can drop a range of positions although they cannot share one.
+
+    Invariant: nothing is staged during a pass, or while a slot receives KV entries. The staged cells may be needed or
+    outdated then. A pass would also pool the indexer's keys from the range's start on, in cells that a slot shares.
+    """
+
+    def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
+        super().__init__(context, slots, length, rollback)
+        self._cutter = _RangeCutter(context, self._scratch, self._empty_state)
+
+    def copy(self, source: int, slot: int, end: int, start: int = 0) -> None:
+        require_scratch(self.length)
+        self._cutter.unstage()
+        super().copy(source, slot, end, start)
+
+    def _restore_parts(self, parts: Sequence[Bytes], slot: int, start: int, end: int) -> None:
+        self._cutter.unstage()
+        super()._restore_parts(parts, slot, start, end)
+
+    def _run(self, passes: Passes, chunks: Sequence[Chunk]) -> None:
+        self._cutter.unstage()
+        super()._run(passes, chunks)
+
+    def _share(self, source: int, sequence: int, start: int, end: int) -> None:
+        if sequence == self._scratch:  # the range is about to be saved
+            source = self._cutter.stage(source, self._lengths[source], start, end)
+        self._cutter.share(source, sequence, start, end)
 
 
 class CompressedSlots(RecurrentSlots):

@@ -24,6 +24,12 @@ Such short slots serve for timing passes, and have no prefix to save. The sequen
 """
 
 
+def require_scratch(length: int) -> None:
+    """Raise MemoryError if a KV cache with slots of this length has no scratch sequence."""
+    if length <= MAX_TIMING_LENGTH:
+        raise MemoryError("so short a KV cache has no scratch sequence for KV transfers")
+
+
 class Slots:
     """A KV cache with `slots` slots of up to `length` positions each.
 
@@ -95,12 +101,8 @@ class Slots:
         self._prepare_overwrite(slot, start)
         self._restore_parts(arrays[1:], slot, start, end)
 
-    def _require_scratch(self) -> None:
-        if self.length <= MAX_TIMING_LENGTH:
-            raise MemoryError("so short a KV cache has no scratch sequence for KV transfers")
-
     def _save_parts(self, slot: int, start: int, end: int) -> list[Bytes]:
-        self._require_scratch()
+        require_scratch(self.length)
         parts = []
         for begin in range(start, end, self.part_length):
             try:
