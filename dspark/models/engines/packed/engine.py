@@ -31,7 +31,8 @@ class PackedEngine(DecoderEngine):
         self.dtype = options.dtype
         self.kernels = best_instructions()
         columns = step_library.PANEL_COLUMNS[step_library.INSTRUCTIONS.index(self.kernels)]
-        self.layout = f"packed {step_library.INTERFACE}, panels of {columns}"
+        # The 16 is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
+        self.layout = f"packed 16, panels of {columns}"
 
     @staticmethod
     def check_machine() -> None:

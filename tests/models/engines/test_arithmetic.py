@@ -1,0 +1,152 @@
+"""Whatever changes the bytes of a stored prefix must change `Description.layout`, to which its files are bound.
+
+If the known bits change, raise `arithmetic.VERSION`, and only then record them anew with
+`python -m tests.models.engines.test_arithmetic`.
+"""
+
+import hashlib
+import json
+import math
+import tempfile
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+from safetensors.numpy import save_file
+
+from dspark.models.engines import arithmetic, register
+from dspark.models.engines.engine import Options
+from dspark.models.engines.packed import engine, weights
+from dspark.models.families import from_hf
+from dspark.models.segments import FINAL_NORM, Segment
+from dspark.models.shapes import target_shapes
+from dspark.native.step_library import usable_instructions
+from dspark.process.packages import torch_version
+from dspark.random_models import tiny_hybrid
+from dspark.random_models.tiny_gguf import write_gguf
+from dspark.random_models.tiny_pair import hf_config
+from dspark.targets.source import open_target
+
+pytestmark = pytest.mark.skipif(not usable_instructions(), reason="no compiled pass")
+
+SIZES = {"head_dim": 32, "max_position_embeddings": 4096}
+CONFIGS = {
+    "dense": hf_config(**SIZES),
+    "window": hf_config("Qwen3ForCausalLM", use_sliding_window=True, sliding_window=64, max_window_layers=1, **SIZES),
+    "recurrent MoE": {"architectures": ["Qwen3_5MoeForCausalLM"], **tiny_hybrid.text_config(experts=True)},
+}
+OPTIONS = [
+    {},
+    {"dtype": "fp32"},
+    {"quantization": "int8"},
+    {"quantization": "int8", "dtype": "packed16"},
+    {"quantization": "int4"},
+    {"kv_cache_dtype": "int8"},
+]
+TOKENS = [n * n % 251 for n in range(544)]  # more than one of attention's spans
+
+KNOWN_VERSION = 1
+KNOWN_BITS = {
+    ("plain", "dense"): "fffd7ecbf3ed9f7f",
+    ("plain", "window"): "e5c06c95c55e56f9",
+    ("plain", "recurrent MoE"): "b1fe08aeb7691f92",
+    ("avx2", "dense"): "db43c698ae3d4b64",
+    ("avx2", "window"): "35ec87b208a756d8",
+    ("avx2", "recurrent MoE"): "6c10bf5dae825199",
+}
+"""A digest by instructions and model. Every processor has the plain code, whose source the other sets share."""
+
+
+def make_weights(name, shape):
+    """Return weights that depend on no random generator, and give the C library's `expf` only trivial arguments."""
+    if any(part in name for part in ("A_log", "dt_bias", "in_proj_a", "in_proj_b")):
+        return np.full(shape, 2.0**-60, np.float32)
+    integers = np.frombuffer(hashlib.shake_128(name.encode()).digest(2 * math.prod(shape)), "<i2")
+    values = integers.reshape(shape).astype(np.float32) / 2**17
+    return 1 + values if "norm" in name else values
+
+
+def write_model(folder, name):
+    config = CONFIGS[name]
+    if name == "recurrent MoE":
+        tensors = tiny_hybrid.tensors(config, mtp=False)
+        shapes = {tensor.replace(".language_model", ""): values.shape for tensor, values in tensors.items()}
+    else:
+        shapes = target_shapes(from_hf(config))
+    (folder / "config.json").write_text(json.dumps(config))
+    save_file({tensor: make_weights(tensor, shape) for tensor, shape in shapes.items()}, folder / "model.safetensors")
+    return folder
+
+
+def load(path, positions=1024, **options):
+    return register.choose(open_target(str(path)), Options(threads=1, **options)).load(positions)
+
+
+def load_packed(path, instructions="plain", **options):
+    with (
+        patch.object(weights, "best_instructions", lambda: instructions),
+        patch.object(engine, "best_instructions", lambda: instructions),
+    ):
+        return load(path, engine="packed", **options)
+
+
+def digest_saved_bytes(path, instructions):
+    """Digest the KV entries, the state and the taps that the disk tier would store, under each of the options."""
+    digest = hashlib.sha256()
+    for options in OPTIONS:
+        model = load_packed(path, instructions, **options)
+        cache = model.new_cache(1, 1024)
+        for start in range(0, len(TOKENS), 256):
+            chunk = TOKENS[start : start + 256]
+            result = model.forward(cache, [Segment(0, start, chunk)], tap_layers=(1, FINAL_NORM), logit_rows=[0])
+            assert np.isfinite(result.logits).all()
+            digest.update(result.taps.tobytes())
+            digest.update(b"".join(model.save_kv(cache, 0, start + len(chunk), start)))
+        if model.description.saves_states:
+            digest.update(b"".join(model.save_state(cache, 0, len(TOKENS))))
+    return digest.hexdigest()[:16]
+
+
+@pytest.mark.parametrize(("instructions", "name"), KNOWN_BITS)
+def test_this_version_of_the_arithmetic_has_known_bits(tmp_path, instructions, name):
+    if instructions not in usable_instructions():
+        pytest.skip(f"needs {instructions}")
+    found = digest_saved_bytes(write_model(tmp_path, name), instructions)
+    assert (arithmetic.VERSION, found) == (KNOWN_VERSION, KNOWN_BITS[instructions, name])
+
+
+def test_each_fact_of_the_arithmetic_changes_the_layout(tmp_path, monkeypatch):
+    path = write_model(tmp_path, "window")
+    changes = [*OPTIONS, {"positions": 64}]  # short slots keep no ring
+    changes += [{"instructions": name} for name in usable_instructions()[1:]]
+    layouts = [load_packed(path, **change).description.layout for change in changes]
+    monkeypatch.setattr(arithmetic, "LABEL", "the next version")
+    layouts.append(load_packed(path).description.layout)
+    assert len(set(layouts)) == len(layouts)
+
+
+def test_what_changes_no_bit_leaves_the_layout_as_it_was_released(tmp_path, monkeypatch):
+    path = write_model(tmp_path, "window")
+    monkeypatch.setattr("dspark.native.step_library.INTERFACE", 999)
+    packed = load_packed(path, positions=2048, kv_cache_dtype="f16").description.layout
+    assert packed == "dspark 0.5.0.dev0; packed 16, panels of 8; plain; packed; none; auto; window 64"
+    on_torch = load(path, engine="torch", dtype="fp32").description.layout
+    kernels = weights.best_instructions()
+    assert on_torch == f"dspark 0.5.0.dev0; torch {torch_version()} on cpu; {kernels}; fp32; none; auto; window 0"
+
+
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_the_options_of_llama_cpp_change_the_layout(tmp_path):
+    path = write_gguf(tmp_path / "model.gguf")
+    changes = [{}, {"cache_type_k": "f32"}, {"cache_type_v": "f32"}, {"flash_attn": "off"}, {"positions": 32}]
+    layouts = {load(path, engine="llama.cpp", **change).description.layout for change in changes}
+    assert len(layouts) == len(changes)
+
+
+if __name__ == "__main__":
+    for usable in usable_instructions():
+        for model_name in CONFIGS:
+            with tempfile.TemporaryDirectory() as temporary:
+                bits = digest_saved_bytes(write_model(Path(temporary), model_name), usable)
+            print(f'    ("{usable}", "{model_name}"): "{bits}",')
