@@ -43,8 +43,9 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.cache.config import CacheConfig
 from dspark_spark.engine.cache.disk_tier import DiskTier
-from dspark_spark.engine.cache.prefix_cache import CacheConfig, PrefixCache
+from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.cache.ram_tier import MAX_OFFLOADED_TEXTS
 from dspark_spark.engine.cache.state_cache import StateCache

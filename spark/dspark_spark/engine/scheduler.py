@@ -112,7 +112,7 @@ class Scheduler:
         """
         if self.waiting and self._may_start:
             self._start_waiting()
-        while self._cache.count_cells(self.sequences()) > self._cache.pool.capacity_tokens:
+        while self._cache.slots.count_cells(self.sequences()) > self._cache.pool.capacity_tokens:
             self._preempt_last()
         for sequence in self._cache.advance(has_transfer_time):
             sequence.lost_hit = True
@@ -178,7 +178,7 @@ class Scheduler:
         requests = 1 + len(reserved) + len(staying)
         if requests > len(cache.free) + len(self.running):
             return False
-        taken_tokens = cache.count_cells(staying) + sum(reserved) + HEADROOM_TOKENS * requests
+        taken_tokens = cache.slots.count_cells(staying) + sum(reserved) + HEADROOM_TOKENS * requests
         free_tokens = cache.pool.capacity_tokens - taken_tokens
         if requests == 1 or len(sequence.tokens) <= free_tokens:
             return True

@@ -5,9 +5,10 @@ the answer of one request. A text stays in its slot after its request has ended.
 offloaded to RAM. Independently of that, it can be written to disk.
 
 - `prefix_cache` matches a new request against the cached texts, and gives it a slot. Start reading there.
+- `slot_table` knows the text of each slot, and chooses which one to evict. `config` has the sizes.
 - `index` knows which blocks of tokens are cached, and what evicting a text would cost.
 - `ram_tier` holds the texts that have lost their slots.
-- `disk_tier` keeps texts across restarts, in the files of `prefix_files`.
+- `disk_tier` and `disk_writer` keep texts across restarts, in the files of `prefix_names` and `prefix_files`.
 - `transfers` copies KV entries between slots and RAM, in the time that `transfer_scheduler` allows.
 - `pool` counts the memory that the slots occupy.
 - `state_cache`, `window_cache` and `checkpoints` serve targets with a recurrent state or a sliding window.

@@ -14,7 +14,7 @@ from itertools import pairwise
 from dspark.models.message_ends import message_ends
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedText, round_down, round_up
-from dspark_spark.engine.cache.prefix_cache import Matches
+from dspark_spark.engine.cache.slot_table import Matches
 from dspark_spark.engine.sequence import Sequence
 
 LONG_MESSAGE_STRIDES = 4

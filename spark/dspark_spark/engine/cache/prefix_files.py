@@ -3,7 +3,7 @@
 A file consists of:
 
 1. `MAGIC`, the number of arrays, and the size of each array. Each number has 8 bytes, and is little-endian.
-2. The arrays. The first holds the keys that say which text the others belong to (see `disk_tier`).
+2. The arrays. The first holds the keys that say which text the others belong to (see `prefix_names`).
 3. The XXH3-128 checksum of all that.
 
 The header and each array are padded with zeros to a multiple of 64 bytes.

@@ -10,8 +10,10 @@ from __future__ import annotations
 from dspark.models.segments import Target
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.checkpoints import REASONING_END, CheckpointPolicy
+from dspark_spark.engine.cache.config import CacheConfig
 from dspark_spark.engine.cache.index import CachedState, CachedText, round_down
-from dspark_spark.engine.cache.prefix_cache import CacheConfig, Hit, Matches, PrefixCache
+from dspark_spark.engine.cache.prefix_cache import Hit, PrefixCache
+from dspark_spark.engine.cache.slot_table import Matches
 from dspark_spark.engine.cache.transfers import HostBuffer
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.sequence import Sequence
@@ -41,7 +43,7 @@ class StateCache(PrefixCache):
     def save_checkpoints(self, sequence: Sequence, new_tokens: int = 0) -> None:
         self._policy.add_at_reasoning_end(sequence, new_tokens)
         while sequence.checkpoints and sequence.checkpoints[0] <= sequence.computed:
-            self._index_running()
+            self.slots.index_running()
             self._save_state(sequence, sequence.checkpoints.pop(0))
             self._policy.add_next_in_answer(sequence)
 
@@ -178,7 +180,9 @@ class StateCache(PrefixCache):
         if is_spare and not self.ram_tier.state_fits(position):
             return
         taps = self._contexts.last_taps(sequence, position) if self._contexts else None
-        sharers = [other for other, common in self._match(text).items() if min(common, other.cached_tokens) >= position]
+        sharers = [
+            other for other, common in self.slots.match(text).items() if min(common, other.cached_tokens) >= position
+        ]
         equal_states = (other.states[position] for other in sharers if position in other.states)
         state = next((equal for equal in equal_states if equal.buffer is not None), None)
         if state is None:

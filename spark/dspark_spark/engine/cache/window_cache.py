@@ -13,7 +13,8 @@ from dspark.models.segments import WindowTarget
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.index import CachedState, CachedText
-from dspark_spark.engine.cache.prefix_cache import Hit, Matches
+from dspark_spark.engine.cache.prefix_cache import Hit
+from dspark_spark.engine.cache.slot_table import Matches
 from dspark_spark.engine.cache.state_cache import StateCache
 from dspark_spark.engine.cache.transfers import HostBuffer
 from dspark_spark.engine.sequence import Sequence
@@ -42,7 +43,7 @@ class WindowCache(StateCache):
         self, sequence: Sequence, text: CachedText, matches: Matches
     ) -> list[tuple[CachedText, CachedState]]:
         model = cast(WindowTarget, self._model)
-        slots = self._slots_by_text()
+        slots = self.slots.by_text()
         max_hit = self._align_hit(sequence, max(matches.values(), default=0))
         max_hit = self._limit_to_cached_taps(sequence, text, max_hit)
         found = []

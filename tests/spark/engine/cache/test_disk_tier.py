@@ -85,7 +85,7 @@ def test_files_are_bound_to_what_made_them(tmp_path, monkeypatch, rollback, othe
     if other == "layout":
         monkeypatch.setattr("tests.cache_server.LAYOUT", "other arithmetic")
     elif other == "format":
-        monkeypatch.setattr("dspark_spark.engine.cache.disk_tier.MAGIC", b"dspfx\0\0\2")
+        monkeypatch.setattr("dspark_spark.engine.cache.prefix_names.MAGIC", b"dspfx\0\0\2")
     elif other == "folder":
         (tmp_path / "secret").write_bytes(bytes(32))
     assert hit(tmp_path, rollback=rollback, **other if isinstance(other, dict) else {}) == 0
@@ -229,7 +229,7 @@ def test_a_growing_chat_writes_only_its_end(tmp_path, rollback):
 def test_a_text_that_has_lost_its_slot_is_stored_from_memory(tmp_path, monkeypatch):
     with serving(tmp_path, slots=1) as server:
         with monkeypatch.context() as patch:
-            patch.setattr("dspark_spark.engine.cache.disk_tier.MAX_FILES_IN_FLIGHT", 0)
+            patch.setattr("dspark_spark.engine.cache.disk_writer.MAX_FILES_IN_FLIGHT", 0)
             server.answer(PROMPT)
             server.answer(words(9))
         assert not stored(tmp_path)

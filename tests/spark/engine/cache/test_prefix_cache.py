@@ -9,7 +9,8 @@ import pytest
 
 from dspark.models.description import Description
 from dspark_spark.engine.cache import ram_tier
-from dspark_spark.engine.cache.prefix_cache import CacheConfig, PrefixCache
+from dspark_spark.engine.cache.config import CacheConfig
+from dspark_spark.engine.cache.prefix_cache import PrefixCache
 
 _fresh = count()
 
@@ -211,5 +212,5 @@ def test_any_traffic_gets_its_own_rows_and_leaves_the_counts_right(seed):
     assert cache.counts().saved_bytes == sum(
         len(rows) for one in cache.ram_tier.buffers.values() for rows in one.pieces.values()
     )
-    held = [*cache._slots_by_text(), *cache.ram_tier.buffers]
+    held = [*cache.slots.by_text(), *cache.ram_tier.buffers]
     assert cache._index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)

@@ -1,0 +1,278 @@
+"""Decides what the disk tier stores, and when.
+
+A prompt is stored while it is computed, and an answer once it has ended.
+
+A state can take most of a GiB, so a chat stores a new one only every `STATE_INTERVAL_TOKENS`, and its newest at the
+shutdown. The states of its earlier turns are then *superseded*, and are the first files to be evicted.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import NamedTuple, TypeAlias, cast
+
+import numpy as np
+
+from dspark.models.saved import TRANSFER_BLOCK, Saved
+from dspark.models.segments import SavingTarget, Target
+from dspark.process.device_health import if_memory_allows
+from dspark_spark.drafting.kept_contexts import KeptContexts
+from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.engine.cache.index import CachedText, round_down
+from dspark_spark.engine.cache.prefix_cache import PrefixCache
+from dspark_spark.engine.cache.prefix_files import PrefixFiles
+from dspark_spark.engine.cache.prefix_names import KV, STATE, TAPS, PrefixFile, PrefixNames
+from dspark_spark.engine.cache.transfers import HostBuffer, Location
+from dspark_spark.engine.sequence import Sequence
+
+MIN_TOKENS = 64
+"""The minimum number of tokens to store or load. Fewer are faster to compute."""
+STATE_INTERVAL_TOKENS = 2048
+"""The number of tokens that a state must add to the text's last stored one in order to be written before the shutdown.
+"""
+MAX_FILES_IN_FLIGHT = 4
+"""The limit on pending writes, and on the pending reads of a request. Each such file occupies memory."""
+_Source: TypeAlias = Location | list[int]
+"""The place of a file's content in memory: the location of KV entries or a state, or blocks of the tap store."""
+
+
+class _Write(NamedTuple):
+    """A pending write."""
+
+    text: CachedText
+    name: str
+    state: HostBuffer | None
+    """The state that is being written, which stays pinned in the RAM tier. It is None for other kinds of files."""
+
+
+@dataclass(slots=True)
+class _StoreProgress:
+    """The progress of a text that is being stored."""
+
+    used_ns: int
+    """The time at which the request started, which its files get as their time of last use."""
+    is_paused: bool = False
+    """Whether nothing more is to be stored until the request ends."""
+    stored_until: dict[str, int] = field(default_factory=lambda: dict.fromkeys((KV, TAPS, STATE), 0))
+    """The position up to which each kind of file has been dealt with."""
+
+
+class DiskWriter:
+    """The texts that are being stored, and their pending writes. `taps` is None unless a drafter reads taps."""
+
+    def __init__(
+        self, files: PrefixFiles, names: PrefixNames, model: Target, cache: PrefixCache, taps: KeptContexts | None
+    ) -> None:
+        self.has_work = False
+        """Whether the last `store_piece` has left something to do."""
+        self._files = files
+        self._names = names
+        self._model = model
+        self._cache = cache
+        self._taps = taps
+        self._recurrent = model.description.saves_states
+        self._storing: dict[CachedText, _StoreProgress] = {}
+        self._postponed: dict[CachedText, int] = {}
+        """The texts with a state that waits for the shutdown, each with its time of last use."""
+        self._state_interval = STATE_INTERVAL_TOKENS
+        self._writes: dict[Future[bool], _Write] = {}
+
+    def add_text(self, text: CachedText) -> None:
+        """Start to store the text of a request that has just got its slot."""
+        self._storing[text] = _StoreProgress(time.time_ns())
+        self._postponed = {other: used_ns for other, used_ns in self._postponed.items() if other.states}
+
+    def stop_postponing(self) -> None:
+        """Make all states due, because the server is shutting down."""
+        self._state_interval = 0
+        for text, used_ns in reversed(self._postponed.items()):  # the time may not suffice for the oldest
+            self._storing[text] = _StoreProgress(used_ns)
+
+    def store_piece(self) -> bool:
+        """Start to write the next piece or state of some text. Return whether there was one."""
+        self.has_work = False
+        self._collect_writes()
+        running = {text: sequence for sequence, text in self._cache.running.values()}
+        active = [text for text, progress in self._storing.items() if not (progress.is_paused and text in running)]
+        locations = self._cache.slots.locate_texts() if active else {}
+        for text in active:
+            progress = self._storing[text]
+            goals = self._choose_goals(text, running.get(text)) if text in locations else {}
+            if any(progress.stored_until[kind] < goal for kind, goal in goals.items()):
+                self.has_work = True
+                if len(self._writes) < MAX_FILES_IN_FLIGHT and self._write_next(text, locations[text], progress, goals):
+                    return True
+            elif text in running:
+                progress.is_paused = running[text].decoding
+            elif not self._is_writing_state():
+                self._rank_states(text, self._names.find_stored_states(text), progress.used_ns)
+                del self._storing[text]
+        return False
+
+    def _collect_writes(self) -> None:
+        """Deal with the writes that have ended."""
+        for future in [future for future in self._writes if future.done()]:
+            write = self._writes.pop(future)
+            if write.state is not None:
+                self._cache.ram_tier.unpin_state(write.state)
+            if not future.result():  # the pieces after a missing one would be useless
+                self._storing.pop(write.text, None)
+        if self._is_writing_state():
+            self.has_work = True
+
+    def _is_writing_state(self) -> bool:
+        return any(write.state is not None for write in self._writes.values())
+
+    def _choose_goals(self, text: CachedText, sequence: Sequence | None) -> dict[str, int]:
+        """Return the position up to which each kind of file is due. `sequence` is None once the request has ended."""
+        end = text.cached_tokens
+        if sequence is not None:
+            end = min(end, round_down(text.prompt_length, BLOCK))
+        if self._recurrent:
+            end = max((position for position in self._find_storable_states(text) if position <= end), default=0)
+        elif sequence is not None and sequence.computed < sequence.prompt_length:
+            end = round_down(end, TRANSFER_BLOCK)
+        if end < MIN_TOKENS or (sequence is not None and sequence.loading):
+            end = 0
+        goals = {KV: end}
+        if self._taps is not None:
+            goals[TAPS] = end
+        if self._recurrent:
+            goals[STATE] = end
+        return goals
+
+    def _find_storable_states(self, text: CachedText) -> dict[int, HostBuffer]:
+        """Return the states at which a hit is expected, by position. The spare ones are too many for their size."""
+        return {
+            position: state.buffer
+            for position, state in text.states.items()
+            if state.holders[text] and state.buffer is not None and position >= MIN_TOKENS and position % BLOCK == 0
+        }
+
+    def _write_next(
+        self, text: CachedText, location: Location, progress: _StoreProgress, goals: dict[str, int]
+    ) -> bool:
+        """Start to write the text's next missing piece with its taps, or else a state. Return whether a write began."""
+        stored_until = progress.stored_until
+        existing_names = []
+        has_written = False
+        for kind, goal in goals.items():
+            if kind == STATE:
+                continue
+            for file, source in self._list_files(kind, text, location, stored_until[kind], goal):
+                existing = self._names.find_file(kind, text, file.start, file.end)
+                if existing.end == file.end:
+                    existing_names.append(existing.name)
+                elif not self._is_being_written(file):
+                    if self._is_readable(source):
+                        has_written |= self._start_write(text, file, source, progress.used_ns)
+                        stored_until[kind] = file.end
+                    break
+            else:
+                stored_until[kind] = goal
+        if existing_names:
+            self._files.touch(existing_names, progress.used_ns)
+        if self._recurrent and not has_written and stored_until[KV] >= goals[STATE]:
+            return self._write_next_state(text, progress, goals[STATE])
+        return has_written
+
+    def _write_next_state(self, text: CachedText, progress: _StoreProgress, goal: int) -> bool:
+        """Start to write the next state up to `goal` that is worth it now. Return whether a write began.
+
+        Only one state is written at a time, because the RAM tier cannot evict it meanwhile.
+        """
+        if self._is_writing_state():
+            return False
+        stored = self._names.find_stored_states(text)
+        for position, buffer in sorted(self._find_storable_states(text).items()):
+            if position in stored or not progress.stored_until[STATE] < position <= goal:
+                continue
+            if any(0 < position - other < self._state_interval for other in stored):
+                self._postponed[text] = progress.used_ns
+                continue
+            if not self._is_readable(buffer):
+                return False
+            file = self._names.name_file(STATE, text, position - BLOCK, position)
+            # This comes first, so that the write evicts what it supersedes instead of another text.
+            self._rank_states(text, stored | {position: file.name}, progress.used_ns)
+            progress.stored_until[STATE] = position
+            return self._start_write(text, file, buffer, progress.used_ns)
+        progress.stored_until[STATE] = goal
+        return False
+
+    def _rank_states(self, text: CachedText, stored: dict[int, str], used_ns: int) -> None:
+        """Touch the `stored` states that serve the text's end or a predicted branch. The others are superseded."""
+        if not stored:
+            return
+        useful = {
+            max((position for position in stored if position <= branch), default=0)
+            for branch in (*text.predicted_branches, text.cached_tokens)
+        }
+        self._files.touch([name for position, name in stored.items() if position in useful], used_ns)
+        self._files.demote([name for position, name in stored.items() if position not in useful])
+
+    def _is_being_written(self, file: PrefixFile) -> bool:
+        return any(write.name.startswith(file.name) for write in self._writes.values())
+
+    def _is_readable(self, source: _Source) -> bool:
+        """Return whether no transfer is still filling the source."""
+        return isinstance(source, list) or not self._cache.transfers.count_backlog(source, writing=False)
+
+    def _start_write(self, text: CachedText, file: PrefixFile, source: _Source, used_ns: int) -> bool:
+        """Hand a file to the writing thread. Return False if there is no memory for its content."""
+        arrays = self._gather_content(file, source)
+        if arrays is None:
+            return False
+        state = cast(HostBuffer, source) if file.kind == STATE else None
+        if state is not None:
+            self._cache.ram_tier.pin_state(state)
+        self._writes[self._files.write(file.name, file.keys, arrays, used_ns)] = _Write(text, file.name, state)
+        return True
+
+    def _list_files(
+        self, kind: str, text: CachedText, location: Location, stored_until: int, goal: int
+    ) -> Iterator[tuple[PrefixFile, _Source]]:
+        """Yield the KV or tap files between `stored_until` and `goal`, each with the source of its content."""
+        if stored_until >= goal:
+            return
+        piece_starts = range(round_down(stored_until, TRANSFER_BLOCK), goal, TRANSFER_BLOCK)
+        if kind == KV:
+            for start in piece_starts:
+                yield self._names.name_file(KV, text, start, min(goal, start + TRANSFER_BLOCK)), location
+        else:
+            yield from self._list_tap_files(text, piece_starts, goal)
+
+    def _list_tap_files(self, text: CachedText, piece_starts: range, goal: int) -> Iterator[tuple[PrefixFile, _Source]]:
+        """Yield a file for the taps that are cached without a gap at the end of each piece.
+
+        If those of the first piece do not go back to the start, the text's opening gets a file of its own.
+        """
+        assert self._taps is not None
+        blocks = self._taps.blocks_of(text.tokens[:goal], text.salt)
+        for start in piece_starts:
+            end = min(goal, start + TRANSFER_BLOCK)
+            tail = list(takewhile(lambda block: block is not None, reversed(blocks[start // BLOCK : end // BLOCK])))
+            tail.reverse()
+            tail_start = end - BLOCK * len(tail)
+            if start == 0 and tail_start > 0:
+                opening = blocks[: self._taps.opening // BLOCK]
+                if opening and None not in opening:
+                    yield self._names.name_file(TAPS, text, 0, BLOCK * len(opening)), cast(list[int], opening)
+            if tail:
+                yield self._names.name_file(TAPS, text, tail_start, end), cast(list[int], tail)
+
+    def _gather_content(self, file: PrefixFile, source: _Source) -> Saved | None:
+        """Return the arrays of a file, or None if there is no memory for them."""
+        if isinstance(source, HostBuffer):
+            return cast(Saved, source.pieces[file.start if file.kind == KV else 0])
+        if isinstance(source, int):
+            save = cast(SavingTarget, self._model).save_kv
+            return cast(Saved | None, if_memory_allows(save, self._cache.kv_cache, source, file.end, file.start))
+        assert self._taps is not None
+        store = self._taps.store.rows
+        blocks = store.reshape(-1, BLOCK * store.shape[1])
+        return [blocks[source].reshape(-1).view(np.uint8)]

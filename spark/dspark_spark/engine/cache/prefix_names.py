@@ -1,0 +1,91 @@
+"""The names and keys of the disk tier's files.
+
+KV entries and taps are stored in files of one piece (`TRANSFER_BLOCK` tokens) each, so a growing chat adds only its new
+pieces. A recurrent state has a file of its own. Each block of a file has a *key*: a hash of the folder's secret, the
+format, the weights, the arithmetic, the cache salt and all tokens so far. A file is named `KIND-START-HEX`, where HEX
+holds the first bytes of each of its keys. So the names alone tell how much of a prompt is stored.
+
+Keys and names are a stored format. Any change to them turns existing files into misses.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import NamedTuple
+
+from dspark.models.saved import TRANSFER_BLOCK
+from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.engine.cache.index import CachedText, round_down
+from dspark_spark.engine.cache.prefix_files import MAGIC, PrefixFiles
+
+# The kinds of files. These strings are part of their names and keys.
+KV = "rows"
+TAPS = "taps"
+STATE = "state"
+
+_KEY_BYTES = 16
+_KEY_BYTES_IN_NAME = 4
+
+
+class PrefixFile(NamedTuple):
+    """A file that covers the positions [start, end). A state's file covers the one block that ends at the state."""
+
+    kind: str
+    start: int
+    end: int
+    name: str
+    keys: bytes
+
+
+class PrefixNames:
+    """Names the files of one target, and finds those that the folder has.
+
+    `layout` is that of the target's `Description`. `tap_layers` lists the layers that the drafter reads.
+    """
+
+    def __init__(self, files: PrefixFiles, layout: str, hit_alignment: int, tap_layers: str) -> None:
+        self._files = files
+        fingerprint = f"{MAGIC.hex()} {files.weights} {layout} {hit_alignment}"
+        self._secrets = {
+            kind: blake2b(f"{kind} {layers} {fingerprint}".encode(), key=files.secret).digest()
+            for kind, layers in {KV: "", STATE: "", TAPS: tap_layers}.items()
+        }
+
+    def name_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
+        """Return the name and the keys that a file with these positions of the text would have."""
+        block_hashes = text.block_hashes[start // BLOCK : end // BLOCK]
+        keys = [blake2b(block, key=self._secrets[kind], digest_size=_KEY_BYTES).digest() for block in block_hashes]
+        name = f"{kind}-{start}-" + "".join(key[:_KEY_BYTES_IN_NAME].hex() for key in keys)
+        return PrefixFile(kind, start, end, name, b"".join(keys))
+
+    def find_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
+        """Return the stored file that matches most of these positions, cut to the match. On a miss it covers none."""
+        wanted = self.name_file(kind, text, start, end)
+        name, common_characters = self._files.match(wanted.name)
+        hex_start = wanted.name.rindex("-") + 1
+        blocks = max(0, common_characters - hex_start) // (2 * _KEY_BYTES_IN_NAME)
+        return PrefixFile(kind, start, start + BLOCK * blocks, name, wanted.keys[: _KEY_BYTES * blocks])
+
+    def find_chain(self, kind: str, text: CachedText, position: int, end: int) -> list[PrefixFile]:
+        """Return stored files that cover the text without a gap, from `position` as far towards `end` as they go."""
+        chain: list[PrefixFile] = []
+        while position < end:
+            piece_start = round_down(position, TRANSFER_BLOCK)
+            piece_end = min(end, piece_start + TRANSFER_BLOCK)
+            # A file of taps starts where a drafter's context did, which may be at any block.
+            starts = range(piece_start, position + 1, BLOCK) if kind == TAPS else [piece_start]
+            candidates = (self.find_file(kind, text, start, piece_end) for start in starts)
+            best = max(candidates, key=lambda file: file.end if file.keys else 0)
+            if best.end <= position:
+                break
+            chain.append(best)
+            if best.end % TRANSFER_BLOCK:
+                break
+            position = best.end
+        return chain
+
+    def find_stored_states(self, text: CachedText) -> dict[int, str]:
+        """Return the names of the stored states that belong to the text, by position."""
+        starts = (start for start in self._files.list_starts(STATE) if start < text.cached_tokens)
+        files = (self.find_file(STATE, text, start, start + BLOCK) for start in starts)
+        return {file.end: file.name for file in files if file.keys}

@@ -1,0 +1,155 @@
+"""Which text each slot of the KV cache holds, and which of those texts gives way when a slot or memory is needed.
+
+Invariants:
+
+- Every slot is either in `free` or in `running`.
+- A request is matched only against texts with the same cache salt.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TypeAlias
+
+from dspark.models.engines.shared_cells import SharedCells
+from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.engine.cache.config import CacheConfig
+from dspark_spark.engine.cache.index import CachedText, PrefixIndex, round_down
+from dspark_spark.engine.cache.ram_tier import RamTier
+from dspark_spark.engine.cache.transfers import Location, TransferQueue
+from dspark_spark.engine.sequence import Sequence
+
+COPIED_PER_COMPUTED = 16
+"""The number of tokens whose KV entries can be copied in about the time that computing one takes."""
+
+Matches: TypeAlias = dict[CachedText, int]
+"""The number of leading tokens, in whole blocks, that each cached text has in common with a request."""
+
+
+class SlotTable:
+    """The texts of the free and the running slots. It matches them with those of `ram_tier`, and evicts to that tier.
+
+    Hits are multiples of `hit_alignment`. `cuts_anywhere` is that of the target's `Description`.
+    """
+
+    def __init__(
+        self,
+        config: CacheConfig,
+        index: PrefixIndex,
+        ram_tier: RamTier,
+        transfers: TransferQueue,
+        *,
+        hit_alignment: int,
+        cuts_anywhere: bool,
+    ) -> None:
+        self.shared = SharedCells()
+        """The cells that the slots share once all transfers are complete."""
+        self.free = {slot: CachedText() for slot in range(config.slots)}
+        """The slots without a request, and their texts. Empty slots come first, and then the oldest."""
+        self.running: dict[int, tuple[Sequence, CachedText]] = {}
+        self._config = config
+        self._index = index
+        self._ram_tier = ram_tier
+        self._transfers = transfers
+        self._hit_alignment = hit_alignment
+        self._cuts_anywhere = cuts_anywhere
+
+    def locate_texts(self) -> dict[CachedText, Location]:
+        """Return where the KV entries of each text are, or will be once its transfers are complete."""
+        self.index_running()
+        return {**self.by_text(), **self._ram_tier.buffers}
+
+    def by_text(self) -> dict[CachedText, int]:
+        """Return the slot of each text that has one, with the free slots first."""
+        free = {text: slot for slot, text in self.free.items()}
+        running = {text: slot for slot, (_, text) in self.running.items()}
+        return free | running
+
+    def index_running(self) -> None:
+        """Index what the running requests have computed. This is done on demand, so that it costs a round nothing."""
+        if not self._config.enabled:
+            return
+        for sequence, text in self.running.values():
+            text.last_used = self._index.clock
+            reusable = sequence.computed if self._cuts_anywhere else min(sequence.computed, sequence.prompt_length)
+            length = round_down(reusable, self._hit_alignment)
+            if length > text.cached_tokens:
+                self._index.insert(text, length)
+
+    def match(self, text: CachedText) -> Matches:
+        """Match the text against every cached text with the same salt, those of free slots first.
+
+        Code that reads another text's tokens must get that text from here. Otherwise a hit could reveal what a client
+        with another salt has sent.
+        """
+        cached = (*self.by_text(), *self._ram_tier.buffers)
+        return {other: text.match(other) for other in cached if other.salt == text.salt}
+
+    def drop_slow_matches(self, matches: Matches) -> Matches:
+        """Leave out the texts whose KV entries are still in transfer, where recomputing is faster than waiting."""
+        if not self._transfers.pending:
+            return matches
+        locations = self.locate_texts()
+        backlog = {other: self._transfers.count_backlog(locations[other], writing=False) for other in matches}
+        hits = {other: self._index.longest_hit(other, common + BLOCK - 1) for other, common in matches.items()}
+        immediate_hit = max((hits[other] for other in matches if not backlog[other]), default=0)
+        return {
+            other: common
+            for other, common in matches.items()
+            if backlog[other] <= max(self._transfers.piece_tokens, COPIED_PER_COMPUTED * (hits[other] - immediate_hit))
+        }
+
+    def count_cells(self, running: list[Sequence]) -> int:
+        """Count the KV entries that these running requests need in the KV pool. Shared ones count once."""
+        return self.shared.count({sequence.slot: len(sequence.tokens) for sequence in running})
+
+    def remove_earlier_turns(self, text: CachedText, source: CachedText) -> None:
+        """Remove the outdated turns of a chat in which no turn supersedes the one before.
+
+        Some clients append something, such as a reminder, to their newest message only. Each of their turns then
+        branches off near the end of the last one. A turn is outdated once two later ones have passed it by. Another
+        conversation with the same beginning is different: it branches off where the text was cached already.
+        """
+        for other in (*self.free.values(), *self._ram_tier.buffers):
+            common = text.match(other)
+            branches_near_end = other.prompt_length - common <= max(self._config.stride_tokens, common // 16)
+            shares_a_third = other.cached_tokens <= 3 * common
+            is_passed_twice = other.branch_position < common < text.branch_position
+            if other is not source and branches_near_end and shares_a_third and is_passed_twice:
+                if other in self._ram_tier.buffers:
+                    self._ram_tier.remove(other)
+                else:
+                    self._index.remove(other)
+                    self.mark_empty(self.by_text()[other])
+
+    def evict_from_free_slots(self, running_tokens: dict[int, int]) -> None:
+        """Offload the texts of free slots, or else evict their ends, until they fit beside the `running_tokens`."""
+        while (excess := self._count_excess(running_tokens)) > 0:
+            self.index_running()
+            occupied = [slot for slot, text in self.free.items() if text.kv_tokens]
+            idle = [slot for slot in occupied if not self._transfers.count_backlog(slot, writing=True)]
+            slot = self.find_cheapest_slot(idle or occupied)
+            text = self.free[slot]
+            keep_tokens = max(0, text.kv_tokens - int(excess))
+            stride = self._config.stride_tokens  # evicting whole strides frees enough memory to last for a while
+            keep_tokens = round_down(keep_tokens, max(self._hit_alignment, round_down(stride, BLOCK)))
+            is_offloaded = self._ram_tier.insert(text, slot, keep_tokens=keep_tokens)
+            if is_offloaded or not text.cached_tokens:
+                self.mark_empty(slot)
+
+    def find_cheapest_slot(self, slots: list[int]) -> int:
+        """Return the first of these free slots with the lowest eviction cost, including the wait for its transfers."""
+        if not self.free[slots[0]].cached_tokens and not self._transfers.pending:
+            return slots[0]
+        wait_costs = {slot: self._transfers.count_backlog(slot, writing=True) / COPIED_PER_COMPUTED for slot in slots}
+        return min(slots, key=lambda slot: self._index.eviction_cost(self.free[slot]) + wait_costs[slot])
+
+    def mark_empty(self, slot: int) -> None:
+        """Give a free slot an empty text, and move it to the front of `free`."""
+        del self.free[slot]
+        self.free = {slot: CachedText(), **self.free}
+
+    def _count_excess(self, running_tokens: dict[int, int]) -> float:
+        """Count the KV entries by which the running requests and the free slots' texts exceed the KV pool."""
+        free_tokens = {slot: text.kv_tokens for slot, text in self.free.items()}
+        return self.shared.count(running_tokens | free_tokens) - (self._config.pool_tokens or math.inf)
