@@ -30,7 +30,7 @@ from dspark.targets.source import open_target
 from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
 from tests.app.offered import offered
-from tests.compatibility import meanings, stored_state, surface, test_stored_prefixes
+from tests.compatibility import meanings, stored_prefixes, stored_state, surface
 from tests.compatibility.record_wire import ROOT, started
 from tests.conftest import TinyPair
 from tests.drafts import compatibility
@@ -214,13 +214,13 @@ def write_stored_state():
     with stored_state.joined_server(folder, pair, invite=True) as url:
         joined = answered(url, JOINED_ROUTES)
     stored_state.remember_an_answer(folder, pair)
-    test_stored_prefixes.cached(folder / "prefixes")
+    stored_prefixes.cached(folder / "prefixes")
     found = {
         "joined": joined,
         "downloaded_tasks": stored_state.downloaded_tasks(folder),
         "pairings": stored_state.read_pairings(folder),
         "answers": stored_state.read_answers(folder, pair),
-        "cached_tokens": test_stored_prefixes.cached(folder / "prefixes"),
+        "cached_tokens": stored_prefixes.cached(folder / "prefixes"),
     }
     shutil.rmtree(folder / "assets")  # the guest's copy of the weights
     shutil.make_archive("stored", "zip", folder)

@@ -31,7 +31,7 @@ from dspark_proto import Lane
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.conformance import facts_from_file, facts_to_json
 from tests.app.offered import offered
-from tests.compatibility import meanings, stored_state, surface, test_stored_prefixes
+from tests.compatibility import meanings, stored_prefixes, stored_state, surface
 from tests.compatibility.record_wire import RELEASES, ROOT, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
@@ -323,5 +323,5 @@ class TestSince09af47bd:
 
     def test_prefix_files_give_the_same_hit(self, recorded, stored):
         """The miss comes first, because the toy target accepts only KV entries that it has computed itself."""
-        assert test_stored_prefixes.cached(stored / "empty") == 0
-        assert test_stored_prefixes.cached(stored / "prefixes") == recorded.offered["cached_tokens"] > 0
+        assert stored_prefixes.cached(stored / "empty") == 0
+        assert stored_prefixes.cached(stored / "prefixes") == recorded.offered["cached_tokens"] > 0

@@ -9,18 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from tests.cache_server import Server
-
-PROMPT = [5 + number * number % 191 for number in range(330)]
-
-
-def cached(folder):
-    server = Server(files=PrefixFiles(folder, 1 << 20, "the weights"))
-    try:
-        return server.cached(PROMPT, cache_salt="a scope")
-    finally:
-        server.engine.stop()
+from tests.compatibility.stored_prefixes import cached
 
 
 def test_rows_and_a_state_of_format_1_are_a_hit(tmp_path):
