@@ -30,11 +30,17 @@ TAIL_TOKENS = 2 * TOP_K
 That is their mass if probabilities fall with the rank to the power of 1.5, which fits SmolLM2-135M. Ignoring them would
 overstate the confidence of uncertain drafts.
 """
+ROW_ALIGNMENT = 64
+"""The number of logits that must divide the vocabulary.
+
+Vulkan's top-k aborts on a row that does not begin at the device's buffer alignment, which is at most 256 bytes.
+"""
 
 
 def should_select(model: Model) -> bool:
     """Return whether to select on the device. A CPU gains nothing, and an RPC server does not say whether it can."""
-    return model.on_gpu and all(gpu.backend != RPC for gpu in model.gpus) and model.vocab_size > TOP_K
+    is_on_local_gpus = model.on_gpu and all(gpu.backend != RPC for gpu in model.gpus)
+    return is_on_local_gpus and model.vocab_size > TOP_K and model.vocab_size % ROW_ALIGNMENT == 0
 
 
 def prepare_round(context: DraftContext, chains: Sequence[Chain]) -> None:

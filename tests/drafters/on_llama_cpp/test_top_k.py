@@ -5,11 +5,13 @@ and a build for a GPU, they force nothing.
 """
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from gguf import TokenType
 
 from dspark.drafters.kind import DraftPolicy
 from dspark.drafters.on_llama_cpp import top_k
@@ -18,12 +20,37 @@ from dspark.models.engines.llama_cpp.library import CANDIDATE
 from dspark.models.engines.llama_cpp.library.binding import load_api
 from dspark.sampling.dyadic import sparse_row
 from dspark_proto import Lane
+from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import letters, served
 
 GPU_LAYERS = int(os.environ.get("DSPARK_TEST_GPU_LAYERS", "0"))
 GREEDY = DraftPolicy(0.0, 1, Lane.RATIO)
 SAMPLED = {"temperature": 1.0, "seed": 1, "lane": "ratio"}
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp", "unprobed")]
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    """Write the tiny pairs with further tokens, which are never likely, so that their rows of logits are aligned."""
+    padding = -tiny.VOCAB % top_k.ROW_ALIGNMENT
+    vocabulary = replace(
+        tiny.VOCABULARY,
+        tokens=[*tiny.VOCABULARY.tokens, *(f"<padding {index}>" for index in range(padding))],
+        token_types=[*tiny.VOCABULARY.token_types, *[TokenType.UNUSED] * padding],
+    )
+    write = tiny.write
+
+    def write_padded(path, architecture, sizes, tensors):
+        for name, values in tensors.items():
+            if len(values) == tiny.VOCAB:  # the noise breaks the ties between the tokens that are no letters
+                padded = np.pad(values, ((0, padding), (0, 0)))
+                tensors[name] = padded + np.random.default_rng(1).normal(0, 0.002, padded.shape)
+        return write(path, architecture, sizes, tensors)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tiny, "VOCABULARY", vocabulary)
+        patch.setattr(tiny, "write", write_padded)
+        return {name: tiny.PAIRS[name](tmp_path_factory.mktemp(name)) for name in ("glm", "step", "gemma")}.get
 
 
 def draft(target, config=None, *, selects=True, **sampling):
@@ -70,10 +97,13 @@ def test_a_backend_that_cannot_select_gives_all_logits(files, monkeypatch):
     assert drafts == draft(files("glm")[0], selects=False)[0]
 
 
-@pytest.mark.parametrize(("backends", "selects"), [((), False), (("CUDA",), True), ((RPC, "CUDA"), False)])
-def test_only_local_gpus_select(backends, selects):
+@pytest.mark.parametrize(
+    ("backends", "vocab_size", "selects"),
+    [((), 248_320, False), (("CUDA",), 248_320, True), ((RPC, "CUDA"), 248_320, False), (("Vulkan",), 49_155, False)],
+)
+def test_only_local_gpus_select_and_only_from_aligned_rows(backends, vocab_size, selects):
     gpus = [SimpleNamespace(backend=backend) for backend in backends]
-    assert top_k.should_select(SimpleNamespace(gpus=gpus, on_gpu=bool(gpus), vocab_size=248_320)) == selects
+    assert top_k.should_select(SimpleNamespace(gpus=gpus, on_gpu=bool(gpus), vocab_size=vocab_size)) == selects
 
 
 def selected_and_whole(logits):
