@@ -142,8 +142,11 @@ def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_coun
 def _extra_buffer_bytes(model: Footprint, shape: CacheShape) -> float:
     """Return the compute buffers that a large micro-batch needs on each device, beyond what the margin covers."""
     cache_tokens = cached_tokens(model, shape)
-    extra_tokens = max(min(model.micro_batch_tokens, cache_tokens) - DEFAULT_MICRO_BATCH_TOKENS, 0)
-    return extra_tokens * (model.activation_bytes + cache_tokens * model.mask_bytes)
+    batch_tokens = min(model.micro_batch_tokens, cache_tokens)
+    covered_bytes = max(DEFAULT_MICRO_BATCH_TOKENS * model.activation_bytes, model.logits_bytes)
+    activation_bytes = max(batch_tokens * model.activation_bytes - covered_bytes, 0)
+    mask_bytes = max(batch_tokens - DEFAULT_MICRO_BATCH_TOKENS, 0) * cache_tokens * model.mask_bytes
+    return activation_bytes + mask_bytes
 
 
 def _moe_cache_bytes(model: Footprint) -> int:

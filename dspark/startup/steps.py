@@ -31,6 +31,7 @@ Say = Callable[[str], None]
 """A function that shows one line to the user."""
 
 _BF16_BYTES = 2
+_UNCACHED_CHAT = "a long chat will be recomputed after a side request, such as one for its title"
 
 
 def describe(located: LocatedTarget, options: Options) -> DescribedTarget:
@@ -55,7 +56,11 @@ def choose(
 ) -> Pair:
     """Choose the target's drafter. `find_pair` explains the arguments."""
     with target.located.files.named():
-        return find_pair(target, requested, say, has_workers=has_workers, local_workers=local_workers)
+        pair = find_pair(target, requested, say, has_workers=has_workers, local_workers=local_workers)
+    engine = pair.engine
+    if pair.drafter and engine.gpus and engine.description.verifies_separately:  # its snapshots can follow the depth
+        return replace(pair, target=describe(target.located, replace(engine.options, draft_depth=pair.drafter.depth)))
+    return pair
 
 
 def fit(
@@ -107,15 +112,19 @@ def fit(
     elif plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP:
         pair = pair.with_prompt_lookup(_explain_dropped_drafter(pair, workers), say)
     say(str(plan))
-    for warning in _list_warnings(pair, plan, request, free, has_ram_tier):
+    for warning in _list_warnings(pair, plan, request, free):
         say(f"warning: {warning}")
     return pair, plan
 
 
-def _list_warnings(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory, has_ram_tier: bool) -> Iterator[str]:
+def _list_warnings(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory) -> Iterator[str]:
+    description = pair.engine.description
+    caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
     if not plan.fits:
         yield _explain_lack_of_memory(pair, free)
-    elif has_ram_tier and not plan.keeps_chat_cached:
+    elif caches_prefixes and plan.slots == 1 and not description.saves_prefixes:
+        yield f"{_UNCACHED_CHAT}, because this model's prefixes are cached only in slots: give --slots 2"
+    elif caches_prefixes and not plan.keeps_chat_cached:
         yield _explain_uncached_chat(plan, request)
     if _has_experts_before_layers(plan, pair.engine.footprint()):
         yield "whole layers stay in RAM while experts take VRAM, which is slow: give a larger --n-cpu-moe"
@@ -139,8 +148,8 @@ def _explain_uncached_chat(plan: Plan, request: MemoryRequest) -> str:
     if request.slots == 1:
         remedy += "; --slots 2 needs less"
     return (
-        "a long chat will be recomputed after a side request, such as one for its title, because the prefix cache has "
-        f"{plan.prefix_cache_gib:g} of the {plan.needed_prefix_cache_gib:g} GiB that would keep it: {remedy}"
+        f"{_UNCACHED_CHAT}, because the prefix cache has {plan.prefix_cache_gib:g} of the "
+        f"{plan.needed_prefix_cache_gib:g} GiB that would keep it: {remedy}"
     )
 
 

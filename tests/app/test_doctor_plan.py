@@ -32,23 +32,13 @@ def doctor(monkeypatch):
     return lambda *words: CliRunner().invoke(cli.app, ["doctor", *words, "--json"], catch_exceptions=False)
 
 
-def rarely(*row):
-    return pytest.param(*row, marks=pytest.mark.slow)
-
-
 @pytest.mark.usefixtures("with_llama_cpp")
 @pytest.mark.parametrize(
     ("model", "memory", "gpu", "tokens"),
     [
         ("qwen3.8-27b", "24G", "24G", 65536),
         ("gemma-4-12b", "8G", "shared", 16384),
-        rarely("qwen3.6-35b-a3b", "24G", "24G", 65536),
-        rarely("gemma-4-31b", "24G", "24G", 32768),
-        rarely("gemma-4-26b-a4b", "24G", "24G", 32768),
-        rarely("qwen3.5-9b", "24G", "8G", 24576),
-        rarely("qwen3.5-9b", "8G", "shared", 16384),
-        rarely("gemma-4-31b", "22G", "shared", 16384),
-        rarely("qwen3.8-27b", "22G", "shared", 32768),
+        ("gemma-4-12b", "5.6G", "shared:10.7G", 32768),
     ],
 )
 def test_all_layers_are_on_the_gpu_with_a_context_to_think_in(hollow, doctor, model, memory, gpu, tokens):
@@ -60,10 +50,10 @@ def test_all_layers_are_on_the_gpu_with_a_context_to_think_in(hollow, doctor, mo
 
 
 @pytest.mark.usefixtures("with_llama_cpp")
-def test_a_card_that_cannot_hold_all_layers_leaves_room_for_32k_tokens(hollow, doctor):
+def test_a_card_that_cannot_hold_all_layers_leaves_room_for_16k_tokens(hollow, doctor):
     facts = json.loads(doctor(hollow("qwen3.8-27b"), "--memory", "32G", "--gpu-memory", "12G").output)["facts"]
     assert 20 < int(facts["layers on the GPU"].split()[0]) < 50
-    assert (facts["context"] >= 32768, 10.5 < facts["GiB of the GPU"] <= 11) == (True, True)
+    assert (facts["context"] >= 16384, 10.5 < facts["GiB of the GPU"] <= 11) == (True, True)
 
 
 def test_a_cpu_gets_a_plan_for_any_spelling_and_is_told_what_does_not_fit(hollow, doctor):

@@ -332,3 +332,12 @@ def test_a_plan_that_cannot_keep_a_chat_cached_says_so(monkeypatch, capsys, memo
     with_memory(monkeypatch, memory_gib, state_bytes=GIB // 2, **options)
     said = capsys.readouterr().out
     assert warning in said if warning else "warning" not in said
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+def test_a_model_whose_prefixes_cannot_leave_their_slot_needs_two(monkeypatch, capsys, slots):
+    monkeypatch.setattr(memory, "free_memory", lambda device, total: 64 * GIB)
+    target = engine(LLAMA_8B, "cpu", "bf16")
+    target.description = replace(target.description, saves_prefixes=False)
+    model_setup.fit(ModelOptions(dtype="bf16", slots=slots), pair_of(target))
+    assert ("give --slots 2" in capsys.readouterr().out) == (slots == 1)

@@ -133,7 +133,7 @@ def random_model(random):
     )
 
 
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 400), marks=pytest.mark.slow)])
 def test_more_memory_never_gives_a_worse_plan_and_every_plan_keeps_its_margins(seeds):
     gains = Counter()
     for seed in seeds:

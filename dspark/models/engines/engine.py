@@ -37,7 +37,7 @@ PACKED = "packed"
 PACKED16 = "packed16"
 DEFAULT_PREFILL_CHUNK_TOKENS = 256
 """The prompt tokens of one engine step. On a CPU, larger chunks are no faster, and delay other requests for longer."""
-_ACTIVATION_BYTES_PER_HIDDEN_UNIT = 96
+_ACTIVATION_BYTES_PER_HIDDEN_UNIT = 90
 """A token's compute buffers over the hidden size. llama.cpp reserves 56 to 88 bytes for Qwen's and Gemma's models."""
 
 
@@ -84,6 +84,8 @@ class Options:
     rpc: str = ""
     with_head: bool = False
     """Whether to load the MTP head in the target's file too, because it drafts in the same process."""
+    draft_depth: int | None = None
+    """The depth of the chosen drafter, once that is known."""
     gpus: tuple[Device, ...] | None = None
     """The GPUs to assume instead of this machine's, when planning for another machine."""
 

@@ -115,6 +115,8 @@ class Footprint:
     """The most tokens that are computed at once."""
     activation_bytes: int = 0
     """The bytes of compute buffers for each token of a micro-batch."""
+    logits_bytes: int = 0
+    """The compute buffer for logits, which the margin covers. The activations of a pass reuse it."""
     mask_bytes: int = 0
     """The bytes of the attention mask, for each token of a micro-batch and each position of each slot."""
     score_bytes: int = 0

@@ -21,7 +21,7 @@ from dspark.models.engines.llama_cpp.indexer_slots import INDEXER_ARCHITECTURES,
 from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots
 from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.models.engines.llama_cpp.setup import Setup
-from dspark.models.engines.llama_cpp.target import HEADER_BYTES, LlamaCppTarget
+from dspark.models.engines.llama_cpp.target import HEADER_BYTES, MAX_BATCH_OUTPUTS, LlamaCppTarget
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
 from dspark.models.engines.shares import Share
 from dspark.models.files.gguf_container import gguf_paths
@@ -51,8 +51,11 @@ MIN_SNAPSHOTS = 3
 MAX_SNAPSHOTS = 16
 SNAPSHOT_BUDGET_BYTES = 256 << 20
 """The memory for each slot's snapshots, unless `MIN_SNAPSHOTS` need more. Each draft of a round needs a snapshot."""
+MOE_SNAPSHOT_BUDGET_BYTES = 128 << 20
+"""The same in VRAM that could hold MoE experts. It limits only prompt lookup, since a drafter keeps its depth."""
 WINDOW_ROLLBACK = 32
 """The rollback of a sliding window, which is the maximum draft depth. A draft model that works ahead needs twice it."""
+_FP32_BYTES = 4
 _MASK_BYTES = 2
 """The size of one entry of the attention mask, which is in fp16."""
 NEAR_TIES = (
@@ -76,7 +79,9 @@ class LlamaCppEngine(ModelEngine):
         self._recurrent_slots = _choose_recurrent_slots(facts, architecture)
         self._facts = facts
         self.gpus = [*_remote_devices(options), *select_gpus(options)]
-        self._snapshots = _count_snapshots(facts, options)
+        is_moe = bool(file.optional(f"{architecture}.expert_count", 0))
+        has_vram = any(gpu.backend != RPC and not gpu.shares_memory for gpu in self.gpus)
+        self._snapshots = _count_snapshots(facts, options, displaces_experts=is_moe and has_vram)
         self.kernels = "; ".join([library.version(), library.cpu_features(), *(gpu.description for gpu in self.gpus)])
         self.layout = f"keys {options.cache_type_k}, values {options.cache_type_v}, flash {options.flash_attn}"
         original_context = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
@@ -129,6 +134,7 @@ class LlamaCppEngine(ModelEngine):
             pageable_bytes=sum(offload.list_expert_bytes(self)) if self.options.mmap_experts else 0,
             micro_batch_tokens=Setup.of(self.options).micro_batch_tokens,
             activation_bytes=general.activation_bytes + ring_cell_bytes,
+            logits_bytes=MAX_BATCH_OUTPUTS * self.description.vocab_size * _FP32_BYTES,
             mask_bytes=_MASK_BYTES,
             states_per_slot=1 if self._facts.recurrent else 0,  # the checkpoint of `RecurrentSlots`
             cache_is_cleared=True,
@@ -281,7 +287,7 @@ def select_gpus(options: Options) -> list[Device]:
     return gpus
 
 
-def _count_snapshots(facts: probe.Facts, options: Options) -> int:
+def _count_snapshots(facts: probe.Facts, options: Options, *, displaces_experts: bool) -> int:
     """Return how many snapshots of its recurrent state each slot keeps.
 
     Snapshots cover only the last pass, so they are useless to a draft model, which rolls back several. They do not
@@ -289,4 +295,7 @@ def _count_snapshots(facts: probe.Facts, options: Options) -> int:
     """
     if not facts.has_snapshots or facts.window or options.role == "draft model":
         return 0
-    return max(MIN_SNAPSHOTS, min(SNAPSHOT_BUDGET_BYTES // facts.state_bytes, MAX_SNAPSHOTS))
+    count = SNAPSHOT_BUDGET_BYTES // facts.state_bytes
+    if displaces_experts and options.draft_depth:
+        count = max(MOE_SNAPSHOT_BUDGET_BYTES // facts.state_bytes, options.draft_depth)
+    return max(MIN_SNAPSHOTS, min(count, MAX_SNAPSHOTS))

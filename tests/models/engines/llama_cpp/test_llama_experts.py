@@ -15,6 +15,7 @@ from dspark.models.engines.device import Device
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import library, messages
 from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.target import MAX_BATCH_OUTPUTS
 from dspark.random_models import random_gguf
 from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
 from dspark.startup import admission, memory
@@ -77,7 +78,7 @@ def test_the_plan_covers_the_buffers_of_a_large_micro_batch(hollow_moe, monkeypa
         model = library.Model(hollow_moe, Setup.of(engine.options), headers_only=True)
         lines = []
         monkeypatch.setattr(messages, "watchers", [lines.append])
-        library.Context(model, 1, 32_768, max_tokens=tokens, max_outputs=1)
+        library.Context(model, 1, 32_768, max_tokens=tokens, max_outputs=MAX_BATCH_OUTPUTS)
         reserved_bytes.append(float(re.search(r"compute buffer size = +([\d.]+) MiB", str(lines))[1]) * 2**20)
     assert 1 <= (planned_bytes[1] - planned_bytes[0]) / (reserved_bytes[1] - reserved_bytes[0]) <= 1.2
 
