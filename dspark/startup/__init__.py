@@ -1,1 +1,1 @@
-"""From the name of a model to a loaded pair."""
+"""Turns the name of a model into a target and a drafter that are ready to load."""
