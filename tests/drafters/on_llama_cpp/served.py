@@ -136,7 +136,7 @@ def served(target, config=None, *, apart=False, worker=None, decoding=None, stop
             model = replace(model, pair=replace(pair, drafts_locally=False))
         verifier = VerifierOptions(
             decoding=decoding,
-            drafting=Drafting(stop_below=stop_below, copy=False),  # no prompt lookup beside a drafter
+            drafting=Drafting(stop_below=stop_below),
             worker_addresses=addresses,
         )
         spark = Verifier(model, verifier, SamplingDefaults()).load()

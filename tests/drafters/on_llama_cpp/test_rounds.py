@@ -108,29 +108,22 @@ def test_an_inert_drafter_raises_the_alarm(name, files):
 
 
 def test_the_planner_times_its_passes_beside_a_drafter_that_reads_the_cache(files, monkeypatch):
-    """A pass is timed before every step. The planner is told that drafts cost nothing, so that it verifies them."""
-    timers = []
-
-    def make_flat_timer(*arguments):
-        timers.append(make_forward_timer(*arguments))
-        return lambda size: 1.0
+    """The planner's timer runs before every step. The depth is fixed, because a planned one may verify no draft."""
 
     def time_a_pass_and_step():
-        timers[0](4)
+        time_pass(4)
         return step()
 
     prompts = [letters(1, 9), letters(2, 40)]
-    monkeypatch.setattr("dspark_spark.engine.engine.make_forward_timer", make_flat_timer)
-    with served(files("gemma")[0], decoding=Decoding(draft_deadline_ms=60_000)) as planned:
-        step = planned.spark.engine.step
-        monkeypatch.setattr(planned.spark.engine, "step", time_a_pass_and_step)
-        answers = planned.answers(*prompts)
+    with served(files("gemma")[0]) as timed:
+        time_pass = make_forward_timer(timed.spark.engine.core.model, LETTERS)
+        step = timed.spark.engine.step
+        monkeypatch.setattr(timed.spark.engine, "step", time_a_pass_and_step)
+        answers = timed.answers(*prompts)
     assert all(answer.last.stats.accepted >= 10 for answer in answers)
     with served(files("gemma")[0]) as untimed:
         assert_text_is_the_targets(untimed, prompts, answers)
-        expected = untimed.answers(*prompts)
-    same, met = agreement([one.rounds for one in answers], [one.rounds for one in expected])
-    assert same == met >= 4  # with other depths, only some rounds begin at the same position
+        assert_alike(answers, untimed.answers(*prompts))
 
 
 def test_two_groups_take_turns_in_the_targets_cache(files):
