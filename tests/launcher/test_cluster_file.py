@@ -7,12 +7,14 @@ from pathlib import Path
 import pytest
 import typer
 import yaml
+from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.app.launcher import vllm_role
 from dspark.app.launcher.preflight import Preflight, choose_address
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.app.launcher.start_checks import Demands
+from dspark.app.serving import cores, worker_setup
 from dspark.errors import UserError
 from tests.launcher.conftest import EXAMPLES, read
 
@@ -271,9 +273,14 @@ def test_engine_names_vllm_or_what_computes_in_dspark(cluster):
     assert "torch" not in made["v"].words
 
 
-def test_a_plugin_counts_on_the_slots_that_a_worker_has_by_default(cluster):
+def test_a_plugin_counts_on_the_slots_that_a_worker_has_by_default(cluster, monkeypatch):
     made = commands(cluster("groups: {g: {engine: vllm}}\nworkers: {p: {}}"))
-    assert speculative(made["g"])["speculator_options"]["worker_slots"] == parsed(made["p-0"])["slots"]
+    served = []
+    monkeypatch.setattr(cores, "prepare", lambda chosen: None)
+    monkeypatch.setattr(worker_setup, "serve_drafts", served.append)
+    result = CliRunner().invoke(app, made["p-0"].words[4:])
+    assert result.exit_code == 0, result.output
+    assert speculative(made["g"])["speculator_options"]["worker_slots"] == served[0].slots
 
 
 def test_options_of_llama_cpp_reach_their_roles_and_the_checks(cluster):
