@@ -202,7 +202,7 @@ def _block_gain(_: Subject) -> str | None:
 def _accepted(toy: Toy, step: Step, depth: int = 1) -> Fraction:
     total = Fraction(0)
     for case, share in proposals(toy, (), depth):
-        distribution = verdict_distribution(lambda draws, case=case: step(case, draws), toy.grid.coin)  # type: ignore[misc]
+        distribution = verdict_distribution(partial(step, case), toy.grid.coin)
         total += share * sum(probability * verdict.accepted for verdict, probability in distribution.items())
     return total
 
