@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from dspark.random_models import tiny_gguf, tiny_pair
 from tests.drafters.on_llama_cpp import tiny
+from tests.indexer_models import write_indexer_model
 from tests.llama_cpp_models import write_qwen
 
 MAX_POSITIONS = 2048
@@ -22,6 +23,7 @@ class Model:
     engine: str = "packed"
     uses_prompt_lookup: bool = False
     takes_draft_window: bool = True
+    takes_disk_tier: bool = True
     ranks: int = 1
     contexts: tuple[int, ...] = (500, 760)
     tolerance: float = 0.0
@@ -77,6 +79,10 @@ def gguf_with_lookup(architecture):
     return on_llama_cpp(write_target, uses_prompt_lookup=True)
 
 
+def gguf_with_indexer(architecture, **fields):
+    return on_llama_cpp(lambda folder: write_indexer_model(folder, architecture), **fields)
+
+
 MODELS = {
     "dense-dspark": Model(write_dense, tiny_pair.write_drafter),
     "dense-dspark-two_ranks": Model(write_dense, tiny_pair.write_drafter, ranks=2),
@@ -96,4 +102,8 @@ MODELS = {
     "gguf-olmo2-lookup": gguf_with_lookup("olmo2"),
     "gguf-lfm2-lookup": gguf_with_lookup("lfm2"),
     "gguf-mamba-lookup": gguf_with_lookup("mamba"),
+    "gguf-indexer-qwen4exp-mtp": gguf_with_indexer("qwen4exp"),
+    "gguf-indexer-glm5-mtp": gguf_with_indexer("glm5-next"),
+    "gguf-indexer-deepseek32-lookup": gguf_with_indexer("deepseek32", uses_prompt_lookup=True),
+    "gguf-indexer-deepseek4-lookup": gguf_with_indexer("deepseek4", uses_prompt_lookup=True, takes_disk_tier=False),
 }

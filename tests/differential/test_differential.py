@@ -108,8 +108,8 @@ def test_runs_with_every_kind_of_event_match_a_plain_pass(run, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_many_runs_match_a_plain_pass(run, name, seed):
     assert run(name, seed, is_crowded=False)["tokens"] > 0
 
