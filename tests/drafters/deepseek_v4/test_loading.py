@@ -24,6 +24,7 @@ from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.native import step_library
 from dspark.startup.drafter_choice import choose, needs_worker
+from dspark.startup.request import AUTO
 from dspark.startup.speculative import SpeculativeConfig, resolve
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
@@ -165,7 +166,7 @@ def test_a_block_has_5_rows_unless_the_worker_is_told_7(model, tiny_pair):
 
 
 def test_a_worker_without_a_max_context_finds_its_own(model):
-    assert hello(model, max_context=0).compatibility == hello(model).compatibility
+    assert hello(model, max_context=AUTO).compatibility == hello(model).compatibility
 
 
 def test_plan_takes_taps_and_depth_from_the_drafter(model):
