@@ -28,8 +28,9 @@ def test_every_command_names_each_of_its_options_and_no_hidden_one():
 
 def test_a_shared_option_stands_once_with_its_aliases_and_each_command_s_default():
     (row,) = [line for line in PAGE.splitlines() if "`--max-num-seqs`" in line and "both sides" not in line]
-    assert row.startswith("| `--slots N` | `8` |")
-    assert "`--slots` (default `16`)" in PAGE.split("### dspark worker\n")[1].split("\n#")[0]
+    assert row.startswith("| `--slots N` | up to 8 as memory allows, and 16 on a worker |")
+    serve_section = PAGE.split("### dspark serve\n")[1].split("\n#")[0]
+    assert "`--target` (default `HuggingFaceTB/SmolLM2-360M-Instruct`)" in serve_section
 
 
 def test_every_variable_of_ours_is_listed():
