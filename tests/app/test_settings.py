@@ -7,6 +7,7 @@ import subprocess
 import sys
 from dataclasses import fields, replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import typer
@@ -42,6 +43,10 @@ DRAFTING = changed(Drafting, work_ahead=WorkAhead.ON)
 LINK = Link(allow_v1=True)
 
 
+def pair_with_chunk(tokens):
+    return SimpleNamespace(engine=SimpleNamespace(prefill_chunk_tokens=lambda: tokens))
+
+
 def assert_arrived(settings, *groups):
     names = {field.name for field in fields(settings)}
     for group in groups:
@@ -58,7 +63,8 @@ def test_options_reach_the_verifier():
     options = changed(
         VerifierOptions, decoding=DECODING, drafting=DRAFTING, remembering=changed(Remembering), link=LINK
     )
-    settings = verifier_setup.spark_settings(standalone.resolve_model(MODEL, None), options)
+    settings = verifier_setup.spark_settings(standalone.resolve_model(MODEL, pair_with_chunk(77)), options)
+    assert settings.engine.prefill_chunk == 77
     assert_arrived(settings.engine, MODEL, DECODING)
     assert_arrived(replace(settings, engine=MODEL.engine), MODEL, DECODING, LINK, options, options.remembering)
     assert (settings.prompt_lookup, settings.workers) == (DRAFTING.copy, options.worker_addresses)
@@ -80,7 +86,8 @@ def test_options_reach_the_endpoint():
 
 
 def test_the_engine_has_the_defaults_that_are_served():
-    model = standalone.resolve_model(ModelOptions(max_context=EngineSettings().max_context), None)
+    pair = pair_with_chunk(EngineSettings().prefill_chunk)
+    model = standalone.resolve_model(ModelOptions(max_context=EngineSettings().max_context), pair)
     assert verifier_setup.engine_settings(model, Decoding()) == EngineSettings(prefix_cache_gib=0)
 
 

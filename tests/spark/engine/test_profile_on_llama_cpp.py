@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 
 
 def test_sizes_beyond_the_snapshots_take_one_pass_and_no_copy_of_the_state(tmp_path, monkeypatch):
-    monkeypatch.setattr(engine, "_count_snapshots", lambda *_: 4)
+    monkeypatch.setattr(engine, "_count_snapshots", lambda *_, **__: 4)
     source = open_target(write_gguf(tmp_path / "model.gguf", "lfm2"))
     model = register.choose(source, Options(threads=1, n_gpu_layers=0)).load(None)
     assert model.description.verifies_separately
