@@ -4,11 +4,12 @@ import ctypes
 import os
 import subprocess
 import weakref
+from unittest.mock import patch
 
 import numpy as np
 
 from dspark import native
-from dspark.models.engines.packed import cache, weights
+from dspark.models.engines.packed import rows, states, weights
 from dspark.native import step_library
 from tests.native.compiler import COMPILER, ROOT, extension
 
@@ -52,7 +53,8 @@ def install(folder):
     """
     step = step_library.STEP.open(folder / "_step.so")
     step_library.library = lambda: step
-    weights.anonymous_memory = cache.anonymous_memory = _on_heap
+    for module, allocator in ((weights, "anonymous_memory"), (states, "anonymous_memory"), (rows, "sparse_memory")):
+        patch.object(module, allocator, _on_heap).start()  # unlike an assignment, this fails for a name that is gone
     weights._HUGE_PAGE = 1 << 12
     pack = weights.Panels.matrix
 
