@@ -2,7 +2,8 @@
 
 `SELF_WRITTEN` are held-out instructions of the drafter's own corpus: the target wrote them, like those that it was
 trained on (every complete instruction of the held-out conversations, in corpus order). `PROMPTS` are model-written
-after what people ask, which is another distribution and the harder one. The sets `code` and `edit` are in
+imitations of chat questions, although their set is named `people`. They are another distribution, and harder.
+The sets `code` and `edit` are in
 `code_prompts`. `FOREIGN` and `REASONING_PROMPTS` are model-written too.
 """
 
@@ -153,6 +154,6 @@ PREDICTIONS = {edit.prompt: edit.file for edit in EDITS}
 
 
 def chat(question: str) -> dict[str, object]:
-    """The fields of a request that asks it."""
+    """Return the body of a chat request that asks this question."""
     messages = [{"role": "user", "content": question}]
     return {"messages": messages, "chat_template_kwargs": {"enable_thinking": question in REASONING_PROMPTS}}

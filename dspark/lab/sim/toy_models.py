@@ -1,8 +1,10 @@
-"""A toy target and a toy drafter: tables of rows, and which row follows which tokens.
+"""The simulator's target and drafter, which look up their next-token distributions in small random tables.
 
-The rows are made once per world, as the integers that production code uses: tickets with sum 2^60 and counts with sum
-2^24. A target row depends on the token before it and its position. A draft row also depends on a checksum over every
-tap row, or token, before the anchor, so that a worker with another context drafts visibly otherwise.
+A *row* of a table is one distribution, in the fixed-point form of production code: the target's sum to 2^60, and the
+drafter's to 2^24. The tables are drawn once for each simulated world.
+
+The target's row is chosen by a hash of the previous token and the position. The drafter's also depends on a checksum of
+the request's whole draft context, so a worker that holds a wrong context gives visibly different drafts.
 """
 
 from __future__ import annotations
@@ -29,9 +31,10 @@ _WORD = 0xFFFFFFFF
 
 
 def tap_row(salt: int, position: int, token: int) -> bytes:
-    """The taps of one position, 8 values of 16 bits: whose, where and what, and a mix of them.
+    """Return the taps (mock hidden states) of one position: salt, position, token and a hash of the three.
 
-    salt: the request's `cache_salt`. Requests of one salt may share the taps of a prefix, others must not.
+    These four 32-bit words pose as `TAP_WIDTH` bf16 values. `salt` is the request's `cache_salt`, which reveals taps
+    that were shared between requests with different salts.
     """
     mixed = (salt * 0x9E3779B1 ^ position * 0x85EBCA77 ^ token * 0xC2B2AE3D) & _WORD
     return _TAPS.pack(salt, position, token, mixed)
@@ -53,10 +56,13 @@ class DraftRow:
 
 
 class ToyModels:
-    """`logits[i]` is a target row and `masses[i]` its tickets at temperature 1; `drafts[i]` guesses it.
+    """The tables of both models.
 
-    period, translated: see `Options`. taps: whether the drafter reads them. tokens: whether it reads those, and ends
-    chains with `fillers`.
+    `logits[i]` are the target's logits, and `masses[i]` is their distribution at temperature 1. `drafts[i]` is a noisy
+    copy of that distribution. With a `period`, the target repeats itself after that many positions.
+
+    `taps` and `tokens` say what the drafter reads. One that reads tokens may end a chain early, and pad it with
+    `fillers`. `translated` means that it has another tokenizer than the target.
     """
 
     def __init__(
@@ -83,13 +89,13 @@ class ToyModels:
         self.fillers = [made_row([token], [MASS], support, vocab) for token in range(vocab)]
 
     def context_row(self, salt: int, position: int, token: int) -> bytes:
-        """What the drafter is told of one position."""
+        """Return the bytes that the drafter receives for one position."""
         taps = tap_row(salt, position, token) if self.taps else b""
         token_id = token.to_bytes(4, "little") if self.tokens else b""
         return taps + token_id
 
     def context_rows(self, taps: Buffer, token_ids: Buffer | None) -> Buffer:
-        """The `context_row` of each position that a message brings."""
+        """Return the `context_row` of each position that a message brings."""
         if not (self.taps and self.tokens):
             return taps if self.taps else token_ids or b""
         rows = np.frombuffer(taps, "<u4").reshape(-1, _TAPS.size // 4)
@@ -97,12 +103,12 @@ class ToyModels:
         return np.column_stack([rows, ids]).tobytes()
 
     def target_index(self, previous: int, position: int) -> int:
-        """Which target row predicts `position` after the token `previous`."""
+        """Return the index of the target's row that predicts `position` after the token `previous`."""
         position = position % self._period if self._period else position
         return ((previous * 0x9E3779B1 + position * 0x85EBCA77) >> 7) % ROWS
 
     def draft_index(self, context: int, previous: int, position: int) -> int:
-        """Which draft row the worker uses; mostly the one that guesses the target's row."""
+        """Return the index of the drafter's row. For three context checksums in four, it is the target's index."""
         if context % 4:
             return self.target_index(previous, position)
         return (context + previous * 31 + position * 17) % ROWS
@@ -114,19 +120,19 @@ class ToyModels:
         return max(confidence, 1 / 16) if self.tokens else confidence  # 0 marks a filler
 
     def goes_on(self, context: int, survival: float) -> bool:
-        """Whether a chain gets another draft. Some get none at all, as if their context were not taken in yet."""
+        """Return whether a chain gets another draft. Some get none, as if their context were not prefilled yet."""
         return not self.tokens or (survival >= STOP_BELOW and context % 13 > 0)
 
 
 def _weights(rng: Random, vocab: int) -> list[int]:
-    """Uneven, a few of them zero."""
+    """Draw very uneven weights, of which a few are zero."""
     weights = [0 if rng.random() < 0.1 else 1 + int(rng.random() ** 6 * 2**30) for _ in range(vocab)]
     weights[rng.randrange(vocab)] += 1
     return weights
 
 
 def _scaled(weights: list[int], total: int) -> list[int]:
-    """The weights scaled to sum `total`; what is left over goes to the first maximum."""
+    """Scale the weights so that they sum to `total`. The remainder goes to the first maximum."""
     mass = sum(weights)
     row = [weight * total // mass for weight in weights]
     row[row.index(max(row))] += total - sum(row)
@@ -134,7 +140,7 @@ def _scaled(weights: list[int], total: int) -> list[int]:
 
 
 def _draft_row(rng: Random, masses: list[int], support: int) -> DraftRow:
-    """A blurred copy of a target row with at most `support` entries (all for 0)."""
+    """Return a noisy copy of a target's row, with at most `support` entries, or all if that is 0."""
     blurred = [mass + rng.randrange(TOTAL // (2 * len(masses))) for mass in masses]
     limit = support or len(masses)
     ids = sorted(sorted(range(len(masses)), key=lambda token: (-blurred[token], token))[:limit])
@@ -144,7 +150,7 @@ def _draft_row(rng: Random, masses: list[int], support: int) -> DraftRow:
 
 
 def made_row(ids: list[int], counts: list[int], support: int, vocab: int) -> DraftRow:
-    """The row of these counts in every form."""
+    """Build the `DraftRow` that gives these counts to these token ids."""
     row = Row(np.array(ids, dtype=np.int32), np.array(counts, dtype=np.int64))
     padding = [0] * ((support or len(ids)) - len(ids))
     dense = array("f", [0.0] * vocab)

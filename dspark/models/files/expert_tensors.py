@@ -2,6 +2,8 @@
 
 The intermediate form is a tensor [experts, outputs, inputs]. A tensor whose shape does not fit is passed on unchanged,
 so that the check against the config reports it.
+
+Conversions are lazy. A `Stack` converts one expert when it is read, so no second copy of all experts is held.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ def _matrices(tensor: StoredTensor) -> Callable[[int], np.ndarray]:
 
 
 def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> StoredTensor:
-    """These outputs of all `count` experts: of their matrices, or of their biases [experts, outputs]."""
+    """Concatenate the matrices or biases of all `count` experts along their outputs.
+
+    `outputs` selects a part of each expert, which splits a fused gate and up projection.
+    """
     if tensor.shape[:1] != (count,) or len(tensor.shape) not in (2, 3):
         return tensor
     if len(tensor.shape) == 2:
@@ -58,7 +63,7 @@ def outputs_first(tensor: StoredTensor) -> StoredTensor:
 
 
 def stacked(tensors: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
-    """The same tensors, with `experts.0.NAME`, `experts.1.NAME` and so on as one, `experts.NAME`."""
+    """Return the tensors, with `experts.0.NAME`, `experts.1.NAME` and so on stacked into `experts.NAME`."""
     found: dict[str, StoredTensor] = {}
     apart: dict[str, dict[int, StoredTensor]] = {}
     for name, tensor in tensors.items():
@@ -105,7 +110,10 @@ def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
 
 
 def mxfp4_rows(codes: np.ndarray, scales: np.ndarray) -> np.ndarray:
-    """Return GGUF's blocks [blocks, 17]. A byte of `codes` holds two adjacent values, and a GGUF's two 16 apart."""
+    """Return GGUF's MXFP4 blocks, as bytes [blocks, 17].
+
+    Byte i of a block in `codes` holds the values 2i and 2i + 1. In a GGUF it holds the values i and i + 16.
+    """
     low = np.uint64(0x0F0F0F0F0F0F0F0F)
     out = np.empty((scales.size, 17), np.uint8)
     with read_once(codes, scales):

@@ -111,7 +111,10 @@ class Family:
         level: Level = Level.MUST,
         tags: tuple[str, ...] = (),
     ) -> None:
-        """One case; ``number`` is for ever."""
+        """Add a case, whose ``number`` never changes.
+
+        ``anchor`` is the requirement of SPEC.md that it tests, and ``bug`` describes the mistake that it would catch.
+        """
         name = f"DSP2-{self.name}-{number:03d}"
         self.cases.append(Case(name, title, anchor, level, self.role, bug, script, self._tags + tags))
 

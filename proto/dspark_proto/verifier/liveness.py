@@ -47,7 +47,7 @@ class Liveness:
             self._shared.queue(self.ping(now_ns))
 
     def ping(self, now_ns: int) -> Ping:
-        """The next PING, which is taken to leave now."""
+        """Return the next PING, and record it as sent. The caller must send it."""
         self.ping_nonce += 1
         self._last_ping_ns = now_ns
         if self.unanswered_ns is None:
@@ -55,7 +55,7 @@ class Liveness:
         return Ping(self._shared.parameters.epoch, self.ping_nonce)
 
     def silence_ends_ns(self) -> int:
-        """When the drafter counts as silent; never while no PING waits for its answer."""
+        """Return the time at which the drafter times out, or `U64_MAX` while no PING waits for its answer."""
         if self.unanswered_ns is None:
             return U64_MAX
         return self.unanswered_ns + SILENT_HEARTBEATS * self._heartbeat_ns()

@@ -237,14 +237,14 @@ for _number, _title, _name, _old, _new, _codes, _anchor, _bug in _STRINGS:
     CAN.add(_number, _title, _anchor, _bug, partial(_reform, _name, _old, _new, _codes))
 
 
-@CAN.case(65, "the largest numbers of each width", "REQ-CAN-1", "a width that is not implemented")
+@CAN.case(65, "the largest numbers of each width", "REQ-CAN-1", bug="a width that is not implemented")
 def widths(t: CodecUnderTest) -> None:
     message, key, _ = examples()["PING"]
     for value in (0, 127, 128, 255, 256, 2**16 - 1, 2**16, 2**32 - 1, 2**32, 2**63, 2**64 - 1):
         t.accepts(with_values(message, {1: value}, key))
 
 
-@CAN.case(66, "text of 0, 31, 32 and 96 bytes", "REQ-CAN-5", "a string form that is not implemented")
+@CAN.case(66, "text of 0, 31, 32 and 96 bytes", "REQ-CAN-5", bug="a string form that is not implemented")
 def texts(t: CodecUnderTest) -> None:
     message, key, _ = examples()["ERROR"]
     for length in (0, 31, 32, 96):
@@ -325,7 +325,7 @@ for _name in examples():
         )
 
 
-@CAN.case(160, "STEP item: each field outside its range", "REQ-LIM-1", "limits of nested records not checked")
+@CAN.case(160, "STEP item: each field outside its range", "REQ-LIM-1", bug="limits of nested records not checked")
 def item_ranges(t: CodecUnderTest) -> None:
     message, key, bodies = examples()["STEP"]
     item = message.items[0]  # type: ignore[attr-defined]
@@ -341,7 +341,7 @@ def item_ranges(t: CodecUnderTest) -> None:
         t.refuses(with_values(message, {0: [values]}, key, bodies), E.BAD_FIELD)
 
 
-@CAN.case(161, "descriptor: each field outside its range", "REQ-BOD-1", "limits of descriptors not checked")
+@CAN.case(161, "descriptor: each field outside its range", "REQ-BOD-1", bug="limits of descriptors not checked")
 def descriptor_ranges(t: CodecUnderTest) -> None:
     message, key, bodies = examples()["STEP"]
     body = message.bodies[0]  # type: ignore[attr-defined]
@@ -353,14 +353,14 @@ def descriptor_ranges(t: CodecUnderTest) -> None:
         t.refuses(with_values(message, {1: [values]}, key, bodies), E.BAD_FIELD)
 
 
-@CAN.case(162, "STEP with 33 items", "REQ-LIM-1", "a list without a limit")
+@CAN.case(162, "STEP with 33 items", "REQ-LIM-1", bug="a list without a limit")
 def many_items(t: CodecUnderTest) -> None:
     message, key, bodies = examples()["STEP"]
     items = [item.values() for item in message.items] * 33  # type: ignore[attr-defined]
     t.refuses(with_values(message, {0: items}, key, bodies), E.BAD_FIELD, E.LIMIT_EXCEEDED)
 
 
-@CAN.case(163, "HELLO with no and with 9 wire versions", "REQ-LIM-1", "a list without a limit")
+@CAN.case(163, "HELLO with no and with 9 wire versions", "REQ-LIM-1", bug="a list without a limit")
 def many_versions(t: CodecUnderTest) -> None:
     message, key, _ = examples()["HELLO"]
     place = position_of(type(message), "wire_versions")
@@ -368,7 +368,7 @@ def many_versions(t: CodecUnderTest) -> None:
         t.refuses(with_values(message, {place: list(versions)}, key), E.BAD_FIELD)
 
 
-@CAN.case(164, "STATS with 129 counters", "REQ-LIM-1", "a list without a limit")
+@CAN.case(164, "STATS with 129 counters", "REQ-LIM-1", bug="a list without a limit")
 def many_counters(t: CodecUnderTest) -> None:
     message, key, _ = examples()["STATS"]
     place = position_of(type(message), "counters")

@@ -45,7 +45,7 @@ def _refused(t: DrafterUnderTest, hello: Hello, code: ErrorCode) -> None:
         raise Unmet("constant text", f"{answer.drafter_value} {answer.verifier_value}")
 
 
-@AUT.case(1, "both sides prove the secret, time and again", "REQ-AUT-1", "a proof that is right once only")
+@AUT.case(1, "both sides prove the secret, time and again", "REQ-AUT-1", bug="a proof that is right once only")
 def proven(t: DrafterUnderTest) -> None:
     for _ in range(3):
         t.hello()
@@ -53,7 +53,7 @@ def proven(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@AUT.case(2, "a HELLO without a proof", "REQ-AUT-1", "a secret that need not be known")
+@AUT.case(2, "a HELLO without a proof", "REQ-AUT-1", bug="a secret that need not be known")
 def missing(t: DrafterUnderTest) -> None:
     _refused(t, t.handshake.offer(), E.AUTH_REQUIRED)
 
@@ -74,7 +74,7 @@ for _number, _title, _offset in ((3, "first", AUTH_NONCE_BYTES), (4, "last", -1)
     )
 
 
-@AUT.case(5, "the proof of an earlier connection again", "REQ-AUT-3", "a recorded HELLO that opens the door")
+@AUT.case(5, "the proof of an earlier connection again", "REQ-AUT-3", bug="a recorded HELLO that opens the door")
 def replayed(t: DrafterUnderTest) -> None:
     _, _, right = _asked(t)
     answer = t.handshake.answer_to(bytes(encode_frame(right)))
@@ -83,14 +83,14 @@ def replayed(t: DrafterUnderTest) -> None:
     _refused(t, right, E.AUTH_FAILED)
 
 
-@AUT.case(6, "an old proof for a new challenge", "REQ-AUT-3", "a proof that does not depend on the drafter's nonce")
+@AUT.case(6, "an old proof for a new challenge", "REQ-AUT-3", bug="a proof that does not depend on the drafter's nonce")
 def stale(t: DrafterUnderTest) -> None:
     hello, _, right = _asked(t)
     t.handshake.challenged(hello)
     _refused(t, right, E.AUTH_FAILED)
 
 
-@AUT.case(7, "the drafter's own proof sent back", "REQ-AUT-1", "a proof that serves both sides")
+@AUT.case(7, "the drafter's own proof sent back", "REQ-AUT-1", bug="a proof that serves both sides")
 def reflected(t: DrafterUnderTest) -> None:
     own = t.hello().auth
     hello, _, _ = _asked(t)
@@ -98,20 +98,20 @@ def reflected(t: DrafterUnderTest) -> None:
     t.hello()
 
 
-@AUT.case(8, "a right proof on another HELLO", "REQ-AUT-2", "terms that nobody proved")
+@AUT.case(8, "a right proof on another HELLO", "REQ-AUT-2", bug="terms that nobody proved")
 def other_hello(t: DrafterUnderTest) -> None:
     _, _, right = _asked(t)
     _refused(t, replace(right, max_slots=right.max_slots + 1), E.AUTH_FAILED)
 
 
-@AUT.case(9, "a CHALLENGE serves one proof", "REQ-AUT-3", "a nonce that lets proofs be tried one after the other")
+@AUT.case(9, "a CHALLENGE serves one proof", "REQ-AUT-3", bug="a nonce that lets proofs be tried one after the other")
 def one_try(t: DrafterUnderTest) -> None:
     _, _, right = _asked(t)
     _refused(t, replace(right, auth=right.auth[:AUTH_NONCE_BYTES] + bytes(AUTH_PROOF_BYTES)), E.AUTH_FAILED)
     _refused(t, right, E.AUTH_FAILED)
 
 
-@AUT.case(10, "an incompatible HELLO is not told so before it is proven", "REQ-AUT-1", "identities for everybody")
+@AUT.case(10, "an incompatible HELLO is not told so before it is proven", "REQ-AUT-1", bug="identities for everybody")
 def tells_nothing(t: DrafterUnderTest) -> None:
     ours = t.facts.compatibility
     compat = replace(ours, vocab_size=ours.vocab_size + 1).encoded()
@@ -119,14 +119,14 @@ def tells_nothing(t: DrafterUnderTest) -> None:
     t.rejected(t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), E.INCOMPATIBLE)
 
 
-@AUT.case(11, "every CHALLENGE has a nonce of its own", "REQ-AUT-3", "a nonce that can be foreseen")
+@AUT.case(11, "every CHALLENGE has a nonce of its own", "REQ-AUT-3", bug="a nonce that can be foreseen")
 def fresh_nonces(t: DrafterUnderTest) -> None:
     nonces = {t.handshake.challenged(t.handshake.offer(auth=bytes(AUTH_NONCE_BYTES))) for _ in range(4)}
     if len(nonces) != 4:
         raise Unmet("4 different nonces", f"{len(nonces)}")
 
 
-@AUT.case(12, "frames between CHALLENGE and proof", "REQ-AUT-1", "slots for a verifier that has proven nothing")
+@AUT.case(12, "frames between CHALLENGE and proof", "REQ-AUT-1", bug="slots for a verifier that has proven nothing")
 def unproven(t: DrafterUnderTest) -> None:
     t.hello()
     message, key = t.make.open_message()

@@ -40,7 +40,7 @@ def _send(t: DrafterUnderTest, rows: int) -> None:
     t.slots[0].end += rows
 
 
-@BAR.case(1, "bare tokens before and between taps", "REQ-BAR-1", "a capability that is only claimed")
+@BAR.case(1, "bare tokens before and between taps", "REQ-BAR-1", bug="a capability that is only claimed")
 def taken(t: DrafterUnderTest) -> None:
     _ready(t)
     for rows in (5, 40):
@@ -50,7 +50,7 @@ def taken(t: DrafterUnderTest) -> None:
     t.round(accept=1)
 
 
-@BAR.case(2, "bare tokens need no credit", "REQ-BAR-2", "a long text that waits for PONGs")
+@BAR.case(2, "bare tokens need no credit", "REQ-BAR-2", bug="a long text that waits for PONGs")
 def free(t: DrafterUnderTest) -> None:
     _ready(t, context_credit_rows=4)
     _send(t, 9)
@@ -58,20 +58,20 @@ def free(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@BAR.case(3, "refused bare tokens bring no credit back", "REQ-BAR-2", "two sides with two counts")
+@BAR.case(3, "refused bare tokens bring no credit back", "REQ-BAR-2", bug="two sides with two counts")
 def refused(t: DrafterUnderTest) -> None:
     _ready(t, context_credit_rows=8)
     t.refuses(E.CONTEXT_GAP, _frame(t, 8, gap=3), Key(0, t.slots[0].generation))
     same("the limit of the credit", t.terms.context_credit_rows, t.wire.credit_limit)
 
 
-@BAR.case(4, "a bare token beyond the vocabulary", "REQ-BAR-3", "a table that is read out of bounds")
+@BAR.case(4, "a bare token beyond the vocabulary", "REQ-BAR-3", bug="a table that is read out of bounds")
 def out_of_range(t: DrafterUnderTest) -> None:
     _ready(t)
     tok.context_is_refused(t, E.TOKEN_OUT_OF_RANGE, tok.tokens_body(t, 0, t.facts.compatibility.vocab_size))
 
 
-@BAR.case(5, "a digest over other tokens than the bare ones", "REQ-BAR-3", "drafting for another history")
+@BAR.case(5, "a digest over other tokens than the bare ones", "REQ-BAR-3", bug="drafting for another history")
 def wrong_digest(t: DrafterUnderTest) -> None:
     _ready(t)
     _send(t, 6)
@@ -79,7 +79,7 @@ def wrong_digest(t: DrafterUnderTest) -> None:
     tok.step_is_refused(t, E.DIGEST_MISMATCH, replace(t.make.item(tap_rows=0), prefix_digest=b"\1" * 8))
 
 
-@BAR.case(6, "bare tokens that were not agreed on", "REQ-BAR-1", "taps that got lost unnoticed")
+@BAR.case(6, "bare tokens that were not agreed on", "REQ-BAR-1", bug="taps that got lost unnoticed")
 def unagreed(t: DrafterUnderTest) -> None:
     t.require(t.facts.compatibility.reads_taps, "drafting from taps")
     tok.ready(t)

@@ -33,7 +33,7 @@ def _wide(t: DrafterUnderTest) -> int:
     return t.facts.compatibility.vocab_size
 
 
-@ROW.case(20, "dense rows have a value for every token", "REQ-ROW-2", "rows of the used tokens alone, or with ids")
+@ROW.case(20, "dense rows have a value for every token", "REQ-ROW-2", bug="rows of the used tokens alone, or with ids")
 def dense(t: DrafterUnderTest) -> None:
     connect_dense(t)
     t.open(support=SupportPolicy.DENSE)
@@ -43,7 +43,7 @@ def dense(t: DrafterUnderTest) -> None:
             raise Unmet(f"{_wide(t)} entries in each row", str(reply.entries))
 
 
-@ROW.case(21, "a retry of dense rows has the same bytes", "REQ-STP-7", "a second draw under one key")
+@ROW.case(21, "a retry of dense rows has the same bytes", "REQ-STP-7", bug="a second draw under one key")
 def retried(t: DrafterUnderTest) -> None:
     connect_dense(t)
     t.open(support=SupportPolicy.DENSE)
@@ -54,7 +54,9 @@ def retried(t: DrafterUnderTest) -> None:
     t.same_bytes(first.frames, t.reply(item).frames)
 
 
-@ROW.case(22, "dense and sparse sessions beside each other", "REQ-ROW-2", "one size for all sessions of a connection")
+@ROW.case(
+    22, "dense and sparse sessions beside each other", "REQ-ROW-2", bug="one size for all sessions of a connection"
+)
 def mixed(t: DrafterUnderTest) -> None:
     connect_dense(t)
     t.require(t.terms.max_slots > 1, "two slots")
@@ -65,7 +67,7 @@ def mixed(t: DrafterUnderTest) -> None:
     t.round(accept=1)
 
 
-@ROW.case(23, "dense rows of a greedy request have one count", "REQ-ROW-6", "greedy drafts with a distribution")
+@ROW.case(23, "dense rows of a greedy request have one count", "REQ-ROW-6", bug="greedy drafts with a distribution")
 def greedy(t: DrafterUnderTest) -> None:
     connect_dense(t)
     t.require(bool(t.facts.compatibility.lanes & 1 << (Lane.GREEDY - 1)), "the greedy lane")
@@ -73,7 +75,7 @@ def greedy(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@ROW.case(24, "dense frames of one size, whatever is drafted", "REQ-SEC-5", "lengths that tell what was drafted")
+@ROW.case(24, "dense frames of one size, whatever is drafted", "REQ-SEC-5", bug="lengths that tell what was drafted")
 def constant(t: DrafterUnderTest) -> None:
     connect_dense(t)
     t.open(support=SupportPolicy.DENSE)
@@ -82,7 +84,7 @@ def constant(t: DrafterUnderTest) -> None:
         raise Unmet("one size of replies", str(sorted(sizes)))
 
 
-@ROW.case(25, "dense rows are called dense", "REQ-VER-1", "a representation that does not fit the bodies")
+@ROW.case(25, "dense rows are called dense", "REQ-VER-1", bug="a representation that does not fit the bodies")
 def named(t: DrafterUnderTest) -> None:
     connect_dense(t)
     t.open(support=SupportPolicy.DENSE)
@@ -97,7 +99,7 @@ def named(t: DrafterUnderTest) -> None:
         frame, _ = t.wire.next("COMPLETION")
 
 
-@HEL.case(70, "reply bytes of dense rows", "REQ-HEL-7", "staging of sparse rows for dense ones")
+@HEL.case(70, "reply bytes of dense rows", "REQ-HEL-7", bug="staging of sparse rows for dense ones")
 def sizes(t: DrafterUnderTest) -> None:
     connect_dense(t)
     terms = t.terms
@@ -106,7 +108,7 @@ def sizes(t: DrafterUnderTest) -> None:
         raise Unmet(f"{wanted} reply bytes", str(terms.reply_bytes))
 
 
-@HEL.case(71, "dense rows that are not asked for", "REQ-HEL-13", "a capability that only one side has")
+@HEL.case(71, "dense rows that are not asked for", "REQ-HEL-13", bug="a capability that only one side has")
 def not_asked(t: DrafterUnderTest) -> None:
     accept = t.hello()
     if accept.capabilities:
@@ -115,7 +117,7 @@ def not_asked(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@OPN.case(20, "OPEN of dense rows without the capability", "REQ-OPN-4", "rows of a size that nobody has memory for")
+@OPN.case(20, "OPEN of dense rows without the capability", "REQ-OPN-4", bug="rows of a size that nobody has memory for")
 def without(t: DrafterUnderTest) -> None:
     t.hello()
     message, key = t.make.open_message(support=SupportPolicy.DENSE)

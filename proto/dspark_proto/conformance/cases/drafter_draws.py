@@ -57,14 +57,14 @@ def _draw_rounds(t: DrafterUnderTest, slot: int = 0, rounds: int = _ROUNDS) -> N
     t.require(choices > 0, "rows of more than one entry")
 
 
-@RNG.case(6, "every token is drawn from its row by its key", "REQ-RNG-4", "another word, shift, domain or position")
+@RNG.case(6, "every token is drawn from its row by its key", "REQ-RNG-4", bug="another word, shift, domain or position")
 def by_key(t: DrafterUnderTest) -> None:
     _connect(t)
     t.open(seed=0x0123_4567_89AB_CDEF, lane=Lane.RATIO)
     _draw_rounds(t)
 
 
-@RNG.case(7, "the whole seed and the choice are in the key", "REQ-RNG-4", "half a seed, or halves that are swapped")
+@RNG.case(7, "the whole seed and the choice are in the key", "REQ-RNG-4", bug="half a seed, or halves that are swapped")
 def whole_seed(t: DrafterUnderTest) -> None:
     _connect(t)
     for seed, choice in ((1, 0), (2**32, 0), (2**64 - 1, 1), (2**63, 255)):
@@ -73,7 +73,7 @@ def whole_seed(t: DrafterUnderTest) -> None:
         t.close()
 
 
-@RNG.case(8, "generations are counted from OPEN in the key", "REQ-RNG-1", "resets that are counted instead")
+@RNG.case(8, "generations are counted from OPEN in the key", "REQ-RNG-1", bug="resets that are counted instead")
 def generations(t: DrafterUnderTest) -> None:
     _connect(t)
     for _ in range(5):
@@ -87,7 +87,7 @@ def generations(t: DrafterUnderTest) -> None:
         _draw_rounds(t, rounds=6)
 
 
-@RNG.case(9, "items of one STEP are drawn each by its own key", "REQ-RNG-4", "one key for a whole batch")
+@RNG.case(9, "items of one STEP are drawn each by its own key", "REQ-RNG-4", bug="one key for a whole batch")
 def batch(t: DrafterUnderTest) -> None:
     _connect(t)
     t.require(t.terms.max_slots > 1, "two slots")
@@ -101,7 +101,7 @@ def batch(t: DrafterUnderTest) -> None:
     t.require(choices > 0, "rows of more than one entry")
 
 
-@RNG.case(11, "a pause changes no reply", "REQ-RNG-5", "work ahead under another key, or on another text")
+@RNG.case(11, "a pause changes no reply", "REQ-RNG-5", bug="work ahead under another key, or on another text")
 def after_a_pause(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
@@ -115,7 +115,7 @@ def after_a_pause(t: DrafterUnderTest) -> None:
     t.same_bytes(*blocks.values())
 
 
-@RNG.case(10, "dense rows are drawn from in the same way", "REQ-RNG-4", "another draw for dense rows")
+@RNG.case(10, "dense rows are drawn from in the same way", "REQ-RNG-4", bug="another draw for dense rows")
 def dense(t: DrafterUnderTest) -> None:
     connect_dense(t)
     _has_rows(t)

@@ -28,7 +28,9 @@ CTX, GEN, HEL, LIV, OPN, STP, VER = (
 E = ErrorCode
 
 
-@HEL.case(72, "a HELLO that cannot be decoded ends nothing", "REQ-HEL-17", "slots that are freed by the prefix alone")
+@HEL.case(
+    72, "a HELLO that cannot be decoded ends nothing", "REQ-HEL-17", bug="slots that are freed by the prefix alone"
+)
 def undecodable_hello(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -39,7 +41,9 @@ def undecodable_hello(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@HEL.case(73, "a wrong hash on a live connection gets REJECT", "REQ-HEL-1", "BAD_FIELD that is always told by ERROR")
+@HEL.case(
+    73, "a wrong hash on a live connection gets REJECT", "REQ-HEL-1", bug="BAD_FIELD that is always told by ERROR"
+)
 def wrong_hash_later(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -47,7 +51,7 @@ def wrong_hash_later(t: DrafterUnderTest) -> None:
     t.probe.is_disconnected()
 
 
-@LIV.case(16, "counters go on over a HELLO", "REQ-STA-2", "faults that a reconnect hides")
+@LIV.case(16, "counters go on over a HELLO", "REQ-STA-2", bug="faults that a reconnect hides")
 def counters_stay(t: DrafterUnderTest) -> None:
     t.hello()
     t.drops(E.WRONG_EPOCH, encode_frame(Ping(t.wire.epoch ^ 1, 1)))
@@ -56,7 +60,9 @@ def counters_stay(t: DrafterUnderTest) -> None:
     same("count of WRONG_EPOCH", before.get(E.WRONG_EPOCH, 1), t.probe.counters().get(E.WRONG_EPOCH, 0))
 
 
-@LIV.case(17, "a verifier's ERROR is counted under its code and ends nothing", "REQ-ERR-4", "obeying an ERROR's scope")
+@LIV.case(
+    17, "a verifier's ERROR is counted under its code and ends nothing", "REQ-ERR-4", bug="obeying an ERROR's scope"
+)
 def error_counted(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
@@ -66,7 +72,7 @@ def error_counted(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@LIV.case(18, "PING 0 is answered like any other", "REQ-PNG-1", "a refusal of nonce 0")
+@LIV.case(18, "PING 0 is answered like any other", "REQ-PNG-1", bug="a refusal of nonce 0")
 def nonce_zero(t: DrafterUnderTest) -> None:
     """STATS follows the PING, so that a missing PONG shows without a wait."""
     t.hello()
@@ -79,14 +85,14 @@ def nonce_zero(t: DrafterUnderTest) -> None:
     same("counters", (), message.counters)
 
 
-@GEN.case(21, "OPEN of generation 0 is stale", "REQ-GEN-1", "a slot that begins below generation 0")
+@GEN.case(21, "OPEN of generation 0 is stale", "REQ-GEN-1", bug="a slot that begins below generation 0")
 def generation_zero(t: DrafterUnderTest) -> None:
     t.hello()
     t.drops(E.STALE_GENERATION, encode_frame(t.make.open_message()[0], Key(0, 0)))
     t.probe.holds_nothing()
 
 
-@GEN.case(22, "each slot has its own generations", "REQ-GEN-1", "one highest generation for all slots")
+@GEN.case(22, "each slot has its own generations", "REQ-GEN-1", bug="one highest generation for all slots")
 def generations_by_slot(t: DrafterUnderTest) -> None:
     t.hello()
     t.require(t.terms.max_slots > 1, "two slots")
@@ -98,7 +104,7 @@ def generations_by_slot(t: DrafterUnderTest) -> None:
     t.round(1)
 
 
-@GEN.case(23, "generations are forgotten at HELLO", "REQ-GEN-1", "a restarted verifier that is stale for ever")
+@GEN.case(23, "generations are forgotten at HELLO", "REQ-GEN-1", bug="a restarted verifier that is stale for ever")
 def generations_forgotten(t: DrafterUnderTest) -> None:
     for last in (100, 0):
         t.wire.epoch += 1
@@ -109,7 +115,9 @@ def generations_forgotten(t: DrafterUnderTest) -> None:
         t.round()
 
 
-@GEN.case(24, "RESET to generation 2^63 leaves the slot as it was", "REQ-GEN-1", "a signed generation that looks stale")
+@GEN.case(
+    24, "RESET to generation 2^63 leaves the slot as it was", "REQ-GEN-1", bug="a signed generation that looks stale"
+)
 def generation_exhausted(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
@@ -132,7 +140,7 @@ def _busy_and_faulty(t: DrafterUnderTest, code: ErrorCode, **fault: Any) -> None
     t.round()
 
 
-@OPN.case(21, "OPEN of a live slot with a wrong lane", "REQ-OPN-7", "a refused OPEN that fails the slot's owner")
+@OPN.case(21, "OPEN of a live slot with a wrong lane", "REQ-OPN-7", bug="a refused OPEN that fails the slot's owner")
 def busy_and_lane(t: DrafterUnderTest) -> None:
     unused = [lane for lane in Lane if not t.facts.compatibility.lanes >> (lane - 1) & 1]
     t.require(bool(unused) or t.facts.version_1, "a connection on which a lane is not in use")
@@ -140,7 +148,7 @@ def busy_and_lane(t: DrafterUnderTest) -> None:
     _busy_and_faulty(t, E.LANE_MISMATCH, lane=unused[0] if unused else Lane.MATCH)
 
 
-@OPN.case(22, "OPEN of a live slot with a wrong support", "REQ-OPN-7", "a refused OPEN that fails the slot's owner")
+@OPN.case(22, "OPEN of a live slot with a wrong support", "REQ-OPN-7", bug="a refused OPEN that fails the slot's owner")
 def busy_and_support(t: DrafterUnderTest) -> None:
     t.hello()
     _busy_and_faulty(t, E.SUPPORT_OUT_OF_RANGE, support=SupportPolicy.K256)
@@ -153,7 +161,7 @@ def _two_slots(t: DrafterUnderTest) -> None:
     t.open(1)
 
 
-@STP.case(42, "one slot twice drops the whole STEP", "REQ-STP-11", "a second item that is taken for a faulty one")
+@STP.case(42, "one slot twice drops the whole STEP", "REQ-STP-11", bug="a second item that is taken for a faulty one")
 def slot_twice(t: DrafterUnderTest) -> None:
     _two_slots(t)
     items = [t.make.item(slot, tap_rows=0, round=number).values() for slot, number in ((1, 1), (0, 1), (0, 2))]
@@ -162,7 +170,7 @@ def slot_twice(t: DrafterUnderTest) -> None:
     t.round(1)
 
 
-@STP.case(43, "round 0 is a round like any other", "REQ-STP-3", "0 that stands for no round yet")
+@STP.case(43, "round 0 is a round like any other", "REQ-STP-3", bug="0 that stands for no round yet")
 def round_zero(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -173,7 +181,7 @@ def round_zero(t: DrafterUnderTest) -> None:
     t.drops(E.STALE_ROUND, t.make.step_frame(t.make.item(accept=None, round=0)))
 
 
-@STP.case(44, "several items under a key", "REQ-STP-2", "a batch whose prefix is not looked at")
+@STP.case(44, "several items under a key", "REQ-STP-2", bug="a batch whose prefix is not looked at")
 def keyed_batch(t: DrafterUnderTest) -> None:
     _two_slots(t)
     key = Key(0, t.slots[0].generation, 1)
@@ -206,7 +214,7 @@ for _number, _code in ((15, E.CREDIT_EXCEEDED), (16, E.SLOT_NEEDS_RESET)):
     )
 
 
-@VER.case(25, "a newer message with a key and a body is skipped", "REQ-VER-1", "a body that is read as frames")
+@VER.case(25, "a newer message with a key and a body is skipped", "REQ-VER-1", bug="a body that is read as frames")
 def newer_with_body(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()

@@ -55,7 +55,7 @@ for _number, _title, _anchor, _field, _value, _code in (
     PFX.add(_number, f"{_title} is counted and dropped", _anchor, _IGNORED, partial(_dropped, _field, _value, _code))
 
 
-@PFX.case(112, "frames of 0, 1 and 47 bytes", "REQ-PFX-1", "a short frame that ends the reader")
+@PFX.case(112, "frames of 0, 1 and 47 bytes", "REQ-PFX-1", bug="a short frame that ends the reader")
 def short(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -63,7 +63,7 @@ def short(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@PFX.case(113, "a damaged bit in each prefix field", "REQ-PFX-3", "a prefix that is used although damaged")
+@PFX.case(113, "a damaged bit in each prefix field", "REQ-PFX-3", bug="a prefix that is used although damaged")
 def prefix_crc(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -72,7 +72,7 @@ def prefix_crc(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@PFX.case(114, "another minor version is answered", "REQ-PFX-4", "refusing a newer minor version")
+@PFX.case(114, "another minor version is answered", "REQ-PFX-4", bug="refusing a newer minor version")
 def minor(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -83,7 +83,7 @@ def minor(t: DrafterUnderTest) -> None:
     t.reply(item)
 
 
-@PFX.case(115, "bytes after the frame", "REQ-FRM-1", "a second frame hidden behind the first")
+@PFX.case(115, "bytes after the frame", "REQ-FRM-1", bug="a second frame hidden behind the first")
 def trailing(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -91,7 +91,7 @@ def trailing(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@PFX.case(116, "garbage between valid frames", "REQ-ERR-5", "a reader that does not get over one bad frame")
+@PFX.case(116, "garbage between valid frames", "REQ-ERR-5", bug="a reader that does not get over one bad frame")
 def garbage(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -114,20 +114,20 @@ def _hurts(code: ErrorCode, frame: bytes, key: Key, t: DrafterUnderTest) -> None
     t.is_dead()
 
 
-@PFX.case(120, "STEP with damaged control", "REQ-CRC-2", "decoding control before its checksum")
+@PFX.case(120, "STEP with damaged control", "REQ-CRC-2", bug="decoding control before its checksum")
 def step_control(t: DrafterUnderTest) -> None:
     frame, key = _live(t)
     _hurts(E.BAD_CONTROL_CRC, flipped(frame, PREFIX_BYTES + 3), key, t)
 
 
-@PFX.case(121, "STEP with a damaged tap", "REQ-CRC-3", "a body that is used although damaged")
+@PFX.case(121, "STEP with a damaged tap", "REQ-CRC-3", bug="a body that is used although damaged")
 def step_body(t: DrafterUnderTest) -> None:
     frame, key = _live(t)
     start = len(frame) - field_of(frame, "body_length")
     _hurts(E.BAD_BODY_CHECKSUM, flipped(frame, start + 1, 4), key, t)
 
 
-@PFX.case(122, "CONTEXT with padding that is not zero", "REQ-FRM-3", "left-over memory in padding")
+@PFX.case(122, "CONTEXT with padding that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
 def context_padding(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
@@ -135,7 +135,7 @@ def context_padding(t: DrafterUnderTest) -> None:
     _hurts(E.BAD_PADDING, flipped(frame, len(frame) - 1), Key(0, book.generation), t)
 
 
-@PFX.case(123, "STEP with padding after control that is not zero", "REQ-FRM-3", "left-over memory in padding")
+@PFX.case(123, "STEP with padding after control that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
 def step_padding(t: DrafterUnderTest) -> None:
     frame, key = _live(t)
     end = PREFIX_BYTES + field_of(frame, "control_length")
@@ -143,7 +143,7 @@ def step_padding(t: DrafterUnderTest) -> None:
     _hurts(E.BAD_PADDING, flipped(frame, end), key, t)
 
 
-@PFX.case(124, "STEP that is one block too long", "REQ-FRM-1", "a frame length that is not recomputed")
+@PFX.case(124, "STEP that is one block too long", "REQ-FRM-1", bug="a frame length that is not recomputed")
 def step_long(t: DrafterUnderTest) -> None:
     frame, key = _live(t)
     _hurts(E.WRONG_SIZE, frame + bytes(64), key, t)
@@ -178,7 +178,7 @@ for _number, _title, _change in _CHANGES:
     )
 
 
-@PFX.case(129, "a body under the other checksum", "REQ-BOD-2", "a checksum kind that the peer chooses per frame")
+@PFX.case(129, "a body under the other checksum", "REQ-BOD-2", bug="a checksum kind that the peer chooses per frame")
 def other_checksum(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
@@ -189,7 +189,7 @@ def other_checksum(t: DrafterUnderTest) -> None:
     _hurts(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
 
 
-@PFX.case(130, "fewer bodies than descriptors", "REQ-FRM-4", "a body count that is not compared with control")
+@PFX.case(130, "fewer bodies than descriptors", "REQ-FRM-4", bug="a body count that is not compared with control")
 def missing_body(t: DrafterUnderTest) -> None:
     t.require(t.facts.compatibility.reads_taps, "drafting from taps")
     t.hello()
@@ -201,14 +201,14 @@ def missing_body(t: DrafterUnderTest) -> None:
     _hurts(E.BAD_DESCRIPTOR, cut, Key(0, book.generation), t)
 
 
-@CAN.case(200, "STEP in a longer encoding", "REQ-CAN-1", "a decoder that takes any msgpack")
+@CAN.case(200, "STEP in a longer encoding", "REQ-CAN-1", bug="a decoder that takes any msgpack")
 def overlong(t: DrafterUnderTest) -> None:
     frame, key = _live(t)
     control = frame[PREFIX_BYTES : PREFIX_BYTES + field_of(frame, "control_length")]
     _hurts(E.NONCANONICAL, with_control(frame, b"\xdc\x00\x02" + control[1:]), key, t)
 
 
-@CAN.case(201, "control that is not msgpack", "REQ-CAN-1", "a decoder whose exceptions get out")
+@CAN.case(201, "control that is not msgpack", "REQ-CAN-1", bug="a decoder whose exceptions get out")
 def not_msgpack(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -217,7 +217,7 @@ def not_msgpack(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@CAN.case(202, "PING with a field less, a field more, and a wrong type", "REQ-CAN-4", "fields that are not counted")
+@CAN.case(202, "PING with a field less, a field more, and a wrong type", "REQ-CAN-4", bug="fields that are not counted")
 def fields(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -246,7 +246,7 @@ for _number, _field, _value in ((203, "support", 17), (204, "lane", 9), (205, "d
     )
 
 
-@CAN.case(206, "CLOSE with an unknown cause", "REQ-VER-1", "an unknown id that falls through to a default")
+@CAN.case(206, "CLOSE with an unknown cause", "REQ-VER-1", bug="an unknown id that falls through to a default")
 def unknown_cause(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
@@ -255,7 +255,7 @@ def unknown_cause(t: DrafterUnderTest) -> None:
     t.refuses(E.BAD_FIELD, frame, key)
 
 
-@CAN.case(207, "STEP with 33 items", "REQ-LIM-1", "a list without a limit")
+@CAN.case(207, "STEP with 33 items", "REQ-LIM-1", bug="a list without a limit")
 def many_items(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -274,7 +274,7 @@ def _slot(slot: int, t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@SEC.case(1, "OPEN of the first slot beyond the negotiated number", "REQ-LIM-1", "an index that is not bounded")
+@SEC.case(1, "OPEN of the first slot beyond the negotiated number", "REQ-LIM-1", bug="an index that is not bounded")
 def slot_beyond(t: DrafterUnderTest) -> None:
     t.hello()
     _slot(t.terms.max_slots, t)
@@ -285,7 +285,7 @@ for _number, _value in ((2, 1024), (3, 2**31), (4, 2**32 - 2)):
 
 
 @SEC.case(
-    5, "every message type for a slot out of range", "REQ-PFX-9", "an index that is checked in some messages only"
+    5, "every message type for a slot out of range", "REQ-PFX-9", bug="an index that is checked in some messages only"
 )
 def types_beyond(t: DrafterUnderTest) -> None:
     t.hello()
@@ -304,7 +304,7 @@ def types_beyond(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@SEC.case(6, "50 HELLOs in a row", "REQ-SEC-3", "memory that each HELLO takes and none gives back")
+@SEC.case(6, "50 HELLOs in a row", "REQ-SEC-3", bug="memory that each HELLO takes and none gives back")
 def hello_flood(t: DrafterUnderTest) -> None:
     for _ in range(50):
         t.hello()
@@ -314,7 +314,7 @@ def hello_flood(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@SEC.case(7, "ERROR texts are constant", "REQ-ERR-3", "received bytes in log lines and answers")
+@SEC.case(7, "ERROR texts are constant", "REQ-ERR-3", bug="received bytes in log lines and answers")
 def constant_text(t: DrafterUnderTest) -> None:
     from ...messages import ErrorMessage
 
@@ -328,7 +328,7 @@ def constant_text(t: DrafterUnderTest) -> None:
     t.same_bytes([b"one text"], [b"one text" if len(texts) == 1 else b"several texts"])
 
 
-@SEC.case(8, "a thousand junk frames leave one slot unharmed", "REQ-ERR-5", "a fault budget that is shared")
+@SEC.case(8, "a thousand junk frames leave one slot unharmed", "REQ-ERR-5", bug="a fault budget that is shared")
 def junk(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -338,7 +338,7 @@ def junk(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@SEC.case(9, "HELLO with more bytes than compat and auth may have", "REQ-LIM-1", "text without a limit")
+@SEC.case(9, "HELLO with more bytes than compat and auth may have", "REQ-LIM-1", bug="text without a limit")
 def long_hello(t: DrafterUnderTest) -> None:
     t.hello()
     hello = t.handshake.offer()
@@ -346,7 +346,7 @@ def long_hello(t: DrafterUnderTest) -> None:
         t.drops(E.BAD_FIELD, with_values(hello, {position_of(type(hello), name): bytes(size)}))
 
 
-@SEC.case(10, "a frame of the largest control", "REQ-LIM-1", "a limit that is one too low", level=Level.SHOULD)
+@SEC.case(10, "a frame of the largest control", "REQ-LIM-1", bug="a limit that is one too low", level=Level.SHOULD)
 def largest(t: DrafterUnderTest) -> None:
     t.hello()
     t.drops(E.NONCANONICAL, raw_frame(MessageType.PING, b"\x92" + bytes(4095)))

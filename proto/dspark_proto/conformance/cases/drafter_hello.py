@@ -26,7 +26,7 @@ VER = Family("VER", Role.DRAFTER)
 E = ErrorCode
 
 
-@HEL.case(1, "HELLO is accepted, and a round follows", "REQ-HEL-10", "no answer, or one to another HELLO")
+@HEL.case(1, "HELLO is accepted, and a round follows", "REQ-HEL-10", bug="no answer, or one to another HELLO")
 def happy(t: DrafterUnderTest) -> None:
     accept = t.hello()
     if accept.compat_hash != sha256(t.facts.compatibility.encoded()).digest():
@@ -36,7 +36,10 @@ def happy(t: DrafterUnderTest) -> None:
 
 
 @HEL.case(
-    2, "ACCEPT echoes epoch and serial of each HELLO", "REQ-HEL-10", "an answer that cannot be told from an older one"
+    2,
+    "ACCEPT echoes epoch and serial of each HELLO",
+    "REQ-HEL-10",
+    bug="an answer that cannot be told from an older one",
 )
 def echo(t: DrafterUnderTest) -> None:
     for epoch in (1, 2**64 - 1, 7):
@@ -74,7 +77,7 @@ for _number, _capacity in enumerate(CAPACITIES, 3):
 
 
 @HEL.case(
-    10, "ACCEPT has the tap row bytes that follow from HELLO", "REQ-HEL-7", "sizes that the two sides compute apart"
+    10, "ACCEPT has the tap row bytes that follow from HELLO", "REQ-HEL-7", bug="sizes that the two sides compute apart"
 )
 def tap_bytes(t: DrafterUnderTest) -> None:
     wanted = t.facts.compatibility.tap_row_bytes
@@ -128,7 +131,7 @@ for _number, _name in enumerate(_OTHER, 11):
     )
 
 
-@HEL.case(30, "a hash that is not that of compat", "REQ-HEL-1", "trusting a declared hash")
+@HEL.case(30, "a hash that is not that of compat", "REQ-HEL-1", bug="trusting a declared hash")
 def wrong_hash(t: DrafterUnderTest) -> None:
     t.rejected(t.handshake.offer(compat_hash=bytes(32)), E.BAD_FIELD)
     other = replace(t.facts.compatibility, vocab_size=t.facts.compatibility.vocab_size + 1)
@@ -137,7 +140,7 @@ def wrong_hash(t: DrafterUnderTest) -> None:
     t.hello()
 
 
-@HEL.case(31, "compat that is not canonical", "REQ-HEL-2", "decoding foreign bytes loosely")
+@HEL.case(31, "compat that is not canonical", "REQ-HEL-2", bug="decoding foreign bytes loosely")
 def loose_compat(t: DrafterUnderTest) -> None:
     for compat, code in ((b"\xc1", E.NONCANONICAL), (b"\x90", E.BAD_FIELD), (b"\x80", E.NONCANONICAL)):
         t.rejected(t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), code)
@@ -145,7 +148,7 @@ def loose_compat(t: DrafterUnderTest) -> None:
 
 
 @HEL.case(
-    32, "unknown capability bits are ignored", "REQ-HEL-5", "refusing what a newer peer offers, or agreeing to it"
+    32, "unknown capability bits are ignored", "REQ-HEL-5", bug="refusing what a newer peer offers, or agreeing to it"
 )
 def capabilities(t: DrafterUnderTest) -> None:
     accept = t.hello(capabilities=2**63 | 2**40)
@@ -153,7 +156,9 @@ def capabilities(t: DrafterUnderTest) -> None:
         raise Unmet("capabilities 0", str(accept.capabilities))
 
 
-@HEL.case(33, "unknown checksum bits are ignored", "REQ-HEL-5", "refusing what a newer peer offers, or agreeing to it")
+@HEL.case(
+    33, "unknown checksum bits are ignored", "REQ-HEL-5", bug="refusing what a newer peer offers, or agreeing to it"
+)
 def checksum_bits(t: DrafterUnderTest) -> None:
     t.hello(checksums=2**15 | 0b11)
     t.open()
@@ -184,13 +189,15 @@ HEL.add(
 )
 
 
-@HEL.case(36, "no common checksum", "REQ-HEL-8", "going on without checksums")
+@HEL.case(36, "no common checksum", "REQ-HEL-8", bug="going on without checksums")
 def no_checksum(t: DrafterUnderTest) -> None:
     t.rejected(t.handshake.offer(checksums=2**14), E.NO_COMMON_CHECKSUM)
     t.hello()
 
 
-@HEL.case(37, "reply bytes that do not follow from the capacities", "REQ-HEL-7", "staging of another size than replies")
+@HEL.case(
+    37, "reply bytes that do not follow from the capacities", "REQ-HEL-7", bug="staging of another size than replies"
+)
 def reply_bytes(t: DrafterUnderTest) -> None:
     right = t.handshake.offer().reply_bytes
     for wrong in (0, right - 1, right + 4, 2**32 - 1):
@@ -198,7 +205,7 @@ def reply_bytes(t: DrafterUnderTest) -> None:
     t.hello()
 
 
-@HEL.case(38, "auth that this version does not have", "REQ-HEL-11", "ignoring a secret that the peer relies on")
+@HEL.case(38, "auth that this version does not have", "REQ-HEL-11", bug="ignoring a secret that the peer relies on")
 def auth(t: DrafterUnderTest) -> None:
     for value in (b"\0", b"secret", bytes(64)):
         t.rejected(t.handshake.offer(auth=value), E.AUTH_UNSUPPORTED)
@@ -237,7 +244,10 @@ for _number, _name, _value, _anchor in (
 
 
 @HEL.case(
-    60, "HELLO on a live connection ends it first", "REQ-LIF-4", "slots and replies of the old connection that live on"
+    60,
+    "HELLO on a live connection ends it first",
+    "REQ-LIF-4",
+    bug="slots and replies of the old connection that live on",
 )
 def second_hello(t: DrafterUnderTest) -> None:
     t.hello()
@@ -251,7 +261,7 @@ def second_hello(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@HEL.case(61, "credit starts again with each HELLO", "REQ-LIF-4", "credit of the old connection that lives on")
+@HEL.case(61, "credit starts again with each HELLO", "REQ-LIF-4", bug="credit of the old connection that lives on")
 def credit_again(t: DrafterUnderTest) -> None:
     for _ in range(3):
         accept = t.hello()
@@ -260,7 +270,7 @@ def credit_again(t: DrafterUnderTest) -> None:
         t.alive()
 
 
-@HEL.case(62, "a REJECT leaves no connection behind", "REQ-LIF-2", "slots for a verifier that was refused")
+@HEL.case(62, "a REJECT leaves no connection behind", "REQ-LIF-2", bug="slots for a verifier that was refused")
 def after_reject(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -268,7 +278,7 @@ def after_reject(t: DrafterUnderTest) -> None:
     t.probe.is_disconnected()
 
 
-@HEL.case(63, "frames before HELLO are dropped", "REQ-LIF-3", "a slot without negotiated limits")
+@HEL.case(63, "frames before HELLO are dropped", "REQ-LIF-3", bug="a slot without negotiated limits")
 def early(t: DrafterUnderTest) -> None:
     for kind in (MessageType.OPEN, MessageType.STEP, MessageType.RESET):
         t.wire.send(raw_frame(kind, b"\x90", Key(0, 1)))
@@ -289,7 +299,7 @@ def early(t: DrafterUnderTest) -> None:
     64,
     "the first frame before HELLO gets ERROR HELLO_REQUIRED, once",
     "REQ-LIF-3",
-    "a verifier that never learns of a restart",
+    bug="a verifier that never learns of a restart",
     level=Level.SHOULD,
 )
 def told_once(t: DrafterUnderTest) -> None:
@@ -304,7 +314,9 @@ def told_once(t: DrafterUnderTest) -> None:
     t.hello()
 
 
-@HEL.case(65, "messages of the other direction", "REQ-LIF-1", "a state machine that takes messages from the wrong side")
+@HEL.case(
+    65, "messages of the other direction", "REQ-LIF-1", bug="a state machine that takes messages from the wrong side"
+)
 def wrong_side(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -318,7 +330,7 @@ def wrong_side(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@HEL.case(66, "the epoch stays the same in one process", "REQ-HEL-10", "an epoch that changes with each HELLO")
+@HEL.case(66, "the epoch stays the same in one process", "REQ-HEL-10", bug="an epoch that changes with each HELLO")
 def epoch(t: DrafterUnderTest) -> None:
     epochs = {t.hello().epoch for _ in range(3)}
     if len(epochs) != 1:
@@ -343,7 +355,7 @@ for _number, _title, _offered in (
     )
 
 
-@VER.case(3, "a verifier of a later minor version only is rejected", "REQ-HEL-4", "a silent upgrade or downgrade")
+@VER.case(3, "a verifier of a later minor version only is rejected", "REQ-HEL-4", bug="a silent upgrade or downgrade")
 def later_minor(t: DrafterUnderTest) -> None:
     """Offer only the minor version after the drafter's latest: 2.1 to a drafter of 2.0, and 2.2 to one of 2.1."""
     later = 0x0201
@@ -354,7 +366,7 @@ def later_minor(t: DrafterUnderTest) -> None:
     _versions((later,), t)
 
 
-@VER.case(6, "2.0 among others is chosen", "REQ-HEL-4", "a silent upgrade or downgrade")
+@VER.case(6, "2.0 among others is chosen", "REQ-HEL-4", bug="a silent upgrade or downgrade")
 def among(t: DrafterUnderTest) -> None:
     t.require(not t.facts.compatibility.reads_tokens, "version 2.0")
     for versions in ((0x0300, 0x0200), (0x0200, 0x0100), (0x0100, 0x0200, 0x0203, 0x0300)):
@@ -365,13 +377,13 @@ def among(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@VER.case(7, "HELLO in another major version's frame", "REQ-PFX-4", "decoding the frame of another version")
+@VER.case(7, "HELLO in another major version's frame", "REQ-PFX-4", bug="decoding the frame of another version")
 def major(t: DrafterUnderTest) -> None:
     t.hello()
     t.drops(E.BAD_VERSION, patched(bytes(encode_frame(t.handshake.offer())), "major", 1))
 
 
-@VER.case(8, "HELLO with another minor version in the prefix", "REQ-PFX-4", "refusing a newer minor version")
+@VER.case(8, "HELLO with another minor version in the prefix", "REQ-PFX-4", bug="refusing a newer minor version")
 def minor(t: DrafterUnderTest) -> None:
     hello = t.handshake.offer()
     answer = t.handshake.answer_to(patched(bytes(encode_frame(hello)), "minor", 3))
@@ -379,7 +391,7 @@ def minor(t: DrafterUnderTest) -> None:
         raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
 
 
-@VER.case(9, "a newer message type is a counted drop", "REQ-VER-1", "an unknown type that ends the connection")
+@VER.case(9, "a newer message type is a counted drop", "REQ-VER-1", bug="an unknown type that ends the connection")
 def newer_type(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()

@@ -43,7 +43,7 @@ for _number, _value in ((1, 1), (2, 2**32), (3, 2**64 - 1)):
     )
 
 
-@LIV.case(4, "50 PINGs are answered in order", "REQ-PNG-1", "answers that are merged or reordered")
+@LIV.case(4, "50 PINGs are answered in order", "REQ-PNG-1", bug="answers that are merged or reordered")
 def many(t: DrafterUnderTest) -> None:
     t.hello()
     t.wire.send(*[encode_frame(Ping(t.wire.epoch, nonce)) for nonce in range(1, 51)])
@@ -55,14 +55,14 @@ def many(t: DrafterUnderTest) -> None:
         raise Unmet("nonces 1 to 50", str(nonces))
 
 
-@LIV.case(5, "PING, PONG and STATS of another epoch", "REQ-EPO-1", "messages of another process")
+@LIV.case(5, "PING, PONG and STATS of another epoch", "REQ-EPO-1", bug="messages of another process")
 def other_epoch(t: DrafterUnderTest) -> None:
     t.hello()
     wrong = t.wire.epoch ^ 1
     t.drops(E.WRONG_EPOCH, encode_frame(Ping(wrong, 1)), encode_frame(Pong(wrong, 1, 0, 0)), encode_frame(Stats(wrong)))
 
 
-@LIV.case(6, "PING while drafting", "REQ-PNG-1", "a heartbeat that waits for the model")
+@LIV.case(6, "PING while drafting", "REQ-PNG-1", bug="a heartbeat that waits for the model")
 def during(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -79,7 +79,7 @@ def during(t: DrafterUnderTest) -> None:
         seen += [raw] if frame.message.NAME in ("ROW", "COMPLETION") else []
 
 
-@LIV.case(7, "an unsolicited PONG is no news", "REQ-PNG-1", "an answer to an answer")
+@LIV.case(7, "an unsolicited PONG is no news", "REQ-PNG-1", bug="an answer to an answer")
 def pong(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -88,7 +88,7 @@ def pong(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@LIV.case(8, "STATS shows what is held", "REQ-STA-1", "a report that does not count")
+@LIV.case(8, "STATS shows what is held", "REQ-STA-1", bug="a report that does not count")
 def stats(t: DrafterUnderTest) -> None:
     t.hello()
     t.probe.holds_nothing()
@@ -103,13 +103,13 @@ def stats(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@LIV.case(9, "a STATS report from a verifier", "REQ-STA-1", "a report that is answered with a report")
+@LIV.case(9, "a STATS report from a verifier", "REQ-STA-1", bug="a report that is answered with a report")
 def report(t: DrafterUnderTest) -> None:
     t.hello()
     t.drops(E.UNEXPECTED_MESSAGE, encode_frame(Stats(t.wire.epoch, is_report=1)))
 
 
-@LIV.case(10, "every refusal is counted", "REQ-ERR-1", "faults that leave no trace")
+@LIV.case(10, "every refusal is counted", "REQ-ERR-1", bug="faults that leave no trace")
 def counted(t: DrafterUnderTest) -> None:
     t.hello()
     ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
@@ -137,7 +137,9 @@ for _number, _scope in enumerate((Scope.FRAME, Scope.ROUND, Scope.SLOT, Scope.SE
     )
 
 
-@LIV.case(15, "malformed ERROR is not answered with ERROR", "REQ-ERR-3", "two peers that refuse each other's refusals")
+@LIV.case(
+    15, "malformed ERROR is not answered with ERROR", "REQ-ERR-3", bug="two peers that refuse each other's refusals"
+)
 def bad_error(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -147,7 +149,7 @@ def bad_error(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@TMO.case(1, "a verifier that is silent for 60 heartbeats loses its slots", "REQ-PNG-2", "leases of the dead")
+@TMO.case(1, "a verifier that is silent for 60 heartbeats loses its slots", "REQ-PNG-2", bug="leases of the dead")
 def silent(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=t.paced(FAST_MS))
     t.open()
@@ -162,7 +164,7 @@ def silent(t: DrafterUnderTest) -> None:
 
 
 @TMO.case(
-    2, "a verifier that is silent for 20 heartbeats keeps them", "REQ-PNG-2", "a verifier that is busy and punished"
+    2, "a verifier that is silent for 20 heartbeats keeps them", "REQ-PNG-2", bug="a verifier that is busy and punished"
 )
 def busy(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=t.paced(FAST_MS) * 10)
@@ -172,7 +174,7 @@ def busy(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@TMO.case(3, "any frame counts as life", "REQ-PNG-2", "life that is inferred from PING only", level=Level.SHOULD)
+@TMO.case(3, "any frame counts as life", "REQ-PNG-2", bug="life that is inferred from PING only", level=Level.SHOULD)
 def any_frame(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=t.paced(FAST_MS))
     t.open()
@@ -182,7 +184,7 @@ def any_frame(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@TRN.case(1, "two connections do not share slots", "REQ-ROL-1", "one verifier that ends another one's rounds")
+@TRN.case(1, "two connections do not share slots", "REQ-ROL-1", bug="one verifier that ends another one's rounds")
 def two_peers(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -199,7 +201,9 @@ def two_peers(t: DrafterUnderTest) -> None:
         raise Unmet("the first verifier's slot", f"{t.probe.stats().slots_open} slots")
 
 
-@TRN.case(2, "junk on one connection does not hurt another", "REQ-ERR-5", "one verifier that ends another one's rounds")
+@TRN.case(
+    2, "junk on one connection does not hurt another", "REQ-ERR-5", bug="one verifier that ends another one's rounds"
+)
 def junk(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -210,7 +214,7 @@ def junk(t: DrafterUnderTest) -> None:
 
 
 @TRN.case(
-    3, "a verifier that comes back starts afresh", "REQ-ZMQ-2", "state that is kept by name instead of connection"
+    3, "a verifier that comes back starts afresh", "REQ-ZMQ-2", bug="state that is kept by name instead of connection"
 )
 def comes_back(t: DrafterUnderTest) -> None:
     t.hello()
@@ -225,7 +229,7 @@ def comes_back(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@TRN.case(4, "HELLO, OPEN, CONTEXT and STEP in one piece", "REQ-TRN-1", "one frame for each read")
+@TRN.case(4, "HELLO, OPEN, CONTEXT and STEP in one piece", "REQ-TRN-1", bug="one frame for each read")
 def in_one_piece(t: DrafterUnderTest) -> None:
     t.hello()
     message, key = t.make.open_message()
@@ -242,7 +246,7 @@ def in_one_piece(t: DrafterUnderTest) -> None:
     t.reply(item)
 
 
-@TRN.case(5, "40 rounds in order", "REQ-TRN-1", "frames that overtake one another")
+@TRN.case(5, "40 rounds in order", "REQ-TRN-1", bug="frames that overtake one another")
 def long_run(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -250,7 +254,7 @@ def long_run(t: DrafterUnderTest) -> None:
         t.round(accept=number % 3)
 
 
-@TRN.case(6, "a frame of several megabytes of junk", "REQ-ERR-5", "a size that ends the reader")
+@TRN.case(6, "a frame of several megabytes of junk", "REQ-ERR-5", bug="a size that ends the reader")
 def big(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()

@@ -32,7 +32,7 @@ def _ready(t: DrafterUnderTest, **changes: Any) -> None:
     t.open(**changes)
 
 
-@STP.case(1, "rounds follow one another", "REQ-STP-4", "a context that drifts from the anchor")
+@STP.case(1, "rounds follow one another", "REQ-STP-4", bug="a context that drifts from the anchor")
 def rounds(t: DrafterUnderTest) -> None:
     _ready(t)
     for accepted in (0, 1, 2, 5, 0, 3):
@@ -148,7 +148,7 @@ for _number, _title, _anchor, _code, _bug, _alter in _BROKEN:
     STP.add(_number, _title, _anchor, _bug, partial(_broken, _code, _alter))
 
 
-@STP.case(20, "STEP of depth 0", "REQ-STP-5", "a proposal without rows")
+@STP.case(20, "STEP of depth 0", "REQ-STP-5", bug="a proposal without rows")
 def depth_zero(t: DrafterUnderTest) -> None:
     _ready(t)
     item = t.make.item()
@@ -160,7 +160,7 @@ def depth_zero(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@STP.case(21, "the identical STEP again gets the identical bytes", "REQ-STP-7", "a second draw under one key")
+@STP.case(21, "the identical STEP again gets the identical bytes", "REQ-STP-7", bug="a second draw under one key")
 def retry(t: DrafterUnderTest) -> None:
     _ready(t)
     for accepted in (0, 2):
@@ -172,7 +172,7 @@ def retry(t: DrafterUnderTest) -> None:
             t.same_bytes(reply.frames, t.reply(item).frames)
 
 
-@STP.case(22, "the identical STEP again before the reply", "REQ-STP-7", "two drafts of one round")
+@STP.case(22, "the identical STEP again before the reply", "REQ-STP-7", bug="two drafts of one round")
 def early_retry(t: DrafterUnderTest) -> None:
     _ready(t)
     item = t.make.item()
@@ -187,7 +187,7 @@ def early_retry(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@STP.case(23, "retries are not new rounds", "REQ-RNG-3", "a retry that moves the round or the context")
+@STP.case(23, "retries are not new rounds", "REQ-RNG-3", bug="a retry that moves the round or the context")
 def retry_then_go_on(t: DrafterUnderTest) -> None:
     _ready(t)
     for _ in range(3):
@@ -230,7 +230,7 @@ for _number, _title, _alter in _REUSED:
     )
 
 
-@STP.case(29, "a round that is not above the last one", "REQ-STP-3", "a round that is played twice")
+@STP.case(29, "a round that is not above the last one", "REQ-STP-3", bug="a round that is played twice")
 def lower_round(t: DrafterUnderTest) -> None:
     _ready(t)
     t.slots[0].round = 9
@@ -240,14 +240,14 @@ def lower_round(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@STP.case(30, "rounds may jump, up to the last number", "REQ-STP-3", "rounds that must follow one another")
+@STP.case(30, "rounds may jump, up to the last number", "REQ-STP-3", bug="rounds that must follow one another")
 def jump(t: DrafterUnderTest) -> None:
     _ready(t)
     for round_ in (1000, 2**31, ROUND_MAX):
         t.round(round=round_)
 
 
-@STP.case(31, "two rounds of one slot at once", "REQ-STP-3", "two unresolved rounds of a slot")
+@STP.case(31, "two rounds of one slot at once", "REQ-STP-3", bug="two unresolved rounds of a slot")
 def two_rounds(t: DrafterUnderTest) -> None:
     _ready(t)
     first = t.make.item()
@@ -266,7 +266,7 @@ def two_rounds(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@STP.case(32, "STEP for a free slot", "REQ-LIF-1", "a round without a lease")
+@STP.case(32, "STEP for a free slot", "REQ-LIF-1", bug="a round without a lease")
 def free_slot(t: DrafterUnderTest) -> None:
     _ready(t)
     frame = t.make.step_frame(t.make.item())
@@ -274,14 +274,14 @@ def free_slot(t: DrafterUnderTest) -> None:
     t.drops(E.SLOT_NOT_OPEN, frame)
 
 
-@STP.case(33, "STEP of another session", "REQ-ERR-2", "a round that another session pays for")
+@STP.case(33, "STEP of another session", "REQ-ERR-2", bug="a round that another session pays for")
 def other_session(t: DrafterUnderTest) -> None:
     _ready(t)
     t.drops(E.WRONG_SESSION, t.make.step_frame(t.make.item(session=1)))
     t.alive()
 
 
-@STP.case(34, "several slots in one STEP", "REQ-STP-2", "batches that are answered in part")
+@STP.case(34, "several slots in one STEP", "REQ-STP-2", bug="batches that are answered in part")
 def batch(t: DrafterUnderTest) -> None:
     t.hello()
     t.require(t.terms.max_slots > 1, "two slots")
@@ -293,7 +293,7 @@ def batch(t: DrafterUnderTest) -> None:
         t.replies(*items)
 
 
-@STP.case(35, "one faulty item of a STEP", "REQ-STP-2", "a fault that takes its neighbours along")
+@STP.case(35, "one faulty item of a STEP", "REQ-STP-2", bug="a fault that takes its neighbours along")
 def faulty_item(t: DrafterUnderTest) -> None:
     t.hello()
     t.require(t.terms.max_slots > 1, "two slots")
@@ -312,7 +312,9 @@ def faulty_item(t: DrafterUnderTest) -> None:
     t.is_dead(1)
 
 
-@STP.case(36, "a single item under another key than the prefix", "REQ-STP-1", "a prefix that speaks of another slot")
+@STP.case(
+    36, "a single item under another key than the prefix", "REQ-STP-1", bug="a prefix that speaks of another slot"
+)
 def other_key(t: DrafterUnderTest) -> None:
     _ready(t)
     item = t.make.item()
@@ -322,7 +324,9 @@ def other_key(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@STP.case(37, "a single item without a key in the prefix", "REQ-STP-1", "frames that cannot be dropped from the prefix")
+@STP.case(
+    37, "a single item without a key in the prefix", "REQ-STP-1", bug="frames that cannot be dropped from the prefix"
+)
 def no_key(t: DrafterUnderTest) -> None:
     _ready(t)
     item = t.make.item()
@@ -331,14 +335,14 @@ def no_key(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@STP.case(38, "the context version is echoed", "REQ-STP-10", "a completion for another grammar state")
+@STP.case(38, "the context version is echoed", "REQ-STP-10", bug="a completion for another grammar state")
 def version(t: DrafterUnderTest) -> None:
     _ready(t)
     for value in (0, 1, 2**32 - 1):
         t.round(context_version=value)
 
 
-@STP.case(39, "STEP without taps", "REQ-STP-4", "taps that are required")
+@STP.case(39, "STEP without taps", "REQ-STP-4", bug="taps that are required")
 def no_taps(t: DrafterUnderTest) -> None:
     _ready(t)
     book = t.slots[0]
@@ -347,7 +351,7 @@ def no_taps(t: DrafterUnderTest) -> None:
     assert book.end == 4
 
 
-@STP.case(40, "taps without rows, and rows without taps", "REQ-BOD-1", "descriptors that are not counted")
+@STP.case(40, "taps without rows, and rows without taps", "REQ-BOD-1", bug="descriptors that are not counted")
 def tap_count(t: DrafterUnderTest) -> None:
     _ready(t)
     item = t.make.item()
@@ -356,7 +360,7 @@ def tap_count(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@STP.case(41, "target-only rounds in between", "REQ-CMT-3", "a drafter that counts rounds")
+@STP.case(41, "target-only rounds in between", "REQ-CMT-3", bug="a drafter that counts rounds")
 def alone(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
@@ -364,7 +368,7 @@ def alone(t: DrafterUnderTest) -> None:
         t.round(accept=None, tap_rows=3)
 
 
-@ROW.case(1, "rows are dyadic, with their draws among them", "REQ-ROW-1", "a q that is no distribution")
+@ROW.case(1, "rows are dyadic, with their draws among them", "REQ-ROW-1", bug="a q that is no distribution")
 def dyadic(t: DrafterUnderTest) -> None:
     _ready(t)
     for accepted in range(6):
@@ -388,7 +392,7 @@ for _number, _policy in enumerate((SupportPolicy.K1, SupportPolicy.K16, SupportP
     ROW.add(_number, f"support {int(_policy)}", "REQ-ROW-2", "rows of one size only", partial(_support, _policy))
 
 
-@ROW.case(5, "frames of one size, whatever is drafted", "REQ-SEC-5", "lengths that tell what was drafted")
+@ROW.case(5, "frames of one size, whatever is drafted", "REQ-SEC-5", bug="lengths that tell what was drafted")
 def constant(t: DrafterUnderTest) -> None:
     _ready(t)
     sizes = {tuple(len(raw) for raw in t.round(accept=n % 3).frames) for n in range(8)}
@@ -396,7 +400,7 @@ def constant(t: DrafterUnderTest) -> None:
         raise Unmet("one size of replies", str(sorted(sizes)))
 
 
-@ROW.case(6, "temperature 0 drafts one entry", "REQ-ROW-6", "greedy drafts with a distribution")
+@ROW.case(6, "temperature 0 drafts one entry", "REQ-ROW-6", bug="greedy drafts with a distribution")
 def greedy(t: DrafterUnderTest) -> None:
     _ready(t, draft_temperature_micro=0)
     reply = t.round()
@@ -422,7 +426,7 @@ for _value in range(6):
     )
 
 
-@CMT.case(10, "the same commit again", "REQ-CMT-4", "a commit that counts twice")
+@CMT.case(10, "the same commit again", "REQ-CMT-4", bug="a commit that counts twice")
 def again(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
@@ -432,7 +436,7 @@ def again(t: DrafterUnderTest) -> None:
     t.round(accept=None, tap_rows=2)
 
 
-@CMT.case(11, "another commit of the same round", "REQ-CMT-1", "a round with two outcomes")
+@CMT.case(11, "another commit of the same round", "REQ-CMT-1", bug="a round with two outcomes")
 def other(t: DrafterUnderTest) -> None:
     _ready(t)
     book = t.slots[0]
@@ -469,7 +473,7 @@ for _number, _title, _anchor, _code, _wrong in _WRONG_COMMITS:
     CMT.add(_number, f"COMMIT: {_title}", _anchor, "a commit that is believed", partial(_wrong_commit, _code, _wrong))
 
 
-@CMT.case(16, "COMMIT before any round", "REQ-CMT-5", "a commit of nothing")
+@CMT.case(16, "COMMIT before any round", "REQ-CMT-5", bug="a commit of nothing")
 def nothing(t: DrafterUnderTest) -> None:
     _ready(t)
     book = t.slots[0]
@@ -478,7 +482,7 @@ def nothing(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@CMT.case(17, "COMMIT under the key of another round", "REQ-CMT-1", "a commit of the wrong round")
+@CMT.case(17, "COMMIT under the key of another round", "REQ-CMT-1", bug="a commit of the wrong round")
 def other_round(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
@@ -517,7 +521,7 @@ for _number, _title, _anchor, _code, _alter in _STEP_COMMITS:
     )
 
 
-@CMT.case(21, "COMMIT and a commit in the next STEP", "REQ-CMT-1", "a round that is committed twice")
+@CMT.case(21, "COMMIT and a commit in the next STEP", "REQ-CMT-1", bug="a round that is committed twice")
 def twice(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
@@ -530,7 +534,7 @@ def twice(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@CMT.case(22, "a commit and an anchor further on", "REQ-CMT-3", "rounds without the drafter that are forbidden")
+@CMT.case(22, "a commit and an anchor further on", "REQ-CMT-3", bug="rounds without the drafter that are forbidden")
 def further(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
@@ -538,7 +542,7 @@ def further(t: DrafterUnderTest) -> None:
     t.round(accept=0)
 
 
-@CMT.case(23, "COMMIT of another session", "REQ-ERR-2", "a commit that another session pays for")
+@CMT.case(23, "COMMIT of another session", "REQ-ERR-2", bug="a commit that another session pays for")
 def foreign(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
@@ -547,7 +551,7 @@ def foreign(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@CMT.case(24, "COMMIT for a free slot", "REQ-LIF-1", "a commit without a lease")
+@CMT.case(24, "COMMIT for a free slot", "REQ-LIF-1", bug="a commit without a lease")
 def freed(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
@@ -557,7 +561,7 @@ def freed(t: DrafterUnderTest) -> None:
 
 
 @RNG.case(
-    1, "a seed gives the same draws in every slot", "REQ-RNG-1", "draws that depend on slot or generation numbers"
+    1, "a seed gives the same draws in every slot", "REQ-RNG-1", bug="draws that depend on slot or generation numbers"
 )
 def same_draws(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
@@ -575,7 +579,7 @@ def same_draws(t: DrafterUnderTest) -> None:
         t.same_bytes([one.block], [two.block])
 
 
-@RNG.case(2, "after RESET too", "REQ-RNG-1", "draws that depend on the absolute generation")
+@RNG.case(2, "after RESET too", "REQ-RNG-1", bug="draws that depend on the absolute generation")
 def after_reset(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
@@ -593,7 +597,7 @@ def after_reset(t: DrafterUnderTest) -> None:
     t.same_bytes(blocks[:1], blocks[1:])
 
 
-@RNG.case(3, "the first row does not depend on the seed", "REQ-ROW-1", "a q that was made after the draw")
+@RNG.case(3, "the first row does not depend on the seed", "REQ-ROW-1", bug="a q that was made after the draw")
 def law(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
@@ -606,7 +610,7 @@ def law(t: DrafterUnderTest) -> None:
     t.same_bytes(distributions[:1], distributions[1:])
 
 
-@RNG.case(4, "another round draws again", "REQ-RNG-3", "draws that do not depend on the round")
+@RNG.case(4, "another round draws again", "REQ-RNG-3", bug="draws that do not depend on the round")
 def fresh(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
@@ -618,7 +622,7 @@ def fresh(t: DrafterUnderTest) -> None:
         raise Unmet("draws that differ between 16 rounds", "one draw")
 
 
-@RNG.case(5, "another choice draws again", "REQ-RNG-1", "two proposals of a request that are the same")
+@RNG.case(5, "another choice draws again", "REQ-RNG-1", bug="two proposals of a request that are the same")
 def chosen(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()

@@ -38,7 +38,7 @@ def _gone(t: DrafterUnderTest) -> None:
 
 
 @TMO.case(
-    4, "50 heartbeats of silence are too few", "REQ-PNG-2", "a verifier that is busy and punished", tags=("slow",)
+    4, "50 heartbeats of silence are too few", "REQ-PNG-2", bug="a verifier that is busy and punished", tags=("slow",)
 )
 def too_few(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(LONG_MS))
@@ -46,14 +46,14 @@ def too_few(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@TMO.case(5, "66 heartbeats of silence are enough", "REQ-PNG-2", "leases of the dead", tags=("slow",))
+@TMO.case(5, "66 heartbeats of silence are enough", "REQ-PNG-2", bug="leases of the dead", tags=("slow",))
 def enough(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(LONG_MS))
     t.probe.stay_silent(66)
     _gone(t)
 
 
-@TMO.case(6, "junk is no life", "REQ-PNG-2", "a connection that noise keeps alive")
+@TMO.case(6, "junk is no life", "REQ-PNG-2", bug="a connection that noise keeps alive")
 def junk(t: DrafterUnderTest) -> None:
     """Frames with a wrong prefix are not usable."""
     _greet(t, t.paced(SHORT_MS))
@@ -94,7 +94,7 @@ for _number, _title, _bug, _make in (
     TMO.add(_number, f"{_title} are life", "REQ-PNG-2", _bug, partial(_lives_by, _make), level=Level.SHOULD)
 
 
-@TMO.case(10, "another verifier's frames are no life", "REQ-ROL-1", "one clock for all connections")
+@TMO.case(10, "another verifier's frames are no life", "REQ-ROL-1", bug="one clock for all connections")
 def others_life(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(SHORT_MS))
     other = t.second()
@@ -106,7 +106,7 @@ def others_life(t: DrafterUnderTest) -> None:
     _gone(t)
 
 
-@TMO.case(11, "a silent verifier ends its own slots only", "REQ-ROL-1", "a clean-up that takes others along")
+@TMO.case(11, "a silent verifier ends its own slots only", "REQ-ROL-1", bug="a clean-up that takes others along")
 def others_end(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(SHORT_MS))
     other = t.second()
@@ -125,7 +125,7 @@ def others_end(t: DrafterUnderTest) -> None:
     12,
     "after silence HELLO_REQUIRED is told once",
     "REQ-LIF-3",
-    "an ERROR for each frame of a lost connection",
+    bug="an ERROR for each frame of a lost connection",
     level=Level.SHOULD,
 )
 def told_once(t: DrafterUnderTest) -> None:
@@ -141,7 +141,7 @@ def told_once(t: DrafterUnderTest) -> None:
     13,
     "the heartbeat of ACCEPT counts, not the one of HELLO",
     "REQ-PNG-2",
-    "a lease for as long as one likes",
+    bug="a lease for as long as one likes",
     tags=("slow",),
 )
 def agreed_interval(t: DrafterUnderTest) -> None:
@@ -151,14 +151,16 @@ def agreed_interval(t: DrafterUnderTest) -> None:
     _gone(t)
 
 
-@TMO.case(14, "silence counts from ACCEPT on", "REQ-PNG-2", "a connection that never began and never ends")
+@TMO.case(14, "silence counts from ACCEPT on", "REQ-PNG-2", bug="a connection that never began and never ends")
 def from_accept(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=t.paced(SHORT_MS))
     t.probe.stay_silent(90)
     _gone(t)
 
 
-@TMO.case(15, "HELLO starts the clock again", "REQ-PNG-2", "a new connection with an old one's clock", tags=("slow",))
+@TMO.case(
+    15, "HELLO starts the clock again", "REQ-PNG-2", bug="a new connection with an old one's clock", tags=("slow",)
+)
 def from_hello(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(LONG_MS))
     t.probe.stay_silent(40)

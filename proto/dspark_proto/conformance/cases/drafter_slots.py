@@ -24,7 +24,7 @@ GEN = Family("GEN", Role.DRAFTER)
 E = ErrorCode
 
 
-@OPN.case(1, "every negotiated slot can be open at once", "REQ-OPN-2", "one slot less than negotiated")
+@OPN.case(1, "every negotiated slot can be open at once", "REQ-OPN-2", bug="one slot less than negotiated")
 def all_slots(t: DrafterUnderTest) -> None:
     t.hello()
     for slot in range(t.terms.max_slots):
@@ -36,7 +36,9 @@ def all_slots(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@OPN.case(2, "OPEN of a live slot leaves its lease unharmed", "REQ-OPN-2", "a second session that takes over a slot")
+@OPN.case(
+    2, "OPEN of a live slot leaves its lease unharmed", "REQ-OPN-2", bug="a second session that takes over a slot"
+)
 def busy(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -46,7 +48,7 @@ def busy(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@OPN.case(3, "OPEN with the generation of an earlier lease", "REQ-OPN-3", "frames of two leases under one key")
+@OPN.case(3, "OPEN with the generation of an earlier lease", "REQ-OPN-3", bug="frames of two leases under one key")
 def stale(t: DrafterUnderTest) -> None:
     t.hello()
     old = t.open().generation
@@ -58,7 +60,7 @@ def stale(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@OPN.case(4, "generations may jump", "REQ-OPN-3", "generations that must follow one another")
+@OPN.case(4, "generations may jump", "REQ-OPN-3", bug="generations that must follow one another")
 def jump(t: DrafterUnderTest) -> None:
     t.hello()
     for generation in (1_000, 2**32, 2**62):
@@ -70,7 +72,7 @@ def jump(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@OPN.case(5, "support above the negotiated maximum", "REQ-OPN-4", "rows larger than the staging for them")
+@OPN.case(5, "support above the negotiated maximum", "REQ-OPN-4", bug="rows larger than the staging for them")
 def support(t: DrafterUnderTest) -> None:
     t.hello(max_support=16, reply_bytes=t.handshake.parameters().max_depth * (16 + 8 * 16))
     message, key = t.make.open_message(support=SupportPolicy.K32)
@@ -79,7 +81,7 @@ def support(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@OPN.case(6, "a slot serves again after CLOSE", "REQ-GEN-6", "a slot that is used up")
+@OPN.case(6, "a slot serves again after CLOSE", "REQ-GEN-6", bug="a slot that is used up")
 def reopened(t: DrafterUnderTest) -> None:
     t.hello()
     for _ in range(5):
@@ -89,7 +91,7 @@ def reopened(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@OPN.case(7, "context that starts after 0", "REQ-OPN-6", "positions counted from the first row")
+@OPN.case(7, "context that starts after 0", "REQ-OPN-6", bug="positions counted from the first row")
 def later_start(t: DrafterUnderTest) -> None:
     t.hello()
     t.open(context_start=1000, start_digest=b"12345678")
@@ -108,7 +110,7 @@ for _number, _value in ((8, 0), (9, 2**63), (10, 2**64 - 1)):
     OPN.add(_number, f"seed {_value}", "REQ-OPN-1", "seeds of one sign only", partial(_seed, _value))
 
 
-@OPN.case(11, "sessions of any number", "REQ-OPN-1", "session numbers cut to 32 bits")
+@OPN.case(11, "sessions of any number", "REQ-OPN-1", bug="session numbers cut to 32 bits")
 def sessions(t: DrafterUnderTest) -> None:
     t.hello()
     for slot, session in enumerate((0, 2**32, 2**64 - 1)):
@@ -138,7 +140,10 @@ for _number, _member in enumerate(Lane, 12):
 
 
 @CTX.case(
-    1, "context in several frames, with and without tokens", "REQ-CTX-1", "token bodies that are required, or ignored"
+    1,
+    "context in several frames, with and without tokens",
+    "REQ-CTX-1",
+    bug="token bodies that are required, or ignored",
 )
 def several(t: DrafterUnderTest) -> None:
     t.hello()
@@ -161,7 +166,7 @@ CTX.add(2, "CONTEXT after a gap", "REQ-CTX-2", "missing rows that nobody notices
 CTX.add(3, "CONTEXT that overlaps", "REQ-CTX-2", "rows that are appended twice", partial(_position, -1))
 
 
-@CTX.case(4, "more context than the credit", "REQ-CTX-4", "unbounded memory for context")
+@CTX.case(4, "more context than the credit", "REQ-CTX-4", bug="unbounded memory for context")
 def credit(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=4)
     t.open(prompt=0)
@@ -170,7 +175,9 @@ def credit(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@CTX.case(5, "credit is granted as context is used", "REQ-CTX-4", "a prompt longer than the window never gets through")
+@CTX.case(
+    5, "credit is granted as context is used", "REQ-CTX-4", bug="a prompt longer than the window never gets through"
+)
 def granted(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=8)
     t.open(prompt=0)
@@ -189,7 +196,7 @@ def granted(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@CTX.case(6, "credit is shared by the slots", "REQ-CTX-4", "a window for each slot")
+@CTX.case(6, "credit is shared by the slots", "REQ-CTX-4", bug="a window for each slot")
 def shared(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=4)
     t.require(t.terms.max_slots > 1, "two slots")
@@ -205,7 +212,7 @@ def shared(t: DrafterUnderTest) -> None:
         raise Unmet("CREDIT_EXCEEDED for the second frame", "6 rows within a credit of 4")
 
 
-@CTX.case(7, "taps of STEP need no credit", "REQ-CTX-4", "rounds that starve when the window is used up")
+@CTX.case(7, "taps of STEP need no credit", "REQ-CTX-4", bug="rounds that starve when the window is used up")
 def step_taps(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=4)
     t.open(prompt=4)
@@ -213,7 +220,7 @@ def step_taps(t: DrafterUnderTest) -> None:
         t.round(accept=2)
 
 
-@CTX.case(8, "CONTEXT of another session", "REQ-ERR-2", "a message that the slot's new owner pays for")
+@CTX.case(8, "CONTEXT of another session", "REQ-ERR-2", bug="a message that the slot's new owner pays for")
 def other_session(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -221,7 +228,7 @@ def other_session(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-@CTX.case(9, "CONTEXT for a free slot", "REQ-LIF-1", "context without a lease")
+@CTX.case(9, "CONTEXT for a free slot", "REQ-LIF-1", bug="context without a lease")
 def free_slot(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
@@ -231,7 +238,7 @@ def free_slot(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@CTX.case(10, "CONTEXT while a round is unresolved", "REQ-CTX-3", "context under a draft")
+@CTX.case(10, "CONTEXT while a round is unresolved", "REQ-CTX-3", bug="context under a draft")
 def during_round(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -249,7 +256,7 @@ def during_round(t: DrafterUnderTest) -> None:
         raise Unmet("ROW or ERROR", answer.message.NAME, actual_frame=raw)
 
 
-@CTX.case(11, "CONTEXT without rows", "REQ-LIM-1", "an empty message that moves nothing")
+@CTX.case(11, "CONTEXT without rows", "REQ-LIM-1", bug="an empty message that moves nothing")
 def no_rows(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
@@ -259,7 +266,7 @@ def no_rows(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@CTX.case(12, "CONTEXT without TAPS", "REQ-BOD-1", "bodies that are not looked for")
+@CTX.case(12, "CONTEXT without TAPS", "REQ-BOD-1", bug="bodies that are not looked for")
 def no_taps(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
@@ -268,7 +275,7 @@ def no_taps(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@CTX.case(13, "a large CONTEXT", "REQ-CTX-5", "frames that do not fit the receiver")
+@CTX.case(13, "a large CONTEXT", "REQ-CTX-5", bug="frames that do not fit the receiver")
 def large(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=512)
     t.open(prompt=0)
@@ -277,7 +284,7 @@ def large(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@CTX.case(14, "credit of a refused CONTEXT comes back", "REQ-CTX-6", "a window that each refusal makes smaller")
+@CTX.case(14, "credit of a refused CONTEXT comes back", "REQ-CTX-6", bug="a window that each refusal makes smaller")
 def refused_credit(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=8)
     book = t.open(prompt=0)
@@ -288,7 +295,7 @@ def refused_credit(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@CTX.case(20, "a digest over other tokens than those of CONTEXT", "REQ-DIG-2", "drafting for another history")
+@CTX.case(20, "a digest over other tokens than those of CONTEXT", "REQ-DIG-2", bug="drafting for another history")
 def wrong_digest(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -298,7 +305,9 @@ def wrong_digest(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@CTX.case(21, "a digest that does not follow from the last round", "REQ-DIG-1", "a digest that covers the prompt only")
+@CTX.case(
+    21, "a digest that does not follow from the last round", "REQ-DIG-1", bug="a digest that covers the prompt only"
+)
 def later_digest(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -309,7 +318,7 @@ def later_digest(t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-@CTX.case(22, "an unknown history is adopted", "REQ-DIG-2", "refusing what cannot be known")
+@CTX.case(22, "an unknown history is adopted", "REQ-DIG-2", bug="refusing what cannot be known")
 def adopted(t: DrafterUnderTest) -> None:
     t.require(not t.facts.compatibility.reads_tokens, "drafting from taps alone")
     t.hello()
@@ -362,7 +371,10 @@ for _index, _name in enumerate(_ENDS):
 
 
 @GEN.case(
-    7, "RESET kills everything of the old generation", "REQ-GEN-3", "replies of a dead generation that are sent again"
+    7,
+    "RESET kills everything of the old generation",
+    "REQ-GEN-3",
+    bug="replies of a dead generation that are sent again",
 )
 def reset(t: DrafterUnderTest) -> None:
     t.hello()
@@ -375,7 +387,7 @@ def reset(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@GEN.case(8, "after RESET the context is empty", "REQ-GEN-3", "rows of the old generation that draft on")
+@GEN.case(8, "after RESET the context is empty", "REQ-GEN-3", bug="rows of the old generation that draft on")
 def empty_context(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -385,7 +397,7 @@ def empty_context(t: DrafterUnderTest) -> None:
     t.refuses(E.CONTEXT_GAP, t.make.context_frame(0, 1), Key(0, book.generation))
 
 
-@GEN.case(9, "100 RESETs in a row", "REQ-GEN-3", "memory that each generation takes and none gives back")
+@GEN.case(9, "100 RESETs in a row", "REQ-GEN-3", bug="memory that each generation takes and none gives back")
 def storm(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -397,7 +409,7 @@ def storm(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@GEN.case(10, "CANCEL leaves the slot dormant until RESET", "REQ-GEN-5", "a cancelled slot that goes on")
+@GEN.case(10, "CANCEL leaves the slot dormant until RESET", "REQ-GEN-5", bug="a cancelled slot that goes on")
 def cancel(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -411,7 +423,7 @@ def cancel(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@GEN.case(11, "CANCEL twice, then CLOSE", "REQ-GEN-5", "a dormant slot that cannot be given back")
+@GEN.case(11, "CANCEL twice, then CLOSE", "REQ-GEN-5", bug="a dormant slot that cannot be given back")
 def cancel_twice(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -422,7 +434,9 @@ def cancel_twice(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@GEN.case(12, "CANCEL races the reply", "REQ-GEN-5", "a reply under a generation that its sender has been told is dead")
+@GEN.case(
+    12, "CANCEL races the reply", "REQ-GEN-5", bug="a reply under a generation that its sender has been told is dead"
+)
 def cancel_race(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -460,7 +474,7 @@ for _number, _kind in ((13, MessageType.CONTEXT), (14, MessageType.STEP), (15, M
     )
 
 
-@GEN.case(16, "CLOSE frees slot, round and reply", "REQ-GEN-6", "a lease that outlives its session")
+@GEN.case(16, "CLOSE frees slot, round and reply", "REQ-GEN-6", bug="a lease that outlives its session")
 def close(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -472,7 +486,7 @@ def close(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@GEN.case(17, "RESET, CANCEL and CLOSE of a free slot", "REQ-LIF-1", "a slot that comes to life without OPEN")
+@GEN.case(17, "RESET, CANCEL and CLOSE of a free slot", "REQ-LIF-1", bug="a slot that comes to life without OPEN")
 def free(t: DrafterUnderTest) -> None:
     t.hello()
     messages: list[Message] = [Reset(1, Cause.PREEMPTED), Cancel(1, Cause.PREEMPTED), Close(1, Cause.FINISHED)]
@@ -481,7 +495,7 @@ def free(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@GEN.case(18, "ABA: two generations later, an old key is still dead", "REQ-GEN-2", "keys that compare rounds only")
+@GEN.case(18, "ABA: two generations later, an old key is still dead", "REQ-GEN-2", bug="keys that compare rounds only")
 def aba(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
@@ -496,7 +510,7 @@ def aba(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@GEN.case(19, "a generation above the limit", "REQ-LIM-1", "a counter that wraps")
+@GEN.case(19, "a generation above the limit", "REQ-LIM-1", bug="a counter that wraps")
 def too_high(t: DrafterUnderTest) -> None:
     t.hello()
     message, _ = t.make.open_message()
@@ -506,7 +520,7 @@ def too_high(t: DrafterUnderTest) -> None:
         raise Unmet("OPEN refused", "a slot of generation 2^63")
 
 
-@GEN.case(20, "OPEN frames of two slots do not mix", "REQ-ROL-1", "state that is kept once for all slots")
+@GEN.case(20, "OPEN frames of two slots do not mix", "REQ-ROL-1", bug="state that is kept once for all slots")
 def two_slots(t: DrafterUnderTest) -> None:
     t.hello()
     t.require(t.terms.max_slots > 1, "two slots")

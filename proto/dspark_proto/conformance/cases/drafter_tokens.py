@@ -76,46 +76,46 @@ def ready(t: DrafterUnderTest) -> None:
     t.open()
 
 
-@TOK.case(1, "ACCEPT without taps", "REQ-TOK-1", "room for taps that never come")
+@TOK.case(1, "ACCEPT without taps", "REQ-TOK-1", bug="room for taps that never come")
 def accepted(t: DrafterUnderTest) -> None:
     accept = t.hello()
     same("ACCEPT version and tap row bytes", (V2_1, 0), (accept.wire_version, accept.tap_row_bytes))
 
 
-@TOK.case(2, "a verifier of 2.0 is rejected", "REQ-TOK-2", "tokens in place of taps for a verifier that has none")
+@TOK.case(2, "a verifier of 2.0 is rejected", "REQ-TOK-2", bug="tokens in place of taps for a verifier that has none")
 def older(t: DrafterUnderTest) -> None:
     for changes in (_WITH_TAPS, {}):
         t.rejected(offer(t, V2_0, **changes), E.BAD_VERSION)
     t.hello()
 
 
-@TOK.case(3, "a verifier of 2.0 is told why", "REQ-TOK-3", "a refusal that nobody can act on", level=Level.SHOULD)
+@TOK.case(3, "a verifier of 2.0 is told why", "REQ-TOK-3", bug="a refusal that nobody can act on", level=Level.SHOULD)
 def told_why(t: DrafterUnderTest) -> None:
     reject = t.rejected(offer(t, V2_0, **_WITH_TAPS), E.BAD_VERSION)
     if not reject.drafter_value.startswith("2.1"):
         raise Unmet("a drafter value that begins with 2.1", repr(reject.drafter_value))
 
 
-@TOK.case(4, "2.1 among others is chosen", "REQ-HEL-15", "a drafter that looks at the first version only")
+@TOK.case(4, "2.1 among others is chosen", "REQ-HEL-15", bug="a drafter that looks at the first version only")
 def among(t: DrafterUnderTest) -> None:
     for versions in ((V2_0, V2_1), (0x0300, V2_1, V2_0)):
         same("ACCEPT version", V2_1, t.hello(wire_versions=versions).wire_version)
 
 
-@TOK.case(5, "a verifier of 2.1 with taps is rejected by name", "REQ-HEL-3", "taps that are taken for token ids")
+@TOK.case(5, "a verifier of 2.1 with taps is rejected by name", "REQ-HEL-3", bug="taps that are taken for token ids")
 def with_taps(t: DrafterUnderTest) -> None:
     same("the field that differs", "tap_layers", t.rejected(offer(t, V2_1, **_WITH_TAPS), E.INCOMPATIBLE).field)
     t.hello()
 
 
-@TOK.case(6, "no taps in another form", "REQ-TOK-1", "two hashes for one drafter")
+@TOK.case(6, "no taps in another form", "REQ-TOK-1", bug="two hashes for one drafter")
 def one_form(t: DrafterUnderTest) -> None:
     for changes in ({"tap_width": 8}, {"tap_dtype": int(Dtype.FP32)}, {"tap_layers": [0]}):
         t.rejected(offer(t, V2_1, **changes), E.BAD_FIELD)
     t.hello()
 
 
-@TOK.case(7, "rounds on tokens, with and without rounds between", "REQ-TOK-4", "a STEP of at most depth + 1 tokens")
+@TOK.case(7, "rounds on tokens, with and without rounds between", "REQ-TOK-4", bug="a STEP of at most depth + 1 tokens")
 def rounds(t: DrafterUnderTest) -> None:
     ready(t)
     for accept in (0, 2, 5):
@@ -125,7 +125,7 @@ def rounds(t: DrafterUnderTest) -> None:
     t.round(accept=None, tap_rows=3)
 
 
-@TOK.case(8, "items of one STEP have a body each", "REQ-TOK-4", "one body for a whole batch")
+@TOK.case(8, "items of one STEP have a body each", "REQ-TOK-4", bug="one body for a whole batch")
 def batch(t: DrafterUnderTest) -> None:
     t.hello()
     t.require(t.terms.max_slots > 2, "three slots")
@@ -136,28 +136,28 @@ def batch(t: DrafterUnderTest) -> None:
     t.replies(*items)
 
 
-@TOK.case(9, "CONTEXT with TAPS", "REQ-TOK-4", "hidden states that are taken for token ids")
+@TOK.case(9, "CONTEXT with TAPS", "REQ-TOK-4", bug="hidden states that are taken for token ids")
 def context_taps(t: DrafterUnderTest) -> None:
     ready(t)
     context_is_refused(t, E.BAD_DESCRIPTOR, _as_taps(t, 1))
     context_is_refused(t, E.BAD_DESCRIPTOR, _as_taps(t, 1), tokens_body(t, 1))
 
 
-@TOK.case(10, "STEP with TAPS", "REQ-TOK-4", "hidden states that are taken for token ids")
+@TOK.case(10, "STEP with TAPS", "REQ-TOK-4", bug="hidden states that are taken for token ids")
 def step_taps(t: DrafterUnderTest) -> None:
     ready(t)
     item = t.make.item()
     step_is_refused(t, E.BAD_DESCRIPTOR, item, _as_taps(t, t.make.token_at(t.slots[0], item.tap_first)))
 
 
-@TOK.case(11, "CONTEXT with an id beyond the vocabulary", "REQ-TOK-5", "an embedding that is read out of bounds")
+@TOK.case(11, "CONTEXT with an id beyond the vocabulary", "REQ-TOK-5", bug="an embedding that is read out of bounds")
 def context_range(t: DrafterUnderTest) -> None:
     ready(t)
     for token in (t.facts.compatibility.vocab_size, 2**32 - 1):
         context_is_refused(t, E.TOKEN_OUT_OF_RANGE, tokens_body(t, 0, token, 0))
 
 
-@TOK.case(12, "STEP with an id beyond the vocabulary", "REQ-TOK-5", "an embedding that is read out of bounds")
+@TOK.case(12, "STEP with an id beyond the vocabulary", "REQ-TOK-5", bug="an embedding that is read out of bounds")
 def step_range(t: DrafterUnderTest) -> None:
     ready(t)
     for token in (t.facts.compatibility.vocab_size, 2**32 - 1):
@@ -166,14 +166,14 @@ def step_range(t: DrafterUnderTest) -> None:
         step_is_refused(t, E.TOKEN_OUT_OF_RANGE, t.make.item(accept=None, tap_rows=4))
 
 
-@TOK.case(13, "a wrong digest after rounds without drafts", "REQ-TOK-6", "a digest that is adopted as in 2.0")
+@TOK.case(13, "a wrong digest after rounds without drafts", "REQ-TOK-6", bug="a digest that is adopted as in 2.0")
 def wrong_digest(t: DrafterUnderTest) -> None:
     ready(t)
     t.round()
     step_is_refused(t, E.DIGEST_MISMATCH, t.make.item(accept=None, tap_rows=9, prefix_digest=b"\7" * 8))
 
 
-@TOK.case(14, "tokens that are not the accepted drafts", "REQ-TOK-6", "keys and values of drafts that nobody kept")
+@TOK.case(14, "tokens that are not the accepted drafts", "REQ-TOK-6", bug="keys and values of drafts that nobody kept")
 def other_story(t: DrafterUnderTest) -> None:
     """The digest is that of the body, so only the drafter's memory of its reply can tell."""
     ready(t)
@@ -185,7 +185,7 @@ def other_story(t: DrafterUnderTest) -> None:
     step_is_refused(t, E.DIGEST_MISMATCH, told)
 
 
-@TOK.case(15, "the same key with other tokens", "REQ-STP-8", "a cached reply to another question")
+@TOK.case(15, "the same key with other tokens", "REQ-STP-8", bug="a cached reply to another question")
 def retry(t: DrafterUnderTest) -> None:
     ready(t)
     item = t.make.item()
@@ -206,13 +206,13 @@ def _scoped(t: DrafterUnderTest, begin: Callable[..., object]) -> None:
     step_is_refused(t, E.DIGEST_MISMATCH, replace(item, prefix_digest=t.make.digest(unscoped, item.anchor_position)))
 
 
-@TOK.case(16, "digests start from the scope of OPEN", "REQ-SCP-1", "a chain that always starts from zeros")
+@TOK.case(16, "digests start from the scope of OPEN", "REQ-SCP-1", bug="a chain that always starts from zeros")
 def scope_of_open(t: DrafterUnderTest) -> None:
     t.hello()
     _scoped(t, t.open)
 
 
-@TOK.case(17, "digests start from the scope of RESET", "REQ-SCP-1", "a scope that outlives its generation")
+@TOK.case(17, "digests start from the scope of RESET", "REQ-SCP-1", bug="a scope that outlives its generation")
 def scope_of_reset(t: DrafterUnderTest) -> None:
     t.hello()
     t.open(start_digest=b"tenant-0")
@@ -220,7 +220,7 @@ def scope_of_reset(t: DrafterUnderTest) -> None:
     _scoped(t, t.reset)
 
 
-@TOK.case(18, "fillers have one count and end the reply", "REQ-FIL-1", "drafts that a verifier drops or waits for")
+@TOK.case(18, "fillers have one count and end the reply", "REQ-FIL-1", bug="drafts that a verifier drops or waits for")
 def fillers(t: DrafterUnderTest) -> None:
     """Every reply of a drafter that gets all tokens is judged for this; here are enough for a chain to end early."""
     ready(t)
@@ -228,7 +228,7 @@ def fillers(t: DrafterUnderTest) -> None:
         t.round(accept=number % 3)
 
 
-@TOK.case(19, "a filler is chosen before its draw", "REQ-FIL-2", "a draw that is taken back when it is unlikely")
+@TOK.case(19, "a filler is chosen before its draw", "REQ-FIL-2", bug="a draw that is taken back when it is unlikely")
 def fillers_first(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.require(bool(t.facts.compatibility.lanes & 1 << (Lane.RATIO - 1)), "the ratio lane")
@@ -280,7 +280,7 @@ for _number, _title, _anchor, _bug, _script in (
     VER.add(_number, _title, _anchor, _bug, partial(_in_2_1, _script))
 
 
-@VER.case(29, "no taps in a HELLO of 2.0", "REQ-TOK-2", "the limits of 2.1 in 2.0")
+@VER.case(29, "no taps in a HELLO of 2.0", "REQ-TOK-2", bug="the limits of 2.1 in 2.0")
 def no_taps_in_2_0(t: DrafterUnderTest) -> None:
     t.require(not t.facts.compatibility.reads_tokens, "version 2.0")
     t.rejected(offer(t, V2_0, **_WITHOUT_TAPS), E.BAD_FIELD)

@@ -46,7 +46,7 @@ def _compat(t: DrafterUnderTest, **changes: Any) -> dict[str, Any]:
     return {"compat": encoded, "compat_hash": sha256(encoded).digest()}
 
 
-@VER.case(10, "HELLO of version 1 gets version 1", "REQ-HEL-15", "a silent upgrade")
+@VER.case(10, "HELLO of version 1 gets version 1", "REQ-HEL-15", bug="a silent upgrade")
 def accepted(t: DrafterUnderTest) -> None:
     hello = _offer(t)
     accept = t.handshake.greet(hello)
@@ -56,14 +56,14 @@ def accepted(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@VER.case(11, "reply bytes of version 1", "REQ-ONE-1", "reply memory for rows that never come")
+@VER.case(11, "reply bytes of version 1", "REQ-ONE-1", bug="reply memory for rows that never come")
 def reply_bytes(t: DrafterUnderTest) -> None:
     accept = _version_one(t)
     same("reply bytes", 16 * accept.max_depth, accept.reply_bytes)
     same("tap row bytes", t.facts.compatibility.tap_row_bytes, accept.tap_row_bytes)
 
 
-@VER.case(12, "capabilities of a HELLO of version 1 are ignored", "REQ-ONE-1", "dense rows where there are no rows")
+@VER.case(12, "capabilities of a HELLO of version 1 are ignored", "REQ-ONE-1", bug="dense rows where there are no rows")
 def capabilities(t: DrafterUnderTest) -> None:
     same("capabilities", 0, _version_one(t, capabilities=1 | 1 << 40).capabilities)
     t.open()
@@ -108,7 +108,7 @@ for _number, _title, _anchor, _bug, _field, _changes, _versions in (
     VER.add(_number, _title, _anchor, _bug, partial(_incompatible, _field, _changes, tuple(map(int, _versions))))
 
 
-@VER.case(16, "rounds of version 1 are records alone", "REQ-ONE-3", "rows in a version that has none")
+@VER.case(16, "rounds of version 1 are records alone", "REQ-ONE-3", bug="rows in a version that has none")
 def rounds(t: DrafterUnderTest) -> None:
     _version_one(t)
     t.open()
@@ -118,7 +118,7 @@ def rounds(t: DrafterUnderTest) -> None:
     t.round(accept=None, tap_rows=0)
 
 
-@VER.case(17, "a retry in version 1", "REQ-STP-7", "drafts that are made again")
+@VER.case(17, "a retry in version 1", "REQ-STP-7", bug="drafts that are made again")
 def retry(t: DrafterUnderTest) -> None:
     _version_one(t)
     t.open()
@@ -155,7 +155,7 @@ for _number, _title, _code, _opened in (
     )
 
 
-@VER.case(21, "version 2 after version 1", "REQ-VER-2", "a downgrade that lasts for ever")
+@VER.case(21, "version 2 after version 1", "REQ-VER-2", bug="a downgrade that lasts for ever")
 def upgraded(t: DrafterUnderTest) -> None:
     _version_one(t)
     t.open()
@@ -165,7 +165,7 @@ def upgraded(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@VER.case(22, "version 1 after version 2", "REQ-VER-2", "an upgrade that lasts for ever")
+@VER.case(22, "version 1 after version 2", "REQ-VER-2", bug="an upgrade that lasts for ever")
 def downgraded(t: DrafterUnderTest) -> None:
     t.require(t.facts.version_1, "version 1")
     t.hello()
@@ -176,7 +176,7 @@ def downgraded(t: DrafterUnderTest) -> None:
     t.round()
 
 
-@VER.case(23, "two verifiers of two versions", "REQ-VER-2", "one version for all connections")
+@VER.case(23, "two verifiers of two versions", "REQ-VER-2", bug="one version for all connections")
 def both(t: DrafterUnderTest) -> None:
     _version_one(t)
     t.open()
@@ -191,7 +191,7 @@ def both(t: DrafterUnderTest) -> None:
     other.close()
 
 
-@VER.case(24, "the prefix of version 1 is version 2's", "REQ-VER-2", "two frame layouts")
+@VER.case(24, "the prefix of version 1 is version 2's", "REQ-VER-2", bug="two frame layouts")
 def one_prefix(t: DrafterUnderTest) -> None:
     _version_one(t)
     ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))

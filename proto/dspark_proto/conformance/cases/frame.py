@@ -25,32 +25,34 @@ def _refused(frame: bytes, code: ErrorCode, t: CodecUnderTest) -> None:
     t.refuses(frame, code)
 
 
-@PFX.case(1, "every message type decodes and encodes to the same bytes", "REQ-FRM-1", "a type that is not implemented")
+@PFX.case(
+    1, "every message type decodes and encodes to the same bytes", "REQ-FRM-1", bug="a type that is not implemented"
+)
 def every_type(t: CodecUnderTest) -> None:
     for name in examples():
         t.accepts(frame_of(name))
 
 
-@PFX.case(2, "every length below 48 bytes is too short", "REQ-PFX-1", "reading past the end of a short prefix")
+@PFX.case(2, "every length below 48 bytes is too short", "REQ-PFX-1", bug="reading past the end of a short prefix")
 def short(t: CodecUnderTest) -> None:
     for length in (0, 1, 4, 43, 47):
         t.refuses(frame_of("PING")[:length], E.WRONG_SIZE)
 
 
-@PFX.case(3, "each damaged magic byte", "REQ-PFX-2", "comparing only part of the magic")
+@PFX.case(3, "each damaged magic byte", "REQ-PFX-2", bug="comparing only part of the magic")
 def magic(t: CodecUnderTest) -> None:
     for offset in range(4):
         t.refuses(flipped(frame_of("PING"), offset), E.BAD_MAGIC)
     t.refuses(patched(frame_of("PING"), "magic", b"DSP1"), E.BAD_MAGIC)
 
 
-@PFX.case(4, "a flipped bit in any field after the magic", "REQ-PFX-3", "a prefix checksum that is not checked")
+@PFX.case(4, "a flipped bit in any field after the magic", "REQ-PFX-3", bug="a prefix checksum that is not checked")
 def prefix_crc(t: CodecUnderTest) -> None:
     for offset in range(4, PREFIX_BYTES):
         t.refuses(flipped(frame_of("COMPLETION"), offset, offset % 8), E.BAD_PREFIX_CRC)
 
 
-@PFX.case(5, "the prefix checksum is CRC32C, not CRC32", "REQ-CRC-1", "the checksum of zlib")
+@PFX.case(5, "the prefix checksum is CRC32C, not CRC32", "REQ-CRC-1", bug="the checksum of zlib")
 def other_crc(t: CodecUnderTest) -> None:
     from zlib import crc32
 
@@ -68,25 +70,25 @@ for _number, _major in ((6, 0), (7, 1), (8, 3), (9, 255)):
     )
 
 
-@PFX.case(10, "other minor versions are accepted", "REQ-PFX-4", "refusing a newer minor version")
+@PFX.case(10, "other minor versions are accepted", "REQ-PFX-4", bug="refusing a newer minor version")
 def minor(t: CodecUnderTest) -> None:
     for value in (1, 7, 255):
         t.accepts(patched(frame_of("PING"), "minor", value), frame_of("PING"))
 
 
-@PFX.case(11, "unregistered types", "REQ-PFX-5", "a default branch for unknown types")
+@PFX.case(11, "unregistered types", "REQ-PFX-5", bug="a default branch for unknown types")
 def unknown_type(t: CodecUnderTest) -> None:
     for value in sorted(set(range(256)) - {int(kind) for kind in MessageType}):
         t.refuses(patched(frame_of("PING"), "type", value), E.UNKNOWN_TYPE)
 
 
-@PFX.case(12, "each flag", "REQ-PFX-6", "flags that are ignored")
+@PFX.case(12, "each flag", "REQ-PFX-6", bug="flags that are ignored")
 def flags(t: CodecUnderTest) -> None:
     for bit in range(8):
         t.refuses(patched(frame_of("PING"), "flags", 1 << bit), E.RESERVED_NOT_ZERO)
 
 
-@PFX.case(13, "each reserved bit", "REQ-PFX-6", "reserved bits that are ignored")
+@PFX.case(13, "each reserved bit", "REQ-PFX-6", bug="reserved bits that are ignored")
 def reserved(t: CodecUnderTest) -> None:
     for bit in range(16):
         t.refuses(patched(frame_of("PING"), "reserved", 1 << bit), E.RESERVED_NOT_ZERO)
@@ -110,21 +112,21 @@ for _number, _field, _value in (
     )
 
 
-@PFX.case(21, "a body length that is no multiple of 64", "REQ-PFX-8", "unaligned bodies")
+@PFX.case(21, "a body length that is no multiple of 64", "REQ-PFX-8", bug="unaligned bodies")
 def unaligned(t: CodecUnderTest) -> None:
     frame = frame_of("CONTEXT")
     for delta in (1, 4, 32, 63):
         t.refuses(patched(frame, "body_length", field_of(frame, "body_length") + delta), E.WRONG_SIZE)
 
 
-@PFX.case(22, "bodies without length, and length without bodies", "REQ-PFX-8", "only one of the two is looked at")
+@PFX.case(22, "bodies without length, and length without bodies", "REQ-PFX-8", bug="only one of the two is looked at")
 def count_and_length(t: CodecUnderTest) -> None:
     t.refuses(patched(frame_of("PING"), "body_count", 1), E.WRONG_SIZE)
     t.refuses(patched(frame_of("PING"), "body_length", 64), E.WRONG_SIZE)
     t.refuses(patched(frame_of("CONTEXT"), "body_count", 0), E.WRONG_SIZE)
 
 
-@PFX.case(23, "truncated at every 16th byte", "REQ-FRM-1", "reading past the end of a frame")
+@PFX.case(23, "truncated at every 16th byte", "REQ-FRM-1", bug="reading past the end of a frame")
 def truncated(t: CodecUnderTest) -> None:
     for name in ("PING", "CONTEXT", "ROW"):
         frame = frame_of(name)
@@ -132,14 +134,14 @@ def truncated(t: CodecUnderTest) -> None:
             t.refuses(frame[:length], E.WRONG_SIZE)
 
 
-@PFX.case(24, "bytes after the frame", "REQ-FRM-1", "a second frame hidden behind the first")
+@PFX.case(24, "bytes after the frame", "REQ-FRM-1", bug="a second frame hidden behind the first")
 def trailing(t: CodecUnderTest) -> None:
     t.refuses(frame_of("PING") + b"\0", E.WRONG_SIZE)
     t.refuses(frame_of("PING") + bytes(64), E.WRONG_SIZE)
     t.refuses(frame_of("PING") + frame_of("PING"), E.WRONG_SIZE)
 
 
-@PFX.case(25, "a control length that lies by one", "REQ-FRM-1", "a frame length that is not recomputed")
+@PFX.case(25, "a control length that lies by one", "REQ-FRM-1", bug="a frame length that is not recomputed")
 def lying_control(t: CodecUnderTest) -> None:
     frame = frame_of("STATS")
     control = field_of(frame, "control_length")
@@ -149,7 +151,9 @@ def lying_control(t: CodecUnderTest) -> None:
         t.refuses(wrong, E.BAD_CONTROL_CRC if inside else E.WRONG_SIZE)
 
 
-@PFX.case(26, "each control byte damaged", "REQ-CRC-2", "a control checksum that is not checked, or checked too late")
+@PFX.case(
+    26, "each control byte damaged", "REQ-CRC-2", bug="a control checksum that is not checked, or checked too late"
+)
 def control_crc(t: CodecUnderTest) -> None:
     for name in ("PING", "STEP", "HELLO"):
         frame = frame_of(name)
@@ -157,14 +161,14 @@ def control_crc(t: CodecUnderTest) -> None:
             t.refuses(flipped(frame, offset, offset % 8), E.BAD_CONTROL_CRC)
 
 
-@PFX.case(27, "every padding byte after control", "REQ-FRM-3", "left-over memory in padding")
+@PFX.case(27, "every padding byte after control", "REQ-FRM-3", bug="left-over memory in padding")
 def control_padding(t: CodecUnderTest) -> None:
     frame = frame_of("PING")
     for offset in range(PREFIX_BYTES + field_of(frame, "control_length"), len(frame)):
         t.refuses(flipped(frame, offset, offset % 8), E.BAD_PADDING)
 
 
-@PFX.case(28, "every padding byte after a body", "REQ-SEC-4", "left-over memory behind a body")
+@PFX.case(28, "every padding byte after a body", "REQ-SEC-4", bug="left-over memory behind a body")
 def body_padding(t: CodecUnderTest) -> None:
     frame = frame_of("STEP")
     for offset in range(len(frame) - 16, len(frame)):
@@ -173,7 +177,7 @@ def body_padding(t: CodecUnderTest) -> None:
     t.refuses(flipped(context, len(context) - 64 - 1), E.BAD_PADDING)
 
 
-@PFX.case(29, "each body damaged", "REQ-CRC-3", "a body checksum that is not checked")
+@PFX.case(29, "each body damaged", "REQ-CRC-3", bug="a body checksum that is not checked")
 def body_checksum_wrong(t: CodecUnderTest) -> None:
     frame = frame_of("ROW")
     start = len(frame) - field_of(frame, "body_length")
@@ -181,14 +185,18 @@ def body_checksum_wrong(t: CodecUnderTest) -> None:
         t.refuses(flipped(frame, offset, 3), E.BAD_BODY_CHECKSUM)
 
 
-@PFX.case(30, "fewer and more descriptors than bodies", "REQ-FRM-4", "a body count that is not compared with control")
+@PFX.case(
+    30, "fewer and more descriptors than bodies", "REQ-FRM-4", bug="a body count that is not compared with control"
+)
 def descriptor_count(t: CodecUnderTest) -> None:
     message, key, bodies = examples()["CONTEXT"]
     t.refuses(raw_frame(message.TYPE, control(message), key, bodies[:1]), E.BAD_DESCRIPTOR)
     t.refuses(raw_frame(message.TYPE, control(message), key, (*bodies, bytes(64))), E.BAD_DESCRIPTOR)
 
 
-@PFX.case(31, "descriptors whose bytes do not sum up to the body length", "REQ-FRM-4", "sizes taken from two places")
+@PFX.case(
+    31, "descriptors whose bytes do not sum up to the body length", "REQ-FRM-4", bug="sizes taken from two places"
+)
 def descriptor_sum(t: CodecUnderTest) -> None:
     message, key, bodies = examples()["CONTEXT"]
     described = message.bodies  # type: ignore[attr-defined]
@@ -198,7 +206,7 @@ def descriptor_sum(t: CodecUnderTest) -> None:
         t.refuses(raw_frame(message.TYPE, control(lied), key, bodies), E.BAD_DESCRIPTOR)
 
 
-@PFX.case(32, "body checksum kind 0, 3 and 255", "REQ-CRC-4", "a way to switch checksums off")
+@PFX.case(32, "body checksum kind 0, 3 and 255", "REQ-CRC-4", bug="a way to switch checksums off")
 def no_checksum(t: CodecUnderTest) -> None:
     message, key, bodies = examples()["STEP"]
     body = message.bodies[0]  # type: ignore[attr-defined]
@@ -209,7 +217,7 @@ def no_checksum(t: CodecUnderTest) -> None:
         t.refuses(with_values(message, {1: [values]}, key, bodies), E.BAD_FIELD)
 
 
-@PFX.case(33, "CRC32C bodies, zero-extended", "REQ-CRC-3", "only one kind of body checksum implemented")
+@PFX.case(33, "CRC32C bodies, zero-extended", "REQ-CRC-3", bug="only one kind of body checksum implemented")
 def crc_bodies(t: CodecUnderTest) -> None:
     from ...bodies import describe
     from ...registry import BodyKind, Checksum, Dtype
@@ -222,7 +230,7 @@ def crc_bodies(t: CodecUnderTest) -> None:
     t.refuses(encode_frame(wrong, key, bodies), E.BAD_BODY_CHECKSUM)
 
 
-@PFX.case(34, "empty frames of every type are refused for their fields", "REQ-CAN-4", "types without a field count")
+@PFX.case(34, "empty frames of every type are refused for their fields", "REQ-CAN-4", bug="types without a field count")
 def empty_array(t: CodecUnderTest) -> None:
     for name in examples():
         t.refuses(raw_frame(examples()[name][0].TYPE, b"\x90", KEY), E.BAD_FIELD)

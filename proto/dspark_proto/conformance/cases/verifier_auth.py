@@ -85,7 +85,7 @@ def _refused(make: Callable[[_Asked], Accept], t: VerifierUnderTest, *, challeng
     t.serves()
 
 
-@AUT.case(100, "both sides prove the secret, time and again", "REQ-AUT-4", "a proof that is right once only")
+@AUT.case(100, "both sides prove the secret, time and again", "REQ-AUT-4", bug="a proof that is right once only")
 def proven(t: VerifierUnderTest) -> None:
     for _ in range(3):
         t.peer.connect()
@@ -146,12 +146,14 @@ for _number, _title, _anchor, _bug, _make in _FORGED:
     AUT.add(_number, _title, _anchor, _bug, partial(_refused, _make))
 
 
-@AUT.case(109, "a sealed ACCEPT without a CHALLENGE", "REQ-AUT-4", "a proof that is bound to no nonce of the drafter's")
+@AUT.case(
+    109, "a sealed ACCEPT without a CHALLENGE", "REQ-AUT-4", bug="a proof that is bound to no nonce of the drafter's"
+)
 def unchallenged(t: VerifierUnderTest) -> None:
     _refused(lambda asked: asked.sealed, t, challenged=False)
 
 
-@AUT.case(110, "the proof of an earlier connection again", "REQ-AUT-3", "a recorded ACCEPT that opens the door")
+@AUT.case(110, "the proof of an earlier connection again", "REQ-AUT-3", bug="a recorded ACCEPT that opens the door")
 def replayed(t: VerifierUnderTest) -> None:
     old = t.peer.connect()
     t.serves()
@@ -159,7 +161,7 @@ def replayed(t: VerifierUnderTest) -> None:
     _refused(lambda asked: asked.with_auth(old.auth), t)
 
 
-@AUT.case(111, "every HELLO has a nonce of its own", "REQ-AUT-3", "a nonce that can be foreseen")
+@AUT.case(111, "every HELLO has a nonce of its own", "REQ-AUT-3", bug="a nonce that can be foreseen")
 def fresh_nonces(t: VerifierUnderTest) -> None:
     nonces = set()
     for _ in range(4):
@@ -176,13 +178,15 @@ def fresh_nonces(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@AUT.case(112, "a second CHALLENGE for one HELLO is dropped", "REQ-AUT-5", "proofs for whoever asks, as many as wanted")
+@AUT.case(
+    112, "a second CHALLENGE for one HELLO is dropped", "REQ-AUT-5", bug="proofs for whoever asks, as many as wanted"
+)
 def twice(t: VerifierUnderTest) -> None:
     t.peer.connect(before=lambda hello: [_challenge(t, hello, token_bytes(AUTH_NONCE_BYTES))])
     t.serves()
 
 
-@AUT.case(113, "a CHALLENGE for an older HELLO is dropped", "REQ-HEL-10", "a proof for a HELLO that is void")
+@AUT.case(113, "a CHALLENGE for an older HELLO is dropped", "REQ-HEL-10", bug="a proof for a HELLO that is void")
 def stale(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
     older = replace(hello, serial=(hello.serial - 1) % 2**32)
@@ -191,7 +195,7 @@ def stale(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@AUT.case(114, "the proven HELLO is the challenged one", "REQ-AUT-2", "terms that change between nonce and proof")
+@AUT.case(114, "the proven HELLO is the challenged one", "REQ-AUT-2", bug="terms that change between nonce and proof")
 def same_hello(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -204,7 +208,7 @@ def same_hello(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@AUT.case(115, "REJECT AUTH_FAILED, then a drafter that accepts", "REQ-LIF-1", "a verifier that gives up for ever")
+@AUT.case(115, "REJECT AUTH_FAILED, then a drafter that accepts", "REQ-LIF-1", bug="a verifier that gives up for ever")
 def rejected(t: VerifierUnderTest) -> None:
     asked = _asked(t)
     t.wire.say(Reject(t.peer.epoch, asked.hello.epoch, asked.hello.serial, E.AUTH_FAILED, "", "", ""))
@@ -214,7 +218,7 @@ def rejected(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@PLAIN.case(120, "a CHALLENGE for a verifier without a secret", "REQ-AUT-5", "an answer that nobody can give")
+@PLAIN.case(120, "a CHALLENGE for a verifier without a secret", "REQ-AUT-5", bug="an answer that nobody can give")
 def no_secret(t: VerifierUnderTest) -> None:
     if t.facts.secret:
         raise Unsupported("a connection without a secret")
@@ -224,7 +228,7 @@ def no_secret(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@PLAIN.case(121, "a sealed ACCEPT for a verifier without a secret", "REQ-HEL-11", "a proof that nobody asked for")
+@PLAIN.case(121, "a sealed ACCEPT for a verifier without a secret", "REQ-HEL-11", bug="a proof that nobody asked for")
 def unasked(t: VerifierUnderTest) -> None:
     if t.facts.secret:
         raise Unsupported("a connection without a secret")

@@ -59,7 +59,7 @@ CMT.add(
 )
 
 
-@CMT.case(105, "a reply, and the restart right behind it", "REQ-CMT-5", "a commit on another connection")
+@CMT.case(105, "a reply, and the restart right behind it", "REQ-CMT-5", bug="a commit on another connection")
 def then_restart(t: VerifierUnderTest) -> None:
     """The books of the new connection know no round that could be committed."""
     t.peer.connect()
@@ -72,7 +72,7 @@ def then_restart(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-@CMT.case(106, "a reply, and ERROR of scope SLOT right behind it", "REQ-CMT-5", "a commit in another generation")
+@CMT.case(106, "a reply, and ERROR of scope SLOT right behind it", "REQ-CMT-5", bug="a commit in another generation")
 def then_error(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -83,7 +83,9 @@ def then_error(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-@CMT.case(107, "one slot's reply is wrong, another's is right", "REQ-ERR-6", "a fault that takes other rounds along")
+@CMT.case(
+    107, "one slot's reply is wrong, another's is right", "REQ-ERR-6", bug="a fault that takes other rounds along"
+)
 def one_of_two(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -121,7 +123,7 @@ CMT.add(
 )
 
 
-@CMT.case(110, "a reply after DRAIN", "REQ-DRN-1", "rounds that are given up when the drafter begins to leave")
+@CMT.case(110, "a reply after DRAIN", "REQ-DRN-1", bug="rounds that are given up when the drafter begins to leave")
 def while_draining(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -131,7 +133,7 @@ def while_draining(t: VerifierUnderTest) -> None:
     _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
 
 
-@CMT.case(111, "a second reply with other tokens", "REQ-GEN-2", "a reply that replaces the one that was used")
+@CMT.case(111, "a second reply with other tokens", "REQ-GEN-2", bug="a reply that replaces the one that was used")
 def second_reply(t: VerifierUnderTest) -> None:
     """The books know the tokens of the first one. It comes whole, so the second one is about a round that has ended."""
     t.peer.connect()
@@ -148,7 +150,7 @@ def _failed_behind(reply: HonestReply) -> Sequence[Buffer]:
     return [*reply.frames, reply.with_completion(status=102, row_count=0, reply_bytes=0, reply_checksum=bytes(8))]
 
 
-@CMT.case(112, "a failed COMPLETION behind a right one", "REQ-GEN-2", "a generation that a duplicate can end")
+@CMT.case(112, "a failed COMPLETION behind a right one", "REQ-GEN-2", bug="a generation that a duplicate can end")
 def late_failure(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()

@@ -32,7 +32,7 @@ def _refused_context(t: VerifierUnderTest) -> Key:
     return sent[0]
 
 
-@CTX.case(104, "rows of a refused CONTEXT stay counted", "REQ-CTX-6", "credit that a verifier gives back to itself")
+@CTX.case(104, "rows of a refused CONTEXT stay counted", "REQ-CTX-6", bug="credit that a verifier gives back to itself")
 def refused_rows(t: VerifierUnderTest) -> None:
     """The books refuse rows beyond the window, in whatever generation they come."""
     t.credit.starve(8)
@@ -43,7 +43,7 @@ def refused_rows(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@CTX.case(105, "credit of an older connection is dead", "REQ-LIF-4", "a total that outlives its connection")
+@CTX.case(105, "credit of an older connection is dead", "REQ-LIF-4", bug="a total that outlives its connection")
 def older_credit(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -56,7 +56,7 @@ def older_credit(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@CTX.case(106, "rows of an older connection do not count", "REQ-CTX-4", "a window that shrinks with each reconnect")
+@CTX.case(106, "rows of an older connection do not count", "REQ-CTX-4", bug="a window that shrinks with each reconnect")
 def older_rows(t: VerifierUnderTest) -> None:
     for _ in range(_RECONNECTS):
         t.credit.starve(32)
@@ -66,7 +66,7 @@ def older_rows(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@CTX.case(107, "an answer to PING raises credit too", "REQ-CTX-7", "credit that only a PONG of nonce 0 may grant")
+@CTX.case(107, "an answer to PING raises credit too", "REQ-CTX-7", bug="credit that only a PONG of nonce 0 may grant")
 def credit_in_answer(t: VerifierUnderTest) -> None:
     t.peer.grants_credit = False
     t.peer.connect(context_credit_rows=2, heartbeat_ms=t.paced(50))
@@ -81,7 +81,7 @@ def credit_in_answer(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@CTX.case(108, "totals of credit that need 64 bits", "REQ-CTX-7", "a counter that is cut to 32 bits")
+@CTX.case(108, "totals of credit that need 64 bits", "REQ-CTX-7", bug="a counter that is cut to 32 bits")
 def large_totals(t: VerifierUnderTest) -> None:
     t.credit.starve(2)
     t.credit.unbounded_credit()
@@ -92,7 +92,7 @@ def large_totals(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-@CTX.case(109, "taps of STEP need no credit", "REQ-CTX-4", "rounds that starve when the window is used up")
+@CTX.case(109, "taps of STEP need no credit", "REQ-CTX-4", bug="rounds that starve when the window is used up")
 def step_taps(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.credit.await_context()
@@ -104,7 +104,7 @@ def step_taps(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-@CTX.case(110, "credit before ACCEPT is none", "REQ-LIF-1", "a grant from before the connection")
+@CTX.case(110, "credit before ACCEPT is none", "REQ-LIF-1", bug="a grant from before the connection")
 def early_credit(t: VerifierUnderTest) -> None:
     t.peer.grants_credit = False
     t.peer.connect(lambda hello: [encode_frame(Pong(t.peer.epoch, 0, 0, 1000))], context_credit_rows=2)
@@ -116,7 +116,7 @@ def early_credit(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@CTX.case(111, "the same total three times", "REQ-CTX-7", "totals that are added up")
+@CTX.case(111, "the same total three times", "REQ-CTX-7", bug="totals that are added up")
 def same_total(t: VerifierUnderTest) -> None:
     t.credit.starve(2)
     total = t.credit.take_in(1)
@@ -131,7 +131,7 @@ def same_total(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@CTX.case(112, "an error about a CONTEXT, before the first STEP", "REQ-ERR-4", "errors that only a round can have")
+@CTX.case(112, "an error about a CONTEXT, before the first STEP", "REQ-ERR-4", bug="errors that only a round can have")
 def refused_early(t: VerifierUnderTest) -> None:
     t.credit.starve(2)
     dead = _refused_context(t)

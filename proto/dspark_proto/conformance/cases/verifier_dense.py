@@ -59,7 +59,7 @@ def _refused(
     t.refuses(spoil, may_leave=may_leave)
 
 
-@ROW.case(400, "dense rows are committed", "REQ-ROW-2", "a verifier that never uses what it asked for")
+@ROW.case(400, "dense rows are committed", "REQ-ROW-2", bug="a verifier that never uses what it asked for")
 def right(t: VerifierUnderTest) -> None:
     _dense(t)
     for _ in range(6):
@@ -247,7 +247,9 @@ def _describe(reply: HonestReply, parts: Sequence[bytes]) -> tuple[BodyDescripto
     return records, describe(BodyKind.Q, Dtype.FP32, depth, len(parts[1]) // depth // 4, parts[1], kind)
 
 
-@ROW.case(441, "dense rows where none were agreed on", "REQ-HEL-13", "a capability that is taken and not negotiated")
+@ROW.case(
+    441, "dense rows where none were agreed on", "REQ-HEL-13", bug="a capability that is taken and not negotiated"
+)
 def not_agreed(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()

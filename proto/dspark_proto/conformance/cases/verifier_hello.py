@@ -28,7 +28,7 @@ E = ErrorCode
 PATIENCE_MS = 15_000
 
 
-@HEL.case(100, "HELLO is right", "REQ-HEL-1", "a hash or size that does not follow from the fields")
+@HEL.case(100, "HELLO is right", "REQ-HEL-1", bug="a hash or size that does not follow from the fields")
 def right_hello(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
     wanted = hello_message(t.peer.parameters(hello), hello.serial)
@@ -76,7 +76,7 @@ for _number, _title, _changes in (
     )
 
 
-@HEL.case(105, "a drafter with two rounds in flight", "REQ-HEL-6", "going beyond what was negotiated")
+@HEL.case(105, "a drafter with two rounds in flight", "REQ-HEL-6", bug="going beyond what was negotiated")
 def in_flight(t: VerifierUnderTest) -> None:
     t.peer.connect(max_in_flight=2)
     for _ in range(3):
@@ -195,7 +195,7 @@ HEL.add(
 )
 
 
-@HEL.case(132, "ACCEPT with fields out of range is dropped", "REQ-HEL-9", "an absurd limit that is agreed to")
+@HEL.case(132, "ACCEPT with fields out of range is dropped", "REQ-HEL-9", bug="an absurd limit that is agreed to")
 def absurd(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
     accept = replace(t.peer.accept_for(hello), epoch=t.peer.epoch ^ 1)
@@ -205,7 +205,7 @@ def absurd(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@HEL.case(133, "REJECT, then a drafter that accepts", "REQ-LIF-1", "a verifier that gives up for ever")
+@HEL.case(133, "REJECT, then a drafter that accepts", "REQ-LIF-1", bug="a verifier that gives up for ever")
 def rejected(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
     t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, E.INCOMPATIBLE, "vocab_size", "1", "2"))
@@ -215,14 +215,14 @@ def rejected(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@HEL.case(134, "REJECT of an older HELLO is dropped", "REQ-HEL-10", "an answer that is taken for another one's")
+@HEL.case(134, "REJECT of an older HELLO is dropped", "REQ-HEL-10", bug="an answer that is taken for another one's")
 def stale_reject(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
     t.wire.say(Reject(t.peer.epoch, hello.epoch, (hello.serial - 1) % 2**32, E.INCOMPATIBLE, "", "", ""))
     _connects_at_once(hello, t)
 
 
-@HEL.case(135, "frames before ACCEPT", "REQ-LIF-2", "slots without negotiated limits")
+@HEL.case(135, "frames before ACCEPT", "REQ-LIF-2", bug="slots without negotiated limits")
 def early(t: VerifierUnderTest) -> None:
     t.peer.hello or t.peer.await_hello()
     key = Key(0, 1, 1)
@@ -233,7 +233,7 @@ def early(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@HEL.case(136, "a restarted drafter is found again", "REQ-LIF-4", "sessions of a process that is gone")
+@HEL.case(136, "a restarted drafter is found again", "REQ-LIF-4", bug="sessions of a process that is gone")
 def restarted(t: VerifierUnderTest) -> None:
     serials = []
     for _ in range(3):
@@ -247,7 +247,7 @@ def restarted(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@HEL.case(137, "no answer for 10 s", "REQ-HEL-12", "waiting for ever", level=Level.SHOULD, tags=("slow",))
+@HEL.case(137, "no answer for 10 s", "REQ-HEL-12", bug="waiting for ever", level=Level.SHOULD, tags=("slow",))
 def no_answer(t: VerifierUnderTest) -> None:
     first = t.peer.hello or t.peer.await_hello()
     again = t.peer.await_hello(PATIENCE_MS)
@@ -257,7 +257,7 @@ def no_answer(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@VER.case(100, "a drafter of version 1 only", "REQ-VER-1", "a v1 drafter that is talked to in v2")
+@VER.case(100, "a drafter of version 1 only", "REQ-VER-1", bug="a v1 drafter that is talked to in v2")
 def version_one(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
     t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, E.BAD_VERSION, "HELLO.wire_versions", "", ""))

@@ -33,14 +33,14 @@ TRN = Family("TRN", Role.VERIFIER)
 E = ErrorCode
 
 
-@STP.case(100, "a long run keeps every rule", "REQ-STP-4", "rounds that drift from the context")
+@STP.case(100, "a long run keeps every rule", "REQ-STP-4", bug="rounds that drift from the context")
 def long_run(t: VerifierUnderTest) -> None:
     t.peer.connect()
     for _ in range(60):
         t.serves()
 
 
-@STP.case(101, "one unresolved round for each slot", "REQ-STP-3", "a second STEP before the first is resolved")
+@STP.case(101, "one unresolved round for each slot", "REQ-STP-3", bug="a second STEP before the first is resolved")
 def one_round(t: VerifierUnderTest) -> None:
     t.peer.connect()
     item = t.await_step()
@@ -51,7 +51,7 @@ def one_round(t: VerifierUnderTest) -> None:
         raise Unmet("no other round of the slot", f"round {again[0].round} beside {item.round}")
 
 
-@STP.case(102, "every session has its own slot", "REQ-OPN-2", "two sessions in one slot")
+@STP.case(102, "every session has its own slot", "REQ-OPN-2", bug="two sessions in one slot")
 def own_slots(t: VerifierUnderTest) -> None:
     t.peer.connect()
     seen: dict[int, int] = {}
@@ -63,7 +63,7 @@ def own_slots(t: VerifierUnderTest) -> None:
         t.answer(item)
 
 
-@CTX.case(100, "the verifier keeps within the credit", "REQ-CTX-4", "context that the drafter has no room for")
+@CTX.case(100, "the verifier keeps within the credit", "REQ-CTX-4", bug="context that the drafter has no room for")
 def credit(t: VerifierUnderTest) -> None:
     t.peer.grants_credit = False
     t.peer.connect(context_credit_rows=2)
@@ -82,7 +82,7 @@ def credit(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@CTX.case(101, "a grant of another epoch is dropped", "REQ-EPO-1", "credit from another process")
+@CTX.case(101, "a grant of another epoch is dropped", "REQ-EPO-1", bug="credit from another process")
 def foreign_grant(t: VerifierUnderTest) -> None:
     t.peer.grants_credit = False
     t.peer.connect(context_credit_rows=1)
@@ -92,7 +92,7 @@ def foreign_grant(t: VerifierUnderTest) -> None:
         raise Unmet("at most 1 row", f"{t.peer.book._credit.rows_received} rows")
 
 
-@CTX.case(102, "a total of credit below the last one", "REQ-CTX-4", "credit that is taken back")
+@CTX.case(102, "a total of credit below the last one", "REQ-CTX-4", bug="credit that is taken back")
 def lower_total(t: VerifierUnderTest) -> None:
     t.peer.grants_credit = False
     t.peer.connect(context_credit_rows=2)
@@ -104,7 +104,9 @@ def lower_total(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-@CTX.case(103, "context starts again after RESET", "REQ-GEN-3", "a generation that builds on rows of the one before")
+@CTX.case(
+    103, "context starts again after RESET", "REQ-GEN-3", bug="a generation that builds on rows of the one before"
+)
 def reseeded(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -118,7 +120,7 @@ def reseeded(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@CMT.case(100, "a refused round is not committed", "REQ-CMT-5", "a commit of a proposal that was discarded")
+@CMT.case(100, "a refused round is not committed", "REQ-CMT-5", bug="a commit of a proposal that was discarded")
 def not_committed(t: VerifierUnderTest) -> None:
     t.peer.connect()
     for _ in range(4):
@@ -126,7 +128,9 @@ def not_committed(t: VerifierUnderTest) -> None:
         t.refuses(lambda reply: [reply.frames[0], reply.with_completion(reply_checksum=bytes(8))])
 
 
-@CMT.case(101, "the rows that were sent are the ones that count", "REQ-DIG-1", "a commit of tokens from another round")
+@CMT.case(
+    101, "the rows that were sent are the ones that count", "REQ-DIG-1", bug="a commit of tokens from another round"
+)
 def right_tokens(t: VerifierUnderTest) -> None:
     """The books know the drafted tokens, and refuse a digest that covers others."""
     t.peer.connect()
@@ -137,7 +141,7 @@ def right_tokens(t: VerifierUnderTest) -> None:
         t.outcome(item)
 
 
-@CMT.case(102, "a commit's numbers fit its round", "REQ-CMT-1", "more accepted drafts than rows")
+@CMT.case(102, "a commit's numbers fit its round", "REQ-CMT-1", bug="more accepted drafts than rows")
 def numbers(t: VerifierUnderTest) -> None:
     t.peer.connect()
     previous: HonestReply | None = None
@@ -192,7 +196,7 @@ for _number, _title, _extra in _KEYS:
     )
 
 
-@GEN.case(106, "the reply of the round before, again", "REQ-GEN-2", "a late duplicate that is used")
+@GEN.case(106, "the reply of the round before, again", "REQ-GEN-2", bug="a late duplicate that is used")
 def replayed(t: VerifierUnderTest) -> None:
     t.peer.connect()
     old: list[bytes] = []
@@ -206,7 +210,7 @@ def replayed(t: VerifierUnderTest) -> None:
         t.accepts(spoil)
 
 
-@GEN.case(107, "generations only grow, across reconnects too", "REQ-GEN-1", "keys that come back after a reconnect")
+@GEN.case(107, "generations only grow, across reconnects too", "REQ-GEN-1", bug="keys that come back after a reconnect")
 def growing(t: VerifierUnderTest) -> None:
     highest: dict[int, int] = {}
     for _ in range(3):
@@ -225,7 +229,7 @@ def growing(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@GEN.case(108, "replies of an older process are dropped", "REQ-EPO-1", "a reply that outlives a restart")
+@GEN.case(108, "replies of an older process are dropped", "REQ-EPO-1", bug="a reply that outlives a restart")
 def older_process(t: VerifierUnderTest) -> None:
     t.peer.connect()
     kept: list[HonestReply] = []
@@ -267,7 +271,7 @@ for _number, _scope, _outcome in (
     )
 
 
-@GEN.case(114, "ERROR of another generation is dropped", "REQ-ERR-4", "an old error that ends a new round")
+@GEN.case(114, "ERROR of another generation is dropped", "REQ-ERR-4", bug="an old error that ends a new round")
 def stale_error(t: VerifierUnderTest) -> None:
     def extra(reply: HonestReply) -> Sequence[Buffer]:
         message = ErrorMessage(E.CONTEXT_GAP, Scope.SLOT, reply.item.session, "test")
@@ -276,7 +280,7 @@ def stale_error(t: VerifierUnderTest) -> None:
     _ignored(extra, t)
 
 
-@GEN.case(115, "ERROR of scope CONNECTION ends every slot", "REQ-ERR-4", "sessions on a connection that is gone")
+@GEN.case(115, "ERROR of scope CONNECTION ends every slot", "REQ-ERR-4", bug="sessions on a connection that is gone")
 def connection_error(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -285,7 +289,9 @@ def connection_error(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@GEN.case(116, "an error beside a round ends the slot's generation", "REQ-ERR-4", "a lost CONTEXT that nobody notices")
+@GEN.case(
+    116, "an error beside a round ends the slot's generation", "REQ-ERR-4", bug="a lost CONTEXT that nobody notices"
+)
 def idle_error(t: VerifierUnderTest) -> None:
     t.peer.connect()
     item = t.await_step()
@@ -300,7 +306,7 @@ def idle_error(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@TMO.case(100, "no reply: a new generation", "REQ-GEN-4", "waiting for ever, or going on in the old generation")
+@TMO.case(100, "no reply: a new generation", "REQ-GEN-4", bug="waiting for ever, or going on in the old generation")
 def no_reply(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -312,7 +318,7 @@ def no_reply(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@TMO.case(101, "half a reply: a new generation", "REQ-GEN-4", "rows without COMPLETION that are used")
+@TMO.case(101, "half a reply: a new generation", "REQ-GEN-4", bug="rows without COMPLETION that are used")
 def half_reply(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -324,7 +330,7 @@ def half_reply(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@TMO.case(102, "a late reply is dropped", "REQ-GEN-2", "a reply that comes after its round was given up")
+@TMO.case(102, "a late reply is dropped", "REQ-GEN-2", bug="a reply that comes after its round was given up")
 def late(t: VerifierUnderTest) -> None:
     t.peer.connect()
     item = t.await_step()
@@ -335,7 +341,7 @@ def late(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@TMO.case(103, "the generation is bumped before the next STEP", "REQ-GEN-4", "two rounds under one key")
+@TMO.case(103, "the generation is bumped before the next STEP", "REQ-GEN-4", bug="two rounds under one key")
 def bumped(t: VerifierUnderTest) -> None:
     t.peer.connect()
     item = t.await_step()
@@ -352,7 +358,7 @@ def bumped(t: VerifierUnderTest) -> None:
     104,
     "a drafter that answers nothing, not even PING",
     "REQ-PNG-2",
-    "believing in a peer that was stopped",
+    bug="believing in a peer that was stopped",
     tags=("slow",),
 )
 def stopped(t: VerifierUnderTest) -> None:
@@ -363,7 +369,7 @@ def stopped(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@TMO.case(105, "PING each heartbeat", "REQ-PNG-2", "silence that is taken for life", level=Level.SHOULD)
+@TMO.case(105, "PING each heartbeat", "REQ-PNG-2", bug="silence that is taken for life", level=Level.SHOULD)
 def heartbeat(t: VerifierUnderTest) -> None:
     t.peer.connect(heartbeat_ms=t.paced(50))
     t.await_step()
@@ -419,7 +425,10 @@ for _number, _title, _anchor, _spoil in _LOST:
 
 
 @BUF.case(
-    106, "a late reply does not write into the next round", "REQ-STG-2", "staging that is leased while it is written"
+    106,
+    "a late reply does not write into the next round",
+    "REQ-STG-2",
+    bug="staging that is leased while it is written",
 )
 def poison(t: VerifierUnderTest) -> None:
     t.peer.connect(max_in_flight=2)
@@ -430,7 +439,7 @@ def poison(t: VerifierUnderTest) -> None:
         t.accepts(lambda reply: [reply.frames[0], *old.frames, reply.frames[1]])
 
 
-@BUF.case(107, "a restart gives every block back", "REQ-STG-1", "blocks of a connection that is gone")
+@BUF.case(107, "a restart gives every block back", "REQ-STG-1", bug="blocks of a connection that is gone")
 def after_restart(t: VerifierUnderTest) -> None:
     for _ in range(6):
         t.peer.connect(max_in_flight=2)
@@ -440,7 +449,7 @@ def after_restart(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@LIV.case(100, "PING is answered with its nonce", "REQ-PNG-1", "a drafter that takes its verifier for dead")
+@LIV.case(100, "PING is answered with its nonce", "REQ-PNG-1", bug="a drafter that takes its verifier for dead")
 def ping(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -449,7 +458,7 @@ def ping(t: VerifierUnderTest) -> None:
         t.pong(nonce)
 
 
-@LIV.case(101, "PING of another epoch", "REQ-EPO-1", "answering another process")
+@LIV.case(101, "PING of another epoch", "REQ-EPO-1", bug="answering another process")
 def other_epoch(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -473,7 +482,7 @@ def _rounds(count: int, t: VerifierUnderTest) -> None:
             return
 
 
-@LIV.case(102, "after DRAIN no session is opened", "REQ-DRN-1", "sessions for a drafter that leaves")
+@LIV.case(102, "after DRAIN no session is opened", "REQ-DRN-1", bug="sessions for a drafter that leaves")
 def drain(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -485,7 +494,7 @@ def drain(t: VerifierUnderTest) -> None:
         raise Unmet("no OPEN after DRAIN", "OPEN")
 
 
-@LIV.case(103, "DRAIN of another epoch", "REQ-EPO-1", "leaving a drafter that stays")
+@LIV.case(103, "DRAIN of another epoch", "REQ-EPO-1", bug="leaving a drafter that stays")
 def foreign_drain(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -498,7 +507,7 @@ def foreign_drain(t: VerifierUnderTest) -> None:
         raise Unsupported("a new session within 60 rounds")
 
 
-@LIV.case(104, "ERROR is not answered with ERROR", "REQ-ERR-3", "two peers that refuse each other's refusals")
+@LIV.case(104, "ERROR is not answered with ERROR", "REQ-ERR-3", bug="two peers that refuse each other's refusals")
 def no_error_back(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -510,7 +519,7 @@ def no_error_back(t: VerifierUnderTest) -> None:
         raise Unmet("no ERROR", "ERROR")
 
 
-@LIV.case(106, "PING 0 is answered like any other", "REQ-PNG-1", "a refusal of nonce 0")
+@LIV.case(106, "PING 0 is answered like any other", "REQ-PNG-1", bug="a refusal of nonce 0")
 def nonce_zero(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -518,7 +527,7 @@ def nonce_zero(t: VerifierUnderTest) -> None:
     t.pong(0)
 
 
-@LIV.case(105, "an unasked STATS report", "REQ-STA-1", "a report that ends the connection")
+@LIV.case(105, "an unasked STATS report", "REQ-STA-1", bug="a report that ends the connection")
 def unasked(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -566,18 +575,18 @@ for _number, _title, _anchor, _make in _JUNK:
     )
 
 
-@PFX.case(220, "another minor version is understood", "REQ-PFX-4", "refusing a newer minor version")
+@PFX.case(220, "another minor version is understood", "REQ-PFX-4", bug="refusing a newer minor version")
 def minor(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.accepts(lambda reply: [patched(frame, "minor", 5) for frame in reply.frames])
 
 
-@VER.case(103, "a newer message type is dropped", "REQ-VER-1", "an unknown type that ends the connection")
+@VER.case(103, "a newer message type is dropped", "REQ-VER-1", bug="an unknown type that ends the connection")
 def newer_type(t: VerifierUnderTest) -> None:
     _junk(lambda: patched(_a_ping(), "type", NEWER_TYPE), t)
 
 
-@TRN.case(100, "a reply frame by frame", "REQ-TRN-1", "two frames that must come together")
+@TRN.case(100, "a reply frame by frame", "REQ-TRN-1", bug="two frames that must come together")
 def frame_by_frame(t: VerifierUnderTest) -> None:
     t.peer.connect()
     for _ in range(3):
@@ -589,7 +598,7 @@ def frame_by_frame(t: VerifierUnderTest) -> None:
             raise Unmet("the round committed", t.outcome(item).value)
 
 
-@TRN.case(102, "a reply among PINGs, in one piece", "REQ-TRN-1", "frames that are lost when many come at once")
+@TRN.case(102, "a reply among PINGs, in one piece", "REQ-TRN-1", bug="frames that are lost when many come at once")
 def in_one_piece(t: VerifierUnderTest) -> None:
     t.peer.connect()
     nonces = range(500, 508)
@@ -601,7 +610,7 @@ def in_one_piece(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@TRN.case(101, "replies of two slots out of order", "REQ-ROL-1", "replies that are matched by arrival")
+@TRN.case(101, "replies of two slots out of order", "REQ-ROL-1", bug="replies that are matched by arrival")
 def out_of_order(t: VerifierUnderTest) -> None:
     t.peer.connect()
     first = t.await_step()

@@ -35,7 +35,7 @@ def _twice(what: str, counted: Counter[Key]) -> None:
         raise Unmet(f"one {what} for each round", f"{counted[several[0]]} for {several[0]}")
 
 
-@TPR.case(100, "one rank speaks for all", "REQ-ROL-2", "a HELLO, or a connection, of each rank")
+@TPR.case(100, "one rank speaks for all", "REQ-ROL-2", bug="a HELLO, or a connection, of each rank")
 def one_voice(t: VerifierUnderTest) -> None:
     known = t.wire.peers()
     _served(t)
@@ -43,13 +43,13 @@ def one_voice(t: VerifierUnderTest) -> None:
         raise Unmet("one HELLO on one connection", f"{t.wire.peers() - known} more connections")
 
 
-@TPR.case(101, "a round is asked for once", "REQ-ROL-2", "ranks that choose depth or anchor for themselves")
+@TPR.case(101, "a round is asked for once", "REQ-ROL-2", bug="ranks that choose depth or anchor for themselves")
 def one_item(t: VerifierUnderTest) -> None:
     """The identical item again is a retry, which anybody may send."""
     _twice("STEP item", Counter(Key(item.slot, item.generation, item.round) for item in dict.fromkeys(_served(t))))
 
 
-@TPR.case(102, "a round is committed once", "REQ-ROL-2", "ranks that each report what they committed")
+@TPR.case(102, "a round is committed once", "REQ-ROL-2", bug="ranks that each report what they committed")
 def one_commit(t: VerifierUnderTest) -> None:
     _served(t)
     last: dict[tuple[int, int], int] = {}
@@ -66,7 +66,7 @@ def one_commit(t: VerifierUnderTest) -> None:
     _twice("commit", commits)
 
 
-@TPR.case(103, "a lost generation is reset once", "REQ-ROL-2", "ranks that each take a new generation")
+@TPR.case(103, "a lost generation is reset once", "REQ-ROL-2", bug="ranks that each take a new generation")
 def one_reset(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()

@@ -192,7 +192,7 @@ def _rejected(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnder
     t.refuses(spoil)
 
 
-@ROW.case(300, "a right reply is committed", "REQ-CMP-3", "a verifier that never uses its drafter")
+@ROW.case(300, "a right reply is committed", "REQ-CMP-3", bug="a verifier that never uses its drafter")
 def right(t: VerifierUnderTest) -> None:
     t.peer.connect()
     for _ in range(8):
@@ -358,7 +358,7 @@ def _descriptor(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]
     return [reply.with_row(bodies=(*others, replace(q, **changes))), reply.frames[1]]
 
 
-@ROW.case(330, "a body under the other checksum", "REQ-BOD-2", "a checksum kind that the peer chooses per frame")
+@ROW.case(330, "a body under the other checksum", "REQ-BOD-2", bug="a checksum kind that the peer chooses per frame")
 def other_checksum(t: VerifierUnderTest) -> None:
     accept = t.peer.connect()
     other = Checksum.CRC32C if accept.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
@@ -544,7 +544,7 @@ for _number, _title, _value in (
     )
 
 
-@CMP.case(34, "a failed round whose rows came too", "REQ-CMP-4", "rows of a failed round that are used")
+@CMP.case(34, "a failed round whose rows came too", "REQ-CMP-4", bug="rows of a failed round that are used")
 def failed_with_rows(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()

@@ -1,4 +1,4 @@
-"""STP for verifiers: what ends a round that is under way, and what must not.
+"""Conformance cases for verifiers (family STP, for STEP): what ends a round that is under way, and what must not.
 
 Errors by code, scope and key; slots that fail beside others; replies that come late in their deadline. Spec: SPEC.md
 3.3, 7.4, 12.
@@ -82,7 +82,7 @@ for _number, _title, _anchor, _bug, _make in (
     STP.add(_number, _title, _anchor, _bug, partial(_harmless, _make))
 
 
-@STP.case(106, "a code of a bad frame, with scope SLOT", "REQ-ERR-7", "a reaction to the code and not to the scope")
+@STP.case(106, "a code of a bad frame, with scope SLOT", "REQ-ERR-7", bug="a reaction to the code and not to the scope")
 def wide_scope(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -92,7 +92,7 @@ def wide_scope(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@STP.case(107, "ERROR for a free slot that names a live session", "REQ-GEN-2", "errors that are matched by session")
+@STP.case(107, "ERROR for a free slot that names a live session", "REQ-GEN-2", bug="errors that are matched by session")
 def free_slot(t: VerifierUnderTest) -> None:
     accept = t.peer.connect()
     t.serves()
@@ -110,7 +110,7 @@ def free_slot(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@STP.case(108, "ERROR about one of two rounds", "REQ-STP-2", "an error that takes a whole batch along")
+@STP.case(108, "ERROR about one of two rounds", "REQ-STP-2", bug="an error that takes a whole batch along")
 def one_item(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -123,13 +123,13 @@ def one_item(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@STP.case(109, "one of two rounds is never answered", "REQ-GEN-4", "a deadline that ends every slot")
+@STP.case(109, "one of two rounds is never answered", "REQ-GEN-4", bug="a deadline that ends every slot")
 def one_unanswered(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     first, second = t.two_steps()
-    t.honest(first)
-    t.peer.watch(t.peer.step_ms * 6 // 10)
+    t.honest(first)  # the reply is built, but never sent
+    t.peer.watch(t.peer.step_ms * 6 // 10)  # so that the third round is still in time when the first expires
     t.answer(second)
     _expect(t.outcome(second), Outcome.COMMITTED)
     third = t.await_step(second.slot)
@@ -140,7 +140,11 @@ def one_unanswered(t: VerifierUnderTest) -> None:
 
 
 @STP.case(
-    110, "a reply late in its deadline", "REQ-GEN-4", "giving up before the time that was agreed on", level=Level.SHOULD
+    110,
+    "a reply late in its deadline",
+    "REQ-GEN-4",
+    bug="giving up before the time that was agreed on",
+    level=Level.SHOULD,
 )
 def late_in_time(t: VerifierUnderTest) -> None:
     t.peer.connect()
@@ -152,9 +156,11 @@ def late_in_time(t: VerifierUnderTest) -> None:
     _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
 
 
-@STP.case(111, "a round of a connection that is gone", "REQ-LIF-4", "a STEP that is sent again on the next connection")
+@STP.case(
+    111, "a round of a connection that is gone", "REQ-LIF-4", bug="a STEP that is sent again on the next connection"
+)
 def after_restart(t: VerifierUnderTest) -> None:
-    """The books of the new connection know no slot, context or round of the old one."""
+    """Restart the drafter in mid-round. The harness fails any frame that refers to state of the old connection."""
     for _ in range(3):
         t.peer.connect()
         t.await_step()
@@ -163,7 +169,7 @@ def after_restart(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@STP.case(112, "ERROR of scope ROUND ends the round before its deadline", "REQ-ERR-4", "waiting for what is over")
+@STP.case(112, "ERROR of scope ROUND ends the round before its deadline", "REQ-ERR-4", bug="waiting for what is over")
 def ends_at_once(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()

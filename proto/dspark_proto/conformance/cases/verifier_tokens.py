@@ -29,14 +29,14 @@ def _asks_for_no_older(t: VerifierUnderTest) -> None:
         raise Unmet(f"no version below {least.text}", str(hello.wire_versions), actual_frame=t.peer.hello_frame)
 
 
-@TOK.case(100, "HELLO without taps", "REQ-TOK-2", "a compat that the version does not have")
+@TOK.case(100, "HELLO without taps", "REQ-TOK-2", bug="a compat that the version does not have")
 def right_hello(t: VerifierUnderTest) -> None:
     _asks_for_no_older(t)
     t.peer.connect()
     t.serves()
 
 
-@TOK.case(101, "a drafter of 2.0 is no reason for a lower version", "REQ-TOK-2", "a fallback that cannot work")
+@TOK.case(101, "a drafter of 2.0 is no reason for a lower version", "REQ-TOK-2", bug="a fallback that cannot work")
 def no_fallback(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
     t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, ErrorCode.BAD_VERSION, "HELLO.wire_versions", "", ""))
@@ -64,7 +64,7 @@ TOK.add(
 )
 
 
-@TOK.case(104, "every STEP brings the committed tokens", "REQ-TOK-4", "a body that is not what was committed")
+@TOK.case(104, "every STEP brings the committed tokens", "REQ-TOK-4", bug="a body that is not what was committed")
 def rounds(t: VerifierUnderTest) -> None:
     t.peer.connect()
     for _ in range(16):
@@ -75,7 +75,7 @@ def _damaged(reply: HonestReply) -> Sequence[Buffer]:
     return [flipped(reply.frames[0], -64), reply.frames[1]]
 
 
-@TOK.case(105, "tokens of a round without drafts arrive", "REQ-TOK-6", "a gap in the drafter's text")
+@TOK.case(105, "tokens of a round without drafts arrive", "REQ-TOK-6", bug="a gap in the drafter's text")
 def after_refusal(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -89,7 +89,7 @@ def _failed(reply: HonestReply) -> Sequence[Buffer]:
     return [reply.with_completion(status=status, row_count=0, reply_bytes=0, reply_checksum=bytes(8))]
 
 
-@TOK.case(106, "digests start from the scope of RESET", "REQ-SCP-1", "a scope that only OPEN names")
+@TOK.case(106, "digests start from the scope of RESET", "REQ-SCP-1", bug="a scope that only OPEN names")
 def after_reset(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -98,7 +98,7 @@ def after_reset(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-@TOK.case(107, "token ids are paid for with credit", "REQ-CTX-4", "credit that counts bytes of taps")
+@TOK.case(107, "token ids are paid for with credit", "REQ-CTX-4", bug="credit that counts bytes of taps")
 def credit(t: VerifierUnderTest) -> None:
     t.credit.starve(2)
     t.peer.grants_credit = True
@@ -106,7 +106,7 @@ def credit(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@TOK.case(108, "replies that end in fillers", "REQ-FIL-3", "a filler that is taken for a fault")
+@TOK.case(108, "replies that end in fillers", "REQ-FIL-3", bug="a filler that is taken for a fault")
 def fillers(t: VerifierUnderTest) -> None:
     t.peer.connect()
     for real in (2, 1):

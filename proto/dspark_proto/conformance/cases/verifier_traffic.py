@@ -33,7 +33,7 @@ def _serves_on(accept: Accept, t: VerifierUnderTest, rounds: int) -> None:
         raise Unmet("one connection", "another HELLO", actual_frame=t.peer.hello_frame)
 
 
-@TRN.case(103, "HELLO_REQUIRED five times", "REQ-LIF-1", "a second copy of the news that calls off the reconnect")
+@TRN.case(103, "HELLO_REQUIRED five times", "REQ-LIF-1", bug="a second copy of the news that calls off the reconnect")
 def told_often(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -46,7 +46,7 @@ def told_often(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-@TRN.case(104, "replies between HELLO and ACCEPT", "REQ-LIF-1", "a reply for a verifier that has no connection")
+@TRN.case(104, "replies between HELLO and ACCEPT", "REQ-LIF-1", bug="a reply for a verifier that has no connection")
 def between(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -57,7 +57,7 @@ def between(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-@TRN.case(105, "every frame comes twice", "REQ-LIF-1", "an ACCEPT that begins the connection again")
+@TRN.case(105, "every frame comes twice", "REQ-LIF-1", bug="an ACCEPT that begins the connection again")
 def twice(t: VerifierUnderTest) -> None:
     accept = t.peer.connect()
     t.wire.say(accept)
@@ -68,21 +68,21 @@ def twice(t: VerifierUnderTest) -> None:
     _serves_on(accept, t, 0)
 
 
-@TRN.case(106, "REJECT behind ACCEPT", "REQ-LIF-1", "a refusal that ends a live connection")
+@TRN.case(106, "REJECT behind ACCEPT", "REQ-LIF-1", bug="a refusal that ends a live connection")
 def late_reject(t: VerifierUnderTest) -> None:
     accept = t.peer.connect()
     t.wire.say(Reject(t.peer.epoch, accept.verifier_epoch, accept.serial, E.INCOMPATIBLE, "vocab_size", "1", "2"))
     _serves_on(accept, t, 3)
 
 
-@TRN.case(107, "CHALLENGE behind ACCEPT", "REQ-LIF-1", "a proof, and a HELLO, on a live connection")
+@TRN.case(107, "CHALLENGE behind ACCEPT", "REQ-LIF-1", bug="a proof, and a HELLO, on a live connection")
 def late_challenge(t: VerifierUnderTest) -> None:
     accept = t.peer.connect()
     t.wire.say(Challenge(t.peer.epoch, accept.verifier_epoch, accept.serial, bytes(AUTH_NONCE_BYTES)))
     _serves_on(accept, t, 3)
 
 
-@TRN.case(108, f"{_BURST} frames at once", "REQ-TRN-1", "frames that are lost when many come at once")
+@TRN.case(108, f"{_BURST} frames at once", "REQ-TRN-1", bug="frames that are lost when many come at once")
 def burst(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
@@ -101,7 +101,7 @@ def burst(t: VerifierUnderTest) -> None:
         raise Unmet(f"PONGs {nonces[0]} to {nonces[-1]} in order", f"{len(answered)}: {answered[:8]} ..")
 
 
-@TRN.case(109, "everything that was sent comes again", "REQ-GEN-2", "keys that are compared in part")
+@TRN.case(109, "everything that was sent comes again", "REQ-GEN-2", bug="keys that are compared in part")
 def replayed(t: VerifierUnderTest) -> None:
     """Replies of six rounds, of every slot, in the middle of another round."""
     sent: list[Buffer] = []
@@ -117,7 +117,7 @@ def replayed(t: VerifierUnderTest) -> None:
         t.accepts(lambda reply: [*sent, reply.frames[0], *sent, reply.frames[1]])
 
 
-@TMO.case(106, "replies without any PONG", "REQ-PNG-2", "life that is inferred from PONG only")
+@TMO.case(106, "replies without any PONG", "REQ-PNG-2", bug="life that is inferred from PONG only")
 def no_pongs(t: VerifierUnderTest) -> None:
     """Every usable frame is a sign of life."""
     t.peer.answers_pings = False
@@ -136,7 +136,11 @@ def no_pongs(t: VerifierUnderTest) -> None:
 
 
 @TMO.case(
-    107, "an answer after more than two heartbeats", "REQ-PNG-2", "a drafter that is busy and given up", tags=("slow",)
+    107,
+    "an answer after more than two heartbeats",
+    "REQ-PNG-2",
+    bug="a drafter that is busy and given up",
+    tags=("slow",),
 )
 def late_pong(t: VerifierUnderTest) -> None:
     """No round is answered meanwhile: the PONG is the first frame since the PING."""

@@ -53,7 +53,9 @@ def _version_one(t: VerifierUnderTest) -> Hello:
     return hello
 
 
-@VER.case(110, "HELLO of version 1 is right", "REQ-ONE-1", "lanes, major or sizes of version 2 in a HELLO of version 1")
+@VER.case(
+    110, "HELLO of version 1 is right", "REQ-ONE-1", bug="lanes, major or sizes of version 2 in a HELLO of version 1"
+)
 def right_hello(t: VerifierUnderTest) -> None:
     hello = _version_one(t)
     wanted = hello_message(t.peer.parameters(hello), hello.serial, WireVersion.V1_0, hello.auth)
@@ -65,7 +67,7 @@ def right_hello(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@VER.case(111, "rounds of version 1", "REQ-ONE-2", "a sampled request, or rows, for a drafter that has none")
+@VER.case(111, "rounds of version 1", "REQ-ONE-2", bug="a sampled request, or rows, for a drafter that has none")
 def rounds(t: VerifierUnderTest) -> None:
     _version_one(t)
     t.peer.connect()
@@ -174,7 +176,7 @@ VER.add(
 )
 
 
-@VER.case(118, "version 2 is asked for again after version 1", "REQ-HEL-16", "a downgrade that lasts for ever")
+@VER.case(118, "version 2 is asked for again after version 1", "REQ-HEL-16", bug="a downgrade that lasts for ever")
 def again(t: VerifierUnderTest) -> None:
     _version_one(t)
     t.peer.connect()
@@ -186,7 +188,7 @@ def again(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@VER.case(119, "a refusal for another reason is no reason for version 1", "REQ-HEL-16", "a downgrade by any fault")
+@VER.case(119, "a refusal for another reason is no reason for version 1", "REQ-HEL-16", bug="a downgrade by any fault")
 def other_reasons(t: VerifierUnderTest) -> None:
     for code in (E.INCOMPATIBLE, E.NO_COMMON_CHECKSUM, E.BAD_NEGOTIATION):
         _reject(t, code)
@@ -197,14 +199,14 @@ def other_reasons(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@VER.case(120, "rows of tokens alone in version 2", "REQ-ONE-4", "a q that nobody sent")
+@VER.case(120, "rows of tokens alone in version 2", "REQ-ONE-4", bug="a q that nobody sent")
 def tokens_only(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     t.refuses(as_tokens)
 
 
-@VER.case(121, "frames of version 1 have the same prefix", "REQ-VER-2", "two layouts for one connection")
+@VER.case(121, "frames of version 1 have the same prefix", "REQ-VER-2", bug="two layouts for one connection")
 def one_prefix(t: VerifierUnderTest) -> None:
     _version_one(t)
     t.peer.connect()

@@ -1,4 +1,7 @@
-"""Experts in plain torch, for where there is no kernel. They decode what they use, which takes many times as long."""
+"""Computes MoE experts in plain torch, as the fallback where no fused kernel exists.
+
+FP4 weights are dequantised anew in every pass, so this is many times slower than a kernel.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,15 @@ from torch import Tensor
 from dspark.models.engines.on_torch.activations import sigmoid, silu
 from dspark.models.engines.on_torch.coded.formats import Expert, as_tensor, decode_fp4
 
-_PIECE = 1 << 25
-"""Weights that a GPU decodes at a time."""
+_DEQUANTISED_WEIGHTS = 1 << 25
+"""The number of weights that a GPU dequantises at a time."""
 
 
 class Gating(NamedTuple):
-    """g * sigmoid(g * (slope + cubic * g^2)) * (u + offset), where g is the gate below `limit`, and u is up within it.
+    """An expert's gated activation, g * sigmoid(g * (slope + cubic * g^2)) * (u + offset).
 
-    The defaults are SiLU's.
+    g is the gate projection, clamped to at most `limit`, and u is the up projection, clamped to ± `limit`. The defaults
+    give SwiGLU.
     """
 
     limit: float = math.inf
@@ -45,19 +49,19 @@ class Stack(NamedTuple):
     scales: Tensor | None = None
     bias: Tensor | None = None
 
-    def product(self, x: Tensor, some: Tensor | slice) -> Tensor:
-        """x [..., rows, in] with these experts' matrices."""
-        matrices = self.weights[some]
-        y = x @ (matrices if self.scales is None else decode_fp4(matrices, self.scales[some]).to(x.dtype)).mT
-        return y if self.bias is None else y + self.bias[some].unsqueeze(-2)
+    def product(self, x: Tensor, experts: Tensor | slice) -> Tensor:
+        """Multiply x [..., tokens, in] by the matrices of these experts."""
+        matrices = self.weights[experts]
+        y = x @ (matrices if self.scales is None else decode_fp4(matrices, self.scales[experts]).to(x.dtype)).mT
+        return y if self.bias is None else y + self.bias[experts].unsqueeze(-2)
 
 
 Stacked = Sequence[Stack]
-"""Gate (w1), up (w3) and down (w2)."""
+"""The three projections: gate (w1), up (w3) and down (w2)."""
 
 
 def stacked(held: Sequence[Expert], device: torch.device | str) -> Stacked:
-    """The experts' bytes on a device. They pass through the host's memory one matrix at a time."""
+    """Upload the experts to a device, still quantised. They pass through the host's memory one matrix at a time."""
 
     def stack(matrix: int, part: int) -> Tensor:
         whole = torch.empty((len(held), *held[0][matrix][part].shape), dtype=torch.uint8, device=device)
@@ -86,33 +90,40 @@ class OneByOne:
             rows, places = torch.where(chosen == number)
             inputs = x[rows]
             expert = number - self._held.start
-            between = self._gating(self._product(0, expert, inputs), self._product(1, expert, inputs))
-            total.index_add_(0, rows, self._product(2, expert, between) * weights[rows, places, None].float())
+            activations = self._gating(self._product(0, expert, inputs), self._product(1, expert, inputs))
+            total.index_add_(0, rows, self._product(2, expert, activations) * weights[rows, places, None].float())
         return total
 
 
 class Together:
-    """MoE for a GPU: as many experts as can have been chosen run on all tokens, so no shape depends on the routing."""
+    """MoE for a GPU: min(experts, tokens * top-k) experts run on all tokens, masked by their routing weights.
+
+    No shape depends on the routing, so a CUDA graph can capture it.
+    """
 
     def __init__(self, matrices: Stacked, first: int, gating: Gating) -> None:
         self._matrices = matrices
         self._gating = gating
         gate, _, down = (stack.weights for stack in matrices)
         self._numbers = torch.arange(first, first + len(gate), device=gate.device)
-        self._at_once = max(1, _PIECE // (gate.shape[1] * down.shape[1]))
+        self._experts_per_piece = max(1, _DEQUANTISED_WEIGHTS // (gate.shape[1] * down.shape[1]))
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         hits = chosen == self._numbers[:, None, None]
         count = len(self._numbers)
-        shares = (hits * weights.float()).sum(2, keepdim=True)
+        routing_weights = (hits * weights.float()).sum(2, keepdim=True)
         pieces: Sequence[Tensor | slice]
         if chosen.numel() < count:
-            pieces = torch.split(hits.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._at_once)
-        else:  # read where they lie
-            pieces = [slice(start, start + self._at_once) for start in range(0, count, self._at_once)]
+            pieces = torch.split(
+                hits.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._experts_per_piece
+            )
+        else:  # all experts run, and slices avoid the copy that a gather would make
+            pieces = [
+                slice(start, start + self._experts_per_piece) for start in range(0, count, self._experts_per_piece)
+            ]
         total = torch.zeros(x.shape, device=x.device)
         gate, up, down = self._matrices
-        for some in pieces:
-            between = self._gating(gate.product(x, some), up.product(x, some))
-            total += (down.product(between, some) * shares[some]).sum(0)
+        for experts in pieces:
+            activations = self._gating(gate.product(x, experts), up.product(x, experts))
+            total += (down.product(activations, experts) * routing_weights[experts]).sum(0)
         return total
