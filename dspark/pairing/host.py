@@ -7,6 +7,7 @@ Invariants:
 - The host listens and announces itself only while it has a paired guest or an invitation.
 - A guest's key is stored only after that guest has connected over the encrypted link.
 - A revoked guest loses its link within a second, even if another process has revoked it.
+- No stream is open to a service for which the guest lacks the permission, after the same delay.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ import zmq
 
 from dspark import system
 from dspark.errors import UserError
-from dspark.pairing import codes, discovery, invitation
+from dspark.pairing import codes, discovery, invitation, permissions
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.link import Link, Service
 from dspark.pairing.sockets import CallbackSocket, LoopThread, create_link_socket
 from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
 from dspark.process import logs
 from dspark_proto.join.fields import JoinError, Part
-from dspark_proto.join.messages import Bye, Hello, Status
+from dspark_proto.join.messages import Bye, Hello, Status, decode
 from dspark_proto.join.pairing import Code, Invitation, Party
-from dspark_proto.join.session import ByeError, farewell, is_hello
+from dspark_proto.join.session import NUMBER_BYTES, ByeError, farewell, is_hello
 from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
@@ -56,12 +57,16 @@ class GuestState:
     address: str | None = None
     """The IP address from which it is connected, or None while it is disconnected."""
     services: tuple[str, ...] = ()
-    """The services that it offers on its current link."""
+    """The services that it offers on its current link, and is permitted to."""
     status: Status = field(default_factory=Status)
     round_trip_ms: float | None = None
     disconnect_reason: str | None = None
     last_services: tuple[str, ...] = ()
-    """The services that it offered on its latest link, which may have been before this process started."""
+    """The `services` of its latest link, which may have been before this process started."""
+    allowed: tuple[str, ...] = ()
+    """The services for which it has the permission of this machine's owner. Drafting needs none."""
+    denied_services: tuple[str, ...] = ()
+    """The services that it offers on its current link without that permission."""
 
 
 class Host:
@@ -109,9 +114,9 @@ class Host:
         """Send `task` to all connected guests, and to each one that connects later."""
         self._loop.call_soon(self._server.set_task, task)
 
-    def exclude_from_drafting(self, key: bytes, reason: str) -> None:
-        """Exclude a guest from drafting. In place of each later task, it gets an empty one that gives `reason`."""
-        self._loop.call_soon(self._server.exclusion_reasons.update, {key: reason})
+    def exclude_from_drafting(self, key: bytes, reason: str | None) -> None:
+        """Exclude a guest from drafting, by sending it an empty task that gives `reason`. None ends the exclusion."""
+        self._loop.call_soon(self._server.exclude_from_drafting, key, reason)
 
     def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]
@@ -125,7 +130,7 @@ class Host:
     def open(self, key: bytes, service: str) -> socket.socket:
         """Open a stream to a guest's service, without a port that other processes could reach.
 
-        The stream ends at once if the guest is disconnected.
+        The stream ends at once if the guest is disconnected, or lacks the permission for that service.
         """
         caller_end, link_end = socket.socketpair()
         self._loop.call_soon(self._server.attach, key, link_end, service)
@@ -158,7 +163,7 @@ class _LinkServer:
         self.snapshot: tuple[GuestState, ...] = ()
         """An immutable copy of the guests' states, which other threads read without a lock."""
         self.task: Task | None = None
-        self.exclusion_reasons: dict[bytes, str] = {}
+        self._exclusion_reasons: dict[bytes, str | None] = {}
         self._store = store
         self._address = address
         self._services = services
@@ -278,8 +283,35 @@ class _LinkServer:
         for key, pairing in self._pairings.items():
             round_trip_ms = self._links[key].round_trip_ms if key in self._links else None
             state = self._states.get(key) or GuestState(pairing.name, key)
-            self._states[key] = replace(state, round_trip_ms=round_trip_ms, last_services=pairing.offers)
+            self._states[key] = replace(
+                state, round_trip_ms=round_trip_ms, last_services=pairing.offers, allowed=pairing.allowed
+            )
+            self._apply_permissions(key)
         self._publish_snapshot()
+
+    def _apply_permissions(self, key: bytes) -> None:
+        """Divide what a guest offers into permitted and denied services, and end the streams of the latter."""
+        pairing = self._pairings[key]
+        state = self._states[key]
+        link = self._links.get(key)
+        hello = link.session.peer if link else None
+        offered = hello.services if hello else pairing.offers
+        permitted = tuple(service for service in offered if permissions.is_permitted(service, pairing.allowed))
+        if link is None:
+            self._states[key] = replace(state, last_services=permitted)
+            return
+
+        denied = tuple(service for service in offered if service not in permitted)
+        self._states[key] = replace(state, services=permitted, last_services=permitted, denied_services=denied)
+        for service in set(denied) - set(state.denied_services):
+            link.abort_streams(service)
+            verb = permissions.VERBS[service]
+            remedy = f"To agree, run: dspark pairings --allow-{verb} {state.name}"
+            extra = logs.event("guest_denied", guest=state.name, cause=verb)
+            logger.warning("%s offers to %s, and could then change answers. %s", state.name, verb, remedy, extra=extra)
+        if permitted != pairing.offers:
+            with suppress(UserError):  # at worst, the next start does not wait for this guest as a lender
+                self._store.update(pairing.model_copy(update={"offers": permitted}))
 
     def _publish_snapshot(self) -> None:
         previous = self.snapshot
@@ -316,11 +348,9 @@ class _LinkServer:
         """Start a link on a new connection. This completes a pending pairing, and replaces the guest's earlier link."""
         if self._pending_guest is not None and key == self._pending_guest.key:
             try:
-                pairing = self._store.add("guest", key, self._pending_guest.name)
-                logger.info("paired with %s", pairing.name)
-                self._sync_pairings(self._store.pairings("guest"))
-            except UserError as error:
-                logger.error("%s", error)
+                self._complete_pairing(self._pending_guest, hello)
+            except (UserError, JoinError) as error:
+                logger.error("cannot pair with %s: %s", self._pending_guest.name, error)
             self._pending_guest = None
         if key not in self._pairings:
             self._router.send(routing_id, farewell(Bye(reason="revoked")))
@@ -336,14 +366,25 @@ class _LinkServer:
         link.ended.add_done_callback(lambda ended: self._on_link_ended(key, link, ended.result()))
         link.receive(hello.buffer)
 
+    def _complete_pairing(self, guest: Party, hello_frame: zmq.Frame) -> None:
+        """Store a guest that has redeemed the code, with the permissions for what its first HELLO offers."""
+        hello = decode(hello_frame.buffer[NUMBER_BYTES:])
+        assert isinstance(hello, Hello)
+        pairing = self._store.add("guest", guest.key, guest.name)
+        allowed = permissions.VERBS.keys() & hello.services
+        self._store.set_allowed(pairing, allowed)
+        logger.info("paired with %s", pairing.name)
+        for verb in permissions.to_verbs(allowed):
+            remedy = f"To forbid that, run: dspark pairings --deny-{verb} {pairing.name}"
+            logger.info("%s may %s, and can then change answers. %s", pairing.name, verb, remedy)
+        self._sync_pairings(self._store.pairings("guest"))
+
     def _on_message(self, key: bytes, ip: str, message: Part) -> None:
         name = self._states[key].name
         if isinstance(message, Hello):
-            self._states[key] = GuestState(name, key, ip, message.services, last_services=message.services)
-            if self._pairings[key].offers != message.services:
-                with suppress(UserError):  # at worst, the next start does not wait for this guest as a lender
-                    self._store.update(self._pairings[key].model_copy(update={"offers": message.services}))
+            self._states[key] = GuestState(name, key, ip, allowed=self._pairings[key].allowed)
             logger.info("%s has joined from %s", name, ip, extra=logs.event("guest_joined", guest=name))
+            self._apply_permissions(key)
             self._send_task(key)
         elif isinstance(message, Status):
             self._states[key] = replace(self._states[key], status=message)
@@ -359,7 +400,9 @@ class _LinkServer:
             return  # the pairing has been revoked
 
         reason = _explain_disconnect(error)
-        self._states[key] = GuestState(state.name, key, disconnect_reason=reason, last_services=state.last_services)
+        self._states[key] = GuestState(
+            state.name, key, disconnect_reason=reason, last_services=state.last_services, allowed=state.allowed
+        )
         # The log groups repeated lines by their cause. `reason` would not do, because it may quote the guest.
         cause = error.reason if isinstance(error, ByeError) else "fault"
         extra = logs.event("guest_left", guest=state.name, cause=cause)
@@ -367,7 +410,7 @@ class _LinkServer:
         self._publish_snapshot()
 
     def attach(self, key: bytes, local: socket.socket, service: str) -> None:
-        if key in self._links:
+        if key in self._states and service in self._states[key].services:
             self._links[key].attach(local, service)
         else:
             local.close()
@@ -377,11 +420,16 @@ class _LinkServer:
         for key in self._links:
             self._send_task(key)
 
+    def exclude_from_drafting(self, key: bytes, reason: str | None) -> None:
+        self._exclusion_reasons[key] = reason
+        if key in self._links:
+            self._send_task(key)
+
     def _send_task(self, key: bytes) -> None:
         task = self.task
         if task is None:
             return
-        if reason := self.exclusion_reasons.get(key):
+        if reason := self._exclusion_reasons.get(key):
             task = Task(number=0, target=task.target, reason=reason).numbered()
         self._links[key].session.tell(task)
 
@@ -392,7 +440,7 @@ class _LinkServer:
             with ExitStack() as cleanup:
                 cleanup.enter_context(connection)
                 if key in self._links and admits(connection):
-                    self._links[key].attach(connection, service)
+                    self.attach(key, connection, service)
                     cleanup.pop_all()
 
         listener.listen()

@@ -82,7 +82,13 @@ class Link:
         if stream is None:
             local.close()
         else:
-            self._pipes[stream] = _Pipe(self.session, stream, local, self._pipes)
+            self._pipes[stream] = _Pipe(self.session, stream, service, local, self._pipes)
+
+    def abort_streams(self, service: str) -> None:
+        """Abort all streams of one service."""
+        for pipe in list(self._pipes.values()):
+            if pipe.service == service:
+                pipe.close(abort=True)
 
     def end(self, reason: JoinError, bye: Bye | None = None) -> None:
         """Send `bye` if given, and abort all streams. A second call does nothing."""
@@ -123,7 +129,9 @@ class Link:
                 except OSError:
                     self.session.close(message.stream)
                 else:
-                    self._pipes[message.stream] = _Pipe(self.session, message.stream, local, self._pipes)
+                    self._pipes[message.stream] = _Pipe(
+                        self.session, message.stream, message.service, local, self._pipes
+                    )
             case Part():
                 self._on_message(message)
 
@@ -141,7 +149,10 @@ class _Pipe(asyncio.BufferedProtocol):
     while the socket keeps up. When it is finished, it removes itself from `pipes`.
     """
 
-    def __init__(self, session: Session, stream: int, local: socket.socket, pipes: dict[int, _Pipe]) -> None:
+    def __init__(
+        self, session: Session, stream: int, service: str, local: socket.socket, pipes: dict[int, _Pipe]
+    ) -> None:
+        self.service = service
         self._session = session
         self._stream = stream
         self._pipes = pipes

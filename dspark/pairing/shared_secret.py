@@ -16,6 +16,7 @@ from zmq.utils import z85
 
 from dspark.errors import UserError
 from dspark.pairing.store import Pairing, Role, Store
+from dspark_proto.join.messages import MEMORY
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.security import read_secret
 
@@ -42,7 +43,9 @@ class SecretStore(Store):
         self._pairings: list[Pairing] = []
         for peer_name in peer_names:
             public_key, _ = self._derive_keys(peer_name)
-            self._pairings.append(Pairing(role=peer_role, name=peer_name, key=public_key.hex(), since=date.today()))
+            self._pairings.append(
+                Pairing(role=peer_role, name=peer_name, key=public_key.hex(), since=date.today(), allowed=(MEMORY,))
+            )
 
     @cached_property
     def keys(self) -> tuple[bytes, bytes]:

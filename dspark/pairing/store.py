@@ -4,10 +4,12 @@ The folder holds:
 
 - `key`, the secret key;
 - `ROLE-FINGERPRINT.json` for each pairing, which is written once;
-- `ROLE-FINGERPRINT.note` for the fields of a pairing that change later.
+- `ROLE-FINGERPRINT.note` for the fields of a pairing that a running process changes;
+- `guest-FINGERPRINT.permissions` for what the user allows a guest.
 
 Processes need no lock. To revoke a pairing is to delete its file, which a running process notices by polling. Updates
-go to the note, because rewriting the pairing's own file could undo a concurrent revocation.
+go to the note, because rewriting the pairing's own file could undo a concurrent revocation. For the same
+reason the permissions are not in the note.
 """
 
 from __future__ import annotations
@@ -20,24 +22,26 @@ import os
 import re
 import secrets
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import date
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from dspark import system
 from dspark.errors import UserError
 from dspark_proto.join.fields import Name
+from dspark_proto.join.messages import MEMORY
 
 logger = logging.getLogger(__name__)
 
 FOLDER_VARIABLE = "DSPARK_PAIRINGS"
 _NOTE_SUFFIX = ".note"
 _NOTE_FIELDS = {"typed", "reached", "offers"}
+_PERMISSIONS = TypeAdapter(tuple[Name, ...])
 Role = Literal["host", "guest"]
 
 
@@ -56,7 +60,9 @@ class Pairing(BaseModel):
     reached: str | None = None
     """The address at which a host answered last."""
     offers: tuple[Name, ...] = ()
-    """The services that a guest offered on its latest link."""
+    """The services that a guest offered on its latest link, and was permitted to."""
+    allowed: Annotated[tuple[Name, ...], Field(exclude=True)] = ()
+    """The services for which a guest has the permission that `dspark.pairing.permissions` describes."""
 
     @property
     def public_key(self) -> bytes:
@@ -97,6 +103,19 @@ def _apply_note(pairing: Pairing, file: Path) -> Pairing:
         note = Pairing.model_validate_json(file.read_bytes())
         return pairing.model_copy(update=note.model_dump(include=_NOTE_FIELDS))
     return pairing
+
+
+def _read_permissions(pairing: Pairing, file: Path) -> tuple[str, ...]:
+    """Return the services that `file` allows. A damaged file allows none.
+
+    A pairing from a release without permissions has no such file. If its guest was lending, it may continue to.
+    """
+    try:
+        return _PERMISSIONS.validate_json(file.read_bytes())
+    except FileNotFoundError:
+        return (MEMORY,) if MEMORY in pairing.offers else ()
+    except ValidationError:
+        return ()
 
 
 class Store:
@@ -150,14 +169,24 @@ class Store:
         pairing = Pairing(role=role, name=unique_name, key=key.hex(), since=date.today())
         with self._access_folder():
             self._note_file(pairing).unlink(missing_ok=True)
+            self._permissions_file(pairing).unlink(missing_ok=True)
             self._write(self._pairing_file(pairing), pairing.model_dump_json(indent=2, exclude=_NOTE_FIELDS).encode())
         return pairing
 
     def update(self, pairing: Pairing) -> None:
         """Save the fields of `pairing` that can change, unless it has been revoked."""
         with self._access_folder():
-            if self.has(pairing):
-                self._write(self._note_file(pairing), pairing.model_dump_json(indent=2).encode())
+            if not self.has(pairing):
+                return
+            permissions_file = self._permissions_file(pairing)
+            if pairing.role == "guest" and not permissions_file.exists():  # so far, they follow from the note
+                self._write(permissions_file, _PERMISSIONS.dump_json(pairing.allowed), overwrite=False)
+            self._write(self._note_file(pairing), pairing.model_dump_json(indent=2).encode())
+
+    def set_allowed(self, pairing: Pairing, services: Iterable[str]) -> None:
+        """Replace the permissions of a guest."""
+        with self._access_folder():
+            self._write(self._permissions_file(pairing), _PERMISSIONS.dump_json(tuple(sorted(services))))
 
     def has(self, pairing: Pairing) -> bool:
         return not _is_missing(self._pairing_file(pairing))
@@ -166,12 +195,16 @@ class Store:
         with self._access_folder():
             self._pairing_file(pairing).unlink(missing_ok=True)
             self._note_file(pairing).unlink(missing_ok=True)
+            self._permissions_file(pairing).unlink(missing_ok=True)
 
     def _pairing_file(self, pairing: Pairing) -> Path:
         return self.folder / f"{pairing.role}-{fingerprint(pairing.public_key)}.json"
 
     def _note_file(self, pairing: Pairing) -> Path:
         return self._pairing_file(pairing).with_suffix(_NOTE_SUFFIX)
+
+    def _permissions_file(self, pairing: Pairing) -> Path:
+        return self._pairing_file(pairing).with_suffix(".permissions")
 
     def _read(self, file: Path) -> Pairing | None:
         """Return the pairing in `file`, or None if the file is gone or damaged. Damage is logged once."""
@@ -183,7 +216,9 @@ class Store:
             pairing = Pairing.model_validate_json(content)
             # A copy under another file name is invalid, because it would survive the revocation.
             if self._pairing_file(pairing) == file:
-                return _apply_note(pairing, self._note_file(pairing))
+                pairing = _apply_note(pairing, self._note_file(pairing))
+                allowed = _read_permissions(pairing, self._permissions_file(pairing))
+                return pairing.model_copy(update={"allowed": allowed})
         if file not in self._damaged_files:
             self._damaged_files.add(file)
             logger.warning("%s is not a valid pairing: delete it, and pair that machine again", file)

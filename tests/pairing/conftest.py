@@ -8,7 +8,9 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
+from typer.testing import CliRunner
 
+from dspark.app import cli
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected, Guest
 from dspark.pairing.host import Host
@@ -100,3 +102,8 @@ class Machines:
 def machines(tmp_path):
     with ExitStack() as stack:
         yield Machines(tmp_path, stack)
+
+
+def run_pairings(store, *arguments):
+    """Run `dspark pairings` on a store's folder."""
+    return CliRunner().invoke(cli.app, ["pairings", *arguments], env={"DSPARK_PAIRINGS": str(store.folder)})

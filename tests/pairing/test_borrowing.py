@@ -37,6 +37,7 @@ def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
         host, drafter = machines.paired(guest_services=unasked)
         assert described(host) == machine
         drafter.guest.close()
+        machines.first.set_allowed(machines.first.pairings()[0], [MEMORY])
         lender = machines.join(services=services)
         until(lambda: MEMORY in host.guests[0].services)
         lender.guest.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -99,36 +98,34 @@ def pairings(
         str | None,
         typer.Option(metavar="NAME", help="End the pairing with this machine. A running link to it ends at once."),
     ] = None,
+    allow_lend: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Let this machine hold layers (`join --lend`). It can then change answers."),
+    ] = None,
+    deny_lend: Annotated[str | None, typer.Option(metavar="NAME", help="Withdraw that permission at once.")] = None,
+    allow_compute: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Let this machine be a rank (`join --compute`). It can then change answers."),
+    ] = None,
+    deny_compute: Annotated[str | None, typer.Option(metavar="NAME", help="Withdraw that permission at once.")] = None,
     as_json: Json = False,
 ) -> None:
-    """List the machines that this one is paired with, or revoke a pairing."""
-    from dspark.pairing.store import Store, fingerprint
+    """List the machines that this one is paired with, change what they may do, or revoke a pairing."""
+    from dspark.app.joining import pairing_list
+    from dspark.pairing.store import Store
+    from dspark_proto.join.messages import COMPUTE, MEMORY
 
     store = Store()
-    if revoke is not None:
-        _revoke_by_name(store, revoke)
-        typer.echo(f"the pairing with {revoke} is revoked", err=as_json)
-    rows = [
-        {"name": peer.name, "role": peer.role, "since": str(peer.since), "key": fingerprint(peer.public_key)}
-        for peer in store.pairings()
+    changes = [
+        (allow_lend, MEMORY, True),
+        (deny_lend, MEMORY, False),
+        (allow_compute, COMPUTE, True),
+        (deny_compute, COMPUTE, False),
     ]
-    if as_json:
-        typer.echo(json.dumps(rows, indent=2))
-    elif rows:
-        width = max(len(row["name"]) for row in rows)
-        for row in rows:
-            role = "joins this machine" if row["role"] == "guest" else "is joined by this machine"
-            typer.echo(f"{row['name']:<{width}}  {role}, since {row['since']} (key {row['key']})")
-    else:
-        typer.echo("no machine is paired: `dspark serve --invite` invites one")
-
-
-def _revoke_by_name(store: Store, name: str) -> None:
-    """Revoke every pairing with the machine `name`, which may be both a host and a guest of this one."""
+    for name, service, is_allowed in changes:
+        if name is not None:
+            pairing_list.set_permission(store, name, service, is_allowed=is_allowed)
+    if revoke is not None:
+        typer.echo(pairing_list.revoke(store, revoke), err=as_json)
     stored = store.pairings()
-    matches = [pairing for pairing in stored if pairing.name == name]
-    if not matches:
-        known_names = ", ".join(pairing.name for pairing in stored) or "none"
-        raise UserError(f"--revoke {name}: no paired machine has this name (paired: {known_names})")
-    for pairing in matches:
-        store.revoke(pairing)
+    typer.echo(pairing_list.format_json(stored) if as_json else pairing_list.format_table(stored))

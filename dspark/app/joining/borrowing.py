@@ -102,7 +102,8 @@ def _wait_for_lenders(host: Host, joining: Joining, shortage: str) -> Iterator[l
         elif not guests and time.monotonic() >= arrival_deadline_s:
             return
         lenders = [guest for guest in guests if MEMORY in guest.services]
-        for name in {guest.name for guest in guests if guest.address and guest not in lenders} - reported_names:
+        others = [guest for guest in guests if guest.address and MEMORY not in guest.services + guest.denied_services]
+        for name in {guest.name for guest in others} - reported_names:
             say(f"{name} has joined, but lends nothing: run `dspark join --lend` there")
             reported_names.add(name)
         keys = [lender.key for lender in lenders]

@@ -88,4 +88,5 @@ def invitation_lines(host: Host) -> list[str]:
     return [
         f"On the other machine, run:  dspark join {code}",
         f"  The code is good once, for ten minutes. If that finds no machine, run: dspark join {arguments}",
+        "  Whoever has the code can read requests, and can change answers by adding --lend or --compute.",
     ]

@@ -74,14 +74,14 @@ def describe_files(target: Path, needs: RequiredTensors, digest_whole_files: boo
         def is_needed(tensor: str) -> bool:
             return needs.of_target(tensor) or needs.of_drafter(tensor)
 
-        return _describe_model(target, is_needed, digest_whole_files, is_outline=needs.is_head), {}
+        return describe_model(target, is_needed, digest_whole_files, is_outline=needs.is_head), {}
 
-    target_files = _describe_model(target, needs.of_target, digest_whole_files, is_outline=True)
-    drafter_files = _describe_model(needs.drafter_path, needs.of_drafter, digest_whole_files, is_outline=needs.is_head)
+    target_files = describe_model(target, needs.of_target, digest_whole_files, is_outline=True)
+    drafter_files = describe_model(needs.drafter_path, needs.of_drafter, digest_whole_files, is_outline=needs.is_head)
     return target_files, drafter_files
 
 
-def _describe_model(path: Path, is_needed: TensorFilter, digest_whole_files: bool, *, is_outline: bool) -> Sources:
+def describe_model(path: Path, is_needed: TensorFilter, digest_whole_files: bool, *, is_outline: bool) -> Sources:
     """Return the files of the GGUF or the model folder at `path`.
 
     `is_outline` says that the worker opens the model as an outline (a model stub). It then reads a folder's identity

@@ -44,7 +44,7 @@ MIN_BACKOFF_S = 1.0
 MAX_BACKOFF_S = 300.0
 _DRAFTER_PREFIXES = {AS_GIVEN: "", AS_HEAD: mtp.PREFIX}
 """The prefix of the worker's `--drafter` argument for each form of task that this release supports."""
-_OFFLINE_ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
+OFFLINE_ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
 """The variables that keep the worker off the hub, so that nothing in the host's files can trigger a download."""
 
 
@@ -151,7 +151,7 @@ class DraftTaskRunner:
             restart=False,
             log=self._print_worker_line,
             scheme=QUICKEST_SCHEME,
-            environment=_OFFLINE_ENVIRONMENT | {TO_PARENT: "1"},
+            environment=OFFLINE_ENVIRONMENT | {TO_PARENT: "1"},
         )
         try:
             worker.start()
@@ -181,8 +181,8 @@ class DraftTaskRunner:
 
     def _build_worker_arguments(self, folder: Path) -> list[str]:
         task = self.task
-        target = _model_path(folder / "target", task.target_files)
-        drafter = _model_path(folder / "drafter", task.drafter_files) if task.drafter_files else target
+        target = model_path(folder / "target", task.target_files)
+        drafter = model_path(folder / "drafter", task.drafter_files) if task.drafter_files else target
         options = replace(
             self._options,
             target=str(target),
@@ -212,7 +212,7 @@ class DraftTaskRunner:
         return arguments
 
 
-def _model_path(folder: Path, files: tuple[File, ...]) -> Path:
+def model_path(folder: Path, files: tuple[File, ...]) -> Path:
     """Return the path by which a worker opens a model: its first GGUF file, or else its folder.
 
     The path is absolute, so that it cannot be mistaken for a repository on the hub.

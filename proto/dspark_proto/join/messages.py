@@ -25,6 +25,8 @@ WINDOW_BYTES: Final = 1 << 22
 """The bytes that a stream's sender may have in flight. At a round trip of 100 ms that allows 40 MB/s."""
 MEMORY = "memory"
 """The service of a guest that lends: the RPC server of llama.cpp."""
+COMPUTE = "compute"
+"""The service of a guest that can be a tensor-parallel rank of the target."""
 
 StreamId = Annotated[int, Field(ge=1, lt=2**32)]
 Share = Annotated[bytes, Field(min_length=33, max_length=33)]

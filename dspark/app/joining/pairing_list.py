@@ -1,0 +1,68 @@
+"""Lists and changes the stored pairings for `dspark pairings`. A running server or guest notices within a second."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from dspark.errors import UserError
+from dspark.pairing import permissions
+from dspark.pairing.store import Pairing, Store, fingerprint
+
+
+def set_permission(store: Store, name: str, service: str, *, is_allowed: bool) -> None:
+    """Grant or withdraw the permission of the guest `name` for a service. Raises UserError."""
+    option = f"--{'allow' if is_allowed else 'deny'}-{permissions.VERBS[service]}"
+    guests = [pairing for pairing in _find(store, name, option) if pairing.role == "guest"]
+    if not guests:
+        raise UserError(f"{option} {name}: this machine joins {name}, whose owner decides that: run the command there")
+    for guest in guests:
+        allowed = set(guest.allowed)
+        store.set_allowed(guest, allowed | {service} if is_allowed else allowed - {service})
+
+
+def revoke(store: Store, name: str) -> str:
+    """Revoke the pairings with the machine `name`, and return the message for the user. Raises UserError."""
+    for pairing in _find(store, name, "--revoke"):
+        store.revoke(pairing)
+    return f"the pairing with {name} is revoked"
+
+
+def _find(store: Store, name: str, option: str) -> list[Pairing]:
+    """Return the pairings with the machine `name`, which may be both a host and a guest of this one."""
+    stored = store.pairings()
+    matches = [pairing for pairing in stored if pairing.name == name]
+    if not matches:
+        known_names = ", ".join(pairing.name for pairing in stored) or "none"
+        raise UserError(f"{option} {name}: no paired machine has this name (paired: {known_names})")
+    return matches
+
+
+def format_json(pairings: Sequence[Pairing]) -> str:
+    rows = [
+        {
+            "name": pairing.name,
+            "role": pairing.role,
+            "since": str(pairing.since),
+            "key": fingerprint(pairing.public_key),
+            "allowed": permissions.to_verbs(pairing.allowed),
+        }
+        for pairing in pairings
+    ]
+    return json.dumps(rows, indent=2)
+
+
+def format_table(pairings: Sequence[Pairing]) -> str:
+    if not pairings:
+        return "no machine is paired: `dspark serve --invite` invites one"
+    width = max(len(pairing.name) for pairing in pairings)
+    return "\n".join(f"{pairing.name:<{width}}  {_describe(pairing)}" for pairing in pairings)
+
+
+def _describe(pairing: Pairing) -> str:
+    if pairing.role == "guest":
+        verbs = ["draft", *permissions.to_verbs(pairing.allowed)]
+        role = f"joins this machine, may {' and '.join(verbs)}"
+    else:
+        role = "is joined by this machine"
+    return f"{role}, since {pairing.since} (key {fingerprint(pairing.public_key)})"

@@ -1,0 +1,73 @@
+"""A guest lends or computes only with the permission of the host's owner."""
+
+import pytest
+
+from dspark.pairing.guest import Connected
+from dspark_proto.join.messages import COMPUTE, DRAFTS, MEMORY
+from dspark_proto.join.task import Task
+from tests.pairing.conftest import echo, run_pairings, says_back, until
+
+ALL_SERVICES = {DRAFTS: echo, MEMORY: echo, COMPUTE: echo}
+
+
+def test_the_code_grants_what_the_guest_offers_with_it(machines):
+    host, _ = machines.paired(guest_services={DRAFTS: echo, COMPUTE: echo})
+    assert host.guests[0].services == (DRAFTS, COMPUTE)
+    assert "may draft and compute," in run_pairings(machines.first).output
+
+
+@pytest.mark.parametrize(("service", "verb"), [(MEMORY, "lend"), (COMPUTE, "compute")])
+def test_a_later_offer_is_used_only_while_the_owner_allows_it(machines, caplog, service, verb):
+    host, drafter = machines.paired(guest_services={DRAFTS: echo})
+    drafter.guest.close()
+    machines.join(services=ALL_SERVICES)
+    until(lambda: host.guests[0].denied_services)
+    (guest,) = host.guests
+    assert guest.services == guest.last_services == (DRAFTS,)
+    assert f"dspark pairings --allow-{verb} {guest.name}" in caplog.text
+    with host.open(guest.key, service) as stream:
+        assert not says_back(stream)
+
+    run_pairings(machines.first, f"--allow-{verb}", guest.name)
+    until(lambda: host.guests[0].services == (DRAFTS, service))
+    with host.open(guest.key, service) as stream, host.open(guest.key, DRAFTS) as drafts:
+        assert says_back(stream)
+        run_pairings(machines.first, f"--deny-{verb}", guest.name)
+        until(lambda: not says_back(stream))
+        assert says_back(drafts)
+
+
+@pytest.mark.parametrize("was_lending", [False, True])
+def test_a_pairing_from_before_permissions_keeps_what_it_did_and_gains_nothing(machines, was_lending):
+    offers = (DRAFTS, MEMORY) if was_lending else (DRAFTS,)
+    host, joiner = machines.paired(guest_services=dict.fromkeys(offers, echo))
+    joiner.guest.close()
+    host.close()
+    next(machines.first.folder.glob("*.permissions")).unlink()
+    host = machines.host()
+    for services in ({DRAFTS: echo}, ALL_SERVICES):
+        joiner.guest.close()
+        joiner = machines.join(services=services)
+        joiner.next(Connected)
+    until(lambda: host.guests[0].denied_services)
+    assert host.guests[0].services == offers
+    assert machines.first.pairings()[0].allowed == offers[1:]
+
+
+def test_damaged_permissions_allow_nothing(machines):
+    host, _ = machines.paired(guest_services=ALL_SERVICES)
+    next(machines.first.folder.glob("*.permissions")).write_text('["memory"')
+    until(lambda: host.guests[0].services == (DRAFTS,))
+
+
+def test_a_permission_is_given_on_the_host(machines):
+    machines.second.add("host", b"1" * 32, "desktop")
+    assert "run the command there" in str(run_pairings(machines.second, "--allow-lend", "desktop").exception)
+
+
+def test_an_exclusion_from_drafting_begins_and_ends_at_once(machines):
+    host, joiner = machines.paired()
+    host.set_task(Task(number=5, target="model"))
+    host.exclude_from_drafting(host.guests[0].key, "it is a rank")
+    host.exclude_from_drafting(host.guests[0].key, None)
+    assert [joiner.next(Task).reason for _ in range(3)] == ["", "it is a rank", ""]
