@@ -15,7 +15,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 16
+INTERFACE = 17
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
@@ -103,8 +103,8 @@ class KeyValues(ctypes.Structure):
 
 class RankGroup(ctypes.Structure):
     _fields_ = [
-        *((name, _POINTER) for name in ("gather", "context", "bounds")),
-        *((name, _LONG) for name in ("rank", "size", "split_embedding")),
+        *((name, _POINTER) for name in ("gather", "post", "context", "bounds", "routing_digest")),
+        *((name, _LONG) for name in ("rank", "size", "split_embedding", "code_bytes")),
     ]
 
 

@@ -1,9 +1,13 @@
-"""A TCP connection between rank 0 and another rank. Each frame names its kind, its step and its length."""
+"""A TCP or TLS connection between rank 0 and another rank. Each frame names its kind, its step and its length."""
 
 from __future__ import annotations
 
+import selectors
 import socket
+import ssl
 import struct
+import time
+from collections import deque
 from contextlib import suppress
 from typing import TypeVar
 
@@ -14,6 +18,10 @@ Message = TypeVar("Message")
 _HEADER = struct.Struct("<4sQQ")
 MESSAGE = b"dsrm"
 ARRAY = b"dsra"
+WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+"""The errors by which a non-blocking socket asks to be called again."""
+_BUSY_POLL_S = 0.0005
+"""The time for which a rank polls before it sleeps. Most waits within a pass are shorter, and waking up is slow."""
 
 
 class OutOfStepError(OSError):
@@ -21,16 +29,38 @@ class OutOfStepError(OSError):
 
 
 class Connection:
-    """A connection to the rank `peer`. Sending and receiving raise OSError if they fail."""
+    """A connection to the rank `peer`. Sending and receiving raise OSError if they fail.
+
+    It uses its socket's own timeout until `make_duplex` is called. Only one thread at a time may use it, as TLS needs.
+    """
 
     def __init__(self, connected: socket.socket, peer: int = 0) -> None:
         self.socket = connected
         self.peer = peer
+        self.timeout_s = 0.0
+        """The longest time that a duplex connection waits without any progress."""
         self._header = memoryview(bytearray(_HEADER.size))
+        self._unsent: deque[bytes | memoryview] = deque()
+        self._selector: selectors.BaseSelector | None = None
+        self._events = selectors.EVENT_READ
+        self._busy_poll_s = _BUSY_POLL_S if isinstance(connected, socket.socket) else 0  # not in virtual time
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def make_duplex(self, selector: selectors.BaseSelector, timeout_s: float) -> None:
+        """Keep sending while receiving from now on. The connection waits with `selector`, and will close it."""
+        self.socket.setblocking(False)
+        selector.register(self.socket, self._events)
+        self._selector = selector
+        self.timeout_s = timeout_s
+
+    def close(self) -> None:
+        if self._selector is not None:
+            self._selector.close()
+        self.socket.close()
 
     def send(self, message: object, step: int = 0) -> None:
         self._write(MESSAGE, step, memoryview(msgspec.msgpack.encode(message)))
+        self.flush()
 
     def receive(self, decoder: msgspec.msgpack.Decoder[Message], step: int = 0, limit: int = 1 << 16) -> Message:
         """Receive and decode the message of `step`, which may have at most `limit` bytes."""
@@ -46,6 +76,23 @@ class Connection:
 
     def send_array(self, data: memoryview, step: int) -> None:
         self._write(ARRAY, step, data)
+        self.flush()
+
+    def post_array(self, data: memoryview, step: int) -> None:
+        """Start to send a copy of `data`. What the socket cannot take now goes out during later calls."""
+        self._write(ARRAY, step, data)
+
+    def flush(self, except_last: int = 0) -> None:
+        """Wait until the socket has taken all frames, except for the last so many."""
+        while len(self._unsent) > except_last:
+            self._wait(selectors.EVENT_WRITE)
+            self._send_available()
+
+    def await_frame(self, timeout_s: float) -> bool:
+        """Wait until the next frame begins to arrive or the connection ends, and return whether that has happened."""
+        if isinstance(self.socket, ssl.SSLSocket) and self.socket.pending():
+            return True
+        return self._select(selectors.EVENT_READ, timeout_s)
 
     def receive_array(self, into: memoryview, step: int) -> None:
         if (length := self._read_header(ARRAY, step)) != len(into):
@@ -55,14 +102,28 @@ class Connection:
     def interrupt(self) -> None:
         """Wake a thread that waits here; it gets an error."""
         with suppress(OSError):
-            self.socket.shutdown(socket.SHUT_RDWR)
+            if isinstance(self.socket, ssl.SSLSocket):
+                # Its own method first drops the TLS layer, after which another thread would send in the clear.
+                socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
+            else:
+                self.socket.shutdown(socket.SHUT_RDWR)
 
     def _write(self, kind: bytes, step: int, body: memoryview) -> None:
-        header = _HEADER.pack(kind, step, len(body))
-        sent = self.socket.sendmsg((header, body))
-        if sent < len(header) + len(body):
-            self.socket.sendall(header[sent:])
-            self.socket.sendall(body[max(0, sent - len(header)) :])
+        self._unsent.append(_HEADER.pack(kind, step, len(body)) + body)
+        self._send_available()
+
+    def _send_available(self) -> None:
+        """Send as much as the socket takes without waiting."""
+        unsent = self._unsent
+        while unsent:
+            try:
+                count = self.socket.send(unsent[0])
+            except WOULD_BLOCK:
+                return
+            if count == len(unsent[0]):
+                unsent.popleft()
+            else:
+                unsent[0] = memoryview(unsent[0])[count:]
 
     def _read_header(self, kind: bytes, step: int) -> int:
         self._read(self._header)
@@ -73,7 +134,33 @@ class Connection:
 
     def _read(self, into: memoryview) -> None:
         while into:
-            count = self.socket.recv_into(into)
+            if self._unsent:
+                self._send_available()
+            try:
+                count = self.socket.recv_into(into)
+            except WOULD_BLOCK:
+                self._wait(selectors.EVENT_READ | (selectors.EVENT_WRITE if self._unsent else 0))
+                continue
             if not count:
                 raise ConnectionError("it closed the connection")
             into = into[count:]
+
+    def _wait(self, events: int) -> None:
+        if not self._select(events, self.timeout_s):
+            raise TimeoutError("timed out")
+
+    def _select(self, events: int, timeout_s: float) -> bool:
+        selector = self._selector
+        assert selector is not None
+        try:
+            if events != self._events:
+                selector.modify(self.socket, events)
+                self._events = events
+            poll_until_s = time.perf_counter() + self._busy_poll_s
+            while time.perf_counter() < poll_until_s:
+                if selector.select(0):
+                    return True
+            # A process that was itself stopped looks once more before it blames its peer.
+            return bool(selector.select(timeout_s) or selector.select(0))
+        except (ValueError, KeyError):  # another thread has closed the selector
+            raise ConnectionError("the connection was closed") from None

@@ -8,10 +8,10 @@ call raises GroupBrokenError on every rank.
 
 from __future__ import annotations
 
-import ctypes
-import selectors
-from collections.abc import Callable, Iterator
+import socket
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
@@ -20,10 +20,10 @@ from msgspec.msgpack import Decoder
 from numpy.typing import NDArray
 
 from dspark.errors import GroupBrokenError, UserError
-from dspark.native import step_library
-from dspark.parallel import shared_memory
+from dspark.parallel import half_precision, shared_memory
 from dspark.parallel.connection import Connection, OutOfStepError
 from dspark.parallel.heartbeats import STOPPED, Heartbeats
+from dspark.parallel.native_callbacks import NativeCallback, address_of
 from dspark.parallel.rendezvous import Membership
 from dspark.parallel.system import System
 
@@ -36,12 +36,22 @@ Array = TypeVar("Array", bound=NDArray[Any])
 Plan = TypeVar("Plan")
 Result = TypeVar("Result")
 
-_SOCKET_BUFFER_BYTES = 16 << 10
-"""Bytes that both ends can send before either reads."""
 _MAX_PLAN_BYTES = 1 << 31
+_MAX_PAIRED_PLAN_BYTES = 1 << 28
+"""The limit between paired machines, which belong to different owners."""
 _IDLE_S = 1.0
 _REASON_S = 0.5
 _LATE_REASON_S = 5.0
+
+
+@dataclass(slots=True)
+class Traffic:
+    """The running totals of the collectives between two ranks over TCP."""
+
+    exchanges: int = 0
+    sent_bytes: int = 0
+    waited_s: float = 0.0
+    """The time spent within them, whether on the link or on a slower rank."""
 
 
 class RankGroup:
@@ -49,10 +59,20 @@ class RankGroup:
 
     One thread at a time may compute. Set `leaving` to make `plans` end as soon as rank 0 has no work. That has no
     effect while rank 0 is draining, since it will then end the group itself.
+
+    `compact` selects the compact exchange, and `weights` gives the relative size of each rank's share, by default
+    equal. They must be the same on all ranks, and may be changed until the model is loaded.
     """
 
     def __init__(
-        self, membership: Membership, load_deadline_s: float, step_deadline_s: float, system: System | None = None
+        self,
+        membership: Membership,
+        load_deadline_s: float,
+        step_deadline_s: float,
+        system: System | None = None,
+        *,
+        compact: bool = False,
+        weights: Sequence[int] | None = None,
     ) -> None:
         self.rank = membership.rank
         self.size = len(membership.hosts)
@@ -61,6 +81,9 @@ class RankGroup:
         self._system = system or System()
         self.heartbeats = Heartbeats(membership, load_deadline_s, self._system)
         self.backend = "tcp"
+        self.compact = compact
+        self.weights = weights
+        self.traffic = Traffic()
         self.step = 0
         self.leaving = False
         self.on_start: Callable[[], None] = lambda: None
@@ -70,10 +93,36 @@ class RankGroup:
         self._shared: shared_memory.SharedMemory | None = None
         self._torch: TorchBackend | None = None
         self._leading = False
-        self._callback = step_library.Gather(self._gather_for_native)
+        self._max_plan_bytes = _MAX_PLAN_BYTES
+        self._posted_count = 0  # parts that were sent ahead of their gather
+        self._native_gather = NativeCallback(self._gather_over_tcp, self.size, self.together)
+        self._native_post = NativeCallback(self._post, self.size, self.together)
         for connection in self._work:
-            connection.socket.settimeout(load_deadline_s)
+            connection.make_duplex(self._system.selector(), load_deadline_s)
         self.heartbeats.on_end(self._interrupt)
+
+    @classmethod
+    def of_pair(
+        cls,
+        rank: int,
+        work: socket.socket,
+        heartbeats: socket.socket,
+        *,
+        hosts: Sequence[str],
+        epoch: str,
+        weights: Sequence[int] | None = None,
+        load_deadline_s: float,
+        step_deadline_s: float,
+    ) -> RankGroup:
+        """Form a compact group of two over connected sockets, which may be TLS sockets after their handshake.
+
+        The group owns the sockets, and all its traffic goes through them, so it needs no `connect`.
+        """
+        peer = 1 - rank
+        membership = Membership(rank, epoch, list(hosts), [Connection(work, peer)], [Connection(heartbeats, peer)])
+        group = cls(membership, load_deadline_s, step_deadline_s, compact=True, weights=weights)
+        group._max_plan_bytes = _MAX_PAIRED_PLAN_BYTES
+        return group
 
     def connect(self, backend: str, device: str) -> None:
         """Choose the backend for hidden states: auto, shm, tcp, gloo or nccl. Raises UserError if shm fails."""
@@ -97,19 +146,25 @@ class RankGroup:
                 )
                 self._torch.set_deadline(self._step_deadline_s)
 
+            def gather(parts: memoryview) -> None:
+                assert self._torch is not None
+                self._on_torch(self._torch.gather, np.frombuffer(parts, np.uint8))
+
+            self._native_gather = NativeCallback(gather, self.size, self.together)
+
     def start(self) -> None:
         """Wait until all ranks have loaded. From here on the step deadline holds."""
         self._vote(True)
         self.heartbeats.expect_within(self._step_deadline_s)
         for connection in self._work:
-            connection.socket.settimeout(self._step_deadline_s)
+            connection.timeout_s = self._step_deadline_s
         self.on_start()
 
     def close(self) -> None:
         self.heartbeats.end(f"{self.heartbeats.name(self.rank)} was stopped" if self.rank else STOPPED)
         self.heartbeats.close()
         for connection in self._work:
-            connection.socket.close()
+            connection.close()
         self._torch = None
 
     # Plans.
@@ -148,14 +203,15 @@ class RankGroup:
     def plans(self, decoder: Decoder[Plan]) -> Iterator[Plan]:
         """The plans of rank 0, within `following`."""
         (leader,) = self._work
-        with self._system.selector() as selector:
-            selector.register(leader.socket, selectors.EVENT_READ)
-            while (has_come := selector.select(_IDLE_S)) or not self.leaving or self.heartbeats.draining:
-                if has_come:
-                    self._next_step()
-                    yield self._transfer(leader, partial(leader.receive, limit=_MAX_PLAN_BYTES), decoder)
-                else:
-                    self.on_idle()
+        while True:
+            has_come = self._transfer(leader, lambda timeout_s, _step: leader.await_frame(timeout_s), _IDLE_S)
+            if has_come:
+                self._next_step()
+                yield self._transfer(leader, partial(leader.receive, limit=self._max_plan_bytes), decoder)
+            elif self.leaving and not self.heartbeats.draining:
+                return
+            else:
+                self.on_idle()
 
     def agree(self, values: NDArray[np.int64], what: str) -> None:
         """End the group unless all ranks have rank 0's values."""
@@ -177,8 +233,10 @@ class RankGroup:
     def all_gather(self, values: Array) -> Array:
         parts = np.empty((self.size, *values.shape), values.dtype)
         parts[self.rank] = values
+        if not parts.size:
+            return cast(Array, parts)
         if self._shared is None:
-            self._gather_over_tcp(parts)
+            self._gather_over_tcp(parts.reshape(-1).view(np.uint8).data)
         elif self._shared.gather(self._shared.address, parts.ctypes.data, values.nbytes):
             self.check()
         return cast(Array, parts)
@@ -197,19 +255,20 @@ class RankGroup:
             self.check()
         return total.to(part)
 
-    def native_gather(self) -> tuple[int, int]:
-        shared = self._shared if self._torch is None else None
-        function, context = (shared.gather, shared.address) if shared else (self._callback, 0)
-        return ctypes.cast(function, ctypes.c_void_p).value or 0, context
+    def all_reduce(self, part: Tensor) -> Tensor:
+        """Sum a layer's partial outputs [..., hidden] as `sum_tensor` does, but in 16 bits if the group is compact."""
+        if not self.compact or self._torch is not None:
+            return self.sum_tensor(part)
+        encoded = self.all_gather(half_precision.encode(part.float().cpu().numpy()))
+        first, *others = half_precision.decode(encoded)
+        return part.new_tensor(sum(others, first))
 
-    def _gather_for_native(self, _context: int, address: int, length: int) -> int:
-        with suppress(Exception), self.together():  # no exception crosses C: the pass calls `check` afterwards
-            parts = np.frombuffer(memoryview((ctypes.c_char * (self.size * length)).from_address(address)), np.uint8)
-            if self._torch is None:
-                self._gather_over_tcp(parts)
-            else:
-                self._on_torch(self._torch.gather, parts)
-        return self.heartbeats.reason is not None
+    def native_collectives(self) -> tuple[int, int, int]:
+        """Return the addresses of `gather`, `post` and `context` of a `rank_group` (step.h)."""
+        if self._shared is not None and self._torch is None:
+            return address_of(self._shared.gather), 0, self._shared.address
+        can_post = self.size == 2 and self._torch is None
+        return self._native_gather.address, self._native_post.address if can_post else 0, 0
 
     def _on_torch(self, collective: Callable[[Any], Result], values: object) -> Result:
         began = self._system.now_s()
@@ -221,27 +280,50 @@ class RankGroup:
             self._await_reason(timed_out=self._system.now_s() - began >= self._step_deadline_s)
             self._break(self.rank, f"lost the others in {self.backend}: {error}")
 
-    def _gather_over_tcp(self, parts: NDArray[Any]) -> None:
-        """All-gather `parts` through rank 0. Two ranks send small parts simultaneously, in half a round trip."""
-        if not parts.size:
+    def _gather_over_tcp(self, parts: memoryview) -> None:
+        """All-gather `parts`, which has equally many bytes for each rank. More than two ranks go through rank 0."""
+        if self.size == 2:
+            self._swap(parts)
             return
-        views = [part.data for part in parts.reshape(self.size, -1).view(np.uint8)]
-        sends_first = self.rank > 0 or len(views[0]) <= _SOCKET_BUFFER_BYTES
-        for connection in self._work if sends_first else ():
-            self._transfer(connection, connection.send_array, views[self.rank])
+        length = len(parts) // self.size
+        views = [parts[rank * length : (rank + 1) * length] for rank in range(self.size)]
+        if self.rank:
+            self._transfer(self._work[0], self._work[0].send_array, views[self.rank])
         for rank, view in enumerate(views):
             if rank != self.rank:
                 connection = self._work[0 if self.rank else rank - 1]
                 self._transfer(connection, connection.receive_array, view)
         for connection in () if self.rank else self._work:
-            for rank in range(1 if sends_first else 0, self.size):
+            for rank, view in enumerate(views):
                 if rank != connection.peer:
-                    self._transfer(connection, connection.send_array, views[rank])
+                    self._transfer(connection, connection.send_array, view)
+
+    def _post(self, parts: memoryview) -> None:
+        """Start to send this rank's half of `parts` to the only other rank."""
+        (connection,) = self._work
+        length = len(parts) // 2
+        self._transfer(connection, connection.post_array, parts[length:] if self.rank else parts[:length])
+        self._posted_count += 1
+        self.traffic.exchanges += 1
+        self.traffic.sent_bytes += length
+
+    def _swap(self, parts: memoryview) -> None:
+        """Complete the oldest posted exchange, or else a new one. Both directions travel at once."""
+        (connection,) = self._work
+        began_s = self._system.now_s()
+        if not self._posted_count:
+            self._post(parts)
+        length = len(parts) // 2
+        self._transfer(connection, connection.receive_array, parts[:length] if self.rank else parts[length:])
+        self._posted_count -= 1
+        # The peer needs this exchange's frame now. Waiting for later ones could deadlock, as it does not read them yet.
+        self._transfer(connection, lambda count, _step: connection.flush(except_last=count), self._posted_count)
+        self.traffic.waited_s += self._system.now_s() - began_s
 
     def _vote(self, vote: bool) -> bool:
         """Wait for all ranks, and return whether all voted True. This uses TCP, where the load deadline applies."""
         votes = np.full(self.size, vote)
-        self._gather_over_tcp(votes)
+        self._gather_over_tcp(votes.view(np.uint8).data)
         return bool(votes.all())
 
     def _share_memory(self) -> None:

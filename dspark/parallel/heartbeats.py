@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from dspark.parallel.connection import Connection
+from dspark.parallel.connection import WOULD_BLOCK, Connection
 from dspark.parallel.rendezvous import Membership
 from dspark.parallel.system import System
 
@@ -20,6 +20,7 @@ STOPPED = "rank 0 was stopped"
 _BEAT_S = 0.2
 _BEAT = b"\n"
 _DRAINING_BEAT = b"\r"
+_MAX_REASON_BYTES = 4096
 
 
 class Heartbeats:
@@ -39,6 +40,7 @@ class Heartbeats:
         self._connections = membership.heartbeats
         self._listeners: list[Callable[[str], None]] = []
         self._lock = threading.Lock()
+        self._socket_lock = threading.Lock()  # any thread may send the reason, and a TLS socket is not thread-safe
         self._heard: dict[int, float] = {}
         self.expect_within(silence_s)
         for connection in self._connections:
@@ -80,7 +82,7 @@ class Heartbeats:
 
     def _send(self, data: bytes) -> None:
         for connection in self._connections:
-            with suppress(OSError):  # reading finds out what is wrong
+            with self._socket_lock, suppress(OSError):  # reading finds out what is wrong
                 connection.socket.send(data)
 
     def _watch(self) -> None:
@@ -106,14 +108,18 @@ class Heartbeats:
                     )
 
     def _read(self, connection: Connection, line: bytearray) -> None:
-        data = b""
-        with suppress(OSError):
-            data = connection.socket.recv(1 << 16)
+        try:
+            with self._socket_lock:
+                data = connection.socket.recv(1 << 16)
+        except WOULD_BLOCK:  # a TLS record is incomplete, or holds no data
+            return
+        except OSError:
+            data = b""
         self._heard[connection.peer] = self._system.now_s()
         if _DRAINING_BEAT in data:
             self.draining = True
         line += data if line else data.lstrip(_BEAT + _DRAINING_BEAT)
-        if b"\n" in line:
-            self.end(line.decode(errors="replace").strip())
+        if b"\n" in line or len(line) > _MAX_REASON_BYTES:
+            self.end(line[:_MAX_REASON_BYTES].decode(errors="replace").strip())
         elif not data:
             self.end(f"{self.name(connection.peer)} has died")

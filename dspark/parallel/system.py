@@ -29,7 +29,8 @@ class System:
         return threading.Event()
 
     def selector(self) -> selectors.BaseSelector:
-        return selectors.DefaultSelector()
+        # Unlike epoll, these wake a waiting thread even if another one closes the socket right after shutting it down.
+        return selectors.PollSelector() if hasattr(selectors, "PollSelector") else selectors.SelectSelector()
 
     def spawn(self, work: Callable[[], None], name: str) -> Callable[[], object]:
         """Run `work` in a thread, and return a function that waits for its end."""

@@ -135,6 +135,6 @@ def test_the_doctor_finds_the_files_sound_and_says_what_a_slot_takes(directory):
     assert (report.findings, report.choices["cache"]) == ([], "0.5 KiB a token, and 0.1 MiB a slot for its state")
 
 
-def test_ranks_are_refused_by_name():
-    with pytest.raises(ModelConfigError, match=r"--tensor-parallel-size 2: .* Gated DeltaNet"):
-        check_ranks(from_hf(bare()), 2)
+def test_more_ranks_than_key_heads_are_refused():
+    with pytest.raises(ModelConfigError, match=r"--tensor-parallel-size 3: .* Gated DeltaNet"):
+        check_ranks(from_hf(bare()), 3)

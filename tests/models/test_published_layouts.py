@@ -114,7 +114,6 @@ def test_a_wrapper_is_refused_for_its_text_model_or_its_quantisation():
         from_hf(GEMMA_3_4B | {"quantization_config": {"quant_method": "awq"}})
 
 
-@pytest.mark.parametrize(("case", "named"), [("qwen3-experts", "experts"), ("gemma4-unified", "heads that differ")])
-def test_ranks_are_refused_by_name(case, named):
-    with pytest.raises(ModelConfigError, match=f"--tensor-parallel-size 2: ranks cannot share a model with {named}"):
-        check_ranks(from_hf(published_config(CASES[case])), 2)
+def test_ranks_are_refused_by_name():
+    with pytest.raises(ModelConfigError, match=r"--tensor-parallel-size 2: ranks cannot .* an input for each layer"):
+        check_ranks(from_hf(published_config(CASES["gemma4-small"])), 2)

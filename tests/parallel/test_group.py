@@ -41,6 +41,24 @@ def test_every_rank_gets_the_bits_of_the_sum_in_rank_order(backend, size):
         assert not shared_memory.path_of(groups[0].epoch).exists()
 
 
+@pytest.mark.parametrize("backend", OWN)
+def test_a_compact_all_reduce_rounds_each_token_by_itself(backend):
+    magnitudes = torch.tensor([[1e-20], [1], [1e20], [0]])
+    parts = torch.randn((2, 4, 33), generator=torch.Generator().manual_seed(0)) * magnitudes
+
+    def work(group):
+        group.compact = True
+        total = group.all_reduce(parts[group.rank])
+        assert torch.equal(group.all_reduce(parts[group.rank, 1:2]), total[1:2])
+        return total
+
+    with groups_of(2, backend) as groups:
+        first, second = on_all(groups, work)
+    assert torch.equal(first, second)
+    assert not torch.equal(first, sum(parts))
+    assert ((first - sum(parts)).abs() <= 4e-3 * magnitudes).all()
+
+
 def skips_a_plan(group):
     if group.rank:
         group._next_step()

@@ -83,6 +83,19 @@ def test_every_query_head_is_on_one_rank_beside_its_keys():
         check_ranks(NINE, 10)
 
 
+def test_shares_follow_the_weights_and_leave_no_rank_empty():
+    def sizes(weights):
+        shares = [Share.of(NINE, SimpleNamespace(rank=rank, size=2), weights=weights) for rank in range(2)]
+        return [(len(share.heads), len(share.mlp), len(share.predicted)) for share in shares]
+
+    assert sizes((3, 2)) == [(6, 96, 181), (3, 64, 120)]
+    assert sizes((1, 1000)) == [(3, 32, 1), (6, 128, 300)]
+    assert sizes((7, 7)) == sizes(None)
+    for weights in ((1, 0), (1,), (0.5, 0.5)):
+        with pytest.raises(ValueError, match="positive integer"):
+            sizes(weights)
+
+
 def test_packed_weights_refuse_more_ranks_than_blocks():
     with pytest.raises(ModelConfigError, match="fewer ranks"):
         Share.of(NINE, SimpleNamespace(rank=0, size=5)).packed({})

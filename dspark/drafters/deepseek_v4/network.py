@@ -27,7 +27,8 @@ from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, norm
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, markov
 from dspark.drafters.deepseek_v4.weights import Weights
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.shares import Ranks, part_of
+from dspark.models.engines.partition import part_of
+from dspark.models.engines.shares import Ranks
 from dspark.models.files.safetensors_file import RawTensor
 
 

@@ -1,25 +1,38 @@
 """A rank's share of a decoder under tensor parallelism: some heads, some of the MLP, some of the vocabulary.
 
-Every rank holds the whole residual stream. On torch, the two matrices that write it are cut by their inputs, and the
-ranks add their outputs (Shoeybi et al., Megatron-LM, 1909.08053). That changes the order of sums, and a packed pass
-would turn a last bit into another 8-bit activation and soon another text. So there every matrix is cut by its outputs:
-four gathers a layer instead of two sums, and the bits of one rank.
+Every rank holds the whole residual stream. There are two ways to divide the matrices that write it:
+
+- By their inputs, after which the ranks add their outputs in two all-reduces per layer (Shoeybi et al., Megatron-LM,
+  1909.08053). Torch always does this, and the packed pass does in the *compact* exchange. It changes the order of sums,
+  and a packed pass turns a last bit into another 8-bit activation and soon another text than a single rank's.
+- By their outputs, like all other matrices. That takes four all-gathers per layer, and gives the bits of a single rank.
+  It is the packed pass's default for dense models with plain attention.
+
+Every expert is divided like a dense MLP, so that the ranks have equal work whichever experts a token chooses.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar, runtime_checkable
 
-from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
+import numpy as np
+from gguf import GGMLQuantizationType as Kind
+from numpy.typing import NDArray
+
+from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError
+from dspark.models.engines.partition import divide, divide_heads
+from dspark.models.engines.tensor_cut import Cut, block_columns
+from dspark.models.files.stored_tensor import StoredTensor
 from dspark.native.step_library import BLOCK
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-_ALL = slice(None)
+_SCALE_BYTES = 2
+"""The size of the scale that each `BLOCK` of values has in the compact exchange."""
 
 
 class Ranks(Protocol):
@@ -31,8 +44,14 @@ class Ranks(Protocol):
     def sum_tensor(self, part: Tensor) -> Tensor:
         """The sum over all ranks; `part` may be overwritten."""
 
-    def native_gather(self) -> tuple[int, int]:
-        """Addresses of `gather` and `context` of a `rank_group` (step.h)."""
+    def all_reduce(self, part: Tensor) -> Tensor:
+        """Sum a layer's partial outputs as `sum_tensor` does, but in 16 bits if the group is compact."""
+
+    def native_collectives(self) -> tuple[int, int, int]:
+        """Return the addresses of `gather`, `post` and `context` of a `rank_group` (step.h)."""
+
+    def agree(self, values: NDArray[np.int64], what: str) -> None:
+        """End the group unless all ranks have rank 0's values."""
 
     def check(self) -> None:
         """Raise if a collective has failed."""
@@ -79,7 +98,7 @@ def check_ranks(config: Shareable, size: int) -> None:
         raise ModelConfigError(
             f"--tensor-parallel-size {size}: DFlash 2's selector_top_k needs the whole head on one rank: give 1"
         )
-    if size > 1 and isinstance(config, DecoderConfig) and (unshared := _unshared(config)):
+    if size > 1 and isinstance(config, DecoderConfig) and (unshared := _unshared(config, size)):
         raise ModelConfigError(f"--tensor-parallel-size {size}: ranks cannot share a model with {unshared}: give 1")
     if size > config.heads:
         raise ModelConfigError(
@@ -88,53 +107,70 @@ def check_ranks(config: Shareable, size: int) -> None:
         )
 
 
-def _unshared(config: DecoderConfig) -> str:
+def _unshared(config: DecoderConfig, size: int) -> str:
+    group_sizes = _group_sizes(config)
     found = {
-        "experts": config.experts,
-        "Gated DeltaNet layers": config.delta_net,
-        "gated attention": config.attention_gate,
-        "attention sinks": config.sinks or config.output_bias,
-        "heads that differ from layer to layer": config.window_heads or config.values_from_keys,
         "layers that share keys and values": config.reusing_layers,
         "an input for each layer": config.layer_input_size,
+        "GQA groups that overlap from layer to layer": group_sizes[0] % group_sizes[-1],
+        "fewer Gated DeltaNet key heads than ranks": config.delta_net and config.delta_net.key_heads < size,
     }
     return " and ".join(what for what, present in found.items() if present)
 
 
-def part_of(count: int, rank: int, size: int, unit: int = 1) -> range:
-    """A rank's part of `count` things, in whole units. Rank 0 has other work too, and never gets a larger part."""
-    units = count // unit
-    return range(units * rank // size * unit, units * (rank + 1) // size * unit)
+def needs_compact(config: DecoderConfig | DrafterSizes) -> bool:
+    """Return whether ranks can share this model only with the compact exchange."""
+    if not isinstance(config, DecoderConfig):
+        return False
+    attention = (config.attention_gate, config.sinks, config.output_bias, config.window_heads, config.values_from_keys)
+    return bool(config.experts or config.delta_net or any(attention))
 
 
-def _bounds(width: int, size: int) -> list[int]:
-    unit = BLOCK if width % BLOCK == 0 and width >= size * BLOCK else 1
-    return [0, *(part_of(width, rank, size, unit).stop for rank in range(size))]
+def compact_code_bytes(config: DecoderConfig, *, narrow: bool) -> int:
+    """Return the size of one value in the packed pass's compact exchange.
+
+    One byte is enough where activations have 8 bits anyway (`narrow`), provided that each rounding error can be added
+    to the token's next sum. That does not hold if the sums are normed, or the residual stream is scaled between them.
+    """
+    is_rescaled = config.output_norms or config.layer_scalars or (config.experts and config.experts.own_norms)
+    return 1 if narrow and not is_rescaled else 2
 
 
-def _heads(config: DecoderConfig | DrafterSizes, rank: int, size: int) -> tuple[range, range]:
-    """Query heads and KV heads: whole groups, or with more ranks than groups a copy of one KV head and some queries."""
-    group = config.heads // config.kv_heads
-    if size <= config.kv_heads:
-        return part_of(config.heads, rank, size, group), part_of(config.kv_heads, rank, size)
-    holders = [part_of(size, head, config.kv_heads) for head in range(config.kv_heads)]
-    head = next(head for head, ranks in enumerate(holders) if rank in ranks)
-    queries = part_of(group, holders[head].index(rank), len(holders[head]))
-    return range(head * group + queries.start, head * group + queries.stop), range(head, head + 1)
+def compact_bytes_per_token(config: DecoderConfig, *, narrow: bool = True) -> int:
+    """Return the bytes that a rank sends for one token in the layers of a packed pass, two all-reduces in each."""
+    sums_per_layer = 3 if config.experts and config.experts.own_norms else 2
+    block_bytes = _SCALE_BYTES + BLOCK * compact_code_bytes(config, narrow=narrow)
+    return config.layers * sums_per_layer * config.hidden_size // BLOCK * block_bytes
 
 
-def _all_bounds(config: DecoderConfig | DrafterSizes, size: int) -> list[list[int]]:
-    heads = [0, *(_heads(config, rank, size)[0].stop * config.head_dim for rank in range(size))]
-    return [heads, _bounds(config.intermediate_size, size), _bounds(config.hidden_size, size)]
+def in_blocks(config: DecoderConfig | DrafterSizes, size: int) -> bool:
+    """Return whether each of `size` ranks gets whole blocks of every matrix, which the compiled pass needs."""
+    widths = [config.hidden_size, config.intermediate_size]
+    if isinstance(config, DecoderConfig) and config.experts:
+        widths.append(config.experts.width)
+    return not any(bound % BLOCK for width in widths for bound in divide(width, [1] * size, [BLOCK]))
 
 
-def _whole_blocks(all_bounds: list[list[int]]) -> bool:
-    return not any(bound % BLOCK for bounds in all_bounds for bound in bounds)
+def _group_sizes(config: DecoderConfig | DrafterSizes) -> list[int]:
+    """Return the query heads per KV head of each kind of attention layer, the largest first."""
+    kv_heads = [config.kv_heads]
+    if isinstance(config, DecoderConfig) and config.window_heads:
+        kv_heads.append(config.window_heads[0])
+    return [config.heads // count for count in sorted(kv_heads)]
 
 
-def in_blocks(config: DecoderConfig, size: int) -> bool:
-    """Whether each of `size` ranks gets whole blocks of every matrix, which the compiled pass needs."""
-    return _whole_blocks(_all_bounds(config, size))
+def _scaled(span: range, width: int, offset: int = 0) -> range:
+    return range(offset + span.start * width, offset + span.stop * width)
+
+
+@dataclass(frozen=True, slots=True)
+class _Blocks:
+    """The columns of a quantisation block, in each kind of matrix that is cut by its inputs."""
+
+    attention: int = 1
+    delta_net: int = 1
+    mlp: int = BLOCK
+    experts: int = BLOCK
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,74 +178,211 @@ class Share:
     """The part of a model that one tensor-parallel rank holds."""
 
     ranks: Ranks
-    head_dim: int
-    heads: range
-    kv_heads: range
-    mlp: range
-    predicted: range
-    """The rank's rows of the LM head."""
-    embedded: range | None
-    """The rank's rows of the embedding, or None if every rank has all of them."""
-    bounds: list[list[int]]
-    """The `bounds` of a `rank_group` in step.h."""
+    config: DecoderConfig | DrafterSizes
+    """The sizes of the whole model."""
+    weights: tuple[int, ...]
+    """The relative size of each rank's share."""
+    compact: bool
+    whole_head: bool
+    """Whether every rank has all of the LM head and the embedding."""
+    vocab_bounds: tuple[int, ...]
+    """The first token id of each rank where they divide the LM head, followed by the size of the vocabulary."""
+    blocks: _Blocks = _Blocks()
 
     @classmethod
-    def of(cls, config: DecoderConfig | DrafterSizes, ranks: Ranks, *, whole_head: bool = False) -> Share:
-        """Compute this rank's share. Raises ModelConfigError as `check_ranks` does."""
-        rank = ranks.rank
-        size = ranks.size
-        check_ranks(config, size)
+    def of(
+        cls,
+        config: DecoderConfig | DrafterSizes,
+        ranks: Ranks,
+        *,
+        whole_head: bool = False,
+        compact: bool = False,
+        weights: Sequence[int] | None = None,
+    ) -> Share:
+        """Compute this rank's share, by default an equal one. Raises ModelConfigError as `check_ranks` does."""
+        check_ranks(config, ranks.size)
+        weights = tuple(weights or [1] * ranks.size)
+        if len(weights) != ranks.size or not all(isinstance(weight, int) and weight > 0 for weight in weights):
+            raise ValueError(f"each of the {ranks.size} ranks needs a positive integer as its weight, not {weights}")
         vocabulary = config.draft_vocab_size if isinstance(config, DrafterSizes) else config.vocab_size
-        predicted = range(vocabulary) if whole_head else part_of(vocabulary, rank, size)
-        embedded = None if whole_head or isinstance(config, DrafterSizes) else predicted
-        bounds = _all_bounds(config, size)
-        mlp = range(*bounds[1][rank : rank + 2])
-        return cls(ranks, config.head_dim, *_heads(config, rank, size), mlp, predicted, embedded, bounds)
+        vocab_bounds = tuple(divide(vocabulary, weights))
+        return cls(ranks, config, weights, compact or needs_compact(config), whole_head, vocab_bounds)
+
+    def aligned_to(self, stored: Mapping[str, StoredTensor]) -> Share:
+        """Return the nearest share whose cuts leave these tensors' quantisation blocks whole, where one exists."""
+
+        def block(matrix: str) -> int:
+            tensors = (tensor for name, tensor in stored.items() if name.endswith(f".{matrix}.weight"))
+            return math.lcm(BLOCK, *map(block_columns, tensors))
+
+        blocks = _Blocks(block("o_proj"), block("out_proj"), block("mlp.down_proj"), block("experts.down_proj"))
+        return replace(self, blocks=blocks) if self.compact else self
+
+    @property
+    def heads(self) -> range:
+        """The rank's query heads."""
+        return self._local(self._head_bounds())
+
+    @property
+    def kv_heads(self) -> range:
+        """The rank's KV heads, in layers that have the config's `kv_heads`."""
+        return self._local_kv_heads(self.config.kv_heads)
+
+    @property
+    def mlp(self) -> range:
+        """The rank's columns within the dense MLP or the shared expert."""
+        return self._local(self._column_bounds(self.config.intermediate_size, self.blocks.mlp))
+
+    @property
+    def predicted(self) -> range:
+        """The rank's rows of the LM head."""
+        return range(self.vocab_bounds[-1]) if self.whole_head else self._local(self.vocab_bounds)
+
+    @property
+    def embedded(self) -> range | None:
+        """The rank's rows of the embedding, or None if every rank has all of them."""
+        return self.predicted if isinstance(self.config, DecoderConfig) and not self.whole_head else None
+
+    @property
+    def bounds(self) -> list[list[int]]:
+        """The `bounds` of a `rank_group` in step.h."""
+        config = self.config
+        attended = [head * config.head_dim for head in self._head_bounds()]
+        return [attended, self._column_bounds(config.intermediate_size), self._column_bounds(config.hidden_size)]
 
     def sizes(self, config: Config) -> Config:
         """Return the config of the smaller decoder that this rank computes."""
         local: dict[str, Any] = {"heads": len(self.heads), "kv_heads": len(self.kv_heads)}
         local["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.predicted)
+        if isinstance(whole := self.config, DecoderConfig):
+            if whole.window_heads:
+                kv_heads, head_dim = whole.window_heads
+                local["window_heads"] = (len(self._local_kv_heads(kv_heads)), head_dim)
+            if experts := whole.experts:
+                local["experts"] = replace(experts, width=len(self._expert_columns(experts.width)))
+            if net := whole.delta_net:
+                key_heads = len(self._key_heads(net))
+                value_heads = key_heads * net.value_heads // net.key_heads
+                local["delta_net"] = replace(net, key_heads=key_heads, value_heads=value_heads)
         return replace(config, intermediate_size=len(self.mlp), **local)
 
     def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
-        """This rank's outputs of every tensor. Raises ModelConfigError where it gets no whole blocks."""
-        if not _whole_blocks(self.bounds):
+        """Return this rank's part of every tensor for the packed pass. Raises ModelConfigError unless `in_blocks`."""
+        if not in_blocks(self.config, self.ranks.size):
             raise ModelConfigError(
                 f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
                 "each rank: give fewer ranks, or --dtype fp32"
             )
-        local = dict(stored)
-        stream = slice(*self.bounds[2][self.ranks.rank :][:2])
+        by_outputs = Cut(rows=[self._local(self._column_bounds(self.config.hidden_size))])
+        local = {}
         for name, whole in stored.items():
-            outputs, inputs = self._cut(name)
-            if len(whole.shape) == 2:
-                local[name] = whole.rows(outputs if inputs == _ALL else stream)
-            elif outputs != _ALL:
-                local[name] = replace(from_floats(as_floats(whole).reshape(-1)[outputs]), paired=whole.paired)
+            cut = self._cut(name)
+            local[name] = (by_outputs if cut.columns and not self.compact else cut).of_stored(whole)
+            if name.endswith("mlp.router.weight"):  # the one format that `score_experts_portably` reads
+                local[name] = replace(whole, packed_kind=int(Kind.F32))
         return local
 
     def tensor(self, name: str, tensor: Tensor) -> Tensor:
-        """This rank's part for torch, copied so that the rest can be freed."""
-        return tensor[self._cut(name)[: tensor.ndim]].clone()
+        """Return this rank's part for torch, copied so that the rest can be freed."""
+        return self._cut(name).of_tensor(tensor)
 
-    def _cut(self, name: str) -> tuple[slice, slice]:
-        def span(things: range, width: int = 1) -> slice:
-            return slice(things.start * width, things.stop * width)
+    def stored(self, name: str, tensor: StoredTensor) -> StoredTensor:
+        """Return the same part as `tensor` does, of a tensor that is still in its file."""
+        return self._cut(name).of_stored(tensor)
 
-        match name.rpartition(".")[0].rpartition(".")[2]:
-            case "q_proj":
-                return span(self.heads, self.head_dim), _ALL
+    def _local(self, bounds: Sequence[int]) -> range:
+        return range(bounds[self.ranks.rank], bounds[self.ranks.rank + 1])
+
+    def _column_bounds(self, width: int, block: int = BLOCK) -> list[int]:
+        return divide(width, self.weights, [block, BLOCK])
+
+    def _expert_columns(self, width: int) -> range:
+        return self._local(self._column_bounds(width, self.blocks.experts))
+
+    def _head_bounds(self) -> list[int]:
+        heads = self.config.heads
+        head_dim = self.config.head_dim
+        group_sizes = _group_sizes(self.config)
+        aligned_heads = math.lcm(group_sizes[0] * head_dim, self.blocks.attention) // head_dim
+        if heads % aligned_heads == 0 and heads >= self.ranks.size * aligned_heads:
+            return divide(heads, self.weights, [aligned_heads])
+        return divide_heads(heads, self.weights, group_sizes)
+
+    def _local_kv_heads(self, kv_heads: int) -> range:
+        """Return those of a layer's `kv_heads` that the rank's queries attend to."""
+        group_size = self.config.heads // kv_heads
+        return range(self.heads[0] // group_size, self.heads[-1] // group_size + 1)
+
+    def _key_heads(self, net: DeltaNet) -> range:
+        adjacent_columns = net.value_dim if net.tiled else net.value_dim * net.value_heads // net.key_heads
+        aligned_heads = math.lcm(adjacent_columns, self.blocks.delta_net) // adjacent_columns
+        return self._local(divide(net.key_heads, self.weights, [aligned_heads]))
+
+    def _cut(self, name: str) -> Cut:
+        """Return what this rank keeps of a tensor, if the matrices that write the stream are cut by their inputs."""
+        cut = Cut()
+        match name.split("."):
+            case [*_, "o_proj" | "down_proj", "bias"]:
+                cut = Cut(is_zeroed=self.ranks.rank > 0)
+            case [*_, layer, "self_attn", part, _]:
+                cut = self._cut_attention(int(layer), part)
+            case [*_, "linear_attn", part, _]:
+                cut = self._cut_delta_net(part)
+            case [*_, "mlp", "experts", part, _]:
+                cut = self._cut_experts(part)
+            case [*_, "mlp", "gate_proj" | "up_proj", _]:
+                cut = Cut(rows=[self.mlp])
+            case [*_, "mlp", "down_proj", _]:
+                cut = Cut(columns=[self.mlp])
+            case [*_, "lm_head" | "markov_w2", _]:
+                cut = Cut(rows=[self.predicted])
+            case [*_, "embed_tokens", _] if self.embedded is not None:
+                cut = Cut(rows=[self.embedded])
+        return cut
+
+    def _cut_attention(self, layer: int, part: str) -> Cut:
+        sizes = self.config.layer(layer) if isinstance(self.config, DecoderConfig) else self.config
+        match part:
+            case "q_proj" | "gate_proj":
+                return Cut(rows=[_scaled(self.heads, sizes.head_dim)])
             case "k_proj" | "v_proj":
-                return span(self.kv_heads, self.head_dim), _ALL
+                return Cut(rows=[_scaled(self._local_kv_heads(sizes.kv_heads), sizes.head_dim)])
+            case "sinks":
+                return Cut(rows=[self.heads])
             case "o_proj":
-                return _ALL, span(self.heads, self.head_dim)
-            case "gate_proj" | "up_proj" if not name.startswith("markov_head."):
-                return span(self.mlp), _ALL
-            case "down_proj":
-                return _ALL, span(self.mlp)
-            case "lm_head" | "markov_w2":
-                return span(self.predicted), _ALL
-            case "embed_tokens" if self.embedded is not None:
-                return span(self.embedded), _ALL
-        return _ALL, _ALL
+                return Cut(columns=[_scaled(self.heads, sizes.head_dim)])
+        return Cut()
+
+    def _cut_experts(self, part: str) -> Cut:
+        assert isinstance(self.config, DecoderConfig)
+        experts = self.config.experts
+        assert experts is not None
+        columns = self._expert_columns(experts.width)
+        if part == "down_proj":
+            return Cut(columns=[columns])
+        return Cut(rows=[_scaled(columns, 1, expert * experts.width) for expert in range(experts.count)])
+
+    def _cut_delta_net(self, part: str) -> Cut:
+        """Keep some key heads, with their value heads and their channels of the convolution."""
+        assert isinstance(self.config, DecoderConfig)
+        net = self.config.delta_net
+        assert net is not None
+        key_heads = self._key_heads(net)
+        if net.tiled:
+            value_heads = [_scaled(key_heads, 1, first) for first in range(0, net.value_heads, net.key_heads)]
+        else:
+            value_heads = [_scaled(key_heads, net.value_heads // net.key_heads)]
+        values = [_scaled(heads, net.value_dim) for heads in value_heads]
+        match part:
+            case "in_proj_qkv" | "conv1d":
+                key_channels = net.key_heads * net.key_dim
+                queries = _scaled(key_heads, net.key_dim)
+                keys = _scaled(key_heads, net.key_dim, key_channels)
+                return Cut(rows=[queries, keys, *(_scaled(span, 1, 2 * key_channels) for span in values)])
+            case "in_proj_z":
+                return Cut(rows=values)
+            case "in_proj_a" | "in_proj_b" | "decay" | "dt":
+                return Cut(rows=value_heads)
+            case "out_proj":
+                return Cut(columns=values)
+        return Cut()

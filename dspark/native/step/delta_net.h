@@ -186,7 +186,7 @@ static void recur_all(const member *me)
 }
 
 /* The inputs that the next pass may need take the places of older ones, which `recur_all` was the last to read. */
-static void keep_inputs_and_add(const member *me)
+static void keep_inputs(const member *me)
 {
     const delta_layer *d = &me->net->layers[me->layer].delta;
     const range channels = share_of(me, d->qkv.outputs, BLOCK), heads = share_of(me, d->b.outputs, d->b.outputs);
@@ -197,5 +197,10 @@ static void keep_inputs_and_add(const member *me)
             copy_range(to.b, from.b, heads);
             copy_range(to.a, from.a, heads);
         }
+}
+
+static void keep_inputs_and_add(const member *me)
+{
+    keep_inputs(me);
     add_attended(me);
 }

@@ -51,6 +51,15 @@ typedef struct {
     float *plain;
 } norming;
 
+/* An all-reduce of the compact exchange, which adds `scale` times the sum over all ranks to the residual stream. */
+typedef struct {
+    int64_t code_bytes;
+    float scale;
+    const float *norm; /* of the sum before it is added, or NULL */
+    /* NULL, unless the routed and the shared experts have separate sums, which these norm before they are joined */
+    const float *routed_norm, *shared_norm;
+} reduction;
+
 /* A member of the team: the stage at hand, and its view of the scratch memory. */
 struct member {
     stage *work;
@@ -58,6 +67,9 @@ struct member {
     int64_t layer, tap;
     enum { HEADS, MLP, STREAM } cut; /* what the ranks compute parts of, and gather next */
     int64_t part_floats;
+    reduction reduction;
+    int64_t slice_start; /* the row of the whole pass at which `x` and `pass` begin, see `run_slices` */
+    int overlaps;        /* 1: other slices are computed while this one's sums travel */
     norming norm;
     const float *output_norm; /* of the product that is added to x next, or NULL */
     const network *net;
@@ -69,12 +81,14 @@ struct member {
     int threads;            /* of the pass */
     int64_t *working_since; /* NULL unless the member is slowed */
     /* shared */
-    float *x;          /* [rows, hidden] */
-    float *unnormed;   /* [rows, hidden]: a product that waits for its `output_norm` */
-    float *own_inputs; /* [rows, layers, their width] */
-    float *query;      /* [kv_heads, rows, heads of a group, head_dim] */
-    float *projected;  /* [rows, outputs]: attention's gate, or see delta_net.h */
-    float *parts;      /* [ranks, part_floats], each [rows, that rank's columns] */
+    float *x;               /* [rows, hidden] */
+    float *unnormed;        /* [rows, hidden]: a product that waits for its `output_norm` */
+    float *own_inputs;      /* [rows, layers, their width] */
+    float *query;           /* [kv_heads, rows, heads of a group, head_dim] */
+    float *projected;       /* [rows, outputs]: attention's gate, or see delta_net.h */
+    float *parts;           /* [ranks, part_floats], each [rows, that rank's columns] */
+    char *encoded_sums;     /* for each slice [ranks, its rows, a row's encoded sums] */
+    float *rounding_errors; /* [rows, hidden]: what this rank's 8-bit sums still owe the residual stream */
     place *places;
     peak *peaks;             /* [threads, logit_count] */
     char *partials;          /* of each query and span of the segments whose spans are shared */
@@ -120,6 +134,13 @@ INLINE void copy_range(float *to, const float *from, range part)
     memcpy(to + part.begin, from + part.begin, (size_t)(part.end - part.begin) * 4);
 }
 
+INLINE int ranks_gather(const member *me) { return me->pass->group && !me->pass->group->code_bytes; }
+INLINE int ranks_reduce(const member *me) { return me->pass->group && me->pass->group->code_bytes; }
+
+/* The size of one row's sum in the compact exchange, and the most that any all-reduce sends for a row. */
+INLINE int64_t sum_bytes(int64_t hidden, int64_t code_bytes) { return hidden / BLOCK * (2 + BLOCK * code_bytes); }
+INLINE int64_t max_row_bytes(int64_t hidden) { return 2 * sum_bytes(hidden, 2); }
+
 INLINE range columns_of(const rank_group *g, int cut, int64_t rank)
 {
     const int64_t *bounds = g->bounds + cut * (g->size + 1);
@@ -142,10 +163,10 @@ INLINE float *part_of(const member *me, int64_t rank, int64_t row)
     return me->parts + rank * me->part_floats + row * (columns.end - columns.begin);
 }
 
-/* Values for the next product; in a group they are gathered first. */
+/* Values for the next product; ranks may have to gather them first. */
 INLINE void hand_on(const member *me, const activations *to, int64_t row, int64_t first, const float *x, int64_t count)
 {
-    if (me->pass->group)
+    if (ranks_gather(me))
         __builtin_memcpy(part_of(me, me->pass->group->rank, row) + first, x, (size_t)count * 4);
     else
         activate(to, row, first, x, count);
@@ -204,7 +225,11 @@ static size_t lay_out(member *me, int threads)
     me->between = take_rows(&a, p->rows, between);
     if (net->expert_count)
         me->routes = take_routes(&a, net, p->rows);
-    if (p->group) /* room for any cut, and for whole rows of the embedding */
+    if (ranks_reduce(me)) {
+        me->encoded_sums = take(&a, p->group->size * p->rows * max_row_bytes(net->hidden));
+        me->rounding_errors = take(&a, p->rows * net->hidden * 4);
+    }
+    if (ranks_gather(me)) /* room for any cut, and for whole rows of the embedding */
         me->parts = take(&a, p->group->size * p->rows *
                                  (net->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
     for (int64_t i = 0; i < p->segment_count; i++) {

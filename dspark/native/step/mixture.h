@@ -170,7 +170,8 @@ static void contract_batches(const member *me)
     }
 }
 
-static void contract_shared(const member *me)
+/* The output of the shared expert, or a rank's part of a dense MLP's, which a later stage adds. */
+static void contract_mlp(const member *me)
 {
     multiply(me, &me->net->layers[me->layer].down, &me->between, me->pass->rows, NULL, 1, me->unnormed);
 }
@@ -185,23 +186,30 @@ static float shared_weight(const member *me, const layer *at, const float *x)
     return 1 / (1 + exp_of(-sum_of(score)));
 }
 
+/* Write the weighted sum of the outputs of a row's routed experts. */
+INLINE void sum_routed(const member *me, int64_t row, float *sum)
+{
+    const int64_t width = me->net->hidden, active = me->net->active_experts;
+    const float *outputs = me->routes.outputs + row * active * width, *weights = me->routes.weights + row * active;
+    for (int64_t i = 0; i < width; i += LANES) {
+        floats total = {0};
+        for (int64_t c = 0; c < active; c++)
+            total = fused(load(outputs + c * width + i), all(weights[c]), total);
+        store(sum + i, total);
+    }
+}
+
 /* x += the weighted outputs of a row's experts, and that of the shared one. */
 static void add_mixed(const member *me)
 {
     const layer *at = me->net->layers + me->layer;
     const mixture *m = &at->experts;
-    const int64_t width = me->net->hidden, active = me->net->active_experts;
+    const int64_t width = me->net->hidden;
     const float epsilon = (float)me->net->epsilon;
     EACH_PASS_ROW(row) {
         float *x = me->x + row * width, *shared = me->unnormed + row * width, *sum = me->line;
-        const float *outputs = me->routes.outputs + row * active * width, *weights = me->routes.weights + row * active;
         const float of_shared = m->shared_gate ? shared_weight(me, at, x) : 1;
-        for (int64_t i = 0; i < width; i += LANES) {
-            floats total = {0};
-            for (int64_t c = 0; c < active; c++)
-                total = fused(load(outputs + c * width + i), all(weights[c]), total);
-            store(sum + i, total);
-        }
+        sum_routed(me, row, sum);
         if (m->output_norm) {
             rms_norm(sum, m->output_norm, width, epsilon, sum);
             rms_norm(shared, m->shared_norm, width, epsilon, shared);

@@ -4,111 +4,15 @@
  * series of stages: `run_layers` gives their order, stages.h their arithmetic, and member.h each thread's part.
  *
  * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other
- * rows nor the number of threads or ranks change the order of any sum.
+ * rows nor the number of threads change the order of any sum. Nor does the number of ranks, if they gather.
  */
-#include "delta_net.h"
+#include "all_reduce.h"
 #include "stored_products.h"
 
-typedef struct {
-    void (*work)(void *, int, int);
-    void *context;
-    int count;
-    _Atomic int next;
-} shares;
-
-/* A crew's threads have no numbers, and there may be fewer than were asked for. */
-static void take_shares(void *context)
-{
-    shares *s = context;
-    for (int number; (number = atomic_fetch_add(&s->next, 1)) < s->count;)
-        s->work(s->context, number, s->count);
-}
-
-static void share_among(const crew *c, void (*work)(void *, int, int), void *context, int members)
-{
-    dspark_crew_run(c, take_shares, &(shares){work, context, members, 0});
-}
-
-static void do_share(void *team, int number, int members)
-{
-    member me = *(const member *)team;
-    me.number = number;
-    me.members = members;
-    const int64_t begun = me.pass->work_ns ? now_ns() : 0;
-    int64_t since = begun;
-    me.working_since = begun && number == me.threads - 1 ? &since : NULL;
-    fetch_to_write(word_of(&me.board, number, me.board.stamp + 1), 1, 0);
-    lay_out_own(&me, me.own_memory + (size_t)number * me.own_bytes);
-    me.work(&me);
-    lag(&me);
-    if (begun)
-        __atomic_fetch_add(me.pass->work_ns, (now_ns() - begun) / (me.working_since ? 2 : 1), __ATOMIC_RELAXED);
-}
-
-static void run(member *team, stage *work, int members)
-{
-    team->work = work;
-    if (members == 1) {
-        do_share(team, 0, 1);
-        return;
-    }
-    open_stage(&team->board, team->threads, members);
-    team->crew ? share_among(team->crew, do_share, team, members) : dspark_team_share(do_share, team, members);
-}
-
-/* How many members a stage gets: one whose first matrix is m, one that goes through the rows of the residual stream,
- * and so on. */
-INLINE int for_matrix(const member *team, const matrix *m)
-{
-    return members_of_product(team->threads, m, team->pass->rows);
-}
-
-INLINE int for_rows(const member *team)
-{
-    return (int)least(team->pass->rows, members_for(team->threads, 16 * team->pass->rows * team->net->hidden));
-}
-
-INLINE int for_batches(const member *team, const matrix *m)
-{
-    const int64_t readings = greater(team->routes.batch_count, team->pass->rows * team->net->active_experts / 4);
-    return members_for(team->threads, m->outputs / team->net->expert_count * m->column_bytes * readings);
-}
-
-static int for_attention(const member *team)
-{
-    int64_t scores = 0;
-    for (const segment *s = team->pass->segments; s < team->pass->segments + team->pass->segment_count; s++)
-        scores += s->count * (s->start + s->count - seen_by(team, s, 0).begin);
-    return members_for(team->threads, 2 * scores * team->net->heads * team->net->layers[team->layer].head_dim);
-}
-
-INLINE int for_states(const member *team)
-{
-    const delta_sizes *n = &team->net->delta;
-    return members_for(team->threads, 4 * team->pass->rows * n->value_heads * n->key_dim * n->value_dim);
-}
-
-/* A stage with little to do for each row: for a few, the caller alone is quicker than the team. */
-static void run_light(member *team, stage *work) { run(team, work, team->pass->rows > TILE ? for_rows(team) : 1); }
-
-/* What the next stage gets from `normed_rows`. */
-static void normalise(member *team, norming norm)
-{
-    team->norm = norm;
-    if (norm.count > TILE)
-        run(team, normalise_many, for_rows(team));
-}
-
-static void run_normed(member *team, stage *work, norming norm)
-{
-    normalise(team, norm);
-    run(team, work, for_matrix(team, norm.readers[0]));
-}
-
-/* A stage that ranks compute parts of. Returns 0 if the other ranks are lost. */
+/* A stage that ranks compute parts of, and may gather. Returns 0 if the other ranks are lost. */
 static int run_cut(member *team, int cut, stage *work, int members)
 {
-    const rank_group *g = team->pass->group;
+    const rank_group *g = ranks_gather(team) ? team->pass->group : NULL;
     team->cut = cut;
     team->part_floats = g ? team->pass->rows * widest_part(g, cut) : 0;
     run(team, work, members);
@@ -161,29 +65,6 @@ static void run_head(member *team)
     }
 }
 
-static void run_batches(member *team, const mixture *m)
-{
-    normalise(team, (norming){m->input_norm, team->pass->rows, .readers = {&m->gate, &m->up}});
-    run(team, expand_batches, for_batches(team, &m->gate));
-    run(team, contract_batches, for_batches(team, &m->down));
-}
-
-/* Ranks do not share such a layer. */
-static void run_mixture(member *team, const layer *at, norming of_shared)
-{
-    const mixture *m = &at->experts;
-    const int64_t rows = team->pass->rows;
-    run_normed(team, score_experts, (norming){m->router_norm, rows, .readers = {&m->router}});
-    run_light(team, choose_experts);
-    group_choices(team);
-    run_batches(team, m);
-    if (at->down.outputs) {
-        run_normed(team, expand, of_shared);
-        run(team, contract_shared, for_matrix(team, &at->down));
-    }
-    run_light(team, add_mixed);
-}
-
 /* Whether only the head reads what this layer adds, and of rows that come in their order. Ranks may each predict other
  * rows, and must gather the same ones. */
 static int serves_head_alone(const member *team)
@@ -217,18 +98,41 @@ static int run_attention(member *team, const layer *at, int unread)
         return 0;
     if (at->attention_gate.outputs)
         run_normed(team, project_gate, (norming){at->input_norm, rows, .readers = {&at->attention_gate}});
-    return run_cut(team, HEADS, attend_all, for_attention(team)) &&
-           run_added(team, add_attended, &at->out, at->attention_output_norm);
+    if (!run_cut(team, HEADS, attend_all, for_attention(team)))
+        return 0;
+    if (ranks_reduce(team))
+        return send_attention_output(team, at);
+    return run_added(team, add_attended, &at->out, at->attention_output_norm);
 }
 
-/* Ranks do not share such a layer. */
 static int run_delta_rule(member *team, const layer *at, int unread)
 {
     const delta_layer *d = &at->delta;
     const norming input = {at->input_norm, team->pass->rows, .readers = {&d->qkv, &d->z, &d->b, &d->a}};
     run_normed(team, project_delta, input);
     run(team, recur_all, for_states(team));
+    if (ranks_reduce(team)) {
+        run_light(team, keep_inputs);
+        return send_attention_output(team, at);
+    }
     return run_added(team, keep_inputs_and_add, &at->out, NULL) && !unread;
+}
+
+/* Add the output of the dense MLP or the MoE to the residual stream. Returns as `run_cut` does. */
+static int run_feed_forward(member *team, const layer *at)
+{
+    const int64_t rows = team->pass->rows;
+    if (ranks_reduce(team))
+        return reduce_feed_forward(team, at);
+    if (team->net->expert_count) {
+        run_normed(team, score_experts, (norming){at->experts.router_norm, rows, .readers = {&at->experts.router}});
+        run_scored_experts(team, at);
+        run_light(team, add_mixed);
+        return 1;
+    }
+    normalise(team, (norming){at->post_norm, rows, .readers = {&at->gate, &at->up}});
+    return run_cut(team, MLP, expand, for_matrix(team, &at->gate)) &&
+           run_added(team, add_expanded, &at->down, at->mlp_output_norm);
 }
 
 /* Returns 0 if the pass ends here: the other ranks are lost, or nobody reads the rest. */
@@ -239,18 +143,10 @@ static int run_layer(member *team, const layer *at, pass *rest)
         return 0;
     if (last)
         keep_predicting_rows(team, rest);
-    const int64_t rows = team->pass->rows;
-    const norming post = {at->post_norm, rows, .readers = {&at->gate, &at->up}};
-    if (team->net->expert_count) {
-        run_mixture(team, at, post);
-    } else {
-        normalise(team, post);
-        if (!run_cut(team, MLP, expand, for_matrix(team, &at->gate)) ||
-            !run_added(team, add_expanded, &at->down, at->mlp_output_norm))
-            return 0;
-    }
+    if (!run_feed_forward(team, at))
+        return 0;
     if (at->own_input_gate.outputs) {
-        run_normed(team, gate_own_input, (norming){NULL, rows, .readers = {&at->own_input_gate}});
+        run_normed(team, gate_own_input, (norming){NULL, team->pass->rows, .readers = {&at->own_input_gate}});
         run_added(team, add_own_input, &at->own_input_out, at->own_input_norm);
     }
     if (at->scalar != 1)
@@ -264,7 +160,7 @@ static void run_layers(member *team)
     const pass *p = team->pass;
     pass rest;
     run(team, embed, for_rows(team));
-    if (p->group && p->group->split_embedding && !gather_embedded(team))
+    if (p->group && p->group->split_embedding && !(ranks_reduce(team) ? reduce_embedded : gather_embedded)(team))
         return;
     if (net->join.outputs) {
         run_light(team, norm_for_join);
@@ -305,6 +201,8 @@ static size_t run_pass(const network *net, const key_values *cache, const pass *
         for (int64_t i = 0; i < s->count; i++)
             team.places[s->first_row + i] = (place){s->slot, s->start + i};
     memset((void *)team.spans_done, 0, (size_t)team.partial_count * sizeof *team.spans_done);
+    if (ranks_reduce(&team))
+        memset(team.rounding_errors, 0, (size_t)(p->rows * net->hidden) * 4);
     dspark_team_begin(threads);
     (from ? extend_context : run_layers)(&team);
     dspark_team_end();

@@ -324,7 +324,7 @@ static void expand(const member *me)
                 BOTH
                     store(block[r] + i + h * LANES, (by_gelu ? gelu(gate[r][h]) : silu(gate[r][h])) * value[r][h]);
         }
-        if (me->pass->group)
+        if (ranks_gather(me))
             for (int r = 0; r < rows; r++)
                 hand_on(me, &between, row + r, column, block[r], BLOCK);
         else

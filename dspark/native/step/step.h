@@ -149,15 +149,20 @@ typedef struct {
     int64_t slot, start, first_row, count, settled, firm;
 } segment;
 
-/* The ranks that share a network. Each has some outputs of every matrix, and they gather what the next one reads. */
+/* The ranks that share a network. Either each has some outputs of every matrix, and they gather what the next one
+ * reads, or they use the compact exchange of all_reduce.h. */
 typedef struct {
     /* parts [size, bytes]: this rank's is there, and the others are filled in. Anything but 0 ends the pass. */
     int (*gather)(void *context, void *parts, int64_t bytes);
+    /* Starts a gather without waiting, or is NULL. While any are posted, `gather` completes the oldest of them. */
+    int (*post)(void *context, void *parts, int64_t bytes);
     void *context;
-    const int64_t
-        *bounds; /* [3, size + 1]: each rank's columns of the attended heads, the MLP and the residual stream */
+    /* [3, size + 1]: each rank's columns of the attended heads, the MLP and the residual stream, where they gather */
+    const int64_t *bounds;
+    uint64_t *routing_digest; /* a running hash of all chosen experts, which must be equal on all ranks */
     int64_t rank, size;
     int64_t split_embedding; /* 1: a token whose row another rank has is -1 */
+    int64_t code_bytes;      /* of a value in the compact exchange, 1 or 2; 0 where the ranks gather */
 } rank_group;
 
 typedef struct {

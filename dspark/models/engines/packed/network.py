@@ -15,8 +15,9 @@ import numpy as np
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.assembly import Assembly, Names
 from dspark.models.engines.packed.cache import PackedCache
+from dspark.models.engines.packed.quantize import is_quantized
 from dspark.models.engines.packed.weights import Buffer, Panels
-from dspark.models.engines.shares import Share
+from dspark.models.engines.shares import Share, compact_code_bytes
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import ForwardResult, Segment
 from dspark.native import kernels, step_library
@@ -83,16 +84,19 @@ class PackedNetwork:
         self._work = step_library.Pass()
         self._share = share
         if share is not None:
-            ranks = share.ranks
             self._bounds = np.array(share.bounds, np.int64)
-            fields = (
-                *ranks.native_gather(),
-                self._bounds.ctypes.data,
-                ranks.rank,
-                ranks.size,
-                share.embedded is not None,
+            self._routing_digest = np.zeros(1, np.int64)
+            has_narrow_products = bool(narrow) and any(map(is_quantized, stored.values()))
+            group = step_library.RankGroup(
+                *share.ranks.native_collectives(),
+                bounds=self._bounds.ctypes.data,
+                routing_digest=self._routing_digest.ctypes.data,
+                rank=share.ranks.rank,
+                size=share.ranks.size,
+                split_embedding=share.embedded is not None,
+                code_bytes=compact_code_bytes(config, narrow=has_narrow_products) if share.compact else 0,
             )
-            self._work.group = ctypes.pointer(step_library.RankGroup(*fields))
+            self._work.group = ctypes.pointer(group)
         self._network = self._assembly.network(names, positions, rings)
         self._network.whole_block = whole_block
 
@@ -161,6 +165,8 @@ class PackedNetwork:
             cache.states.tracker.commit(segments, advances)
         if self._share is not None:
             self._share.ranks.check()
+            if self.config.experts:
+                self._share.ranks.agree(self._routing_digest, "choice of experts")
         return PassResult(logits[:, :vocabulary], taps, hidden, best=buffer[given:].tolist() if best else None)
 
     def extend(

@@ -60,6 +60,11 @@ def in_floats(tensor: StoredTensor) -> bool:
     return tensor.kind in _FLOATS
 
 
+def is_quantized(tensor: StoredTensor) -> bool:
+    """Return whether it will have integer codes once it is packed."""
+    return (tensor.kind if tensor.packed_kind is None else tensor.packed_kind) not in _FLOATS
+
+
 def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
     """The rows of a matrix in another format, as bytes."""
     rows, inputs = tensor.shape

@@ -67,6 +67,7 @@ class PackedTarget:
             raise ModelConfigError(reason)
         check_target(config, stored)
         if share is not None:
+            share = share.aligned_to(stored)
             config = share.sizes(config)
             stored = share.packed(stored)
         self.config = config

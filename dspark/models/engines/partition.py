@@ -1,0 +1,54 @@
+"""Divides columns and attention heads among ranks, in proportion to each rank's weight.
+
+The results are *bounds*: rank r gets `range(bounds[r], bounds[r + 1])`. Only integers are used, so that every machine
+computes the same bounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from fractions import Fraction
+from itertools import accumulate
+
+
+def part_of(count: int, rank: int, size: int, unit: int = 1) -> range:
+    """Return a rank's equal part of `count` things, in whole units.
+
+    Rank 0 has other work too, and never gets a larger part.
+    """
+    units = count // unit
+    return range(units * rank // size * unit, units * (rank + 1) // size * unit)
+
+
+def divide(count: int, weights: Sequence[int], units: Sequence[int] = ()) -> list[int]:
+    """Return the bounds with which the last rank to finish is soonest done, if `weights` are the ranks' speeds.
+
+    The parts are multiples of the first of `units` that divides `count` and leaves no rank empty.
+    """
+    size = len(weights)
+    unit = next((unit for unit in units if count % unit == 0 and count >= size * unit), 1)
+    unit_count = count // unit
+    if len(set(weights)) == 1 or unit_count < size:
+        return [0, *(part_of(count, rank, size, unit).stop for rank in range(size))]
+    parts = [max(1, (unit_count - size) * weight // sum(weights)) for weight in weights]
+    while sum(parts) < unit_count:
+        soonest = min(reversed(range(size)), key=lambda rank: Fraction(parts[rank] + 1, weights[rank]))
+        parts[soonest] += 1
+    return [bound * unit for bound in accumulate(parts, initial=0)]
+
+
+def divide_heads(heads: int, weights: Sequence[int], group_sizes: Sequence[int]) -> list[int]:
+    """Return the bounds of query heads, such that each rank has whole GQA groups, or a part of a single one.
+
+    `group_sizes` holds the query heads per KV head of each kind of layer, and each is a multiple of the next. With more
+    ranks than groups, several ranks divide one group's queries, and each of them holds a copy of its KV head.
+    """
+    if not group_sizes or len(weights) * group_sizes[0] <= heads:
+        return divide(heads, weights, group_sizes)
+    group_size, *smaller_sizes = group_sizes
+    group_count = heads // group_size
+    bounds = [0]
+    for group in range(group_count):
+        holder_weights = [weights[rank] for rank in part_of(len(weights), group, group_count)]
+        bounds += [group * group_size + bound for bound in divide_heads(group_size, holder_weights, smaller_sizes)[1:]]
+    return bounds
