@@ -604,6 +604,13 @@ class Backend(StrEnum):
     NCCL = "nccl"
 
 
+class RankExchange(StrEnum):
+    """The way in which ranks combine their results within a layer."""
+
+    AUTO = "auto"
+    COMPACT = "compact"
+
+
 class Sampler(StrEnum):
     """The way in which ranks divide the output head and the sampling."""
 
@@ -617,7 +624,7 @@ class Ranks:
     """The options of tensor parallelism. `placement` combines them with torchrun's variables."""
 
     TITLE: ClassVar[str] = "Tensor parallelism"
-    SPARK_ONLY: ClassVar[tuple[str, ...]] = ("tp_sampler", "restart_group")
+    SPARK_ONLY: ClassVar[tuple[str, ...]] = ("tp_sampler", "rank_exchange", "restart_group")
 
     tensor_parallel_size: Annotated[
         int | None,
@@ -647,6 +654,13 @@ class Ranks:
         Sampler,
         Option(help="How ranks split the output head and the sampling: by token ids, not at all, or by requests."),
     ] = Sampler.VOCABULARY
+    rank_exchange: Annotated[
+        RankExchange,
+        Option(
+            help="What ranks on CPUs exchange in each layer. compact sends far less, but its logits differ slightly "
+            "from one rank's. auto keeps one rank's bits where the model allows that."
+        ),
+    ] = RankExchange.AUTO
     join_deadline_s: Annotated[
         float, Option(min=1, max=86_400, help="How many seconds the ranks wait for each other at the start.")
     ] = 120.0
