@@ -5,11 +5,11 @@ before it, x_1 .. x_i, and is edited as if those drafts were committed.
 
 Invariants:
 
-- Order: logit_bias, then repetition, frequency and presence penalty, then everything that bans a token.
-- Arithmetic is FP64; a logit is stored back as FP32 after the bias and after the penalties.
+- Order: logit_bias, then repetition, frequency and presence penalty, then DRY, then everything that bans a token.
+- Arithmetic is FP64; a logit is stored back as FP32 after the bias, after the penalties and after DRY.
 - A state is a value. ``EditState.after`` returns another one and verifying a row changes none, so a rejected draft
   leaves nothing behind: the next round starts from the state of the committed tokens, whatever was verified.
-- Only ids that have a bias, a count or a ban are touched; ids that nobody asked about keep their bits.
+- Only ids that have a bias, a penalty or a ban are touched; ids that nobody asked about keep their bits.
 
 It never knows a temperature.
 
@@ -23,9 +23,11 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from typing import Protocol
 
 import numpy as np
 
+from dspark.sampling.dry import DryPenalty, DryState
 from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask
 from dspark.sampling.grammar import Grammar, GrammarError
 
@@ -34,6 +36,18 @@ _INFINITY_BITS = 0x7F800000
 
 class PolicyError(ValueError):
     """A sampling parameter outside its range; the message names the field."""
+
+
+class TokenBan(Protocol):
+    """A rule that bans a few tokens. Each instance is an immutable state that depends only on the tokens so far."""
+
+    def banned(self) -> Sequence[int]:
+        """Return the ids that must not come next."""
+        ...
+
+    def after(self, token: int) -> TokenBan | None:
+        """Return the state after one more token, or None once nothing more will be banned."""
+        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +64,9 @@ class LogitEdits:
         bad_words: token sequences; the last id of one is banned where the generated text ends with the others.
         allowed_token_ids: all other ids are banned; None allows all.
         grammar: its state before the first generated token.
+        repetition_window: the repetition penalty looks only at so many of the last tokens; None looks at all.
+        dry: the penalty on tokens that would continue a repetition.
+        token_ban: the state of the server's own bans before the first generated token.
 
     Raises:
         PolicyError: a value out of range.
@@ -64,6 +81,9 @@ class LogitEdits:
     bad_words: tuple[tuple[int, ...], ...] = ()
     allowed_token_ids: tuple[int, ...] | None = None
     grammar: Grammar | None = None
+    repetition_window: int | None = None
+    dry: DryPenalty | None = None
+    token_ban: TokenBan | None = None
 
     def __post_init__(self) -> None:
         for name in ("presence_penalty", "frequency_penalty"):
@@ -88,7 +108,7 @@ class LogitEdits:
     @property
     def asks(self) -> bool:
         """Whether any row of this request could be edited."""
-        return replace(self, ending_ids=()) != LogitEdits()
+        return replace(self, ending_ids=(), repetition_window=None) != LogitEdits()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -142,6 +162,8 @@ class EditState:
         counts: of those tokens, and the prompt's ids; empty when nothing is penalised.
         recent: the last tokens, as many as ``bad_words`` can look at.
         grammar: the grammar's state; None without one.
+        window: the tokens in ``repetition_window``, the newest first; None without such a limit.
+        dry, token_ban: the states of these rules; None without them.
     """
 
     plan: _Plan
@@ -149,6 +171,9 @@ class EditState:
     counts: TokenCounts
     recent: tuple[int, ...]
     grammar: Grammar | None
+    window: Int64s | None
+    dry: DryState | None
+    token_ban: TokenBan | None
 
     def after(self, token: int) -> EditState:
         """The state one token later. Raises GrammarError for a token that the grammar does not allow here."""
@@ -159,12 +184,22 @@ class EditState:
             self.counts.plus(token) if plan.edits.penalises else self.counts,
             (*self.recent, token)[-plan.lookback :] if plan.lookback else (),
             None if self.grammar is None else self.grammar.after(token),
+            None if self.window is None else np.append(token, self.window)[: plan.edits.repetition_window],
+            None if self.dry is None else self.dry.after(token),
+            None if self.token_ban is None else self.token_ban.after(token),
         )
 
     @property
     def only_bans(self) -> bool:
         """Whether every logit that is not banned keeps its value."""
-        return not (self.plan.bias_ids.size or self.counts.ids.size)
+        return not (self.plan.bias_ids.size or self.counts.ids.size or (self.dry and self.dry.penalties[0].size))
+
+    def edited_ids(self) -> Int64s:
+        """Return every id whose logit `edit` may change other than by a ban. An id may come more than once."""
+        ids = [self.plan.bias_ids, self.counts.ids]
+        if self.dry is not None:
+            ids.append(self.dry.penalties[0])
+        return np.concatenate(ids)
 
     def bans(self, token: int) -> bool:
         forbidden = self.plan.forbidden
@@ -202,6 +237,9 @@ class EditState:
         with np.errstate(over="ignore"):
             row[self.plan.bias_ids] = row[self.plan.bias_ids] + self.plan.bias
             row[self.counts.ids] = self._penalised(row[self.counts.ids])
+            if self.dry is not None:
+                repeating_ids, amounts = self.dry.penalties
+                row[repeating_ids] = row[repeating_ids] - amounts
         row[banned] = -np.inf
         for mask in masks:
             # A ceiling of +inf or -inf: `putmask` branches at each id, and takes several times as long.
@@ -217,13 +255,16 @@ class EditState:
         values = logits.astype(np.float64)
         penalty = edits.repetition_penalty
         if penalty != 1:
-            values = np.where(values > 0, values / penalty, values * penalty)
+            factors = penalty if self.window is None else np.where(np.isin(self.counts.ids, self.window), penalty, 1.0)
+            values = np.where(values > 0, values / factors, values * factors)
         presence_mask = generated > 0
         values -= edits.frequency_penalty * generated + edits.presence_penalty * presence_mask
         return values
 
     def _banned(self) -> Iterator[int]:
-        """Ids banned at this position by min_tokens and bad_words."""
+        """Ids banned at this position by min_tokens, bad_words and token_ban."""
+        if self.token_ban is not None:
+            yield from self.token_ban.banned()
         edits = self.plan.edits
         known = len(self.recent)
         if self.generated < edits.min_tokens:
@@ -240,7 +281,7 @@ def first_state(edits: LogitEdits, prompt: Sequence[int], vocab: int) -> EditSta
     """The state before the first generated token; None when nothing is asked for.
 
     Args:
-        prompt: the prompt's token ids; the repetition penalty looks at them.
+        prompt: the prompt's token ids; the repetition penalty and DRY look at them.
         vocab: V, the length of the target's rows.
 
     Raises:
@@ -249,9 +290,13 @@ def first_state(edits: LogitEdits, prompt: Sequence[int], vocab: int) -> EditSta
     if not edits.asks:
         return None
     _check_ids(edits, vocab)
-    seen = np.unique(np.array(prompt if edits.repetition_penalty != 1 else (), dtype=np.int64))
+    has_repetition_penalty = edits.repetition_penalty != 1
+    newest_first = np.array(prompt if has_repetition_penalty else (), dtype=np.int64)[::-1][: edits.repetition_window]
+    window = newest_first if has_repetition_penalty and edits.repetition_window is not None else None
+    seen = np.unique(newest_first)
     counts = TokenCounts(seen, np.zeros_like(seen))
-    return EditState(_plan(edits, vocab), 0, counts, (), edits.grammar)
+    dry = None if edits.dry is None else edits.dry.first_state(prompt)
+    return EditState(_plan(edits, vocab), 0, counts, (), edits.grammar, window, dry, edits.token_ban)
 
 
 def _plan(edits: LogitEdits, vocab: int) -> _Plan:

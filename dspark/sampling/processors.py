@@ -5,16 +5,19 @@ speculation on and off can differ in nothing.
 
 Invariants:
 
-- Order: logit_bias -> penalties -> bans (min_tokens, bad words, allowed ids, grammar) -> temperature -> min_p -> top_k
-  -> top_p. The first three are ``dspark.sampling.logit_edits``; each of the others sees what the ones before it left,
-  and top_p sees it renormalised.
+- Order: logit_bias -> penalties -> bans (min_tokens, bad words, allowed ids, grammar) -> top_n_sigma -> temperature
+  -> min_p -> top_k -> top_p. The first three are ``dspark.sampling.logit_edits``; each of the others sees what the ones
+  before it left, and top_p sees it renormalised.
+- XTC comes after top_p, and moves the temperature to the very end, where llama.cpp has it. XTC tosses no coin here. The
+  row is the mixture of the coin's two outcomes, which is the same distribution and can verify drafts like any other.
 - Ties are kept in ascending id order; at least one token always survives.
 - Temperature 0 is the one-hot row of the lowest-id maximum of the edited logits.
 - NaN, +inf and all -inf rows are refused: the request fails, the engine does not.
 
 It never draws and never keeps state between rows.
 
-Sources: vLLM's sampler for the order; Nguyen et al. 2407.01082 for min_p.
+Sources: vLLM's sampler for the order; Nguyen et al. 2407.01082 for min_p; Tang et al. 2411.07641 for top_n_sigma;
+llama.cpp for the details of top_n_sigma and XTC.
 """
 
 from __future__ import annotations
@@ -27,10 +30,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import Float32s, Float64s, Int64s, cool, top_indices
+from dspark.sampling.dyadic import Float32s, Float64s, Int64s, cool, softmax64, top_indices
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.logit_edits import EditState, PolicyError
-from dspark.sampling.tickets import one_hot_tickets, target_tickets
+from dspark.sampling.tickets import one_hot_tickets, target_tickets, tickets_from_weights
 
 __all__ = ["LogitsError", "NothingLeftError", "PolicyError", "SamplingPolicy", "greedy_token", "process", "target_row"]
 
@@ -62,6 +65,9 @@ class SamplingPolicy:
         top_k: most tokens that survive; 0 switches it off.
         top_p: keep the smallest most-likely set whose mass reaches this, in [0, 1]; 1 switches it off.
         min_p: keep tokens whose probability is at least this share of the largest one, in [0, 1]; 0 switches it off.
+        top_n_sigma: keep logits within so many standard deviations of the largest one; 0 switches it off.
+        xtc_probability: the probability with which XTC ("exclude top choices") acts, in [0, 1]; 0 switches it off.
+        xtc_threshold: XTC removes all tokens that are at least this likely, except the least likely of them.
 
     Raises:
         PolicyError: a value out of range.
@@ -71,6 +77,9 @@ class SamplingPolicy:
     top_k: int = 0
     top_p: float = 1.0
     min_p: float = 0.0
+    top_n_sigma: float = 0.0
+    xtc_probability: float = 0.0
+    xtc_threshold: float = 0.1
 
     def __post_init__(self) -> None:
         if not 0 <= self.temperature < math.inf:
@@ -81,6 +90,20 @@ class SamplingPolicy:
             raise PolicyError(f"top_p={self.top_p} must be in [0, 1] (1 switches it off)")
         if not 0 <= self.min_p <= 1:
             raise PolicyError(f"min_p={self.min_p} must be in [0, 1] (0 switches it off)")
+        if not 0 <= self.top_n_sigma < math.inf:
+            raise PolicyError(f"top_n_sigma={self.top_n_sigma} must be a finite number >= 0 (0 switches it off)")
+        for name in ("xtc_probability", "xtc_threshold"):
+            if not 0 <= getattr(self, name) <= 1:
+                raise PolicyError(f"{name}={getattr(self, name)} must be in [0, 1]")
+
+    @property
+    def uses_xtc(self) -> bool:
+        return self.xtc_probability > 0
+
+    @property
+    def needs_whole_row(self) -> bool:
+        """Whether a group of ranks must gather all logits of a position to sample it."""
+        return self.temperature > 0 and (self.top_n_sigma > 0 or self.uses_xtc)
 
     @property
     def truncates(self) -> bool:
@@ -102,6 +125,12 @@ def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = 
     peak = _checked_peak(logits)
     if policy.temperature == 0:
         return _keep(np.zeros(logits.size), np.flatnonzero(logits == peak)[:1])
+    logits = _within_sigmas(logits, policy.top_n_sigma)
+    if policy.uses_xtc:
+        weights = _xtc_mixture(logits, policy)
+        with np.errstate(divide="ignore"):
+            logarithms: Float64s = np.log(weights / weights.max())
+        return logarithms
     scaled = _scaled(logits, peak, policy.temperature)
     survivors = _survivors(logits, scaled, policy)
     return scaled if survivors is None else _keep(scaled, survivors)
@@ -111,14 +140,17 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
     """Tickets int64[V] of one position: the p of acceptance, residual, bonus and target-only sampling.
 
     Equal, ticket for ticket, to ``target_tickets(process(logits, policy, state))``; rows that min_p, top_k and top_p
-    leave alone are made in C where it is there, and of the others only the survivors are weighed.
+    leave alone are made in C where it is there, and of the others only the survivors are weighed. With XTC the two
+    differ by the rounding of a logarithm, which is avoided here because its last bit depends on the machine.
 
     Raises:
         LogitsError: NaN, +inf, or no finite logit.
     """
     if policy.temperature == 0:
         return one_hot_tickets(logits.size, greedy_token(logits, state))
-    logits = _edited(logits, state)
+    logits = _within_sigmas(_edited(logits, state), policy.top_n_sigma)
+    if policy.uses_xtc:
+        return tickets_from_weights(_xtc_mixture(logits, policy))
     tickets = None if policy.truncates else kernels.target_row(logits, policy.temperature)
     if tickets is not None:
         return tickets
@@ -189,6 +221,35 @@ def _checked_peak(logits: Float32s) -> np.floating:
     if not np.isfinite(peak):
         raise LogitsError("target logits hold NaN or +inf: the forward pass failed, or a penalty went beyond FP32")
     return peak
+
+
+def _within_sigmas(logits: Float32s, top_n_sigma: float) -> Float32s:
+    """Return the logits after top_n_sigma. Banned tokens do not count in the standard deviation."""
+    if top_n_sigma == 0:
+        return logits
+    peak = _checked_peak(logits)
+    deviation = float(logits[logits > -np.inf].std(dtype=np.float64))
+    lowest_kept = np.float64(float(peak) - top_n_sigma * deviation)
+    return np.where(logits >= lowest_kept, logits, np.float32(-np.inf))
+
+
+def _xtc_mixture(logits: Float32s, policy: SamplingPolicy) -> Float64s:
+    """Return the probabilities [V] after min_p, top_k, top_p, XTC and the temperature, averaged over XTC's coin."""
+    shifted = _scaled(logits, _checked_peak(logits), 1.0)
+    survivors = _survivors(logits, shifted, policy)
+    ids = np.arange(logits.size) if survivors is None else np.sort(survivors)
+    ids = ids[shifted[ids] > -np.inf]  # or a threshold of 0 would leave only a banned token
+    values = shifted[ids]
+    weights = softmax64(values, policy.temperature)
+    top_choices = np.flatnonzero(softmax64(values) >= policy.xtc_threshold)
+    if top_choices.size > 1:
+        likeliest_first = top_choices[np.argsort(-values[top_choices], kind="stable")]
+        values[likeliest_first[:-1]] = -np.inf
+        weights *= 1 - policy.xtc_probability
+        weights += policy.xtc_probability * softmax64(values, policy.temperature)
+    mixture = np.zeros(logits.size)
+    mixture[ids] = weights
+    return mixture
 
 
 def _survivors(logits: Float32s, scaled: Float64s, policy: SamplingPolicy) -> Indices | None:

@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from dspark.sampling.dry import DryPenalty
 from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.logit_edits import BlockStates, EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, target_row
@@ -20,7 +21,22 @@ SHARDS = Shards.even(VOCAB, 2)
 LOGITS = np.random.default_rng(0).standard_normal(VOCAB).astype(np.float32)
 PROMPT, GENERATED = (3, 40), (5, 50, 50)
 DECLARED = [field.name for declaration in (SamplingPolicy, LogitEdits) for field in fields(declaration)]
+ON_WHOLE_ROWS = ("top_n_sigma", "xtc_probability", "xtc_threshold")
+DECLARED = [name for name in DECLARED if name not in ON_WHOLE_ROWS]
+
+
+class FixedBan:
+    def banned(self):
+        return (10, 45)
+
+    def after(self, token):
+        return self
+
+
 VALUES = {
+    "dry": DryPenalty(0.8, allowed_length=1),
+    "repetition_window": 2,
+    "token_ban": FixedBan(),
     "temperature": 0.7,
     "top_k": 9,
     "top_p": 0.6,
@@ -36,7 +52,7 @@ VALUES = {
     "grammar": TokenAutomaton([dict.fromkeys(range(4, 56), 0)], VOCAB),
 }
 """A value for each parameter that changes the distribution of the logits above."""
-NEEDS = {"min_tokens": ["ending_ids"], "ending_ids": ["min_tokens"]}
+NEEDS = {"min_tokens": ["ending_ids"], "ending_ids": ["min_tokens"], "repetition_window": ["repetition_penalty"]}
 
 
 @pytest.fixture(scope="module")

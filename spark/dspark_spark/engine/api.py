@@ -11,11 +11,15 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from dspark.sampling.dry import MAX_TAIL_TOKENS as MAX_TAIL_TOKENS
+from dspark.sampling.dry import Breakers as Breakers
+from dspark.sampling.dry import DryPenalty as DryPenalty
 from dspark.sampling.grammar import CompiledGrammar as CompiledGrammar
 from dspark.sampling.grammar import Grammar as Grammar
 from dspark.sampling.grammar import GrammarError as GrammarError
 from dspark.sampling.grammar import GrammarSpec as GrammarSpec
 from dspark.sampling.grammar import SubstitutedToken as SubstitutedToken
+from dspark.sampling.logit_edits import TokenBan as TokenBan
 from dspark.sampling.logprobs import TokenLogprob as TokenLogprob
 from dspark.sampling.schemas import pieces as pieces
 from dspark.sampling.schemas import xml_values as xml_values
@@ -65,11 +69,17 @@ class SamplingParams:
     """The tokens that end the text as EOS does."""
     ignore_eos: bool = False
     min_p: float = 0.0
+    top_n_sigma: float = 0.0
+    xtc_probability: float = 0.0
+    xtc_threshold: float = 0.1
     logit_bias: Mapping[int, float] = field(default_factory=dict)
     """The amounts that are added to logits, by token id."""
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
     repetition_penalty: float = 1.0
+    repetition_window: int | None = None
+    """The number of last tokens that the repetition penalty looks at, or None for all."""
+    dry: DryPenalty | None = None
     min_tokens: int = 0
     """The number of tokens before which no token may end the text."""
     bad_words: tuple[tuple[int, ...], ...] = ()
@@ -88,6 +98,8 @@ class SamplingParams:
     """A factory that is called once for each choice."""
     token_forcer: TokenForcer | None = None
     """The state of the forced tokens at the start of the answer. They override bans, and must keep to the grammar."""
+    token_ban: TokenBan | None = None
+    """The state of the server's own bans at the start of the answer."""
 
 
 @dataclass(frozen=True, slots=True)

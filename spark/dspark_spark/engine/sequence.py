@@ -264,7 +264,15 @@ def new_sequence(
 
 def sampling_policy(params: SamplingParams) -> SamplingPolicy:
     """Return how the request's edited logits become a distribution. Raises PolicyError."""
-    return SamplingPolicy(params.temperature, params.top_k, params.top_p, params.min_p)
+    return SamplingPolicy(
+        temperature=params.temperature,
+        top_k=params.top_k,
+        top_p=params.top_p,
+        min_p=params.min_p,
+        top_n_sigma=params.top_n_sigma,
+        xtc_probability=params.xtc_probability,
+        xtc_threshold=params.xtc_threshold,
+    )
 
 
 def first_edits(
@@ -288,6 +296,9 @@ def first_edits(
         bad_words=bad_words,
         allowed_token_ids=params.allowed_token_ids,
         grammar=params.grammar,
+        repetition_window=params.repetition_window,
+        dry=params.dry,
+        token_ban=params.token_ban,
     )
     return first_state(edits, request.prompt_ids, vocab)
 

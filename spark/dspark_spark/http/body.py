@@ -17,6 +17,7 @@ from starlette.requests import Request
 from dspark_spark.http.refusals import Neutral, without_refusals
 from dspark_spark.http.unpacking import json_object, path_of, too_large, unpacked, without_media
 from dspark_spark.requests.errors import ApiError, bad_request, clip
+from dspark_spark.requests.schema import StrictModel
 
 IGNORED_HEADER = "x-dspark-ignored-params"
 WITH_MEDIA = 8
@@ -24,7 +25,7 @@ WITH_MEDIA = 8
 
 _MAX_IGNORED_NAMES = 20
 
-Model = TypeVar("Model", bound=BaseModel)
+Model = TypeVar("Model", bound=StrictModel)
 
 
 async def read_model(
@@ -43,11 +44,22 @@ async def read_model(
     )
     if len(body) > max_bytes and len(body := without_media(body)) > max_bytes:
         raise too_large(max_bytes)
-    fields = without_refusals(json_object(body), refusals or {})
+    return _validate(model, without_refusals(json_object(body), refusals or {}))
+
+
+def _validate(model: type[Model], fields: Mapping[str, object]) -> Model:
+    """Validate `fields` as `model`. A lenient field with a wrong value becomes an unknown one. Raises ApiError 400."""
     try:
         return model.model_validate(fields)
     except ValidationError as error:
-        raise _first_problem(model, error) from None
+        problems = error.errors(include_url=False, include_input=False, include_context=False)
+        ignored = model.lenient_fields.intersection(name for problem in problems for name in problem["loc"][:1])
+        if not ignored:
+            raise _first_problem(model, error) from None
+    validated = _validate(model, {name: value for name, value in fields.items() if name not in ignored})
+    assert validated.model_extra is not None
+    validated.model_extra.update({name: fields[name] for name in sorted(ignored)})
+    return validated
 
 
 def ignored_headers(model: BaseModel, ignored_fields: Sequence[str] = ()) -> dict[str, str]:

@@ -182,6 +182,8 @@ class _Rows(SplitLogits):
                 best = self.rank.best[first : first + len(drafts) + 1]
                 verdicts[sequence.slot] = None if -1 in best else verify_greedy(best, drafts)
                 continue
+            if sequence.policy.needs_whole_row:  # without a verdict, the step fetches the rows
+                continue
             with suppress(GrammarError):
                 states.append(BlockStates(sequence.edit_state(), drafts))
                 cases.append(_case((sequence, proposal, first), method))

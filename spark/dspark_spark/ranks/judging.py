@@ -94,7 +94,7 @@ class _Edits:
         edited = None
         with suppress(GrammarError):
             state = self.states.at(self.index) if self.states else None
-        ids = np.concatenate((state.plan.bias_ids, state.counts.ids)) if state else np.empty(0, np.int64)
+        ids = state.edited_ids() if state else np.empty(0, np.int64)
         if count := int(group.broadcast(np.array([ids.size]), 0)[0]):
             ids = group.broadcast(ids if state else np.zeros(count, np.int64), 0)
             logits[ids] = group.all_gather(logits[ids]).sum(axis=0)

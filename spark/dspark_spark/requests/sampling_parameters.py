@@ -15,6 +15,7 @@ from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.lanes import AUTO, choose_lane
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
+from dspark_spark.requests.llama_cpp_samplers import add_llama_cpp_samplers
 from dspark_spark.requests.logit_fields import bias_by_id, word_sequences
 from dspark_spark.requests.prompts import Ids, check_ids
 from dspark_spark.requests.schema import MAX_CHOICES, GenerationFields
@@ -61,7 +62,7 @@ def sampling_params(
         shown_tokens={token: text.encode() for token, text in special.items()},
     )
     _require_a_first_token(params, tokenizer)
-    return params
+    return add_llama_cpp_samplers(params, fields, tokenizer)
 
 
 def _signed(seed: int | None) -> int | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation
 from pydantic_core import from_json
@@ -23,6 +23,7 @@ MAX_STOP_CHARS = 1024
 MAX_STOP_IDS = 256
 MAX_BIASES = 1024
 MAX_BAD_WORDS = 256
+MAX_BREAKERS = 64
 MAX_MESSAGES = 4096
 MAX_TOOLS = 2**15  # more than a grammar can have; while a list is validated, all streams wait
 MAX_CHOICES = 128
@@ -122,6 +123,10 @@ _SchemaOrText = Annotated[dict[str, Any], BeforeValidator(_parsed, json_schema_i
 _Regex = Annotated[str | None, Field(description="a regular expression")]
 _Grammar = Annotated[str | None, Field(description="a grammar in GBNF or Lark")]
 _Choices = Annotated[list[str] | None, Field(min_length=1, description="a list of one or more strings")]
+_BreakerList = Annotated[list[str], Field(max_length=MAX_BREAKERS)]
+_Breakers = Annotated[_BreakerList, BeforeValidator(_parsed, json_schema_input_type=_BreakerList | str)]
+_Window = Annotated[_BudgetOrZero | None, Field(description="a number of tokens, 0 for off, or -1 for all")]
+_Probability = Annotated[Annotated[float, Field(ge=0, le=1)] | None, Field(description="a number from 0 to 1")]
 
 BUDGET = f"an integer from 1 to {_INT32_MAX}, or -1 for the rest of the context"
 TOOLS = f"a list of at most {MAX_TOOLS} functions"
@@ -149,6 +154,8 @@ class StrictModel(BaseModel):
     """Strict types; unknown fields are kept apart."""
 
     model_config = ConfigDict(strict=True, extra="allow", frozen=True, allow_inf_nan=False)
+    lenient_fields: ClassVar[frozenset[str]] = frozenset()
+    """The fields for which the endpoint ignores a wrong value, as it ignores an unknown field."""
 
 
 class StreamOptions(StrictModel):
@@ -193,8 +200,26 @@ class Structure(StrictModel):
     whitespace_pattern: _Regex = None
 
 
-class GenerationFields(StrictModel):
+class LlamaCppFields(StrictModel):
+    """The sampling fields of llama.cpp's server, which front ends send to any server."""
+
+    n_predict: Annotated[int, Field(ge=-1, lt=2**31)] | None = optional("a number of tokens, or -1 for the default")
+    repeat_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
+    repeat_last_n: _Window = None
+    dry_multiplier: float | None = optional("a number; 0 switches DRY off")
+    dry_base: Annotated[float, Field(ge=1)] | None = optional("a number of at least 1")
+    dry_allowed_length: Annotated[_Count, _WHOLE] | None = optional(f"an integer from 0 to {_INT32_MAX}")
+    dry_penalty_last_n: _Window = None
+    dry_sequence_breakers: _Breakers | None = optional(f"a list of at most {MAX_BREAKERS} strings")
+    top_n_sigma: float | None = optional("a number; 0 or less switches it off")
+    xtc_probability: _Probability = None
+    xtc_threshold: _Probability = None
+
+
+class GenerationFields(LlamaCppFields):
     """What all generating routes accept; docs/reference/http-parameters.md has the meaning of each field."""
+
+    lenient_fields = frozenset(LlamaCppFields.model_fields)
 
     model: ModelName | None = optional(MODEL)
     temperature: Annotated[float, Field(ge=0, le=2)] | None = optional("a number from 0 to 2")

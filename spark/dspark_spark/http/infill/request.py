@@ -30,15 +30,15 @@ class ExtraFile(StrictModel):
 class InfillRequest(schema.GenerationFields):
     """Body of POST /infill. `prompt` is the end of the prefix: editors send the cursor's line there."""
 
+    lenient_fields = schema.GenerationFields.lenient_fields - {"n_predict", "repeat_penalty"}
+
     input_prefix: Annotated[str, Field(description="the text before the gap")]
     input_suffix: Annotated[str, Field(description="the text after the gap")]
     input_extra: Annotated[list[ExtraFile], Field(max_length=_MAX_FILES)] | None = optional(
         f"a list of at most {_MAX_FILES} objects with filename and text"
     )
     prompt: schema.Text = None
-    n_predict: Annotated[int, Field(ge=-1, lt=2**31)] | None = optional("a number of tokens, or -1 for the default")
     n_indent: Annotated[int, Field(ge=0, le=_MAX_INDENT)] | None = optional(f"an integer from 0 to {_MAX_INDENT}")
-    repeat_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
     return_tokens: schema.Switch = None
     response_fields: Annotated[list[str], Field(max_length=_MAX_FIELDS)] | None = optional(
         f'a list of at most {_MAX_FIELDS} names, such as "content" or "timings/prompt_n"'

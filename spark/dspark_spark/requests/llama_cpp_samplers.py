@@ -1,0 +1,110 @@
+"""Translates the sampling fields of llama.cpp's server into the engine's parameters.
+
+Front ends send all of these fields to any server, whether their user has set them or not. So none of them fails a
+request. A sampler that dspark lacks is named in the log instead.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cache, lru_cache
+
+from dspark_spark.engine.api import MAX_TAIL_TOKENS, Breakers, DryPenalty, SamplingParams
+from dspark_spark.requests.schema import GenerationFields
+from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
+
+logger = logging.getLogger(__name__)
+
+_DEFAULT_BREAKERS = ("\n", ":", '"', "*")
+_MAX_BREAKER_BYTES = 40
+_DEFAULT_REPEAT_LAST_N = 64
+_NEARLY_GREEDY = 1e-6
+"""The temperature that stands for 0 under XTC, whose coin makes a text random even then."""
+
+_IGNORED_SAMPLERS: dict[str, tuple[object, ...]] = {
+    "typical_p": (1,),
+    "mirostat": (0,),
+    "mirostat_mode": (0,),
+    "dynatemp_range": (0,),
+    "adaptive_target": (-1,),
+    "min_keep": (0, 1),
+    "samplers": (),
+    "tfs_z": (1,),
+    "top_a": (0,),
+    "smoothing_factor": (0,),
+}
+"""The fields that switch on a sampler which dspark lacks, each with the values that leave it off."""
+
+
+def add_llama_cpp_samplers(
+    params: SamplingParams, fields: GenerationFields, tokenizer: ChatTokenizer
+) -> SamplingParams:
+    """Return `params` with what the request asks for under llama.cpp's names."""
+    unknown_fields = fields.model_extra or {}
+    for name, off_values in _IGNORED_SAMPLERS.items():
+        if unknown_fields.get(name) not in (None, *off_values):
+            _warn_once(name)
+    if fields.n_predict is not None and fields.n_predict > 0 and fields.asked_tokens() is None:
+        params = replace(params, max_tokens=max(fields.n_predict, params.min_tokens))
+    if fields.repeat_penalty is not None and fields.repetition_penalty is None:
+        params = replace(params, repetition_penalty=fields.repeat_penalty, repetition_window=_DEFAULT_REPEAT_LAST_N)
+    if fields.repeat_last_n is not None:
+        params = replace(params, repetition_window=fields.repeat_last_n)
+    if fields.dry_multiplier and fields.dry_penalty_last_n != 0:
+        params = replace(params, dry=_make_dry_penalty(fields.dry_multiplier, fields, tokenizer))
+    if fields.top_n_sigma is not None and fields.top_n_sigma > 0:
+        params = replace(params, top_n_sigma=fields.top_n_sigma)
+    threshold = params.xtc_threshold if fields.xtc_threshold is None else fields.xtc_threshold
+    # No two tokens can reach a threshold above one half, which is a usual way to switch XTC off.
+    if fields.xtc_probability and threshold <= 0.5 and fields.dspark_lane != "greedy":
+        params = replace(
+            params,
+            xtc_probability=fields.xtc_probability,
+            xtc_threshold=threshold,
+            temperature=params.temperature or _NEARLY_GREEDY,
+        )
+    return params
+
+
+@cache
+def _warn_once(name: str) -> None:
+    logger.warning("a request sets the sampling parameter %s, which dspark does not implement: it is ignored", name)
+
+
+def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: ChatTokenizer) -> DryPenalty:
+    default = DryPenalty(multiplier)
+    texts = _DEFAULT_BREAKERS if fields.dry_sequence_breakers is None else fields.dry_sequence_breakers
+    return DryPenalty(
+        multiplier,
+        base=fields.dry_base or default.base,
+        allowed_length=default.allowed_length if fields.dry_allowed_length is None else fields.dry_allowed_length,
+        window_tokens=fields.dry_penalty_last_n or default.window_tokens,
+        breakers=_tokenize_breakers(tokenizer, frozenset(text.encode()[:_MAX_BREAKER_BYTES] for text in texts if text)),
+    )
+
+
+@lru_cache(maxsize=8)
+def _tokenize_breakers(tokenizer: ChatTokenizer, breakers: frozenset[bytes]) -> Breakers:
+    """Return the token sequences of `breakers`. This searches the whole vocabulary, so the result is cached."""
+    pieces = [spelled(tokenizer, (token,)) for token in range(tokenizer.vocab_size)]
+    tails: dict[int, set[tuple[int, ...]]] = defaultdict(set)
+    for breaker in breakers:
+        splits = list(_split_breaker(tokenizer, breaker))
+        for token, piece in enumerate(pieces):
+            if breaker[0] not in piece:
+                continue
+            if breaker in piece:
+                tails[token].add(())
+            else:
+                tails[token].update(tail for beginning, tail in splits if piece.endswith(beginning))
+    return {token: frozenset(found) for token, found in tails.items() if found}
+
+
+def _split_breaker(tokenizer: ChatTokenizer, breaker: bytes) -> Iterator[tuple[bytes, tuple[int, ...]]]:
+    """Yield each proper beginning of `breaker`, with the tokens of the rest."""
+    for size in range(1, len(breaker)):
+        tail = tokenizer.encode(breaker[size:].decode(errors="replace"), False)
+        yield breaker[:size], tuple(tail[:MAX_TAIL_TOKENS])
