@@ -1,4 +1,7 @@
-"""Limits of a connection, which only the HTTP parser's side can see: large heads, slow clients, too many of them."""
+"""An HTTP connection, with what only the parser's side can do.
+
+It limits large heads, slow clients and the number of connections, and declines offers to upgrade the protocol.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any
 
+import httptools
 import msgspec
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
@@ -44,6 +48,7 @@ class LimitedConnection(HttpToolsProtocol):
         self._limits = limits
         self._head_bytes_left: int | None = limits.max_head_bytes  # None while a body comes
         self._receiving = False
+        self._head_without_offer = b""
         self._read_timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
 
@@ -82,8 +87,31 @@ class LimitedConnection(HttpToolsProtocol):
             if self._head_bytes_left is not None:
                 size = min(size, self._head_bytes_left)
                 self._head_bytes_left -= size
-            super().data_received(data[:size])
-            data = data[size:]
+            data = self._parse(data[:size]) + data[size:]
+
+    def _parse(self, data: bytes) -> bytes:
+        """Feed `data` to the parser, and return the bytes that it must get next.
+
+        A server may ignore an `Upgrade` header, such as the offer of HTTP/2 that Java's client makes by default. But
+        httptools takes all that follows such a head for the other protocol, including the body. So a new parser reads
+        the request again without that header.
+        """
+        self._unset_keepalive_if_required()
+        try:
+            self.parser.feed_data(data)
+        except httptools.HttpParserError as error:
+            self.send_400_response(str(error))
+        except httptools.HttpParserUpgrade as upgrade:
+            if not self._head_without_offer:  # the parser also stops after CONNECT, which no route takes
+                return b""
+            body_start: int = upgrade.args[0]
+            unparsed = self._head_without_offer + data[body_start:]
+            self._head_without_offer = b""
+            self._head_bytes_left = self._limits.max_head_bytes
+            self.parser = httptools.HttpRequestParser(self)
+            self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn sets up its own
+            return unparsed
+        return b""
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
@@ -91,10 +119,18 @@ class LimitedConnection(HttpToolsProtocol):
         self._await_request()
 
     def on_headers_complete(self) -> None:
+        if self.parser.should_upgrade() and any(name == b"upgrade" for name, _ in self.headers):
+            version = self.parser.get_http_version().encode()
+            request_line = b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, version)
+            headers = [b"%s:%s" % (name, value) for name, value in self.headers if name != b"upgrade"]
+            self._head_without_offer = b"\r\n".join([request_line, *headers, b"", b""])
+            return
         super().on_headers_complete()
         self._head_bytes_left = None
 
     def on_message_complete(self) -> None:
+        if self._head_without_offer:
+            return
         super().on_message_complete()
         self._receiving = False
         self._head_bytes_left = self._limits.max_head_bytes

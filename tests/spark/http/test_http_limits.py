@@ -142,3 +142,21 @@ def test_an_idle_connection_makes_room_and_a_busy_one_does_not(serve_with, event
             assert eventually(lambda: endpoint.engine.running == 1, 30)
             with connect(endpoint) as third:
                 assert refusal(third) == (503, "too_many_connections")
+
+
+@pytest.mark.parametrize("protocol", [b"h2c", b"websocket", b"TLS/1.2"])
+@pytest.mark.parametrize("piece_bytes", [7, 1 << 20])
+def test_an_offer_to_upgrade_is_passed_over(endpoint, caplog, protocol, piece_bytes):
+    offer = b"Upgrade: %s\r\nConnection: Upgrade, HTTP2-Settings\r\nContent-Type: application/json\r\n" % protocol
+    post = b"POST /v1/completions HTTP/1.1\r\n" + offer
+    padded = BODY + b" " * min(piece_bytes, 100_000)  # a body may be larger than a head
+    sent = post + b"Content-Length: %d\r\n\r\n%s" % (len(padded), padded)
+    sent += b"GET /health HTTP/1.1\r\n" + offer + b"\r\n"
+    sent += post + b"Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n0\r\n\r\n" % (len(BODY), BODY)
+    sent += post + b"Connection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(BODY), BODY)
+    with connect(endpoint) as connection, connection.makefile("rb") as answers:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for start in range(0, len(sent), piece_bytes):
+            connection.sendall(sent[start : start + piece_bytes])
+        received = answers.read()
+    assert (received.count(b"HTTP/1.1 200"), received.count(b"[DONE]"), caplog.text) == (4, 3, "")
