@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 import sys
+from contextlib import closing, suppress
 from ctypes import byref, c_uint32, c_void_p
 from pathlib import Path
 
@@ -61,6 +62,7 @@ class PrivateFolder:
         if _is_writable_by_others(path) or not is_owned_by_user(path, path.stat()):
             raise OSError(errno.EPERM, "others can write to it")
 
+        self._path = path.absolute()
         self._path_prefix = ""
         self.descriptor: int | None = None
         if sys.platform == "win32":
@@ -69,6 +71,21 @@ class PrivateFolder:
         else:
             self.lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
             self.descriptor = self.lock
+
+    def recreate_if_removed(self) -> None:
+        """Open the path anew if the folder was deleted or moved away. Call it without the lock. Raises OSError.
+
+        The descriptor keeps its number, so other threads can go on using it.
+        """
+        if self.descriptor is None:  # on Windows, the open lock file keeps the folder in place
+            return
+        with suppress(FileNotFoundError):
+            is_in_place = os.path.samestat(self._path.stat(), os.fstat(self.descriptor))
+            # A deleted folder is empty. One with files was swapped for another, which is not to be followed.
+            if is_in_place or self.names():
+                return
+        with closing(PrivateFolder(self._path)) as recreated:
+            os.dup2(recreated.lock, self.descriptor, inheritable=False)
 
     def at(self, name: str) -> str:
         """Return the path of the file `name`, for use with `dir_fd=descriptor`."""

@@ -7,6 +7,7 @@ finds its scopes again, also in its workers' files, and no other verifier can fi
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import logging
 import os
@@ -86,9 +87,21 @@ class AnswerFile:
                 return
             self._timer = None
             try:
+                self._reclaim_if_removed()
                 self._write()
             except OSError as error:
                 logger.warning("%s cannot be written (%s): a restart will forget answers", self.path, error.strerror)
+
+    def _reclaim_if_removed(self) -> None:
+        """Create the folder and the lock again if somebody has deleted them. Raises OSError."""
+        lock_path = self.path.with_suffix(".lock")
+        if lock_path.exists() and os.path.samestat(lock_path.stat(), os.fstat(self._lock.fileno())):
+            return
+        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if (claimed := _claim(self.path)) is None:
+            raise OSError(errno.EAGAIN, "another process is using it")
+        self._lock.close()
+        _, self._lock = claimed
 
     def _write(self) -> None:
         """Replace the file atomically.

@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import stat
 import threading
 
@@ -99,3 +100,10 @@ def test_workers_share_a_folder_and_verifiers_do_not(tmp_path):
         opened(files[0].path)
     for file in files:
         file.close()
+
+
+def test_a_folder_that_is_removed_comes_back(tmp_path):
+    file, _ = opened(tmp_path / "answers", answers=ANSWERS)
+    shutil.rmtree(tmp_path / "answers")
+    file.close()
+    assert restarted(tmp_path / "answers")[1] == ANSWERS

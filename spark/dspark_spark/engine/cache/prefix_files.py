@@ -12,6 +12,7 @@ Invariants:
 
 - A file appears whole, by a rename. It is not synced, since the checksum detects what a power cut leaves.
 - Servers that share the folder write under a lock on it, and read without one.
+- A write leaves a reserve of the disk free for other programs, whatever the capacity allows.
 - Files with other names than ours are left alone.
 """
 
@@ -22,6 +23,7 @@ import logging
 import os
 import re
 import secrets
+import shutil
 import stat
 import struct
 import threading
@@ -53,6 +55,9 @@ MAX_FILES = 16_384
 MAX_ARRAYS = 4096
 SCAN_INTERVAL_S = 0.2
 """The interval at which the folder is checked for the files of other servers."""
+RESERVE_SHARE = 0.05
+"""The share of the disk that stays free, up to `MAX_RESERVE_BYTES`."""
+MAX_RESERVE_BYTES = 1 << 30
 LOCK_TIMEOUT_S = 10.0
 DEMOTED_NS = 10**18
 """The time of last use of the files that are evicted first. It lies in 2001, which every file system can store."""
@@ -255,13 +260,13 @@ class PrefixFiles:
 
     def _write(self, name: str, arrays: Saved, used_ns: int) -> bool:
         try:
+            with self._scan_lock:  # two listings of one descriptor would disturb each other
+                self._folder.recreate_if_removed()
             with self._locked():
                 if not os.access(self._path_of(SECRET_FILE), os.F_OK, dir_fd=self._dir_fd):
                     self._write_secret()  # somebody may empty the folder at any time
-                size = _padded(_file_bytes(array.nbytes for array in arrays), _PAGE)
-                if not self._evict_for(size, used_ns, _start_position(name)):
+                if not self._evict_and_write(name, arrays, used_ns):
                     return False
-                self._write_atomically(name, encode(arrays), used_ns)
                 self._remove([other for other in self._names if name.startswith(other) and other != name])
         except OSError as error:
             self._warn_once(error)
@@ -269,21 +274,51 @@ class PrefixFiles:
         self._warned = False
         return True
 
+    def _evict_and_write(self, name: str, arrays: Saved, used_ns: int) -> bool:
+        """Write a file in place of older ones. Return False if the capacity forbids it, or raise if the disk does."""
+        size_bytes = _padded(_file_bytes(array.nbytes for array in arrays), _PAGE)
+        start = _start_position(name)
+        missing_bytes = self._count_missing_bytes(size_bytes)
+        if not self._evict_for(size_bytes, used_ns, start, missing_bytes):
+            if missing_bytes:
+                raise OSError(errno.ENOSPC, "its disk is nearly full")
+            return False
+        try:
+            self._write_atomically(name, encode(arrays), used_ns)
+        except OSError as error:
+            # A quota does not show in the disk's free space.
+            self._unlink(TEMPORARY_FILE)
+            is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            if not (is_full and self._evict_for(size_bytes, used_ns, start, missing_bytes=size_bytes)):
+                raise
+            self._write_atomically(name, encode(arrays), used_ns)
+        return True
+
+    def _count_missing_bytes(self, size_bytes: int) -> int:
+        """Return how many bytes must be freed so that a new file leaves the disk its reserve."""
+        with suppress(OSError):
+            disk = shutil.disk_usage(self.path)
+            if disk.total:  # some file systems report no size
+                reserve_bytes = min(MAX_RESERVE_BYTES, int(RESERVE_SHARE * disk.total))
+                return max(0, size_bytes + reserve_bytes - disk.free)
+        return 0
+
     def _write_atomically(self, name: str, parts: Iterable[memoryview], used_ns: int) -> None:
         with open(self._folder.open(TEMPORARY_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
             file.writelines(parts)
         os.utime(self._path_of(TEMPORARY_FILE), ns=(used_ns, used_ns), dir_fd=self._dir_fd)
         os.replace(self._path_of(TEMPORARY_FILE), self._path_of(name), src_dir_fd=self._dir_fd, dst_dir_fd=self._dir_fd)
 
-    def _evict_for(self, size_bytes: int, used_ns: int, start: int) -> bool:
+    def _evict_for(self, size_bytes: int, used_ns: int, start: int, missing_bytes: int = 0) -> bool:
         """Evict files until a new one with this size, time of last use and first position fits. Return whether it does.
 
         The least recently used files go first, and the end of a text goes before its beginning. If the new file would
-        itself be next in that order, nothing is evicted. A size of 0 only enforces the limits.
+        itself be next in that order, nothing is evicted. A size of 0 only enforces the limits. `missing_bytes` must
+        be freed even within the capacity, because the disk lacks them.
         """
         entries = self._scan()
         used_bytes = sum(entry.size_bytes for entry in entries.values()) + _PAGE  # the secret takes a page
-        excess_bytes = used_bytes + size_bytes - self.capacity_bytes
+        excess_bytes = max(used_bytes + size_bytes - self.capacity_bytes, missing_bytes)
         excess_files = len(entries) + 1 - MAX_FILES
         if excess_bytes <= 0 and excess_files <= 0:
             return True

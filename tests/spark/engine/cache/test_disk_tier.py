@@ -3,6 +3,7 @@
 import errno
 import os
 import random
+import shutil
 import signal
 import stat
 import subprocess
@@ -266,6 +267,49 @@ def test_a_full_disk_is_one_warning(tmp_path, monkeypatch, caplog):
         patch.setattr(prefix_files, "encode", full)
         assert [server.cached(prompt) for prompt in (PROMPT, words(900), PROMPT)] == [0, 0, HIT]
     assert (caplog.text.count("No space left"), os.listdir(tmp_path)) == (1, ["secret"])
+
+
+@pytest.mark.parametrize("limited_by", ["disk", "quota"])
+def test_old_prefixes_make_way_when_space_runs_out(tmp_path, monkeypatch, limited_by):
+    def used_bytes():
+        return sum(prefix_files._padded(path.stat().st_size, 4096) for path in stored(tmp_path))
+
+    def encode_within_quota(arrays, encode=prefix_files.encode):
+        if used_bytes() + sum(part.nbytes for part in encode(arrays)) > total:
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+        return encode(arrays)
+
+    hit(tmp_path)
+    total = 3 * used_bytes()
+    if limited_by == "disk":
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=total, free=total - used_bytes()))
+    else:
+        monkeypatch.setattr(prefix_files, "encode", encode_within_quota)
+    for salt in "abcd":
+        hit(tmp_path, salt=salt)
+    assert used_bytes() <= (0.95 if limited_by == "disk" else 1) * total
+    assert (hit(tmp_path, salt="d"), hit(tmp_path)) == (HIT, 0)
+
+
+def test_a_disk_that_others_have_filled_keeps_its_prefixes(tmp_path, monkeypatch, caplog):
+    hit(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=0))
+    assert (hit(tmp_path, salt="a"), hit(tmp_path, salt="a"), hit(tmp_path)) == (0, 0, HIT)
+    assert "nearly full" in caplog.text
+
+
+@pytest.mark.parametrize("fate", ["deleted", "moved", "made anew"])
+def test_a_folder_that_is_removed_comes_back(tmp_path, fate):
+    folder = tmp_path / "cache" / "prefixes"
+    with serving(folder) as server:
+        if fate == "moved":
+            folder.rename(tmp_path / "trash")
+        else:
+            shutil.rmtree(folder.parent)
+        if fate == "made anew":
+            folder.mkdir(parents=True)
+        server.answer(PROMPT)
+    assert (stat.S_IMODE(folder.stat().st_mode), hit(folder)) == (0o700, HIT)
 
 
 def test_a_folder_that_is_emptied_fills_again(tmp_path):
