@@ -101,7 +101,7 @@ class OutputParser:
         return ParsedDelta(reasoning, content, pieces)
 
     def _drop_stray_markers(self, plain_text: str, is_last: bool) -> str:
-        """Drop stray reasoning markers. They are not masked, since a model kept from closing would retry forever."""
+        """Drop stray reasoning markers. The closing one is not banned, since a model would retry it forever."""
         kept = ""
         rest = self._pending + plain_text
         while True:

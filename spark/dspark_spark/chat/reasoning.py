@@ -245,6 +245,7 @@ class MarkerReasoningParser(ReasoningParser):
         super().__init__(tokenizer, self.stray_markers, call_tokens)
         self._is_known_to_reason = is_known_to_reason
         self._markers = markers
+        self.opening_marker = markers.opening
         pieces = self._pieces
         whole = markers.open
         self.breaks = {token: piece for token, piece in enumerate(pieces) if piece.startswith("\n")}
@@ -258,6 +259,13 @@ class MarkerReasoningParser(ReasoningParser):
             for size in range(len(whole))
         }
         """The tokens that continue the opening marker, by the prefix of it that has been generated."""
+        self.completing_opening = {
+            markers.opening[:size]: [
+                token for token, piece in self.closing.items() if markers.opening in markers.opening[:size] + piece
+            ]
+            for size in range(len(markers.opening))
+        }
+        """The tokens that complete the opening marker without its name, by the prefix of it that the text ends with."""
         self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
         close = markers.close
         self._close = (pieces.index(close),) if close in pieces else self._ids(close)

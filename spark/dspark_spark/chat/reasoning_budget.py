@@ -1,11 +1,20 @@
-"""The reasoning budget: limits the number of reasoning tokens, and forces the closing marker at that limit."""
+"""The reasoning budget: forces the closing marker at a limit on reasoning tokens, and then bans the opening one."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from dspark_spark.chat.reasoning import ANSWER, ParserState, Phase, ReasoningParser, RequestReasoning
+from dspark_spark.chat.markers import as_bytes, split_at_marker
+from dspark_spark.chat.reasoning import (
+    ANSWER,
+    MarkerReasoningParser,
+    ParserState,
+    Phase,
+    ReasoningParser,
+    RequestReasoning,
+)
+from dspark_spark.chat.tools.formats import ToolCallFormat
 
 EFFORT_TOKENS = {"minimal": 256, "low": 1024, "medium": 4096, "high": 16384, "xhigh": -1, "max": -1}
 """The token budget of each reasoning effort. As in a request, -1 means no limit."""
@@ -64,3 +73,50 @@ class ReasoningBudget:
         if self.parser.is_reasoning(self.state):
             return self.parser.closing_tokens(self.state, token)
         return self.parser.tokens_to_answer(self.state, token, self.must_call, self.names) if self.cut_short else ()
+
+
+def make_reopening_ban(
+    budget: ReasoningBudget | None, max_tokens: int, calls: ToolCallFormat | None
+) -> ReopeningBan | None:
+    """Return the ban that goes with `budget`. `calls` is the tool call format, if calls are allowed.
+
+    None is needed if the text ends first, at `max_tokens`. Nor do models with channels need one, because the budget
+    itself turns their next message into the answer.
+    """
+    if budget is None or budget.tokens_left >= max_tokens or not isinstance(budget.parser, MarkerReasoningParser):
+        return None
+    return ReopeningBan(budget.parser, budget, tuple(map(as_bytes, calls.markers)) if calls else ())
+
+
+@dataclass(frozen=True, slots=True)
+class ReopeningBan:
+    """Bans the opening marker once the budget has closed the reasoning. It implements `TokenBan`.
+
+    Forcing another token in the marker's place would not do, because the model would try again after it. Under a ban it
+    takes its next best choice, and begins to answer.
+
+    `budget` is None once it has closed the reasoning. The ban ends at one of `call_markers`, since a tool's arguments
+    may hold any text. `pending` is text that may be the beginning of a marker.
+    """
+
+    parser: MarkerReasoningParser
+    budget: ReasoningBudget | None
+    call_markers: tuple[str, ...]
+    pending: str = ""
+
+    def banned(self) -> Sequence[int]:
+        if self.budget is not None:
+            return ()
+        _, _, begun = split_at_marker(self.pending, (self.parser.opening_marker,))
+        return self.parser.completing_opening[begun]
+
+    def after(self, token: int) -> ReopeningBan | None:
+        if self.budget is None:
+            text = self.pending + self.parser.piece(token)
+            _, marker, pending = split_at_marker(text, (self.parser.opening_marker, *self.call_markers))
+            return None if marker else ReopeningBan(self.parser, None, self.call_markers, pending)
+        budget = self.budget.after(token)
+        if budget is None:
+            return None
+        has_closed = budget.cut_short and not budget.forced
+        return ReopeningBan(self.parser, None if has_closed else budget, self.call_markers)

@@ -19,7 +19,7 @@ from dspark_spark.chat.channels import ChannelReasoningParser, message_grammar
 from dspark_spark.chat.conversation import Conversation, chat_conversation
 from dspark_spark.chat.output_parser import OutputSpec
 from dspark_spark.chat.reasoning import ANSWER, MarkerReasoningParser, Phase, ReasoningParser, RequestReasoning
-from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_budget
+from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_budget, make_reopening_ban
 from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
@@ -215,7 +215,14 @@ class CompletionRoutes:
             shown |= self.adapter.shown_tokens
         shown |= reasoning.parser.special_markers if reasoning else {}
         scope = output_spec.stop_scope if selection or reasoning else None
-        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope, token_forcer=token_forcer)
+        params = replace(
+            params,
+            grammar=grammar,
+            shown_tokens=shown,
+            stop_scope=scope,
+            token_forcer=token_forcer,
+            token_ban=make_reopening_ban(output_spec.budget, params.max_tokens, output_spec.calls),
+        )
         return _Job([prompt], params, [*ignored, *unenforced], output_spec)
 
     def _reasoning_limit(

@@ -178,3 +178,38 @@ def test_muse_may_still_call_a_function_that_begins_like_self(model_of):
     model.ask(thinking_token_budget=1, tools=[{"function": {"name": "shell"}}])
     chosen = model.tokenizer.encode(families.written("muse", "1", calls=[("shell", {})]))
     assert committed(model.engine.requests[-1].params.token_forcer, chosen) == chosen
+
+
+def is_possible(ban, tokens):
+    for token in tokens:
+        if ban and token in ban.banned():
+            return False
+        ban = ban and ban.after(token)
+    return True
+
+
+@pytest.mark.parametrize(
+    ("budget", "text", "possible"),
+    [
+        (2, "<think>ab\n</think><think>", False),
+        (2, "<think>ab\n</think>\n\nWell <<think>", False),
+        (0, "<think>\n</think>\n<think>", False),
+        (2, "<think>ab</think><think>", False),
+        (2, "<think>ab\n</think>a <thing> and </think>", True),
+        (2, '<think>ab\n</think><tool_call>{"name": "weather", "arguments": {"city": "<think>', True),
+        (20, "<think>ab</think>The tag is <think>", True),
+    ],
+)
+def test_a_spent_budget_bans_the_opening_marker(endpoint, budget, text, possible):
+    endpoint.engine.max_context = 2000
+    endpoint.chat(thinking_token_budget=budget, tools=TOOLS)
+    assert is_possible(endpoint.engine.requests[-1].params.token_ban, text.encode()) == possible
+
+
+def test_a_marker_that_is_one_token_is_banned_too(model_of):
+    model = model_of("gemma4")
+    model.says("</s>")
+    model.ask(thinking_token_budget=2, enable_thinking=True)
+    ban = model.engine.requests[-1].params.token_ban
+    tokens = model.tokenizer.encode("<|channel>thought\n12\n<channel|>4<|channel>")
+    assert (is_possible(ban, tokens[:-1]), is_possible(ban, tokens)) == (True, False)

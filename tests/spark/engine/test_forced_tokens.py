@@ -2,9 +2,10 @@
 
 import pytest
 
+from dspark.sampling.grammar import TokenAutomaton
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phase, RequestReasoning
-from dspark_spark.chat.reasoning_budget import make_reasoning_budget
+from dspark_spark.chat.reasoning_budget import make_reasoning_budget, make_reopening_ban
 from tests.rig import build_rig
 
 pytestmark = pytest.mark.on_packed
@@ -47,3 +48,18 @@ def test_no_ban_keeps_a_thought_open(rig, in_thought):
         PROMPT, temperature=1.0, allowed_token_ids=(9,), token_forcer=dictation, max_tokens=4 + len(close)
     )
     assert reader.ids == [9, 9, *close, 9, 9]
+
+
+@pytest.mark.parametrize("sampling", SAMPLING[:2], ids=["greedy", "seeded"])
+def test_a_model_that_wants_to_reason_again_answers_instead(parts, in_thought, sampling):
+    rig = build_rig(parts, copies=PromptLookupSettings())
+    wanted = parts.tokenizer.encode(f"ab{CLOSE}<think>cd")
+    # The grammar and the bias make a model that writes `wanted` if it can, and otherwise token 9.
+    states = [{token: index + 1, 9: len(wanted)} for index, token in enumerate(wanted)]
+    model = {"grammar": TokenAutomaton([*states, {9: len(wanted)}], 288), "logit_bias": {9: -100.0}}
+    budget = make_reasoning_budget(in_thought, 2, False)
+    asked = sampling | model | {"token_forcer": budget, "max_tokens": len(wanted)}
+    assert rig.answer(PROMPT, **asked).ids == wanted
+    ban = make_reopening_ban(budget, len(wanted), None)
+    for drafts in ({"speculate": False}, {"prediction": tuple(wanted)}):
+        assert rig.answer(PROMPT, token_ban=ban, **asked, **drafts).ids == [*wanted[:-3], 9, 9, 9]
