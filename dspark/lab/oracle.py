@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from math import floor
+from statistics import pvariance
 
 Prefix = tuple[int, ...]
 Distribution = dict[int, Fraction]
@@ -251,6 +252,27 @@ def _add(distribution: SequenceDistribution, sequence: Prefix, probability: Frac
 
 
 @dataclass(frozen=True)
+class Dry:
+    """The parameters of DRY. Each of ``breakers`` is a single token."""
+
+    multiplier: Fraction
+    base: Fraction
+    allowed_length: int
+    window_tokens: int
+    breakers: frozenset[int] = frozenset()
+
+    def penalty(self, token: int, text: Prefix) -> Fraction:
+        """Return the penalty for the longest end of ``text`` that ``token`` has followed before."""
+        text = text[-self.window_tokens :]
+        for length in reversed(range(self.allowed_length, len(text))):
+            run = (*text[len(text) - length :], token)
+            has_occurred = any(text[end - length : end + 1] == run for end in range(max(1, length), len(text)))
+            if has_occurred and self.breakers.isdisjoint(run):
+                return self.multiplier * self.base ** (length - self.allowed_length)
+        return Fraction(0)
+
+
+@dataclass(frozen=True)
 class Rules:
     """What one request asks of its rows. ``grammar`` maps the generated text to the ids that may follow."""
 
@@ -263,6 +285,8 @@ class Rules:
     bad_words: tuple[Prefix, ...] = ()
     allowed: frozenset[int] | None = None
     grammar: Callable[[Prefix], Collection[int]] | None = None
+    repetition_window: int | None = None
+    dry: Dry | None = None
 
 
 def is_banned(token: int, generated: Prefix, rules: Rules) -> bool:
@@ -277,11 +301,13 @@ def is_banned(token: int, generated: Prefix, rules: Rules) -> bool:
 
 
 def edited_logit(logit: Fraction, token: int, prompt: Prefix, generated: Prefix, rules: Rules) -> Fraction:
-    """Bias, then repetition, frequency and presence penalty."""
+    """Bias, then repetition, frequency, DRY and presence penalty."""
     logit += rules.bias.get(token, Fraction(0))
-    if token in (*prompt, *generated):
+    if token in (*prompt, *generated)[::-1][: rules.repetition_window]:
         logit = logit / rules.repetition if logit > 0 else logit * rules.repetition
     logit -= rules.frequency * generated.count(token)
+    if rules.dry is not None:
+        logit -= rules.dry.penalty(token, (*prompt, *generated))
     return logit - rules.presence if token in generated else logit
 
 
@@ -300,6 +326,19 @@ def survivors(weights: Sequence[Fraction], min_p: Fraction, top_k: int, top_p: F
     positive = sum(weight > 0 for weight in left)
     left = keep(left, top_indices(left, min(top_k or positive, positive)))
     return nucleus(left, top_p)
+
+
+def within_sigmas(logits: Mapping[int, Fraction], count: Fraction) -> dict[int, Fraction]:
+    """Return the logits that lie at most ``count`` standard deviations below the largest."""
+    limit_squared = count**2 * pvariance(logits.values())
+    return {token: logit for token, logit in logits.items() if (max(logits.values()) - logit) ** 2 <= limit_squared}
+
+
+def xtc_distribution(p: Sequence[Fraction], probability: Fraction, threshold: Fraction) -> list[Fraction]:
+    """Return the distribution of a token that is drawn after XTC has tossed its coin, at temperature 1."""
+    top_choices = sorted((token for token, share in enumerate(p) if share >= threshold), key=lambda token: -p[token])
+    excluded = normalised([Fraction(0) if token in top_choices[:-1] else share for token, share in enumerate(p)])
+    return [probability * heads + (1 - probability) * tails for heads, tails in zip(excluded, p, strict=True)]
 
 
 # --- lanes and admission -----------------------------------------------------------------------

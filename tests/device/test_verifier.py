@@ -19,7 +19,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.ranks import group_target
-from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
+from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import leading
 from tests.rig import build_rig, load_parts, plain_settings
 
@@ -31,6 +31,8 @@ OTHERS = [
     {"logit_bias": {7: 100.0}, "frequency_penalty": 2.0},
     {"repetition_penalty": 0.5, "presence_penalty": -2.0},
     {"allowed_token_ids": (200,), "bad_words": ((200, 200, 200),)},
+    DRY,
+    XTC,
 ]
 
 

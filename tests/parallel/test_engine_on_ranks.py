@@ -14,7 +14,7 @@ from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phas
 from dspark_spark.chat.reasoning_budget import make_reasoning_budget
 from dspark_spark.ranks import group_target, judging
 from dspark_spark.ranks.rank import Rank
-from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
+from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import last_to_finish, leading
 from tests.rig import build_rig, load_parts, plain_settings
 
@@ -134,3 +134,12 @@ def test_the_turn_fails_when_a_rank_comes_to_another_verdict(tiny_pair, parts, m
     monkeypatch.setattr(judging, "_by_rule", lambda group, *rest: replace(by_rule(group, *rest), token=group.rank))
     with pytest.raises(GroupBrokenError, match="another verdict"), on_ranks(tiny_pair, parts) as split:
         answers(split, [{"temperature": 1.0}])
+
+
+def test_the_samplers_of_llama_cpp_give_the_text_of_one_rank_without_drafts(tiny_pair, parts):
+    requests = [DRY, *(fields | {"lane": "match"} for fields in (DRY | {"temperature": 0.5}, XTC, DRY | XTC))]
+    wanted = answers(parts, [fields | {"speculate": False} for fields in requests])
+    with on_ranks(tiny_pair, parts) as split:
+        found = answers(split, requests)
+    assert [ids for ids, *_ in found] == [ids for ids, *_ in wanted]
+    assert all(len(ids) == 16 and stats.verified for ids, _, _, stats in found)

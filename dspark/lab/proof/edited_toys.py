@@ -11,6 +11,7 @@ It never serves.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
@@ -21,6 +22,7 @@ import numpy as np
 from dspark.lab import oracle
 from dspark.lab.oracle import Prefix
 from dspark.lab.proof.toys import SMALL, Case, Step, Toy
+from dspark.sampling.dry import DryPenalty
 from dspark.sampling.dyadic import Int64s
 from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.logit_edits import BlockStates, EditState, LogitEdits, first_state
@@ -52,8 +54,15 @@ class EditedToy(Toy):
 def _wanted_row(toy: EditedToy, prefix: Prefix) -> Int64s:
     """What must be: the oracle's logits, then the ticket row."""
     logits = [Fraction(float(logit)) for logit in toy.target_logits(prefix)]
+    edited = oracle.edited(logits, toy.prompt, prefix, toy.rules)
+    policy = toy.policy
+    if policy.uses_xtc:  # such a toy has top_n_sigma too, and nothing else in its policy
+        kept = oracle.within_sigmas(edited, Fraction(policy.top_n_sigma))
+        p = oracle.normalised([Fraction(math.exp(kept.get(token, -math.inf))) for token in range(toy.vocab)])
+        p = oracle.xtc_distribution(p, Fraction(policy.xtc_probability), Fraction(policy.xtc_threshold))
+        return np.array(oracle.tickets(p, toy.grid.total), np.int64)
     row = np.full(toy.vocab, -np.inf, dtype=np.float32)
-    for token, logit in oracle.edited(logits, toy.prompt, prefix, toy.rules).items():
+    for token, logit in edited.items():
         row[token] = logit
     return target_tickets(process(row, toy.policy), toy.grid.total)
 
@@ -156,7 +165,24 @@ COLD = EditedToy(
     rules=oracle.Rules(frequency=Fraction(2), grammar=_followers),
     edits=LogitEdits(frequency_penalty=2.0, grammar=_BRACKETS),
 )
-EDITED_TOYS = (COUNTS, REPETITION, GRAMMAR, BANS, EVERYTHING, COLD)
+DRY = EditedToy(
+    "DRY and a windowed repetition penalty",
+    SMALL,
+    prompt=(0, 1, 0, 2, 0, 1),
+    rules=oracle.Rules(
+        repetition=Fraction(2), repetition_window=2, dry=oracle.Dry(HALF, Fraction(2), 1, 7, frozenset({2}))
+    ),
+    edits=LogitEdits(repetition_penalty=2.0, repetition_window=2, dry=DryPenalty(0.5, 2.0, 1, 7, {2: frozenset({()})})),
+)
+XTC = EditedToy(
+    "DRY, then top_n_sigma and XTC",
+    SMALL,
+    policy=SamplingPolicy(top_n_sigma=2.3, xtc_probability=0.6, xtc_threshold=0.2),
+    prompt=(0, 1, 2),
+    rules=oracle.Rules(dry=oracle.Dry(HALF, Fraction(2), 1, 64)),
+    edits=LogitEdits(dry=DryPenalty(0.5, 2.0, 1, 64)),
+)
+EDITED_TOYS = (COUNTS, REPETITION, GRAMMAR, BANS, EVERYTHING, COLD, DRY, XTC)
 
 
 # --- mutants -------------------------------------------------------------------------------------------------------
@@ -201,10 +227,29 @@ def _prompt_forgotten(case: Case, states: BlockStates, index: int) -> Int64s:
     return production_row(toy, text, committed_state(replace(toy, prompt=()), text))
 
 
+def _dry_frozen(case: Case, states: BlockStates, index: int) -> Int64s:
+    committed = states.at(0)
+    state = states.at(index)
+    assert committed is not None
+    assert state is not None
+    if state.dry is not None:
+        state = replace(state, dry=committed.dry)
+    return production_row(_toy_of(case), case.prefix + case.tokens[:index], state)
+
+
+def _drafts_without_xtc(case: Case, states: BlockStates, index: int) -> Int64s:
+    toy = _toy_of(case)
+    if index < len(case.tokens):
+        toy = replace(toy, policy=replace(toy.policy, xtc_probability=0.0))
+    return production_row(toy, case.prefix + case.tokens[:index], states.at(index))
+
+
 ROW_MUTANTS: dict[str, RowAt] = {
     "penalties not advanced over drafts": _frozen,
     "grammar mask of the row before": _one_row_late,
     "bonus row without edits": _bonus_without_edits,
     "prompt left out of the repetition penalty": _prompt_forgotten,
+    "dry not advanced over drafts": _dry_frozen,
+    "drafts verified without xtc": _drafts_without_xtc,
 }
 """The stateless mutants, by name. ``without_rollback`` is apart because it has a state of its own."""

@@ -98,6 +98,8 @@ _EDITED = {
     "grammar mask of the row before": ("row i has the state of row i - 1", False),
     "bonus row without edits": ("the last row of a block is not edited", False),
     "prompt left out of the repetition penalty": ("only generated ids are penalised", True),
+    "dry not advanced over drafts": ("a repetition that the drafts extend is not seen", False),
+    "drafts verified without xtc": ("only the bonus token can lose its top choices", False),
 }
 # name: (mistake, seen by the first token)
 _BLOCK = {

@@ -35,16 +35,28 @@ class Sampling:
         """Fields of POST /v1/completions."""
         policy = self.policy
         edits = self.edits
-        return {
+        body: dict[str, object] = {
             "temperature": policy.temperature,
             "top_k": policy.top_k,
             "top_p": policy.top_p,
             "min_p": policy.min_p,
+            "top_n_sigma": policy.top_n_sigma,
+            "xtc_probability": policy.xtc_probability,
+            "xtc_threshold": policy.xtc_threshold,
             "frequency_penalty": edits.frequency_penalty,
             "presence_penalty": edits.presence_penalty,
             "repetition_penalty": edits.repetition_penalty,
             "logit_bias": {str(token): bias for token, bias in edits.logit_bias.items()},
         }
+        if edits.dry is not None:
+            body |= {
+                "dry_multiplier": edits.dry.multiplier,
+                "dry_base": edits.dry.base,
+                "dry_allowed_length": edits.dry.allowed_length,
+                "dry_penalty_last_n": edits.dry.window_tokens,
+                "dry_sequence_breakers": [],
+            }
+        return body
 
 
 def checked_dtype() -> str:

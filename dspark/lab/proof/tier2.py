@@ -36,6 +36,7 @@ from dspark.lab.proof.target_distribution import (
     target_distribution,
 )
 from dspark.lab.proof.trials import Evidence, Rate
+from dspark.sampling.dry import DryPenalty
 from dspark.sampling.logit_edits import LogitEdits
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import SamplingPolicy
@@ -47,8 +48,14 @@ DRAFT_TEMPERATURE = 0.4
 
 PLAIN = Sampling(SamplingPolicy(1.0, top_k=3))
 PROCESSED = Sampling(
-    SamplingPolicy(0.8, 5, 0.9, 0.02),
-    LogitEdits(logit_bias={7: 0.5, 80: -0.5}, presence_penalty=0.25, frequency_penalty=0.5, repetition_penalty=1.1),
+    SamplingPolicy(0.8, 5, 0.9, 0.02, top_n_sigma=1.5, xtc_probability=0.3, xtc_threshold=0.15),
+    LogitEdits(
+        logit_bias={7: 0.5, 80: -0.5},
+        presence_penalty=0.25,
+        frequency_penalty=0.5,
+        repetition_penalty=1.1,
+        dry=DryPenalty(0.5, allowed_length=0),
+    ),
 )
 JOINT = "joint of tokens 1 to 3"
 _NUMBERS = {

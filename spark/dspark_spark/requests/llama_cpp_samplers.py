@@ -50,7 +50,8 @@ def add_llama_cpp_samplers(
     if fields.n_predict is not None and fields.n_predict > 0 and fields.asked_tokens() is None:
         params = replace(params, max_tokens=max(fields.n_predict, params.min_tokens))
     if fields.repeat_penalty is not None and fields.repetition_penalty is None:
-        params = replace(params, repetition_penalty=fields.repeat_penalty, repetition_window=_DEFAULT_REPEAT_LAST_N)
+        penalty = min(fields.repeat_penalty, 1e30)  # logits must stay finite in FP32
+        params = replace(params, repetition_penalty=penalty, repetition_window=_DEFAULT_REPEAT_LAST_N)
     if fields.repeat_last_n is not None:
         params = replace(params, repetition_window=fields.repeat_last_n)
     if fields.dry_multiplier and fields.dry_penalty_last_n != 0:

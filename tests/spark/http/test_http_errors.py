@@ -223,7 +223,10 @@ def test_every_field_says_what_it_takes(model: type[BaseModel]) -> None:
     assert all(model.model_fields[name].annotation is object for name in silent)
 
 
-@pytest.mark.parametrize("name", [name for name, field in ChatRequest.model_fields.items() if field.description])
+DESCRIBED = {name for name, field in ChatRequest.model_fields.items() if field.description}
+
+
+@pytest.mark.parametrize("name", sorted(DESCRIBED - ChatRequest.lenient_fields))
 def test_a_wrong_type_is_answered_with_what_is_allowed(endpoint: Any, name: str) -> None:
     error = error_of(endpoint.chat(**{name: [[[]]]}), 400)
     assert error["param"].startswith(name)
