@@ -24,6 +24,7 @@ from dspark.errors import UserError
 from dspark.process import certificates, device_health, garbage
 from dspark.process.api_keys import check_api_key, read_api_keys
 from dspark.process.origins import origin_pattern
+from dspark_proto.transports.endpoint import is_local
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
@@ -181,6 +182,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
         model_aliases=tuple(http.served_model_name or ())[1:],
         api_key=http.api_key,
         api_key_file=http.api_key_file,
+        is_loopback=is_local(f"tcp://[{http.host}]" if ":" in http.host else f"tcp://{http.host}"),
         allowed_host=http.allowed_host,
         allowed_origins=http.allowed_origins,
         max_requests=http.max_requests,

@@ -20,7 +20,7 @@ def checked_model(engine: AsyncEngine, settings: EndpointSettings, asked: str | 
     model's own."""
     if not asked:
         return engine.model_name
-    if asked in model_names(engine, settings):
+    if asked in (*model_names(engine, settings), *settings.unlisted_model_names):
         return asked
     message = f"the model {clip(asked)!r} does not exist; this server has {engine.model_name!r}"
     raise ApiError(404, message, param="model", code="model_not_found")

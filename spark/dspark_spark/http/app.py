@@ -20,9 +20,10 @@ from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
+from dspark_spark.http.hosts import HostGuard, RebindingGuard
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 from dspark_spark.http.limits import RequestLimits
-from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
+from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.service import ServiceRoutes
 from dspark_spark.http.settings import EndpointSettings
@@ -84,6 +85,7 @@ def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route
         Route("/tokenize", service.tokenize, methods=["POST"]),
         Route("/detokenize", service.detokenize, methods=["POST"]),
         Route("/tokenizer_info", service.tokenizer_info, methods=["GET"]),
+        Route("/props", service.props, methods=["GET"]),
         Route("/health", service.health, methods=["GET"]),
         Route("/ready", service.ready, methods=["GET"]),
         Route("/metrics", service.render_metrics, methods=["GET"]),
@@ -93,9 +95,12 @@ def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route
 
 def _middleware(settings: EndpointSettings) -> list[Middleware]:
     stack = [Middleware(RequestEnvelope)]
+    origins = origin_pattern(settings.allowed_origins or ())
     if settings.allowed_host:
         stack.append(Middleware(HostGuard, patterns=settings.allowed_host))
-    if origins := origin_pattern(settings.allowed_origins or ()):
+    elif settings.is_loopback and not settings.asks_for_key:
+        stack.append(Middleware(RebindingGuard, origins=origins))
+    if origins:
         stack = [Middleware(OriginHeaders, origins=origins), *stack, Middleware(Preflights, origins=origins)]
     if settings.asks_for_key:
         file = KeyFile(settings.api_key_file) if settings.api_key_file else None

@@ -80,6 +80,22 @@ class RequestMetrics(msgspec.Struct):
     speculative_decoding: SpeculativeDecoding
 
 
+class Timings(msgspec.Struct, kw_only=True):
+    """An answer's speed. The prompt's time runs until the first token, and includes the wait for a slot."""
+
+    cache_n: int
+    prompt_n: int
+    prompt_ms: float
+    prompt_per_token_ms: float
+    prompt_per_second: float
+    predicted_n: int
+    predicted_ms: float
+    predicted_per_token_ms: float
+    predicted_per_second: float
+    draft_n: int
+    draft_n_accepted: int
+
+
 class TopEntry(msgspec.Struct):
     """A token and its log probability."""
 
@@ -223,5 +239,6 @@ class Answer(msgspec.Struct, Generic[ChoiceKind], kw_only=True):
     usage: Usage | UnsetType | None = UNSET
     speculation: Speculation | UnsetType = UNSET
     metrics: RequestMetrics | UnsetType = UNSET
+    timings: Timings | UnsetType = UNSET
     prompt_token_ids: tuple[int, ...] | UnsetType = UNSET
     prompt_logprobs: PromptLogprobs | UnsetType = UNSET

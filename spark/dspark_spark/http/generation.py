@@ -38,6 +38,7 @@ class ChoiceState:
         self.prompt_logprobs: tuple[TokenLogprob, ...] = ()
         self.cached_tokens = 0
         self.delta_count = 0
+        self.started_at = time.monotonic()
         self.first_at = self.last_at = 0.0
         self.finish_reason: str | None = None
         self.stop_reason: str | int | None = None

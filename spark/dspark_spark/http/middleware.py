@@ -1,4 +1,4 @@
-"""What every request passes through: its id, its log line, its last-resort error, the Host and the API key.
+"""What every request passes through: its id, its log line, its last-resort error and the API key.
 
 Purpose: plain ASGI middlewares; Starlette's BaseHTTPMiddleware would put a queue between a stream and
 its client.
@@ -14,8 +14,6 @@ import logging
 import re
 import time
 import uuid
-from collections.abc import Sequence
-from fnmatch import fnmatchcase
 
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
@@ -95,29 +93,6 @@ def _request_id(given: str | None) -> str:
     if given is not None and _PLAIN_ID.fullmatch(given):
         return given
     return f"req-{uuid.uuid4().hex}"
-
-
-class HostGuard:
-    """421 unless the Host header, without its port, fits a pattern. Probes come by address, and are exempt."""
-
-    def __init__(self, app: ASGIApp, patterns: Sequence[str]) -> None:
-        self._app = app
-        self._patterns = [_host_name(pattern) for pattern in patterns]
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        answer = self._app
-        if scope["type"] == "http" and scope["path"] not in ("/health", "/ready"):
-            host = _host_name(Headers(scope=scope).get("host", ""))
-            if not any(fnmatchcase(host, pattern) for pattern in self._patterns):
-                message = f"this server does not answer as {clip(host)!r}; use a name that --allowed-host lists"
-                answer = ApiError(421, message, code="host_not_allowed").response()
-        await answer(scope, receive, send)
-
-
-def _host_name(host: str) -> str:
-    """Normalize a host: convert it to lower case, and strip the port, IPv6 brackets and a trailing dot."""
-    found = re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host)
-    return (found[1] if found else host).strip("[]").rstrip(".").lower()
 
 
 class ApiKeyGuard:

@@ -67,6 +67,7 @@ _SHAPES = {
         Infill, InfillRequest, {"input_prefix": "1 2", "input_suffix": " 5", "n_predict": 8}, refusals.INFILL
     ),
     "/tokenizer_info": _Shapes(service.TokenizerInfo),
+    "/props": _Shapes(service.Properties),
     "/v1/models": _Shapes(service.ModelList),
     "/v1/models/{model_id}": _Shapes(service.ModelCard),
     "/tokenize": _Shapes(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}),

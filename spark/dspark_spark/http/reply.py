@@ -23,6 +23,7 @@ from dspark_spark.http.chunks import Answer, Choice
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.logprobs import LogprobShapes, PlacedLogprobs, TextOffsets
 from dspark_spark.http.stream import DONE, event
+from dspark_spark.http.timings import timings_of
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.schema import ChatRequest, ChoiceFields, CompletionRequest
@@ -96,6 +97,8 @@ class ChoicesReply(ABC):
         self._add(answer, choice, state, delta, is_first)
         if self._with_usage:
             answer.usage = usage_of([state]) if self._running_usage else None
+        elif delta.finish_reason is not None:  # no chunk of totals follows
+            answer.timings = timings_of([state])
         return event(answer)
 
     def _add(self, answer: Answer[Choice], choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> None:
@@ -119,6 +122,7 @@ class ChoicesReply(ABC):
         answer.usage = usage_of(choices)
         answer.speculation = speculation_of(choices)
         answer.metrics = metrics_of(choices, self.head.depth)
+        answer.timings = timings_of(choices)
         return answer
 
     def _answer(self, kind: str) -> Answer[Choice]:

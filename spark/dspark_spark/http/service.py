@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 import msgspec
 from starlette.requests import Request
@@ -27,8 +27,15 @@ from dspark_spark.requests.schema import DetokenizeRequest, TokenizeRequest
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
 
+class ModelMeta(msgspec.Struct):
+    """The sizes of context and vocabulary, under llama.cpp's names."""
+
+    n_ctx: int
+    n_vocab: int
+
+
 class ModelCard(msgspec.Struct, kw_only=True):
-    """A name that is served; `root` is the model's own."""
+    """A name that is served; `root` is the model's own. Clients look for the context length under several names."""
 
     id: str
     object: str = "model"
@@ -36,6 +43,8 @@ class ModelCard(msgspec.Struct, kw_only=True):
     owned_by: str = "dspark"
     root: str
     max_model_len: int
+    context_length: int
+    meta: ModelMeta
 
 
 class ModelList(msgspec.Struct, kw_only=True):
@@ -69,6 +78,24 @@ class TokenizerInfo(msgspec.Struct):
     chat_template: str | None
     vocab_size: int
     model_max_length: int
+
+
+class GenerationSettings(msgspec.Struct):
+    """The context length of one request, and the sampling defaults."""
+
+    n_ctx: int
+    params: dict[str, float]
+
+
+class Properties(msgspec.Struct, kw_only=True):
+    """The answer of llama.cpp's /props. `model_path` has the model's name, since clients need not know its files."""
+
+    default_generation_settings: GenerationSettings
+    model_alias: str
+    model_path: str
+    chat_template: str
+    modalities: dict[str, bool]
+    build_info: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +145,21 @@ class ServiceRoutes:
         context = self.engine.max_context
         return json_response(TokenizerInfo(eos, bos, pad, unknown, template, tokenizer.vocab_size, context))
 
+    async def props(self, request: Request) -> Response:
+        """Describe the context length, the sampling defaults and the chat template as llama.cpp's server does."""
+        defaults = asdict(self.settings.defaults)
+        defaults["repeat_penalty"] = defaults.pop("repetition_penalty")
+        defaults["n_predict"] = defaults.pop("max_tokens") or -1
+        properties = Properties(
+            default_generation_settings=GenerationSettings(self.engine.max_context, defaults),
+            model_alias=self.engine.model_name,
+            model_path=self.engine.model_name,
+            chat_template=self.tokenizer.template_source,
+            modalities={"vision": False, "audio": False},
+            build_info=f"dspark {self.settings.version}",
+        )
+        return json_response(properties)
+
     async def embeddings(self, request: Request) -> Response:
         """Refused by name. Not with 501, which clients would try again."""
         message = "/v1/embeddings is not supported: this server only generates text; use a server of embedding models"
@@ -156,7 +198,14 @@ class ServiceRoutes:
 
     def _model(self, name: str) -> ModelCard:
         engine = self.engine
-        return ModelCard(id=name, created=self.started, root=engine.model_name, max_model_len=engine.max_context)
+        return ModelCard(
+            id=name,
+            created=self.started,
+            root=engine.model_name,
+            max_model_len=engine.max_context,
+            context_length=engine.max_context,
+            meta=ModelMeta(engine.max_context, self.tokenizer.vocab_size),
+        )
 
     def _text(self, tokens: list[int]) -> str:
         ids = check_ids(self.tokenizer, tokens, "tokens")

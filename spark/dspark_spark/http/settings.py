@@ -30,6 +30,8 @@ class EndpointSettings:
     """The sampling parameters of requests that leave them out."""
     model_aliases: tuple[str, ...] = ()
     """Further names that a request's `model` may have."""
+    unlisted_model_names: tuple[str, ...] = ()
+    """Names that a request may use too, but that /v1/models does not list."""
     api_key_file: Path | None = None
     """A file with one key per line."""
     max_body_bytes: int = 4 * 1024 * 1024
@@ -42,6 +44,8 @@ class EndpointSettings:
     """How long a stream's headers wait for the engine to refuse, so that "busy" is a 503 and not a broken stream."""
     retry_after_s: int = 1
     """The value of the Retry-After header of a 503."""
+    is_loopback: bool = True
+    """Whether the server listens only on a loopback address."""
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024

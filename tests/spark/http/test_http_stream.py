@@ -23,6 +23,7 @@ EOS = 257
 def transcript(response: httpx.Response) -> str:
     """The body with what changes from run to run replaced."""
     text = re.sub(r'"id":"(chatcmpl|cmpl)-[0-9a-f]{32}"', r'"id":"\1-ID"', response.text)
+    text = re.sub(r'"timings":\{.*?\}', '"timings":{}', text)
     return re.sub(r'"created":\d+', '"created":0', text)
 
 
@@ -41,7 +42,7 @@ data: {"id":"chatcmpl-ID","object":"chat.completion.chunk","created":0,"model":"
 "completion_tokens_details":{"reasoning_tokens":0,"accepted_prediction_tokens":0,\
 "rejected_prediction_tokens":0,"audio_tokens":0}},"speculation":{"lane":"none","rounds":0,"drafted":0,\
 "verified":0,"accepted":0,"target_only_steps":0,"mean_tokens_per_step":0.0,\
-"from_workers":{"verified":0,"accepted":0},"from_copies":{"verified":0,"accepted":0}}}
+"from_workers":{"verified":0,"accepted":0},"from_copies":{"verified":0,"accepted":0}},"timings":{}}
 
 data: [DONE]
 
@@ -54,7 +55,7 @@ data: {"id":"cmpl-ID","object":"text_completion","created":0,"model":"org/toy",\
 
 data: {"id":"cmpl-ID","object":"text_completion","created":0,"model":"org/toy",\
 "system_fingerprint":"dspark-test","choices":[{"index":0,"logprobs":null,"finish_reason":"length",\
-"stop_reason":null,"text":"c"}]}
+"stop_reason":null,"text":"c"}],"timings":{}}
 
 data: [DONE]
 

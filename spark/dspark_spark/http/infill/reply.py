@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 import msgspec
 
 from dspark_spark.engine.api import Delta
+from dspark_spark.http.chunks import Timings
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.stream import event
+from dspark_spark.http.timings import timings_of
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
 from dspark_spark.requests.errors import ApiError
 
@@ -22,20 +23,6 @@ class Piece(msgspec.Struct, kw_only=True):
     content: str = ""
     tokens: Sequence[int] = ()
     stop: bool = False
-
-
-class Timings(msgspec.Struct, kw_only=True):
-    """The prompt's time runs until the first token, and includes the wait for a slot."""
-
-    cache_n: int
-    prompt_n: int
-    prompt_ms: float
-    prompt_per_second: float
-    predicted_n: int
-    predicted_ms: float
-    predicted_per_second: float
-    draft_n: int
-    draft_n_accepted: int
 
 
 class Infill(Piece, kw_only=True):
@@ -58,7 +45,6 @@ class InfillReply:
         self._model = model
         self._fields = fields
         self._truncated = truncated
-        self._started = time.monotonic()
 
     def opening(self) -> bytes:
         return b""
@@ -92,31 +78,10 @@ class InfillReply:
             tokens_predicted=len(state.token_ids),
             tokens_evaluated=len(state.request.prompt_ids),
             tokens_cached=state.cached_tokens,
-            timings=self._timings(state),
+            timings=timings_of([state]),
         )
         if not (names := self._fields.response_fields):
             return answer
         values = msgspec.to_builtins(answer)
         values |= {f"timings/{name}": value for name, value in values["timings"].items()}
         return {name: values[name] for name in names if name in values}
-
-    def _timings(self, state: ChoiceState) -> Timings:
-        computed = len(state.request.prompt_ids) - state.cached_tokens
-        predicted = len(state.token_ids)
-        prompt_s = state.first_at - self._started
-        predicted_s = state.last_at - state.first_at
-        return Timings(
-            cache_n=state.cached_tokens,
-            prompt_n=computed,
-            prompt_ms=round(1000 * prompt_s, 3),
-            prompt_per_second=_rate(computed, prompt_s),
-            predicted_n=predicted,
-            predicted_ms=round(1000 * predicted_s, 3),
-            predicted_per_second=_rate(predicted - 1, predicted_s),
-            draft_n=state.stats.drafted,
-            draft_n_accepted=state.stats.accepted,
-        )
-
-
-def _rate(tokens: int, seconds: float) -> float:
-    return round(tokens / seconds, 3) if seconds > 0 else 0.0

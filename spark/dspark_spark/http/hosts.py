@@ -1,0 +1,102 @@
+"""Checks of the Host header, which keep web pages from reaching the server by DNS rebinding.
+
+In that attack a site points its own name at 127.0.0.1. The browser then treats the server as part of that site, so
+CORS does not apply. Only the Host header, which still has the site's name, gives it away.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import socket
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+
+from starlette.datastructures import Headers
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from dspark_spark.requests.errors import ApiError, clip
+
+_PROBE_PATHS = ("/health", "/ready")
+_PRIVATE_NAMES = ("localhost", "*.localhost", "*.internal")
+"""Names that nobody can register. Containers reach their host by one such as `host.docker.internal`."""
+_FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
+
+
+class HostGuard:
+    """Answers 421 unless the Host header, without its port, fits a pattern. Probes come by address, and are exempt."""
+
+    def __init__(self, app: ASGIApp, patterns: Sequence[str]) -> None:
+        self._app = app
+        self._patterns = [_host_name(pattern) for pattern in patterns]
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        answer = self._app
+        if scope["type"] == "http" and scope["path"] not in _PROBE_PATHS:
+            host = _host_name(Headers(scope=scope).get("host", ""))
+            if not self._admits(host, scope):
+                message = (
+                    f"this server does not answer as {clip(host)!r}; if that name is yours, give it to --allowed-host"
+                )
+                answer = ApiError(421, message, code="host_not_allowed").response()
+        await answer(scope, receive, send)
+
+    def _admits(self, host: str, scope: Scope) -> bool:
+        return any(fnmatchcase(host, pattern) for pattern in self._patterns)
+
+
+class RebindingGuard(HostGuard):
+    """The default of a loopback server without a key. It refuses a foreign name only if a browser sends it directly.
+
+    `origins` matches the pages that the operator has allowed to use the server.
+    """
+
+    def __init__(self, app: ASGIApp, origins: re.Pattern[str] | None) -> None:
+        machine = socket.gethostname()
+        super().__init__(app, [*_PRIVATE_NAMES, machine, f"{machine}.local"])
+        self._origins = origins
+
+    def _admits(self, host: str, scope: Scope) -> bool:
+        if super()._admits(host, scope) or _is_address(host):
+            return True
+        headers = Headers(scope=scope)
+        if self._origins is not None and "origin" in headers and self._origins.fullmatch(headers["origin"]):
+            return True
+        return not _is_from_http_page(headers) or _was_forwarded(headers, scope)
+
+
+def _is_from_http_page(headers: Headers) -> bool:
+    """Return whether a browser may have sent the request for a page at an http:// address.
+
+    No other page can share an origin with this server, which has no TLS.
+    """
+    if (origin := headers.get("origin")) is not None:
+        return origin == "null" or origin.startswith("http://")  # a page can have its own origin sent as "null"
+    # A GET within one origin names none. All browsers mention Gecko, while PowerShell too calls itself Mozilla.
+    return "referer" in headers or "sec-fetch-site" in headers or "Gecko" in headers.get("user-agent", "")
+
+
+def _was_forwarded(headers: Headers, scope: Scope) -> bool:
+    """Return whether a proxy has forwarded the request."""
+    if "via" in headers or scope["http_version"] == "1.0":  # a page can choose neither
+        return True
+    # A page can add the other headers of proxies. But then its browser still names the server's own port, and asks
+    # to keep the connection. A proxy seldom does both.
+    _, port = scope["server"]
+    has_own_port = (headers.get("host", "").partition(":")[2] or "80") == str(port)
+    looks_direct = has_own_port and headers.get("connection") == "keep-alive"
+    return not looks_direct and any(name in headers for name in _FORWARDING_HEADERS)
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _host_name(host: str) -> str:
+    """Normalize a host: convert it to lower case, and strip the port, IPv6 brackets and a trailing dot."""
+    found = re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host)
+    return (found[1] if found else host).strip("[]").rstrip(".").lower()
