@@ -31,8 +31,10 @@ python=${PYTHON:-$(default_python)}
     echo "dspark needs Python 3.11 or newer; set PYTHON=/path/to/python3" >&2
     exit 1
 }
-if [ ! -x "$venv/bin/python" ]; then
+# pip comes last, so an environment without it is one whose creation was interrupted, or lacked python3-venv.
+if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
     echo "setup: making $venv with $python (PYTHON names another)"
+    rm -rf "$venv"/lib/python*/site-packages/pip-*.dist-info  # a half-installed pip would count as installed
     "$python" -m venv "$venv"
 fi
 

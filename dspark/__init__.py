@@ -1,3 +1,37 @@
-"""An LLM server with lossless speculative decoding, whose drafter can run on another machine."""
+"""An LLM server with lossless speculative decoding, whose drafter can run on another machine.
+
+The names of the Python API are imported at their first use, because every process of dspark imports this module.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from dspark.process import addons
 
 __version__ = "0.5.0.dev0"
+__all__ = ["LLM", "CompletionOutput", "RequestOutput", "SamplingParams", "StructuredOutputsParams", "__version__"]
+
+_API_MODULES = {
+    "LLM": "llm",
+    "CompletionOutput": "outputs",
+    "RequestOutput": "outputs",
+    "SamplingParams": "params",
+    "StructuredOutputsParams": "params",
+}
+
+if TYPE_CHECKING:
+    from dspark.offline.llm import LLM
+    from dspark.offline.outputs import CompletionOutput, RequestOutput
+    from dspark.offline.params import SamplingParams, StructuredOutputsParams
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in _API_MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"dspark.offline.{_API_MODULES[name]}"), name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *_API_MODULES]
+
+
+addons.activate()

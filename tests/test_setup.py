@@ -24,6 +24,7 @@ PYTHON = f"""case "$*" in
     *pytest*|*sphinx*) echo "$*";;
 esac
 case "$*" in
+    *"pip --version") [ -z "$NO_PIP" ];;
     *--no-index*) [ -n "$ON_DISK" ];;
     *--index-url*) [ -z "$OFFLINE" ];;
     *" -e ."*) [ -z "$BUILD_FAILS" ];;
@@ -118,6 +119,11 @@ def test_an_unoptimised_python_yields_to_the_systems(tmp_path, usual, system, na
     assert f"venv by {wanted}\n" in said
 
 
+def test_an_environment_without_pip_is_made_again(make):
+    assert "setup: making" in make("serve", NO_PIP="1").stdout
+    assert "setup: making" not in make("torch").stdout
+
+
 def test_a_failed_build_fails_the_set_up(make, tmp_path):
     assert make("setup", BUILD_FAILS="1").returncode != 0
     assert not (tmp_path / ".ready").exists()
@@ -190,7 +196,7 @@ def test_the_ucx_extra_takes_the_cuda_of_torch_and_vllm():
 )
 def test_images_have_the_ucxx_of_their_cuda_and_a_ucx_with_verbs(file, machine, extra):
     text = (ROOT / "deploy" / "containers" / file).read_text().replace("\\\n", "")
-    step = 'pip() { echo "$@"; }; python3() { echo "$@"; }; ' + re.search(r"case .* esac .*", text)[0]
+    step = 'pip() { echo "$@"; }; python3() { echo "$@"; }; dspark() { :; }; ' + re.search(r"case .* esac .*", text)[0]
     assert f" /src[{extra}]\n" in subprocess.check_output(["/bin/sh", "-c", step], env=machine, text=True)
     assert extra in EXTRAS
     last_stage = text.rpartition("\nFROM ")[2]

@@ -18,9 +18,10 @@ import typer
 
 from dspark import __version__, system
 from dspark.app import interrupts
-from dspark.app.commands import check, cluster, outline, pairing, plan, serving, training
+from dspark.app.commands import check, cluster, install, outline, pairing, plan, serving, training
 from dspark.app.options import help_pages
 from dspark.app.options.common import DEFAULT_URL, Engine, Json, known_device
+from dspark.app.serving.endpoints import Transport
 from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
 from dspark.process import garbage, logs, packages
 
@@ -78,7 +79,7 @@ def _root(
     pass
 
 
-for part in (serving, pairing, check, training, cluster, plan, outline):
+for part in (serving, pairing, check, training, cluster, plan, outline, install):
     part.register(app)
 
 
@@ -198,8 +199,11 @@ def _restart_with_torch(venv: str, variables: dict[str, str]) -> None:
         os.execve(sys.executable, [sys.executable, "-P", "-m", "dspark.cli", *sys.argv[1:]], variables)
 
 
-def main() -> None:
-    """Run the command line. A configuration error is printed as one line, without a traceback."""
+def main(transport: Transport | None = None) -> None:
+    """Run the command line. A configuration error is printed as one line, without a traceback.
+
+    The Python API gives a `transport`, on which `dspark serve` then answers instead of on a port.
+    """
     from dspark.process.device_health import explain_out_of_memory
 
     venv = os.environ.pop(TORCH_SETUP, None)  # removed, so that no child process installs torch too
@@ -211,7 +215,7 @@ def main() -> None:
             explain_out_of_memory(),
             packages.explain_missing_torch("this command, as it is given,"),
         ):
-            app()
+            app(obj=transport)
     except (UserError, GroupBrokenError) as error:
         if venv and packages.NEEDS_TORCH in str(error):  # by its text, which may be a worker's
             _restart_with_torch(venv, variables)

@@ -32,6 +32,9 @@ VARIABLES = {
     "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",
     "DSPARK_LLAMA_CPP": "`0` makes dspark behave as if llama.cpp were not installed.",
     "DSPARK_LLAMA_INDEX": "It names a mirror of the index of llama-cpp-python's wheels.",
+    "DSPARK_ADDONS": "It names the folder of the packages that `dspark install` adds.",
+    "TORCH_INDEX": "It names the index from which `dspark install torch` takes torch.",
+    "LLAMA_CPP_LIB_PATH": "It names a folder with your own build of llama.cpp's shared libraries.",
     "DSPARK_PAIRINGS": "It names the folder of this machine's key and pairings, instead of "
     "`$XDG_CONFIG_HOME/dspark/pairings`.",
     "OMP_NUM_THREADS": "It sets the number of threads if `--threads` is not given.",
@@ -42,6 +45,7 @@ VARIABLES = {
     "HF_HUB_DISABLE_PROGRESS_BARS": "`1` hides the progress bar of a download.",
     "XDG_CACHE_HOME": "What llama.cpp makes of a file is kept in `dspark` under this folder, by default `~/.cache`.",
     "XDG_CONFIG_HOME": "Pairings are kept under this folder, by default `~/.config`.",
+    "XDG_DATA_HOME": "With uv and pipx, `dspark install` writes under this folder, by default `~/.local/share`.",
     "XDG_STATE_HOME": "The launcher keeps state and logs in `dspark` under this folder, by default `~/.local/state`.",
     "RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, LOCAL_RANK, LOCAL_WORLD_SIZE": (
         "torchrun sets them. They take the place of the options for tensor parallelism."

@@ -27,7 +27,7 @@ def check_device(device: str) -> None:
     """Raise UserError if torch cannot use `device`."""
     if device == "cpu":
         return
-    packages.need_torch(f"--device {device}")
+    packages.need_torch(f"--device {device}", device)
     import torch
 
     try:

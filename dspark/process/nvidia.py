@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from typing import Any
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
+CudaVersion = tuple[int, int]
 
 
 def list_gpus() -> list[dict[str, Any]]:
@@ -38,3 +40,17 @@ def names_in(setting: str) -> list[str]:
 def visible() -> list[str]:
     """Return the indices or UUIDs of the GPUs that this process may use, in CUDA's order."""
     return names_in(os.environ[VISIBLE]) if VISIBLE in os.environ else [card["index"] for card in list_gpus()]
+
+
+def has_visible_gpu() -> bool:
+    """Return whether this host has an NVIDIA GPU that CUDA_VISIBLE_DEVICES does not hide."""
+    return visible() not in ([], ["-1"]) and bool(list_gpus())
+
+
+def driver_cuda_version() -> CudaVersion | None:
+    """Return the newest version of CUDA that the driver supports, or None without a driver."""
+    if not shutil.which("nvidia-smi"):
+        return None
+    banner = subprocess.run(["nvidia-smi"], capture_output=True, text=True, errors="replace").stdout
+    match = re.search(r"CUDA (?:UMD )?Version *: *(\d+)\.(\d+)", banner)  # drivers from 610 on add "UMD"
+    return (int(match[1]), int(match[2])) if match else None

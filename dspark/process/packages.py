@@ -1,21 +1,23 @@
-"""Packages that an installation may lack, above all torch, and the command that adds one to this very environment."""
+"""Packages that an installation may lack, above all torch, and the commands that add one to this very installation."""
 
 from __future__ import annotations
 
+import filecmp
 import importlib.util
 import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib import metadata
 
 from dspark import system
 from dspark.errors import UserError
+from dspark.process import nvidia
 
 TORCH = "torch>=2.13,<2.15"
-TORCH_INDEX = "https://download.pytorch.org/whl"
 NEEDS_TORCH = "needs torch, which is not installed"
 
 
@@ -28,16 +30,6 @@ def torch_version() -> str | None:
     return metadata.version("torch") if has("torch") else None
 
 
-def pip(verb: str, *words: str) -> list[str]:
-    """Return a pip command for this environment. It uses uv if pip is missing, as in the environments of `uv tool`."""
-    if not has("pip") and (uv := shutil.which("uv")):
-        return [uv, "pip", verb, "--python", sys.executable, *(one for one in words if one not in _ONLY_OF_PIP)]
-    return [sys.executable, "-P", "-m", "pip", verb, *words]
-
-
-_ONLY_OF_PIP = ("--no-warn-conflicts", "--yes")
-
-
 def quote_command(words: Sequence[str]) -> str:
     """Quote a command for the user's shell. Windows' shells have no single quotes, and also interpret < and >."""
     if system.IS_POSIX:
@@ -46,30 +38,39 @@ def quote_command(words: Sequence[str]) -> str:
 
 
 def install_command(*words: str) -> str:
-    return quote_command(pip("install", *words))
+    """Return a `pip install` command for this environment. It uses uv if pip is missing."""
+    if not has("pip") and shutil.which("uv"):
+        return quote_command(["uv", "pip", "install", "--python", sys.executable, *words])
+    return quote_command([sys.executable, "-P", "-m", "pip", "install", *words])
 
 
-def torch_command() -> str:
-    """Return the command that installs the right build of torch for this machine.
-
-    The default build brings 3 GB of CUDA on Linux, and no CUDA on Windows.
-    """
-    has_gpu = bool(shutil.which("nvidia-smi"))
-    if system.IS_LINUX and not has_gpu:
-        return install_command(TORCH, "--index-url", f"{TORCH_INDEX}/cpu")
-    if has_gpu and not system.IS_POSIX:
-        return install_command(TORCH, "--index-url", f"{TORCH_INDEX}/cu130")
-    return install_command(TORCH)
+def install_remedy(*words: str) -> str:
+    """Return a `dspark install` command that reaches this installation, even if it is not the one on the PATH."""
+    on_path = shutil.which("dspark")
+    script = shutil.which("dspark", path=sysconfig.get_path("scripts"))
+    if script is None:
+        program = [sys.executable, "-P", "-m", "dspark.cli"]
+    elif on_path and filecmp.cmp(on_path, script, shallow=False):  # uv and pipx link the script, or on Windows copy it
+        program = ["dspark"]
+    else:
+        program = [script]
+    return quote_command([*program, "install", *words])
 
 
 def _without_torch(what: str) -> UserError:
-    return UserError(f"{what} {NEEDS_TORCH}: run `{torch_command()}`")
+    return UserError(f"{what} {NEEDS_TORCH}: run `{install_remedy('torch')}`")
 
 
-def need_torch(what: str) -> None:
-    """Raise UserError if torch is not installed. `what` names the feature that needs it."""
-    if not has("torch"):
-        raise _without_torch(what)
+def need_torch(what: str, device: str = "cpu") -> None:
+    """Raise UserError if torch is not installed. `what` names the feature that needs it, to compute on `device`."""
+    if has("torch"):
+        return
+    if device.startswith("cuda") and not nvidia.list_gpus():  # installing torch would not help
+        raise UserError(
+            f"--device {device}: no NVIDIA GPU was found: check the driver with `nvidia-smi`, or leave out --device, "
+            "which llama.cpp does not need to use other GPUs"
+        )
+    raise _without_torch(what)
 
 
 @contextmanager

@@ -84,10 +84,19 @@ def _finer(names: list[str]) -> list[str]:
     return names[:first] + names[first + 2 : last : 3] + names[last:]
 
 
-def write(file: Path, model: Model, mix: str, log: Callable[[str], None], *, hollow: bool = False) -> None:
+def write(
+    file: Path,
+    model: Model,
+    mix: str,
+    log: Callable[[str], None],
+    *,
+    hollow: bool = False,
+    vocabulary: GgufTokenizer | None = None,
+) -> None:
     """Write the model atomically. Raises UserError, and then leaves no file.
 
-    A `hollow` model is a sparse file, with holes in place of the matrices.
+    A `hollow` model is a sparse file, with holes in place of the matrices. `vocabulary` has the first tokens. By
+    default they are the embedded target's, which give realistic token counts.
     """
     kinds = formats(model, mix)
     shapes = model.shapes()
@@ -99,7 +108,7 @@ def write(file: Path, model: Model, mix: str, log: Callable[[str], None], *, hol
     try:
         if (free := shutil.disk_usage(file.parent).free) < total and not hollow:
             raise UserError(f"the model takes {total / 1e9:.1f} GB, and {file.parent} has {free / 1e9:.1f} free")
-        tokenizer = _tokenizer(model)
+        tokenizer = _tokenizer(model, vocabulary or GgufFile(embedded_gguf()).tokenizer())
         blocks = RandomBlocks()
         done = 0
         with exit_on_signals():
@@ -150,9 +159,8 @@ def _vector(name: str, size: int, model: Model) -> NDArray[np.float64]:
     return np.ones(size)
 
 
-def _tokenizer(model: Model) -> GgufTokenizer:
-    """Return the embedded target's tokenizer, which gives realistic token counts, padded with made-up words."""
-    base = GgufFile(embedded_gguf()).tokenizer()
+def _tokenizer(model: Model, base: GgufTokenizer) -> GgufTokenizer:
+    """Return the tokenizer `base`, padded with made-up words to the size of the model's vocabulary."""
     if model.thinks:
         markers = list(tiny_hybrid.MARKERS)
         roles = base.token_types + [gguf.TokenType.USER_DEFINED] * len(markers)

@@ -25,7 +25,7 @@ def available() -> bool:
 def require(what: str) -> None:
     """Raise UserError if matplotlib is missing. `what` names the output that needs it."""
     if not available():
-        raise UserError(f"{what} needs matplotlib: run `{packages.install_command('matplotlib')}`, then this again")
+        raise UserError(f"{what} needs matplotlib: run `{packages.install_remedy('plots')}`, then this again")
 
 
 def check_output(file: Path, option: str) -> None:

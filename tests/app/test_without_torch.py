@@ -14,7 +14,7 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import cores, process_setup
 from dspark.errors import UserError
 from dspark.native import step_library
-from dspark.process import packages
+from dspark.process import nvidia, packages
 from tests.processes import child
 
 COMMAND = "needs torch, which is not installed: run `"
@@ -58,14 +58,16 @@ def test_what_needs_it_names_the_command(packed_pair, children_lack_it, tmp_path
     words = train if way == "train" else serve(packed_pair, *way.split())
     done = subprocess.run([sys.executable, "-m", "dspark.cli", *words], capture_output=True, text=True, timeout=120)
     assert (done.returncode, "Traceback" in done.stdout + done.stderr) == (2, False), done.stderr
-    assert f"{COMMAND}{sys.executable} -P -m pip install '{packages.TORCH}'" in done.stderr.splitlines()[-1]
+    lacks_gpu = "cuda" in way and not nvidia.list_gpus()
+    remedy = "no NVIDIA GPU was found" if lacks_gpu else COMMAND + packages.install_remedy("torch")
+    assert remedy in done.stderr.splitlines()[-1]
 
 
 def test_doctor_calls_it_usable_unless_the_kernels_lack_too(lacks_it, monkeypatch):
     doctor._check_packages(report := doctor.Report())
     doctor._check_torch(report)
     assert report.usable
-    assert packages.torch_command() in report.facts["torch"]
+    assert packages.install_remedy("torch") in report.facts["torch"]
     monkeypatch.setattr(step_library, "library", lambda: None)
     doctor._check_torch(report)
     assert not report.usable
@@ -75,7 +77,7 @@ def test_doctor_calls_it_usable_unless_the_kernels_lack_too(lacks_it, monkeypatc
     ("error", "status", "steps"), [(packages.NEEDS_TORCH, 0, 2), (packages.NEEDS_TORCH, 1, 1), ("no such file", 0, 0)]
 )
 def test_make_serve_installs_it_and_starts_again_only_once(monkeypatch, error, status, steps):
-    def fail():
+    def fail(obj):
         raise UserError(error)
 
     done = []
@@ -93,8 +95,7 @@ def test_make_serve_installs_it_and_starts_again_only_once(monkeypatch, error, s
 def test_an_environment_of_uv_is_told_uv(monkeypatch):
     monkeypatch.setitem(sys.modules, "pip", None)
     monkeypatch.setattr("shutil.which", lambda name: name if name == "uv" else None)
-    assert packages.torch_command().startswith(f"uv pip install --python {sys.executable} '{packages.TORCH}'")
-    assert packages.pip("uninstall", "--yes", "a") == ["uv", "pip", "uninstall", "--python", sys.executable, "a"]
+    assert packages.install_command("a") == f"uv pip install --python {sys.executable} a"
 
 
 @pytest.mark.parametrize(

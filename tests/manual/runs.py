@@ -23,6 +23,7 @@ NOT_RUN = {
     r"st run |python tests/proto/atheris_frames": "it needs a program that the tests do not install",
     r"(CMAKE_ARGS=.* )?pip install|make setup|deploy/setup.sh": "it installs into the environment of the running tests",
     r"uv tool install": "it needs uv and a registry; tests/test_installed.py installs the same package with pip",
+    r"dspark install": "it needs a registry; tests/test_installed.py runs it",
     r"docker build": "it needs Docker and a registry of images",
     r"make docs": "it installs Sphinx; `make ci` runs it before the tests",
     r"dspark (serve|join) .*--lend": "it needs a second host; tests/e2e/test_lending.py offloads layers in namespaces",

@@ -222,11 +222,11 @@ def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
     assert said("cpu") == ""
     (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho '0, GPU-1, 8192, 8000'\n")
     (tmp_path / "nvidia-smi").chmod(0o755)
-    for version, remedy in (("2.9.0", "--device cuda runs on it"), ("2.9.0+cpu", "install a build of torch")):
+    for version, remedy in (("2.9.0", "--device cuda runs on it"), ("2.9.0+cpu", "run `")):
         monkeypatch.setattr("importlib.metadata.version", lambda name, version=version: version)
         assert f"GPU is not used: {remedy}" in said("cpu")
     monkeypatch.setitem(sys.modules, "torch", None)
-    assert "pip install 'torch>=" in said("cpu")
+    assert "dspark install torch" in said("cpu")
     assert said("cuda:0") == ""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert said("cpu") == ""

@@ -201,7 +201,7 @@ def test_a_target_of_one_layer_has_nothing_to_tap() -> None:
 def test_the_report_needs_matplotlib(finished: TrainOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     config = drafter_config(open_target(finished.target).config)
-    with pytest.raises(UserError, match="pip install matplotlib"):
+    with pytest.raises(UserError, match="dspark install plots"):
         write_report(tmp_path / "report.html", [], config)
 
 

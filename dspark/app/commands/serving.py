@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dspark.app import console
+from dspark.app.installing import offer
 from dspark.app.options import binding, common, llama_options
 from dspark.app.options.settings import (
     Decoding,
@@ -139,7 +140,7 @@ def serve(
 
     # 2. Read the keys and bind the ports, so that a mistake shows before any download.
     security = link_keys.link_security(link)
-    endpoint = endpoints.open_endpoint(http)
+    endpoint = endpoints.open_endpoint(http, transport=context.obj)
     paired = _listen_for_paired_machines(context, joining)
     options = VerifierOptions(
         decoding=replace(decoding, speculative=speculative),
@@ -155,6 +156,8 @@ def serve(
     has_remote_workers = options.names_workers or paired is not None
     if workers == 0 and not has_remote_workers:
         raise typer.BadParameter("0 leaves the drafts to others: add --invite or a --worker", param_hint="--workers")
+    if place.size == 1:
+        requested = offer.offer_installation(requested)
     requested, http = default_pair.choose(requested, http, speculative, is_given)
     endpoint = replace(endpoint, http=http, last_lines=paired.invitation_lines if paired else list)
 
@@ -166,6 +169,7 @@ def serve(
 
     # 4. Choose the engine and the drafter, plan the memory, and download.
     placed_options, target = _describe_target(rank_options, place, paired)
+    unused_gpu.mention(placed_options, target.engine)
     resolved = model_setup.resolve(
         placed_options,
         target,
@@ -242,6 +246,7 @@ def spark(
         lenders = context.with_resource(paired_machines.listen_with_secret(joining, link.secret_file))
     if lenders or target is None:
         rank_options, target = _describe_target(rank_options, place, lenders)
+    unused_gpu.mention(rank_options, target.engine)
     resolved = model_setup.resolve(rank_options, target, speculative, place, has_workers=has_workers)
     options = VerifierOptions(
         decoding=replace(decoding, speculative=speculative),
@@ -374,7 +379,6 @@ def _read_sampling_defaults(model: ResolvedModel, http: Http) -> SamplingDefault
 def _run_verifier(verifier: Verifier, place: RankPlacement, endpoint: endpoints.Endpoint) -> None:
     """Load the target and serve it until a signal: over RPC servers, as rank 0 of a group, or alone."""
     model = verifier.model
-    unused_gpu.mention(model.requested, model.pair.engine)
     if verifier.options.names_workers and model.pair.speculative.is_prompt_lookup:
         console.say("warning: prompt lookup needs no drafter, so the workers are not asked")
     model_setup.announce_loading(model)

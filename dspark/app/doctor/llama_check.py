@@ -1,4 +1,4 @@
-"""`dspark doctor`: one of llama.cpp's GPUs against its CPU, with a tiny random MoE model in K-quants."""
+"""Checks llama.cpp's results with a tiny random MoE model in K-quants, for `dspark doctor` and `dspark install`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 from dspark.models.engines import register
 from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
 from dspark.models.segments import Segment
-from dspark.random_models import random_gguf
+from dspark.native import step_library
+from dspark.random_models import random_gguf, tiny_gguf
 from dspark.targets.source import open_target
 
 Rows = NDArray[np.float32]
@@ -42,19 +43,26 @@ Backends use different kernels for many tokens, for a few, and for a single one.
 """
 
 
-def run(gpu: int) -> Iterator[tuple[str, bool, str]]:
+def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
     """Yield each check's name, whether it passed, and what it saw.
 
-    `gpu` is an index into llama.cpp's GPUs. Raise UserError if the model cannot be loaded.
+    `gpu` is an index into llama.cpp's GPUs, and that GPU is compared with llama.cpp's CPU. With None, the CPU is
+    compared with dspark's own engine. Raise UserError if the model cannot be loaded.
     """
-    with tempfile.TemporaryDirectory(prefix="dspark-doctor-") as folder:
+    # Windows cannot delete a file that is still mapped.
+    with tempfile.TemporaryDirectory(prefix="dspark-doctor-", ignore_cleanup_errors=True) as folder:
         file = Path(folder, "tiny.gguf")
         like = random_gguf.named("qwen3-30b-a3b", None)
-        tiny = replace(like, vocab=49_152, tied=True, metadata={**like.metadata, **SIZES})
-        random_gguf.write(file, tiny, "Q4_K_M", lambda line: None)
+        tiny = replace(like, vocab=1024, tied=True, thinks=False, metadata={**like.metadata, **SIZES})
+        random_gguf.write(file, tiny, "Q4_K_M", lambda line: None, vocabulary=tiny_gguf.make_vocabulary("gpt-2"))
         on_cpu = _results(file, Options(LLAMA, n_gpu_layers=0))
-        on_gpu = _results(file, Options(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1"))
-    for name, wanted, found in zip(PASSES, on_cpu, on_gpu, strict=True):
+        if gpu is not None:
+            other = _results(file, Options(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1"))
+        elif step_library.library() is not None:
+            other = _results(file, Options("packed", dtype="packed"))
+        else:  # without dspark's kernels, llama.cpp's other implementation of attention is the only reference
+            other = _results(file, Options(LLAMA, n_gpu_layers=0, flash_attn="off"))
+    for name, wanted, found in zip(PASSES, on_cpu, other, strict=True):
         logits, taps = map(_distance, found, wanted)
         yield (
             name,

@@ -24,7 +24,7 @@ HELP_FLAGS = ["--help", "-h", HELP_ALL]
 """The names of the parser's help option. `Command.parse_args` notes which page was asked for."""
 
 TOPICS = {
-    "Everyday commands": ("serve", "chat", "doctor", "status", "join", "pairings"),
+    "Everyday commands": ("serve", "chat", "install", "doctor", "status", "join", "pairings"),
     "Remote workers": ("worker", "spark", "check", "keys", "outline", "plan"),
     "Clusters": ("launch", "logs", "restart", "stop"),
     "Training a drafter": ("train", "export"),

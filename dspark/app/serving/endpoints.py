@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 LINK_WAIT_S = 10.0
 """The longest wait for a first worker before the endpoint opens without one."""
 
+Transport = Callable[["ASGIApp", Callable[[], bool], Callable[[], None]], None]
+"""A function that takes the HTTP server's place. Its arguments are the application, `is_alive` and `on_signal`."""
+
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
@@ -50,6 +53,8 @@ class Endpoint:
     chat_template: str = ""
     last_lines: Callable[[], list[str]] = list
     """A function that returns further lines to print after the `ready_lines`."""
+    transport: Transport | None = None
+    """The Python API's replacement for the HTTP server. With it, there are no `sockets`."""
 
     def duplicate(self, on_signal: Callable[[], None]) -> Endpoint:
         """Return an endpoint on duplicates of the sockets, so that the port stays bound when its server closes them."""
@@ -61,7 +66,7 @@ class Endpoint:
             listener.close()
 
 
-def open_endpoint(http: Http) -> Endpoint:
+def open_endpoint(http: Http, transport: Transport | None = None) -> Endpoint:
     """Bind the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
 
     Raises UserError for a port that cannot be had, and for keys, origins and a template that cannot be used.
@@ -73,7 +78,8 @@ def open_endpoint(http: Http) -> Endpoint:
     origin_pattern(http.allowed_origins or ())
     check_template_variables(http.default_chat_template_kwargs)
     template = "" if http.chat_template_file is None else read_chat_template(http.chat_template_file)
-    return Endpoint(http, ports.take_port(http.host, http.port), chat_template=template)
+    sockets = [] if transport else ports.take_port(http.host, http.port)
+    return Endpoint(http, sockets, chat_template=template, transport=transport)
 
 
 def read_chat_template(file: Path) -> str:
@@ -226,7 +232,11 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
             why = spark.engine.link.last_error or "none is listed or has joined"
             say(f"serving without a worker until there is one: {why}")
         with certificates.watch_expiry(tls, spark.metrics.alarms), garbage.freeze_existing_objects():
-            _listen(app, endpoint, name, bridge.is_alive)
+            if endpoint.transport:
+                say(*endpoint.last_lines())
+                endpoint.transport(app, bridge.is_alive, endpoint.on_signal)
+            else:
+                _listen(app, endpoint, name, bridge.is_alive)
     finally:
         with interrupts.ignored():
             if spark.watch is not None:

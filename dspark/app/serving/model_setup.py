@@ -66,7 +66,7 @@ def describe(options: ModelOptions, place: RankPlacement | None = None) -> Descr
     target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
     if target.engine.name == "torch":  # a missing torch is reported now, and not after the download
         chosen_by = f"--engine {options.engine}, --device {options.device}, {engine_options.dtype}"
-        packages.need_torch(f"{options.target} ({target.engine.choice_reason or chosen_by})")
+        packages.need_torch(f"{options.target} ({target.engine.choice_reason or chosen_by})", options.device)
     return target
 
 

@@ -26,16 +26,22 @@ def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
         return f"warning: --n-gpu-layers has no effect, since llama.cpp finds no GPU: {explain_missing_gpu()}"
     if options.device != "cpu" or (engine is None and options.n_gpu_layers and llama_install.built_for_gpus()):
         return None
-    remedies = [] if on_llama else _torch_remedies()
-    if options.n_gpu_layers == AUTO_LAYERS and llama_install.detect_backend() is not llama_install.CPU:
-        if engine is None or not isinstance(engine.source, GgufSource):
+    can_use_llama = options.n_gpu_layers == AUTO_LAYERS and llama_install.detect_backend() is not llama_install.CPU
+    if engine is not None and isinstance(engine.source, GgufSource):
+        # torch is no remedy here: it would expand the quantised weights, and need several times the VRAM.
+        remedies = [_llama_remedy()] if can_use_llama else []
+    else:
+        remedies = _torch_remedies()
+        if can_use_llama:
             remedies.append(f"the engine {LLAMA} runs a GGUF on it, as {llama_install.GUIDE} shows")
-        elif not llama_install.built_for_gpus():
-            why = llama_install.obstacle() or f"its build is for the CPU: {llama_install.install_advice()}"
-            remedies.append(f"{LLAMA} would run this GGUF on it, but {why}")
-        elif on_llama or not remedies:
-            remedies.append(f"give --engine {LLAMA}, after `dspark doctor` has shown that it finds the GPU")
     return f"this machine's GPU is not used: {'; or '.join(remedies)}" if remedies else None
+
+
+def _llama_remedy() -> str:
+    if llama_install.built_for_gpus():
+        return f"give --engine {LLAMA}, after `dspark doctor` has shown that it finds the GPU"
+    why = llama_install.obstacle() or f"its build is for the CPU: {llama_install.install_advice()}"
+    return f"{LLAMA} would run this GGUF on it, but {why}"
 
 
 def explain_missing_gpu() -> str:
@@ -48,10 +54,9 @@ def explain_missing_gpu() -> str:
 
 
 def _torch_remedies() -> list[str]:
-    if nvidia.visible() in ([], ["-1"]) or not nvidia.list_gpus():
+    if not nvidia.has_visible_gpu():
         return []
-    if (version := packages.torch_version()) is None:
-        return [f"run `{packages.torch_command()}`, then give --device cuda"]
-    if version.endswith("+cpu"):
-        return ["install a build of torch for CUDA in place of this one for CPUs, then give --device cuda"]
+    version = packages.torch_version()
+    if version is None or version.endswith("+cpu"):
+        return [f"run `{packages.install_remedy('torch')}`, then give --device cuda"]
     return ["--device cuda runs on it"]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache
 from pkgutil import resolve_name
@@ -122,12 +122,26 @@ def _offering_llama(source: TargetSource, options: Options) -> Iterator[None]:
     try:
         yield
     except ModelConfigError as error:
-        from dspark.models.engines.llama_cpp import llama_install
-
-        could_use_llama = options.engine == AUTO and options.ranks == 1 and not options.needs_packed
-        if could_use_llama and source.path.is_file() and llama_install.is_missing():
-            error.args = (f"{error}; the engine {LLAMA} may serve it, but {llama_install.obstacle()}",)
+        with suppress(ModelConfigError):  # the file is unreadable, which `error` says already
+            error.args = (_advise_on_refusal(str(error), source, options),)
         raise
+
+
+def _advise_on_refusal(reason: str, source: TargetSource, options: Options) -> str:
+    from dspark.models.engines.llama_cpp import llama_install
+    from dspark.models.files.gguf_target import GgufSource
+
+    if not isinstance(source, GgufSource):
+        return reason
+    architecture = source.file.container.required("general.architecture")
+    if architecture == "clip":
+        return f"{source.path} is an image encoder (mmproj), not a language model: name the model's own GGUF"
+    could_use_llama = options.engine == AUTO and options.ranks == 1 and not options.needs_packed
+    if not (could_use_llama and llama_install.is_missing() and llama_install.is_language_model(source)):
+        return reason
+    if "general.architecture" in reason:  # it lists all supported ones, which would hide the remedy
+        reason = f"{source.path}: general.architecture {architecture!r} is not supported by dspark's own engines"
+    return f"{reason}; the engine {LLAMA} may serve it, but {llama_install.obstacle()}"
 
 
 def check_config(raw: Mapping[str, Any]) -> None:

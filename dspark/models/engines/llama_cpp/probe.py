@@ -24,6 +24,7 @@ from typing import Any
 from dspark import system
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import library, messages
+from dspark.models.engines.llama_cpp.library import user_build
 from dspark.models.engines.llama_cpp.library.vocabulary import read_end_tokens
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.process.shared_files import put_bytes
@@ -88,7 +89,8 @@ def _ask_cached(path: Path, identity: str, question: list[str], fields: set[str]
     """Return the cached answer if it has exactly these `fields`, and otherwise ask a child process."""
     with path.open("rb") as file:  # the identity covers less than a header with a large vocabulary
         header = hashlib.sha256(file.read(1 << 24)).hexdigest()
-    key = hashlib.sha256(json.dumps([_PROBE_VERSION, library.PINNED, identity, header, question]).encode()).hexdigest()
+    release = library.PINNED + user_build.identify()
+    key = hashlib.sha256(json.dumps([_PROBE_VERSION, release, identity, header, question]).encode()).hexdigest()
     cache_file = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "llama.cpp", key)
     with suppress(OSError, ValueError):
         answer = json.loads(cache_file.read_bytes())

@@ -228,7 +228,7 @@ def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port,
         register.candidates(Options(engine="packed", rpc="a:1"))
     assert llama_install.rpc_obstacle() is None
     monkeypatch.setenv("LLAMA_CPP_LIB_PATH", str(tmp_path))
-    with pytest.raises(ModelConfigError, match=r"built without GGML_RPC: build it again with `CMAKE_ARGS=.*_RPC=ON"):
+    with pytest.raises(ModelConfigError, match=r"built without GGML_RPC: run `.* install llama --build`"):
         load(file, port.address)
 
 

@@ -21,6 +21,8 @@ from typing import Any
 from dspark import system
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import messages
+from dspark.models.engines.llama_cpp.library import cuda_runtime, user_build
+from dspark.process import addons, packages
 
 PINNED = "0.3.38"
 """The only release of llama-cpp-python that dspark works with."""
@@ -52,10 +54,7 @@ def load_api() -> Any:
     """
     if reason := obstacle():
         raise ModelConfigError(reason)
-    try:
-        from llama_cpp import llama_cpp as api
-    except (ImportError, OSError, RuntimeError, AttributeError) as error:
-        raise ModelConfigError(f"llama-cpp-python does not load ({error}): install it again") from None
+    api = _import_binding()
     log_callback = api.llama_log_callback(messages.on_log)
     abort_callback = ctypes.CFUNCTYPE(None, c_char_p)(messages.on_abort)
     api.dspark_callbacks = log_callback, abort_callback  # ctypes frees a callback that nothing refers to
@@ -70,6 +69,24 @@ def load_api() -> Any:
             faulthandler.enable()
     with messages.defer_interrupt():
         api.llama_backend_init()
+    return api
+
+
+def _import_binding() -> Any:
+    """Import the binding, which loads the shared libraries. Raises ModelConfigError."""
+    is_user_build = user_build.FOLDER_VARIABLE in os.environ
+    try:
+        if not is_user_build:
+            cuda_runtime.preload(addons.folder("llama"))
+        from llama_cpp import llama_cpp as api
+    except (ImportError, OSError, RuntimeError, AttributeError) as error:
+        if is_user_build:
+            problem = f"{user_build.FOLDER_VARIABLE}: that llama.cpp does not load ({error}): {user_build.REMEDY}"
+        else:
+            problem = f"llama-cpp-python does not load ({error}): run `{packages.install_remedy('llama')}`"
+        raise ModelConfigError(problem) from None
+    if is_user_build:
+        user_build.adapt(api)
     return api
 
 
@@ -101,7 +118,9 @@ def bind_short_call(name: str) -> Any:
 
 def version() -> str:
     """Return the versions of the binding and of the llama.cpp in it. Raises ModelConfigError."""
-    return f"llama-cpp-python {PINNED}, llama.cpp {load_api().llama_version().decode()}"
+    versions = f"llama-cpp-python {PINNED}, llama.cpp {load_api().llama_version().decode()}"
+    digest = user_build.identify()
+    return f"{versions} (build {digest} in {user_build.FOLDER_VARIABLE})" if digest else versions
 
 
 def cpu_features() -> str:

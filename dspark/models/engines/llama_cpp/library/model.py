@@ -21,6 +21,11 @@ from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.models.engines.llama_cpp.setup import MAX_DEVICES, Setup
 from dspark.process import huge_pages
 
+_NEWER_LLAMA_CPP = (
+    ": the model may be newer than this llama.cpp, so upgrade dspark, or see "
+    "docs/guides/mac-or-pc.md#use-a-newer-llamacpp"
+)
+
 
 def load_model_file(
     path: Path, *, in_huge_pages: bool = False, on_progress: Callable[[float], bool] | None = None, **fields: Any
@@ -49,7 +54,8 @@ def load_model_file(
         model = load_api().llama_model_load_from_file(bytes(path), params)
         if not model:
             reason = log.reason().rpartition("error loading model: ")[2]
-            raise ModelConfigError(f"llama.cpp cannot load {path} ({reason})")
+            remedy = _NEWER_LLAMA_CPP if "unknown" in reason else ""  # an architecture, a tokenizer or the like
+            raise ModelConfigError(f"llama.cpp cannot load {path} ({reason}){remedy}")
     return model
 
 

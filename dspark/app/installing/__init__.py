@@ -1,0 +1,1 @@
+"""Installs the add-ons, on request with `dspark install` or after an offer at the start of a server."""

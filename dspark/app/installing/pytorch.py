@@ -1,0 +1,80 @@
+"""Installs the build of torch that suits this machine.
+
+torch's default build brings 3 GB of CUDA on Linux, and no CUDA on Windows. The others are in its makers' indexes.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import platform
+from importlib import metadata
+from pathlib import Path
+
+from dspark.app.installing import staging
+from dspark.app.installing.staging import AttemptFailedError, Stage, say
+from dspark.errors import UserError
+from dspark.process import addons, nvidia, packages
+
+INDEX = "https://download.pytorch.org/whl"
+MIRROR = "TORCH_INDEX"
+"""The environment variable that names the index to take torch from, instead of one below `INDEX`."""
+
+
+def install(
+    backend_name: str | None = None, *, check: bool = True, cuda_version: nvidia.CudaVersion | None = None
+) -> None:
+    """Do what `dspark install torch` asks for. Without options, a torch that works is kept. Raises UserError."""
+    if backend_name not in (None, "cpu", "cuda"):
+        raise UserError(f"--backend {backend_name}: torch is installed for cpu or cuda; other GPUs need llama.cpp")
+    on_gpu = backend_name == "cuda" if backend_name else bool(nvidia.list_gpus())
+    index = choose_index(on_gpu, cuda_version)
+    has_options = backend_name or cuda_version
+    if not has_options and packages.has("torch") and staging.is_working("torch", on_gpu=on_gpu):
+        return
+    if _is_in_environment():  # other programs may depend on exactly that build, so dspark does not replace it
+        command = packages.install_command(
+            "--force-reinstall", packages.TORCH, *(["--index-url", index] if index else [])
+        )
+        raise UserError(f"this environment has a torch of its own, which takes precedence: replace it with `{command}`")
+    say(f"downloading torch for {'CUDA (about 3 GB)' if on_gpu else 'the CPU (about 200 MB)'}")
+    with staging.staged("torch") as stage:
+        _download(stage, index)
+        if check:
+            _check(stage, on_gpu)
+
+
+def choose_index(on_gpu: bool, cuda_version: nvidia.CudaVersion | None = None) -> str | None:
+    """Return the index that has the right build, or None if that is the user's usual index."""
+    if mirror := os.environ.get(MIRROR):
+        return mirror
+    if not on_gpu:
+        return f"{INDEX}/cpu" if platform.system() == "Linux" else None
+    max_version = cuda_version or nvidia.driver_cuda_version()
+    if max_version and max_version < (13, 0):
+        return f"{INDEX}/cu126"
+    return None if platform.system() == "Linux" else f"{INDEX}/cu130"
+
+
+def _is_in_environment() -> bool:
+    spec = importlib.util.find_spec("torch")
+    return bool(spec and spec.origin and not Path(spec.origin).is_relative_to(addons.root()))
+
+
+def _download(stage: Stage, index: str | None) -> None:
+    """Install torch from `index`, and its dependencies from the user's usual index, since a mirror may lack them."""
+    try:
+        stage.install("--no-deps", packages.TORCH, index=index)
+    except AttemptFailedError as error:
+        raise UserError(f"torch could not be downloaded: {error} ({MIRROR} names a mirror of its index)") from None
+    (torch,) = metadata.distributions(name="torch", path=[str(stage.folder)])
+    dependencies = [line for line in torch.requires or () if "extra ==" not in line]
+    stage.install("--upgrade", *dependencies)  # without the option, pip warns that the folder `bin` exists
+
+
+def _check(stage: Stage, on_gpu: bool) -> None:
+    try:
+        staging.check("torch", stage.root, on_gpu=on_gpu)
+    except AttemptFailedError as error:
+        remedy = ": update NVIDIA's driver, or give --cuda-version 12.6 for a GPU older than Turing" if on_gpu else ""
+        raise UserError(f"torch fails its check, and is not kept: {error}{remedy}") from None

@@ -1,0 +1,163 @@
+"""Builds an add-on in a staging folder, checks it there, and only then puts it in place.
+
+Invariants:
+
+- A failed or interrupted installation leaves the earlier add-on as it was.
+- One installation runs at a time, and it first deletes what a killed one has left.
+- All output goes to standard error, because `dspark run` keeps standard output for the answer.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from pathlib import Path
+
+from dspark import system
+from dspark.errors import UserError
+from dspark.process import addons, packages
+from dspark.process.signals import exit_on_signals
+
+CHECK_TIMEOUT_S = 600
+_STDERR_DESCRIPTOR = 2
+
+
+class AttemptFailedError(UserError):
+    """One way of installing an add-on has failed. Another may still work."""
+
+
+def say(line: str) -> None:
+    """Print a line of progress."""
+    print(f"install: {line}", file=sys.stderr, flush=True)
+
+
+class Stage:
+    """An add-on that is being installed. `root` is laid out like `addons.root()`, and has only this add-on."""
+
+    def __init__(self, root: Path, name: str) -> None:
+        self.root = root
+        self.folder = root / addons.folder(name).name
+
+    def install(
+        self, *arguments: str, index: str | None = None, subfolder: str = "", variables: Mapping[str, str] | None = None
+    ) -> None:
+        """Run `pip install`, or its equivalent in uv, into the add-on. Raises AttemptFailedError.
+
+        `index` replaces all the user's indexes, in which a build for other hardware could have a higher version.
+        """
+        environment = {**os.environ, **(variables or {})}
+        command = [*self._installer, "--target", str(self.folder / subfolder), *arguments]
+        if index:
+            command += ["--index-url", index, "--extra-index-url", index]
+            environment["PIP_EXTRA_INDEX_URL"] = index  # pip's option adds to its configuration, and this replaces it
+        status = _run(command, environment)
+        if status:
+            raise AttemptFailedError(f"the package installer ended with status {status}, for the reason above")
+
+    @cached_property
+    def _installer(self) -> list[str]:
+        """The start of an install command. The environments of uv have no pip, and uv may not be on the PATH."""
+        python = sys.executable
+        if not packages.has("pip"):
+            if uv := shutil.which("uv"):
+                return [uv, "pip", "install", "--python", python]
+            helper = self.root / "pip"
+            if _run([sys.executable, "-P", "-m", "venv", str(helper)], os.environ):
+                raise UserError("neither pip nor uv is available: put uv on the PATH, or install pip for this Python")
+            python = os.path.join(sysconfig.get_path("scripts", "venv", {"base": str(helper)}), "python")
+        # Compiling all of torch to bytecode would take a minute, and most of it is never imported.
+        options = ["--no-compile", "--no-user", "--no-warn-conflicts", "--disable-pip-version-check"]
+        return [python, "-P", "-m", "pip", "install", *options]
+
+
+def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Run a command, and return its exit status. If this process is interrupted, end the command's compilers too."""
+    import psutil
+
+    with subprocess.Popen(command, env=environment, stdout=_STDERR_DESCRIPTOR) as child:
+        try:
+            return child.wait()
+        finally:
+            if child.poll() is None:
+                parent = psutil.Process(child.pid)
+                for process in [parent, *parent.children(recursive=True)]:
+                    with suppress(psutil.NoSuchProcess):
+                        process.kill()
+
+
+@contextmanager
+def staged(name: str) -> Iterator[Stage]:
+    """Yield an empty stage, which replaces the add-on `name` if the block succeeds. Raises UserError."""
+    root = addons.root()
+    stage = Stage(root / ".staging", name)
+    try:
+        root.mkdir(parents=True, exist_ok=True)
+        with (root / ".lock").open("ab") as lock, exit_on_signals():
+            if not system.try_lock(lock.fileno()):
+                raise UserError(f"another `dspark install` is writing to {root}: wait until it has finished")
+            shutil.rmtree(stage.root, ignore_errors=True)
+            try:
+                stage.folder.mkdir(parents=True)
+                yield stage
+                _swap_in(stage, addons.folder(name))
+            finally:
+                shutil.rmtree(stage.root, ignore_errors=True)
+    except OSError as error:
+        raise UserError(
+            f"cannot install into {root} ({error}): stop any dspark that uses it, or set {addons.ROOT_VARIABLE} to a "
+            "folder that you can write to"
+        ) from None
+    addons.activate()
+    importlib.invalidate_caches()
+    say(f"{name} is installed in {addons.folder(name)}")
+
+
+def _swap_in(stage: Stage, destination: Path) -> None:
+    """Move the staged add-on to `destination`. A rename cannot replace a folder, so the earlier one moves away."""
+    earlier = stage.root / "earlier"
+    try:
+        if destination.exists():
+            destination.rename(earlier)
+        stage.folder.rename(destination)
+    finally:
+        if earlier.exists() and not destination.exists():
+            earlier.rename(destination)
+
+
+def check(name: str, root: Path, *, on_gpu: bool) -> None:
+    """Make the add-on in `root` compute, and raise AttemptFailedError unless its results are right.
+
+    A child process does that, because a library for another processor or driver can crash or hang.
+    """
+    say(f"checking {name} with a computation on the {'GPU' if on_gpu else 'CPU'}")
+    command = [sys.executable, "-P", "-m", "dspark.app.installing.trial", name, "gpu" if on_gpu else "cpu"]
+    environment = {**os.environ, addons.ROOT_VARIABLE: str(root)}
+    try:
+        child = subprocess.run(
+            command, env=environment, capture_output=True, text=True, errors="replace", timeout=CHECK_TIMEOUT_S
+        )
+    except subprocess.TimeoutExpired:
+        raise AttemptFailedError(f"its check gave no answer in {CHECK_TIMEOUT_S} s") from None
+    if crash := system.describe_crash(child.returncode):
+        raise AttemptFailedError(f"it crashes on this machine ({crash})")
+    if child.returncode:
+        last_line = child.stderr.strip().rpartition("\n")[2]
+        raise AttemptFailedError(last_line or f"its check ended with status {child.returncode}")
+
+
+def is_working(name: str, *, on_gpu: bool) -> bool:
+    """Check the package that is installed now, and tell the user the result."""
+    try:
+        check(name, addons.root(), on_gpu=on_gpu)
+    except AttemptFailedError as error:
+        say(f"the installed {name} fails: {error}")
+        return False
+    say(f"{name} is already installed, and works")
+    return True

@@ -1,0 +1,68 @@
+"""Lets the pinned binding drive a build of llama.cpp that the user provides, usually a newer one.
+
+llama.cpp passes its parameters as structures by value, and a changed layout fails silently. There are two defences:
+
+- Each structure gets spare bytes at its end. Fields that a newer release has appended travel there, and so keep their
+  defaults. An older function does not notice the spare bytes, because the structure is its last argument.
+- The library's defaults must be the pinned release's, field by field. A field that was inserted or removed moves them.
+
+Neither notices a change among neighbouring fields with equal defaults, or in a function's arguments. So `dspark doctor`
+also compares the library's results with those of dspark's own engine.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+import os
+from pathlib import Path
+from typing import Any
+
+from dspark.models.config import ModelConfigError
+
+FOLDER_VARIABLE = "LLAMA_CPP_LIB_PATH"
+"""The binding's environment variable that names a folder of llama.cpp's shared libraries."""
+REMEDY = "build a llama.cpp that is closer to the installed one, or unset the variable"
+_SPARE_BYTES = 512
+_MODEL_DEFAULTS = {"n_gpu_layers": -1, "split_mode": 1, "load_mode": -1, "lazy_mode": 1, "use_extra_bufts": True}
+_CONTEXT_DEFAULTS = {
+    "n_ctx": 512,
+    "n_batch": 2048,
+    "n_ubatch": 512,
+    **dict.fromkeys(("n_threads", "n_threads_batch"), 4),
+    **dict.fromkeys(("n_seq_max", "n_outputs_max_per_seq", "type_k", "type_v"), 1),
+    **dict.fromkeys(("rope_scaling_type", "pooling_type", "attention_type", "flash_attn_type"), -1),
+    **dict.fromkeys(("yarn_ext_factor", "yarn_attn_factor", "yarn_beta_fast", "yarn_beta_slow"), -1),
+    **dict.fromkeys(("offload_kqv", "no_perf", "op_offload", "swa_full"), True),
+}
+"""The pinned release's defaults that are not zero."""
+
+
+def identify() -> str:
+    """Return a short digest that changes whenever the user's libraries do, or "" if the binding's own are used."""
+    if FOLDER_VARIABLE not in os.environ:
+        return ""
+    folder = Path(os.environ[FOLDER_VARIABLE])
+    files = sorted(file for pattern in ("*llama.*", "*ggml*") for file in folder.glob(pattern) if file.is_file())
+    facts = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files]
+    return hashlib.sha256(repr(facts).encode()).hexdigest()[:12]
+
+
+def adapt(api: Any) -> None:
+    """Extend the structures in the binding's module `api`, and raise ModelConfigError if their layout has changed."""
+    for make_defaults, consumer, expected in (
+        (api.llama_model_default_params, api.llama_model_load_from_file, _MODEL_DEFAULTS),
+        (api.llama_context_default_params, api.llama_init_from_model, _CONTEXT_DEFAULTS),
+    ):
+        pinned = make_defaults.restype
+        fields = [*pinned._fields_, ("spare", ctypes.c_ubyte * _SPARE_BYTES)]
+        extended = type(pinned.__name__, (ctypes.Structure,), {"_fields_": fields})
+        make_defaults.restype = extended
+        consumer.argtypes = [*consumer.argtypes[:-1], extended]
+        defaults = make_defaults()
+        for name, _ in pinned._fields_:
+            found = getattr(defaults, name) or 0  # a null pointer is false, but does not equal 0
+            if found != expected.get(name, 0):
+                raise ModelConfigError(
+                    f"{FOLDER_VARIABLE}: that llama.cpp has changed {pinned.__name__} at or before {name}: {REMEDY}"
+                )

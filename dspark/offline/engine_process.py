@@ -1,0 +1,183 @@
+"""The process behind an `LLM`: `dspark serve`, with pipes in place of its port.
+
+    python -m dspark.offline.engine_process PARENT_PID OPTIONS_AS_JSON
+
+Requests go through the HTTP endpoint's own ASGI application, so validation, defaults and results cannot differ from
+those over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
+
+- Standard input brings `{"id", "path", "body"}` and `{"cancel": [ids]}`.
+- Standard output takes `{"ready": true}` after each load of the model, and `{"id", "status", "body", "ignored"}`.
+
+The process ends on SIGTERM, and when its parent has died.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import queue
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import typer
+
+from dspark import system
+from dspark.app import cli
+from dspark.app.options import aliases, command_line
+from dspark.process.signals import exit_on_signals
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message
+
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 0.2
+LAST_REPLIES_S = 2.0
+"""The time that running requests get to report the engine's failure themselves."""
+
+
+class PipeTransport:
+    """The engine's end of the pipes. It takes over standard input and output, and sends all printing to the log."""
+
+    def __init__(self) -> None:
+        self._requests = os.fdopen(os.dup(sys.stdin.fileno()), encoding="utf-8")
+        self._replies = os.fdopen(os.dup(sys.stdout.fileno()), "w", encoding="utf-8")
+        with open(os.devnull, "rb") as nothing:
+            os.dup2(nothing.fileno(), sys.stdin.fileno())
+        os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+        self._inbox: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
+        """The messages that are not dispatched yet. They wait here while a group of ranks restarts."""
+        self._wake: Callable[[], object] = lambda: None
+        self._running: dict[int, asyncio.Task[None]] = {}
+        threading.Thread(target=self._read_messages, name="dspark-pipe", daemon=True).start()
+
+    def serve(self, app: ASGIApp, is_alive: Callable[[], bool], on_signal: Callable[[], None]) -> None:
+        """Answer requests until SIGTERM, or until `is_alive` returns False."""
+        is_stopping = False
+
+        def stop(number: int, frame: object) -> None:
+            nonlocal is_stopping
+            is_stopping = True
+            on_signal()
+
+        async def run() -> None:
+            loop = asyncio.get_running_loop()
+            self._wake = lambda: loop.call_soon_threadsafe(self._dispatch, app)
+            self._send({"ready": True})
+            self._dispatch(app)
+            while is_alive() and not is_stopping:
+                await asyncio.sleep(POLL_INTERVAL_S)
+            self._wake = lambda: None
+            if self._running and not is_stopping:
+                await asyncio.wait(list(self._running.values()), timeout=LAST_REPLIES_S)
+
+        earlier_handler = signal.signal(signal.SIGTERM, stop)
+        asyncio.run(run())
+        if not is_stopping:
+            signal.signal(signal.SIGTERM, earlier_handler)
+
+    def _read_messages(self) -> None:
+        for line in self._requests:
+            self._inbox.put(json.loads(line))
+            with suppress(RuntimeError):  # the loop has just closed
+                self._wake()
+
+    def _dispatch(self, app: ASGIApp) -> None:
+        while not self._inbox.empty():
+            message = self._inbox.get()
+            if "cancel" in message:
+                for request_id in self._running.keys() & message["cancel"]:
+                    self._running.pop(request_id).cancel()
+            else:
+                self._running[message["id"]] = asyncio.create_task(self._answer(app, message))
+
+    async def _answer(self, app: ASGIApp, request: Mapping[str, Any]) -> None:
+        """Send a reply whatever happens, because the caller waits for one."""
+        failure = json.dumps({"error": {"message": "the engine gave no answer: see its log"}})
+        reply: dict[str, object] = {"status": 500, "body": failure, "ignored": ""}
+        try:
+            while True:
+                reply = await _post(app, request["path"], request["body"].encode())
+                if not _is_busy(reply):  # the requests of a cancelled batch stay queued until the engine's next step
+                    break
+                await asyncio.sleep(POLL_INTERVAL_S)
+        except Exception:
+            logger.exception("a request has failed")
+        finally:
+            self._running.pop(request["id"], None)
+            self._send({"id": request["id"], **reply})
+
+    def _send(self, message: Mapping[str, object]) -> None:
+        with suppress(OSError):  # the parent has died, and `_end_with_parent` will notice
+            print(json.dumps(message), file=self._replies, flush=True)
+
+
+def _is_busy(reply: Mapping[str, Any]) -> bool:
+    return bool(reply["status"] == 503 and json.loads(reply["body"])["error"]["code"] == "engine_busy")
+
+
+async def _post(app: ASGIApp, path: str, body: bytes) -> dict[str, object]:
+    """Call the application as an HTTP server would, and return the fields of the reply."""
+    headers = [(b"host", b"localhost"), (b"content-type", b"application/json")]
+    scope = {"type": "http", "method": "POST", "path": path, "query_string": b"", "headers": headers}
+    received: asyncio.Queue[Message] = asyncio.Queue()
+    received.put_nowait({"type": "http.request", "body": body})
+    sent: list[Message] = []
+
+    async def send(message: Message) -> None:
+        sent.append(message)
+
+    await app(scope, received.get, send)
+    start, *parts = sent
+    return {
+        "status": start["status"],
+        "body": b"".join(part.get("body", b"") for part in parts).decode(),
+        "ignored": dict(start["headers"]).get(b"x-dspark-ignored-params", b"").decode(),
+    }
+
+
+def to_arguments(options: Mapping[str, Any]) -> list[str]:
+    """Return the arguments of `dspark serve` for keyword options. An unknown one is left for the parser to explain."""
+    commands: Any = typer.main.get_command(cli.app)
+    declared = command_line.options_of(commands.get_command(None, "serve"))
+    arguments = []
+    for name, value in options.items():
+        flag = aliases.canonical_flag(aliases.as_flag(name), declared) or aliases.as_flag(name)
+        option = declared.get(flag)
+        if option is not None and option.is_flag and isinstance(value, bool):
+            opposites = option.secondary_opts if flag in option.opts else option.opts
+            arguments += [flag] if value else opposites[:1]
+            continue
+        is_repeated = option is not None and option.multiple and isinstance(value, list)
+        for item in value if is_repeated else [value]:
+            arguments.append(f"{flag}={item if isinstance(item, str) else json.dumps(item)}")
+    return arguments
+
+
+def _end_with_parent(parent_pid: int) -> None:
+    """Raise SIGTERM once the parent is gone. The end of input cannot tell, since its forks keep the pipe open."""
+    while system.is_parent_alive(parent_pid):
+        time.sleep(POLL_INTERVAL_S)
+    signal.raise_signal(signal.SIGTERM)
+
+
+def main() -> None:
+    """Run `dspark serve` on the pipes."""
+    parent_pid, options = sys.argv[1:]
+    transport = PipeTransport()
+    sys.argv[1:] = ["serve", *to_arguments(json.loads(options))]
+    threading.Thread(target=_end_with_parent, args=(int(parent_pid),), name="dspark-parent", daemon=True).start()
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a child inherits that the caller ignores it
+    with exit_on_signals():
+        cli.main(transport.serve)
+
+
+if __name__ == "__main__":
+    main()
