@@ -18,7 +18,7 @@ import typer
 
 from dspark import __version__, system
 from dspark.app import interrupts
-from dspark.app.commands import check, cluster, install, outline, pairing, plan, serving, training
+from dspark.app.commands import check, cluster, install, outline, pairing, plan, serving, storage, training
 from dspark.app.options import help_pages
 from dspark.app.options.common import DEFAULT_URL, Engine, Json, known_device
 from dspark.app.serving.endpoints import Transport
@@ -79,7 +79,7 @@ def _root(
     pass
 
 
-for part in (serving, pairing, check, training, cluster, plan, outline, install):
+for part in (serving, storage, pairing, check, training, cluster, plan, outline, install):
     part.register(app)
 
 

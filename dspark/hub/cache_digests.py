@@ -30,15 +30,20 @@ def blob_of(file: Path) -> Path | None:
 def recorded_digest(file: Path) -> str | None:
     """Return the hub's digest, if known, of a file in the cache or one that `hf download --local-dir` wrote."""
     if blob := blob_of(file):
-        is_pointer = len(blob.name) == 40 and blob.is_file() and blob.stat().st_size > LARGEST_IN_GIT
-        return None if is_pointer else blob.name
+        return _digest_in(blob.name, blob)
     with suppress(OSError, ValueError, IndexError):
         digest = (file.parent / ".cache/huggingface/download" / f"{file.name}.metadata").read_text("ascii").split()[1]
         return digest if DIGEST.fullmatch(digest) else None
     return None
 
 
-def confirm(file: Path, digest: str) -> bool:
-    """Whether a file that was just fetched has the listing's digest, or without one the digest that the cache names."""
-    digest = digest or recorded_digest(file) or ""
-    return not digest or matches(file, digest)
+def confirm(file: Path, digest: str, etag: str) -> bool:
+    """Return whether a file has the listing's `digest`, or else the one in its ETag. Without either, it passes."""
+    expected = digest or _digest_in(etag, file)
+    return not expected or matches(file, expected)
+
+
+def _digest_in(etag: str, file: Path) -> str | None:
+    """Return the ETag if it is a digest of the file's content, and not that of its LFS pointer."""
+    is_pointer = len(etag) == 40 and file.is_file() and file.stat().st_size > LARGEST_IN_GIT
+    return etag if DIGEST.fullmatch(etag) and not is_pointer else None

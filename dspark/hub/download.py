@@ -1,4 +1,4 @@
-"""Downloads files into the hub's cache through its client, with one progress bar, so that Ctrl-C stops it at once."""
+"""Downloads files into the hub's cache, with one progress bar, so that Ctrl-C stops it at once."""
 
 from __future__ import annotations
 
@@ -9,19 +9,20 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import partial
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from dspark.hub import download_process
-from dspark.hub.download_process import Job
+from dspark.hub import download_process, hub_cache
 from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
+from dspark.hub.resumable import PARTIAL_SUFFIX, Downloader, Job
 
 IN_THREAD_MAX_BYTES = 32 << 20
 """The size up to which files are fetched one by one in the caller's thread, which is faster than starting a process."""
 _ABANDONED_S = 60
 _STOP_S = 5
+PLAIN_PROGRESS_S = 10
+"""The time between two lines of progress where there is no terminal for a bar."""
 
 Progress = Callable[[str, int], None]
 """Gets the name of a file, and its bytes that have come."""
@@ -38,8 +39,8 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
     folder = folder_of(listed.repository)
     if files := listed.named([name for name in names if not (snapshot / name).is_file()]):
         _delete_partial_files(folder)
-        _check_disk_space(folder, files)
-        job = Job(constants.ENDPOINT, str(folder.parent), listed.repository, listed.commit, files)
+        _check_disk_space(folder, missing_bytes(listed, names))
+        job = Job(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
         is_little = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
         with _bar(files) as show:
             (_download_in_thread if is_little else _download_in_child)(job, show)
@@ -47,54 +48,45 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
     return snapshot
 
 
-def _locked(folder: Path, name: str, timeout: float) -> AbstractContextManager[object]:
-    """Return the lock that the hub's client and llama.cpp hold while they write the blob `name`."""
-    from huggingface_hub.utils import WeakFileLock  # type: ignore[attr-defined]
-
-    return WeakFileLock(_locks(folder) / f"{name}.lock", timeout=timeout)
-
-
-def _locks(folder: Path) -> Path:
-    """Create and return the folder of a repository's locks.
-
-    The repository's own folder is left to the client, which makes none for a download that is refused.
-    """
-    locks = folder.parent / ".locks" / folder.name
-    locks.mkdir(parents=True, exist_ok=True)
-    return locks
-
-
 def _delete_partial_files(folder: Path) -> None:
-    """Delete the partial files of killed downloads, and of earlier releases.
+    """Delete the partial files that nobody will resume.
 
-    Their age is checked too, because some file systems only pretend to lock.
+    The hub's client, which earlier releases used, never resumes its own. Ours are needless once another program has
+    fetched the blob. Their age is checked too, because some file systems only pretend to lock.
     """
-    for file in (folder / "blobs").glob(download_process.PARTIAL):
-        with suppress(OSError), _locked(folder, file.name.partition(".")[0], timeout=0.01):
-            (folder / "snapshots").mkdir(exist_ok=True)  # without it, the client calls the repository corrupt
+    for file in (folder / "blobs").glob("*.*.incomplete"):
+        blob = file.with_name(file.name.rsplit(".", 2)[0])
+        if file.name.endswith(PARTIAL_SUFFIX) and not blob.exists():
+            continue
+        with suppress(OSError), hub_cache.lock_blob(blob, timeout_s=0.01):
+            hub_cache.create_repository(folder)
             if time.time() - file.stat().st_mtime > _ABANDONED_S:
                 file.unlink()
 
 
-def _check_disk_space(folder: Path, files: Sequence[HubFile]) -> None:
-    """Raise OSError if the files will not fit on the disk, where the client would only warn.
-
-    Bytes that another process has already downloaded are not counted again.
-    """
-    blobs = folder / "blobs"
-    needed = 0
-    for file in files:
+def missing_bytes(listed: Listing, names: Sequence[str]) -> int:
+    """Return how many bytes of these files neither this process nor another has downloaded yet."""
+    blobs = folder_of(listed.repository) / "blobs"
+    total_bytes = 0
+    for file in listed.named([name for name in names if not (listed.snapshot / name).is_file()]):
         with suppress(FileNotFoundError):  # it has just become whole
-            have = [one.stat().st_size for one in blobs.glob(f"{file.digest}*")] if file.digest else []
-            needed += max(0, file.size - max(have, default=0))
-    free = shutil.disk_usage(blobs if blobs.exists() else _locks(folder)).free
-    if needed > free:
-        raise OSError(errno.ENOSPC, f"{needed / 1e6:,.0f} MB are needed and {free / 1e6:,.0f} MB are free")
+            sizes = [path.stat().st_size for path in blobs.glob(f"{file.digest}*")] if file.digest else []
+            total_bytes += max(0, file.size - max(sizes, default=0))
+    return total_bytes
+
+
+def _check_disk_space(folder: Path, needed_bytes: int) -> None:
+    """Raise OSError if so many bytes will not fit on the disk of a repository's folder."""
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    blobs = folder / "blobs"
+    free_bytes = shutil.disk_usage(blobs if blobs.exists() else folder.parent).free
+    if needed_bytes > free_bytes:
+        raise OSError(errno.ENOSPC, f"{needed_bytes / 1e6:,.0f} MB are needed and {free_bytes / 1e6:,.0f} MB are free")
 
 
 @contextmanager
 def bar(total: int) -> Iterator[Callable[[int], None]]:
-    """Show a progress bar on a terminal, and yield the function that sets its downloaded bytes.
+    """Show progress, as a bar on a terminal and else as lines, and yield the function that sets the downloaded bytes.
 
     A mirror may report no sizes. With a `total` of 0 the bar only pulses.
     """
@@ -102,11 +94,21 @@ def bar(total: int) -> Iterator[Callable[[int], None]]:
     from rich.console import Console
 
     console = Console(stderr=True)
+    last_line_s = time.monotonic()
+
+    def show(done_bytes: int) -> None:
+        nonlocal last_line_s
+        shown.update(task, completed=done_bytes)
+        if not console.is_terminal and time.monotonic() - last_line_s >= PLAIN_PROGRESS_S:
+            last_line_s = time.monotonic()
+            of_total = f" of {total / 1e6:,.0f}" if total else ""
+            print(f"downloaded {done_bytes / 1e6:,.0f}{of_total} MB", file=sys.stderr, flush=True)
+
     counts = (progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
     columns = (progress.BarColumn(None), *(counts if total else [progress.TimeElapsedColumn()]))
     with progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as shown:
         task = shown.add_task("", total=total or None)
-        yield lambda done: shown.update(task, completed=done)
+        yield show
 
 
 @contextmanager
@@ -121,13 +123,14 @@ def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
         with bar(sum(file.size for file in files)) as show_all:
             yield show
     except KeyboardInterrupt:
-        print("the download is stopped; the next start keeps the files that are whole", file=sys.stderr, flush=True)
+        print("the download is stopped; run the command again to resume it", file=sys.stderr, flush=True)
         raise
 
 
 def _download_in_thread(job: Job, show: Progress) -> None:
+    downloader = Downloader(job, show, allows_xet=False)  # Ctrl-C could not stop Xet's threads
     for file in job.files:
-        download_process.download_file(job, file, partial(show, file.name))
+        downloader.download(file)
 
 
 def _download_in_child(job: Job, show: Progress) -> None:

@@ -51,5 +51,5 @@ def short_name(name: str) -> str:
 
 def _without(names: Sequence[str], words: Iterable[str]) -> list[str]:
     firsts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name)
-    outside = (name for name in firsts if not in_head_folder(name))
+    outside = (name for name in firsts if not in_head_folder(name) and not PurePosixPath(name).name.startswith("."))
     return [name for name in outside if not any(word in PurePosixPath(name).name for word in words)]

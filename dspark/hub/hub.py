@@ -7,6 +7,7 @@ the cache is used without a request, so it neither needs a network nor changes b
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import sys
 import time
@@ -17,12 +18,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from dspark.hub import download, gguf_names, hub_api, hub_cache, lm_studio, ollama
+from dspark.hub import addresses, download, gguf_names, hub_api, hub_cache, lm_studio, local_paths, ollama, wrong_names
 from dspark.hub.hollow_model import hollow_model
 from dspark.hub.hub_api import HubError, Listing
 from dspark.hub.hub_cache import absence, cached_snapshot
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files.weight_files import (
+    ADAPTER_CONFIG,
     INDEX,
     MASK_EMBEDDING,
     PHRASES,
@@ -31,6 +33,7 @@ from dspark.models.files.weight_files import (
     gguf_files,
     listed_weights,
     shards,
+    visible_files,
 )
 from dspark.process import shared_files
 
@@ -53,6 +56,10 @@ REMEMBERED_S = 24 * 3600
 
 Check = Callable[[dict[str, Any]], object]
 """Gets a config.json before the weights are downloaded, and raises ModelConfigError if it is of no use."""
+
+
+class UnavailableError(ModelConfigError):
+    """The hub has no model of this name, or its download has failed."""
 
 
 class _Role(NamedTuple):
@@ -151,19 +158,28 @@ def on_disk(where: str) -> Path | None:
 
     `openai/gpt-oss-20b` is a name in LM Studio and on the hub. Once the hub's cache has any of it, it is the hub's.
     """
-    if (path := Path(where).expanduser()).exists():
+    if path := local_paths.find(where):
         return path
-    if NAME.fullmatch(where) and any((hub_api.folder_of(where.partition(":")[0]) / "snapshots").glob("*")):
+    if NAME.fullmatch(where) and visible_files(hub_api.folder_of(where.partition(":")[0]), "snapshots/*"):
         return None
     for program, find in (("Ollama", ollama.find), ("LM Studio", lm_studio.find)):
         if file := find(where):
-            _say_once(f"{where} is {program}'s {file}; {program}'s own settings, such as a system text, are ignored")
+            say_once(f"{where} is {program}'s {file}; {program}'s own settings, such as a system text, are ignored")
             return file
     return None
 
 
+def canonical_name(where: str) -> str:
+    """Return ORG/NAME[:TAG] for a pasted address of the hub, and any other name unchanged. Raises ModelConfigError.
+
+    Ollama calls its downloads from the hub by their addresses. If it has this one, the name stays.
+    """
+    name = addresses.to_name(where)
+    return name if name and not on_disk(where) else where
+
+
 @cache
-def _say_once(line: str) -> None:
+def say_once(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
@@ -172,8 +188,9 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
 
     Raise ModelConfigError if that fails.
     """
+    where = canonical_name(where)
     if (path := on_disk(where)) or not NAME.fullmatch(where):
-        return Located(path or Path(where).expanduser())
+        return Located(path or Path(os.path.expanduser(where)))
     repository, _, tag = where.partition(":")
     found = _cached(repository, tag, role)
     if found is None:
@@ -184,6 +201,15 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
     elif role is _TARGET:
         _look_for(repository, found, "tokenizer_config.json")
     return Located(found)
+
+
+def update(name: str) -> None:
+    """Download the newest commit of ORG/NAME[:TAG], and let the name stand for it. Raises ModelConfigError."""
+    repository, _, tag = name.partition(":")
+    with explained(repository, tag):
+        listed = hub_api.listing(repository)
+        _in_listing(listed, tag, _TARGET, None).download()
+        hub_cache.refer_to(listed)
 
 
 def _look_for(repository: str, snapshot: Path, name: str) -> None:
@@ -240,12 +266,19 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
         reason = hub_api.diagnosis(error)
         print(f"taking {at_hand.name} from the cache, since the hub fails ({reason})", file=sys.stderr, flush=True)
         return Located(at_hand)
+    located = _in_listing(listed, tag, role, check)
+    main = cached_snapshot(repository)
+    name = located.weights[0]
+    if name.endswith(".gguf") and main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
+        hub_cache.note_gguf(repository, tag, main / name)
+        return Located(main / name)
+    return located
+
+
+def _in_listing(listed: Listing, tag: str, role: _Role, check: Check | None) -> Located:
+    """Choose the weight files of one commit, and download the files that describe them."""
     if tag or not has_safetensors(listed):
         name = _chosen_gguf(listed, tag, role)
-        main = cached_snapshot(repository)
-        if main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
-            hub_cache.note_gguf(repository, tag, main / name)
-            return Located(main / name)
         return Located(listed.snapshot / name, listed, gguf_files(name), tag, role)
     spare = "tekken.json" if "tokenizer.json" in listed.files else None
     folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != spare])
@@ -257,15 +290,17 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
 def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
     start = f"{role.option} {listed.repository}: the repository has"
     if not tag and role is not _TARGET:
-        raise ModelConfigError(f"{start} no config.json with safetensors weights")
+        raise UnavailableError(f"{start} no config.json with safetensors weights")
     if name := gguf_names.pick(list(listed.files), tag):
         return name
     if usual := gguf_names.pick(list(listed.files), ""):
         example = f"{listed.repository}:{gguf_names.short_name(usual)}"
         offered = ", ".join(map(gguf_names.short_name, gguf_names.models(list(listed.files))))
-        raise ModelConfigError(f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
+        raise UnavailableError(f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
+    if ADAPTER_CONFIG in listed.files:
+        raise UnavailableError(f"{start} {wrong_names.ONLY_AN_ADAPTER}")
     lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
-    raise ModelConfigError(f"{start} {lacking}")
+    raise UnavailableError(f"{start} {lacking}")
 
 
 def _size(listed: Listing, names: Sequence[str]) -> int:
@@ -273,8 +308,15 @@ def _size(listed: Listing, names: Sequence[str]) -> int:
 
 
 def fetch_weights(listed: Listing, what: str, names: Sequence[str]) -> None:
-    size = _size(listed, names)
-    print(f"downloading {what}" + (f" ({size / 1e6:,.0f} MB)" if size else ""), file=sys.stderr, flush=True)
+    """Download files, and say first how much of them is missing."""
+    size_bytes = _size(listed, names)
+    missing_bytes = download.missing_bytes(listed, names)
+    if missing_bytes == size_bytes:
+        size = f" ({size_bytes / 1e6:,.0f} MB)" if size_bytes else ""
+        print(f"downloading {what}{size}", file=sys.stderr, flush=True)
+    elif missing_bytes:
+        remainder = f"{missing_bytes / 1e6:,.0f} of {size_bytes / 1e6:,.0f} MB are left"
+        print(f"resuming the download of {what} ({remainder})", file=sys.stderr, flush=True)
     download.fetch(listed, names)
 
 
@@ -324,19 +366,23 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
     except Exception as error:  # the client lets through those of its HTTP library, which changes with its releases
         failure = hub_api.diagnosis(error)
         if trouble := _disk_trouble(failure):
-            raise ModelConfigError(f"{role.option} {repository}: {trouble}") from None
-        only, result = (f" --include '*{tag}*'", "DIR/FILE.gguf") if tag else ("", "DIR")
+            raise UnavailableError(f"{role.option} {repository}: {trouble}") from None
+        only, result = (f' --include "*{tag}*"', "DIR/FILE.gguf") if tag else ("", "DIR")
         by_cause = {
-            "gated": "it is gated: accept its terms on the hub, then run `hf auth login`",
-            "unknown name": "the hub has no such model: check the name; for a private one run `hf auth login`",
-            "limit": f"the hub still limits requests ({failure}): start again later; `hf auth login` raises the limit",
+            "gated": "it is gated: accept its terms on the hub, then run `dspark hf auth login`",
+            "unknown name": f"the hub has no such model: check the name{wrong_names.near_match(repository)}; "
+            "for a private one run `dspark hf auth login`",
+            "outage": f"the connection to the hub stayed down ({failure}): run the command again to resume",
+            "proxy": f"the proxy cannot be used ({failure}): name one with http://, https:// or socks5://",
+            "limit": f"the hub still limits requests ({failure}): start again later; "
+            "`dspark hf auth login` raises the limit",
         }
         otherwise = (
             f"the download failed ({failure}): where the hub can be reached, run "
-            f"`hf download {repository}{only} --local-dir DIR`, then give {role.option} {result}"
+            f"`dspark hf download {repository}{only} --local-dir DIR`, then name {result} instead"
         )
         start = f"{role.option} {repository}: it is not on this disk ({Path(repository).absolute()}), and"
-        raise ModelConfigError(f"{start} {by_cause.get(failure.cause, otherwise)}") from None
+        raise UnavailableError(f"{start} {by_cause.get(failure.cause, otherwise)}") from None
 
 
 def _disk_trouble(failure: HubError) -> str | None:

@@ -9,21 +9,20 @@ from __future__ import annotations
 import errno
 import json
 import os
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 from urllib.parse import quote
 
-from dspark.hub import cache_digests
+from dspark.hub import cache_digests, proxies
 
 TIMEOUT_S = 30.0
 RETRY_S = 1.0
 PUBLIC_TIMEOUT_S = 5.0
 _BUSY = (408, 429, 500, 502, 503, 504)
 
-Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "full", "read-only", "other"]
+Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "outage", "proxy", "full", "read-only", "other"]
 _OF_DISK: dict[int | None, Cause] = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "full"),
     **dict.fromkeys((errno.EROFS, errno.EACCES, errno.ENOTDIR), "read-only"),
@@ -73,17 +72,27 @@ def folder_of(repository: str) -> Path:
 
 
 @contextmanager
-def _reply(url: str, headers: dict[str, str], *, patient: bool, public: bool = False) -> Iterator[Any]:
-    """Send a GET, and yield the response. An unreachable hub is not retried, so that an offline start does not wait."""
-    from huggingface_hub import utils
+def get(
+    url: str, headers: dict[str, str], *, patient: bool, public: bool = False, is_download: bool = False
+) -> Iterator[Any]:
+    """Send a GET, and yield the response.
 
+    An unreachable hub is not retried, so that an offline start does not wait. With `patient`, a busy one is. A `public`
+    request has no token. With `is_download`, the client's HF_HUB_DOWNLOAD_TIMEOUT can lengthen the timeout.
+    """
+    from huggingface_hub import constants, utils
+
+    proxies.normalize_environment()
+    timeout_s = PUBLIC_TIMEOUT_S if public else TIMEOUT_S
+    if is_download:
+        timeout_s = max(timeout_s, constants.HF_HUB_DOWNLOAD_TIMEOUT)
     client: Any = utils  # it does not list what it exports
     with client.http_stream_backoff(
         "GET",
         url,
         headers=client.build_hf_headers(token=False if public else None) | headers,
         follow_redirects=True,
-        timeout=PUBLIC_TIMEOUT_S if public else TIMEOUT_S,
+        timeout=timeout_s,
         base_wait_time=RETRY_S,
         retry_on_exceptions=(),
         retry_on_status_codes=_BUSY if patient else (),
@@ -100,13 +109,13 @@ def listing(repository: str, revision: str | None = None, *, patient: bool = Tru
     from huggingface_hub import constants
 
     at = f"/revision/{quote(revision, safe='')}" if revision else ""
-    with _reply(f"{constants.ENDPOINT}/api/models/{repository}{at}?blobs=True", {}, patient=patient) as reply:
+    with get(f"{constants.ENDPOINT}/api/models/{repository}{at}?blobs=True", {}, patient=patient) as reply:
         info = json.loads(reply.read())
     if not info.get("sha") or info.get("siblings") is None:
         raise OSError("the hub's listing lacks the commit or the files")
     files = {one["rfilename"]: _file(one) for one in info["siblings"] if one.get("rfilename")}
     # Names and commit become parts of paths.
-    safe = {name: file for name, file in files.items() if ".." not in Path(name).parts and name[0] != "/"}
+    safe = {name: file for name, file in files.items() if ".." not in Path(name).parts and not Path(name).anchor}
     return Listing(repository, Path(info["sha"]).name, safe)
 
 
@@ -152,7 +161,7 @@ def _range(repository: str, commit: str, name: str, start: int, count: int, **ho
     from huggingface_hub import hf_hub_url
 
     headers = {"Range": f"bytes={start}-{start + count - 1}", "Accept-Encoding": "identity"}
-    with _reply(hf_hub_url(repository, name, revision=commit), headers, **how) as reply:
+    with get(hf_hub_url(repository, name, revision=commit), headers, **how) as reply:
         size = reply.headers.get("Content-Range", "").rpartition("/")[2]
         if not size.isdecimal():
             raise NoRangesError("the server does not send parts of files")
@@ -160,7 +169,7 @@ def _range(repository: str, commit: str, name: str, start: int, count: int, **ho
 
 
 def diagnosis(error: BaseException) -> HubError:
-    """Classify any error of the client, which lets through those of Xet and of its HTTP library."""
+    """Classify any error of the client, which lets through those of its HTTP library."""
     from huggingface_hub import errors
 
     if isinstance(error, HubError):
@@ -169,19 +178,18 @@ def diagnosis(error: BaseException) -> HubError:
     while chain[-1].__cause__ is not None:
         chain.append(chain[-1].__cause__)
     for one in chain:
-        of_xet = re.search(r"\(os error (\d+)\)", str(one))
-        code = int(of_xet[1]) if of_xet else getattr(one, "errno", None)
+        code = getattr(one, "errno", None)
         cause = _OF_DISK.get(code)
         # A firewall gives EACCES too, but without a file's name.
         if code and cause and (code != errno.EACCES or getattr(one, "filename", None)):
             return HubError(cause, getattr(one, "strerror", None) or os.strerror(code))
-    # This one says only that the file is not in the cache either.
-    told = chain[1] if isinstance(error, errors.LocalEntryNotFoundError) and len(chain) > 1 else error
-    lines = str(told).strip().splitlines() or [type(told).__name__]
+    lines = str(error).strip().splitlines() or [type(error).__name__]
     reason = " ".join([lines[0], *(line for line in lines[1:] if line.startswith("Retry after"))])
-    if isinstance(told, errors.RepositoryNotFoundError):
-        return HubError("gated" if isinstance(told, errors.GatedRepoError) else "unknown name", reason)
-    if isinstance(told, errors.HfHubHTTPError):
+    if reason.startswith("Unknown scheme for proxy"):
+        return HubError("proxy", reason)
+    if isinstance(error, errors.RepositoryNotFoundError):
+        return HubError("gated" if isinstance(error, errors.GatedRepoError) else "unknown name", reason)
+    if isinstance(error, errors.HfHubHTTPError):
         by_status: dict[int, Cause] = {401: "refused", 403: "refused", 404: "refused", 429: "limit"}
-        return HubError(by_status.get(told.response.status_code, "other"), reason)
+        return HubError(by_status.get(error.response.status_code, "other"), reason)
     return HubError("silence" if any("Timeout" in type(one).__name__ for one in chain) else "other", reason)

@@ -6,13 +6,46 @@ commit and the file that each tag of a GGUF has stood for.
 
 from __future__ import annotations
 
-from contextlib import suppress
+import os
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from dspark.hub import gguf_names
 from dspark.hub.hub_api import Listing, folder_of
-from dspark.models.files.weight_files import gguf_files
+from dspark.models.files.weight_files import gguf_files, visible_files
 from dspark.process import shared_files
+
+_CACHE_TAG = b"Signature: 8a477f597d28d172789f06886806bc55\n"
+"""The standard content of CACHEDIR.TAG, which makes backup programs skip a folder."""
+
+
+def list_repositories() -> dict[str, Path]:
+    """Return the folder of each model repository in the cache, by its name."""
+    from huggingface_hub import constants
+
+    folders = visible_files(Path(os.path.realpath(constants.HF_HUB_CACHE)), "models--*")
+    return {folder.name.removeprefix("models--").replace("--", "/", 1): folder for folder in folders}
+
+
+def create_repository(folder: Path) -> None:
+    """Create the folders without which the client calls a repository corrupt. Raises OSError."""
+    for name in ("snapshots", "blobs"):
+        (folder / name).mkdir(parents=True, exist_ok=True)
+    with suppress(OSError), (folder.parent / "CACHEDIR.TAG").open("xb") as tag:
+        tag.write(_CACHE_TAG)
+
+
+def locks_folder(repository_folder: Path) -> Path:
+    return repository_folder.parent / ".locks" / repository_folder.name
+
+
+def lock_blob(blob: Path, timeout_s: float | None) -> AbstractContextManager[object]:
+    """Return the lock that the hub's client and llama.cpp hold while they write a blob. It raises TimeoutError."""
+    from huggingface_hub.utils import WeakFileLock  # type: ignore[attr-defined]
+
+    locks = locks_folder(blob.parents[1])
+    locks.mkdir(parents=True, exist_ok=True)
+    return WeakFileLock(locks / f"{blob.name}.lock", timeout=timeout_s)
 
 
 def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:
@@ -89,7 +122,7 @@ def _noted(repository: str, tag: str) -> tuple[str, str]:
 
 
 def _whole_ggufs(snapshot: Path) -> list[str]:
-    names = (file.relative_to(snapshot).as_posix() for file in snapshot.rglob("*.gguf"))
+    names = (file.relative_to(snapshot).as_posix() for file in visible_files(snapshot, "**/*.gguf"))
     return [name for name in names if is_whole(snapshot, name)]
 
 

@@ -14,25 +14,32 @@ from pathlib import Path
 
 from dspark.hub import gguf_names
 from dspark.models.config import ModelConfigError, read_json, read_text
+from dspark.models.files.weight_files import gguf_files, visible_files
 
 _NAME = re.compile(r"(\w[\w.-]*(?:/\w[\w.-]*)*)(?:@(\w+))?")
+_GGUFS = "*/*/**/*.gguf"
 _MAX_BASE_DEPTH = 4
 """The maximum length of a chain of `base` entries, which ends a cycle."""
 
 
 def find(name: str) -> Path | None:
-    """The GGUF, or its first part. Raises ModelConfigError for a quantisation that the model's folder lacks."""
+    """Return the GGUF that LM Studio has under this name, or its first part, or None.
+
+    Raise ModelConfigError if LM Studio has the model, but not in the requested quantisation.
+    """
     if (parts := _NAME.fullmatch(name)) is None or (home := _home()) is None:
         return None
     key = parts[1]
     tag = parts[2] or ""
     models = _models(home)
-    files = sorted(file.relative_to(models).as_posix() for file in models.glob("*/*/**/*.gguf"))
-    # The catalogue has no capitals, but the folders of macOS and Windows also answer to the hub's `Qwen/Qwen3-8B`.
+    files = sorted(file.relative_to(models).as_posix() for file in visible_files(models, _GGUFS))
+    # Catalogue names are in lower case. On macOS and Windows, whose paths ignore case, the hub's `Qwen/Qwen3-8B`
+    # would otherwise be mistaken for the catalogue's `qwen/qwen3-8b`.
     bases = tuple(_bases(home, key, _MAX_BASE_DEPTH)) if key.islower() else ()
     matching = [file for file in files if f"{file.lower()}/".startswith(bases)]
     matching = matching or [file for file in files if key in _keys(file)]
-    # The publisher's and the repository's name may have a tag in them too.
+    # Match the tag only below PUBLISHER/REPOSITORY/, because those names may contain a quantisation too.
+    # Of two files with the same name, the reversal keeps the first.
     by_name = {file.split("/", 2)[2]: file for file in reversed(matching)}
     if chosen := gguf_names.pick(sorted(by_name), tag, is_whole_list=False):
         return models / by_name[chosen]
@@ -41,30 +48,49 @@ def find(name: str) -> Path | None:
     return None
 
 
+def list_models() -> dict[str, list[Path]]:
+    """Return the files of each GGUF by its path in LM Studio's folder, which `find` accepts as a name."""
+    home = _home()
+    if home is None:
+        return {}
+    models = _models(home)
+    files = [file.relative_to(models).as_posix() for file in visible_files(models, _GGUFS)]
+    names = gguf_names.models(files, is_whole_list=False)
+    return {name: [models / part for part in gguf_files(name)] for name in names}
+
+
 def _keys(file: str) -> tuple[str, ...]:
-    """Its path, its folder's, and the folder's name in lower case without `-gguf`, with the publisher or not."""
+    """Return the names that select a file.
+
+    For `Org/Tiny-GGUF/a.gguf` they are that path, `Org/Tiny-GGUF`, `org/tiny` and `tiny`.
+    """
     publisher, repository, _ = file.split("/", 2)
     short = repository.lower().removesuffix("-gguf")
     return file, f"{publisher}/{repository}", f"{publisher.lower()}/{short}", short
 
 
 def _bases(home: Path, key: str, depth: int) -> Iterator[str]:
-    """The paths, in lower case and with a last slash, that a name of the catalogue stands for."""
+    """Yield the folders that a catalogue name points at, in lower case and with a trailing slash."""
     if not depth or not os.path.isfile(file := home / "hub" / "models" / key / "model.yaml"):
         return
     import yaml
 
-    with suppress(ModelConfigError, yaml.YAMLError, KeyError, TypeError, AttributeError):  # its own affair
+    # A malformed model.yaml is no error, because the name may still be found in another way.
+    with suppress(ModelConfigError, yaml.YAMLError, KeyError, TypeError, AttributeError):
         base = yaml.safe_load(read_text(file))["base"]
         for other in [base] if isinstance(base, str) else [one["key"] for one in base]:
             yield f"{other.lower()}/"
             yield from _bases(home, other, depth - 1)
 
 
+def _user_home() -> Path:
+    return Path(os.path.expanduser("~"))  # `Path.home` fails for a service's user that has none
+
+
 def _home() -> Path | None:
-    homes = [Path.home() / ".lmstudio", Path.home() / ".cache" / "lm-studio"]
+    homes = [_user_home() / ".lmstudio", _user_home() / ".cache" / "lm-studio"]
     with suppress(ModelConfigError):
-        if pointed := read_text(Path.home() / ".lmstudio-home-pointer").strip().strip('"'):
+        if pointed := read_text(_user_home() / ".lmstudio-home-pointer").strip().strip('"'):
             homes.insert(0, Path(pointed))
     return next(filter(os.path.isdir, homes), None)
 
@@ -74,8 +100,8 @@ def _models(home: Path) -> Path:
 
     Older releases keep those settings in the system's folder for application data.
     """
-    of_programs = (Path.home() / "Library" / "Application Support", Path.home() / ".config")
-    for folder in (home, *(place / "LM Studio" for place in of_programs)):
+    app_data_folders = (_user_home() / "Library" / "Application Support", _user_home() / ".config")
+    for folder in (home, *(place / "LM Studio" for place in app_data_folders)):
         with suppress(ModelConfigError):
             if isinstance(named := read_json(folder / "settings.json").get("downloadsFolder"), str) and named:
                 return Path(named)

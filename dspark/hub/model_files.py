@@ -11,12 +11,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dspark.hub import download, gguf_names, hub, hub_api, hub_cache, partial_model
+from dspark.hub import download, gguf_names, hub, hub_api, hub_cache, local_paths, partial_model
 from dspark.hub.partial_model import PartialModel
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import safetensors_file
 from dspark.models.files.weight_digests import END_BYTES, ends_digest, file_digest
-from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, is_single_in_cache, listed_weights
+from dspark.models.files.weight_files import (
+    DRAFTER_PREFIX,
+    INDEX,
+    SINGLE,
+    is_single_in_cache,
+    listed_weights,
+    visible_files,
+)
 from dspark.process import shared_files
 
 logger = logging.getLogger(__name__)
@@ -187,12 +194,13 @@ def identity_record(files: ModelFiles, whole: bool, *, has_drafter: bool) -> byt
 
 
 def _top_level_files(listed: hub_api.Listing, patterns: Sequence[str]) -> list[str]:
-    return sorted(name for name in listed.files if "/" not in name and any(map(Path(name).match, patterns)))
+    names = (name for name in listed.files if "/" not in name and not name.startswith("."))
+    return sorted(name for name in names if any(map(Path(name).match, patterns)))
 
 
 def _matching(directory: Path, patterns: Sequence[str]) -> list[Path]:
     """The files of the first pattern that has any."""
-    return next(filter(None, (sorted(directory.glob(pattern)) for pattern in patterns)), [])
+    return next(filter(None, (visible_files(directory, pattern) for pattern in patterns)), [])
 
 
 def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
@@ -200,7 +208,7 @@ def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
 
     Raise ModelConfigError if the hub fails.
     """
-    path = Path(where).expanduser()
+    path = local_paths.find(where) or Path(where)
     folder, repository = (_snapshot(where, revision), where) if _is_untagged(where) else (path, None)
     return ModelFiles(folder, repository) if folder and _matching(folder, CONFIGS) else None
 

@@ -1,14 +1,26 @@
-"""The models that Ollama has downloaded, by the names that `ollama list` shows. Its folders are only read."""
+"""The models that Ollama has downloaded, by the names that `ollama list` shows. Its folders are only read.
+
+A name is the path of a manifest, HOST/NAMESPACE/MODEL/TAG. The manifest names its layers by their digests, under which
+they lie in `blobs/`. It may instead list further manifests, one for each of Ollama's runners.
+"""
 
 from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
+from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
 
 from dspark.models.config import ModelConfigError, fields_of, read_json
 from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.weight_files import visible_files
 
+_MANIFEST_FOLDERS = ("manifests-v2", "manifests")
+"""The folders of the current layout and of the older one, in the order in which Ollama searches them."""
+_OLLAMA_HOST = re.compile(r"(.+\.)?ollama\.(ai|com)")
 _NAME = re.compile(r"(?:(?:(\w[\w.:-]*)/)?(\w[\w.-]*)/)?(\w[\w.-]*)(?::(\w[\w.-]*))?")
 """Host, namespace, model and tag."""
 _OF_THE_SERVICE = Path("/usr/share/ollama/.ollama/models")
@@ -28,30 +40,89 @@ def find(name: str) -> Path | None:
     """Return the GGUF of an Ollama model, or None. Raise ModelConfigError if it has an adapter, or no readable GGUF."""
     if (parts := _NAME.fullmatch(name.lower())) is None:
         return None
-    host, namespace, model, tag = parts.groups()
-    wanted = f"{namespace or 'library'}/{model}/{tag or 'latest'}"
-    named = os.environ.get("OLLAMA_MODELS")
-    for root in [Path(named).expanduser()] if named else [Path.home() / ".ollama" / "models", _OF_THE_SERVICE]:
-        for manifest in _manifests(root):
-            manifest_host, _, rest = manifest.relative_to(root / "manifests").as_posix().lower().partition("/")
-            if rest == wanted and (manifest_host == host if host else manifest_host.endswith(".ollama.ai")):
-                return _weights(name, root, manifest)
+    wanted = _short_name(*parts.groups())
+    for found, root, manifest in _list_manifests():
+        if found.lower() == wanted:
+            return _weights(name, root, manifest)
     return None
 
 
-def _manifests(root: Path) -> list[Path]:
-    """Return all manifests, or an empty list if this user cannot read their folder."""
-    return sorted((root / "manifests").glob("*/*/*/*")) if os.access(root / "manifests", os.R_OK) else []
+def list_models() -> dict[str, list[Path]]:
+    """Return the weight files of each model that has a GGUF, by its name."""
+    models: dict[str, list[Path]] = {}
+    for name, root, manifest in _list_manifests():
+        with suppress(ModelConfigError):
+            if blobs := _read_layers(root, manifest).get("model"):
+                models.setdefault(name, blobs)
+    return models
+
+
+def _short_name(host: str | None, namespace: str | None, model: str, tag: str | None) -> str:
+    """Return a name as `ollama list` shows it, without the default host and namespace."""
+    name = f"{model}:{tag or 'latest'}"
+    if host and not _OLLAMA_HOST.fullmatch(host):
+        return f"{unquote(host)}/{namespace}/{name}"
+    return name if namespace in (None, "library") else f"{namespace}/{name}"
+
+
+def _list_manifests() -> Iterator[tuple[str, Path, Path]]:
+    """Yield each model's name, the folder of its store, and its manifest."""
+    named = os.environ.get("OLLAMA_MODELS")
+    usual_folders = [named] if named else ["~/.ollama/models", str(_OF_THE_SERVICE)]
+    for folder in [*_read_desktop_setting(), *usual_folders]:
+        root = Path(os.path.expanduser(folder))  # unlike `Path.home`, this does not fail for a user without a home
+        for layout in _MANIFEST_FOLDERS:
+            for manifest in visible_files(root / layout, "*/*/*/*"):
+                yield _short_name(*manifest.parts[-4:]), root, manifest
+
+
+def _read_desktop_setting() -> list[str]:
+    """Return the folder of models that was chosen in Ollama's desktop app, which overrides OLLAMA_MODELS."""
+    app_data = os.environ.get("LOCALAPPDATA") or os.path.expanduser("~/Library/Application Support")
+    database = Path(app_data, "Ollama", "db.sqlite").absolute()
+    if not os.path.isfile(database):
+        return []
+    import sqlite3
+
+    with suppress(sqlite3.Error), closing(sqlite3.connect(f"{database.as_uri()}?mode=ro", 0.2, uri=True)) as settings:
+        return [str(folder) for (folder,) in settings.execute("SELECT models FROM settings") if folder]
+    return []
+
+
+def _read_layers(root: Path, manifest: Path) -> dict[str, list[Path]]:
+    """Return the blobs of a model by their kind, such as `model` or `adapter`. Raises ModelConfigError.
+
+    Of a list of manifests, Ollama downloads only some. The one for llama.cpp is preferred.
+    """
+
+    def blob_of(reference: dict[str, Any]) -> Path:
+        return root / "blobs" / str(reference["digest"]).replace(":", "-")
+
+    with fields_of(str(manifest)):
+        content = read_json(manifest)
+        variants = sorted(content.get("manifests") or [content], key=lambda entry: entry.get("runner") != "llamacpp")
+        candidates = []
+        for variant in variants:
+            is_reference = "digest" in variant and not variant.get("layers")
+            if is_reference and not os.path.isfile(blob_of(variant)):
+                continue
+            layers: dict[str, list[Path]] = {}
+            for layer in (read_json(blob_of(variant)) if is_reference else variant)["layers"] or ():
+                layers.setdefault(layer["mediaType"].removeprefix(_LAYER), []).append(blob_of(layer))
+            if "model" in layers:
+                candidates.append(layers)
+    return max(candidates, key=lambda layers: os.path.isfile(layers["model"][0]), default={})
 
 
 def _weights(name: str, root: Path, manifest: Path) -> Path:
-    with fields_of(str(manifest)):
-        layers = {one["mediaType"].removeprefix(_LAYER): one["digest"] for one in read_json(manifest)["layers"] or ()}
-        blob: Path = root / "blobs" / layers.get("model", "").replace(":", "-")
+    layers = _read_layers(root, manifest)
     if "adapter" in layers:
         raise ModelConfigError(f"Ollama's {name} has an adapter, and dspark takes none: merge it into the weights")
     if "model" not in layers:
         raise ModelConfigError(f"Ollama keeps no GGUF of {name} on this disk: {_remedy('')}")
+    blob, *further_parts = layers["model"]
+    if further_parts:
+        raise ModelConfigError(f"Ollama keeps {name} in several parts, which dspark cannot join: {_remedy('')}")
     if not os.access(blob, os.R_OK):
         raise ModelConfigError(f"{blob} is missing or closed to this user: run `ollama pull {name}`, or allow reading")
     return blob

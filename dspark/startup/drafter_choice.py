@@ -299,4 +299,4 @@ def _find_downloadable_name(model: Sibling, retry_hub: bool) -> str:
         reasons.append(f"{name} cannot be downloaded ({failure})")
         if failure.cause in ("silence", "limit"):  # a timeout or a rate limit would hit the mirror too
             break
-    raise DraftModelUnavailableError(f"the draft model {', and '.join(reasons)}: once it can, run `hf download {name}`")
+    raise DraftModelUnavailableError(f"the draft model {', and '.join(reasons)}: once it can, run `dspark pull {name}`")

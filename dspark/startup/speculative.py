@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
@@ -26,6 +26,7 @@ from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, with_draft_window
 from dspark.drafters.kind import DrafterSpec, drafts_in_passes
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import METHODS, kind_of
+from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.files.stored_tensor import as_floats
 from dspark.targets.outline import TargetOutline, open_outline
@@ -108,6 +109,11 @@ class SpeculativeConfig(BaseModel):
             case {"model": name, **others} if name in _METHODS_WITHOUT_MODEL and others.get("method") in (None, name):
                 return {**others, "method": name}
         return raw
+
+    @field_validator("model")
+    @classmethod
+    def _accept_hub_address(cls, model: str | None) -> str | None:
+        return model and hub.canonical_name(model)
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:

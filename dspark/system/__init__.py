@@ -8,6 +8,7 @@ Constants of an operating system have that system's names. Platforms are told ap
 which lets `mypy --platform` check each branch.
 """
 
+from dspark.system.disk_usage import stored_bytes
 from dspark.system.files import PrivateFolder, extend_sparse_file, is_owned_by_user, supports_sparse_files, try_lock
 from dspark.system.libraries import find_exporting_library
 from dspark.system.memory import (
@@ -92,6 +93,7 @@ __all__ = [
     "read_ahead",
     "release_pages",
     "sparse_memory",
+    "stored_bytes",
     "supports_sparse_files",
     "sysctl",
     "sysctl_text",

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol, cast
 
 from dspark.hub import partial_model
-from dspark.hub.hub import Located
+from dspark.hub.hub import Located, canonical_name
 from dspark.hub.model_files import CONFIGS, IDENTITY, VOCABULARIES, ModelFiles, find_files, identity_record
 from dspark.hub.model_files import weights_identity as weights_identity
 from dspark.hub.partial_model import PartialModel
@@ -261,6 +261,7 @@ def open_outline(
     `revision` and `in_parts` apply to a model on the hub. With `in_parts`, only the tensors that are read are
     downloaded, unless whole files must be digested. Otherwise the files that hold them are downloaded.
     """
+    where = canonical_name(where)
     files = None if where == EMBEDDED else find_files(where, revision)
     if in_parts and not digest_whole_files and (partial := _in_parts(where, files)) is not None:
         return partial

@@ -6,13 +6,14 @@ lazily, so that a worker can read the embedding alone and `--help` reads nothing
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from pathlib import Path
 
-from dspark.hub import hub, hub_cache, ollama
+from dspark.hub import hub, hub_cache, ollama, wrong_names
 from dspark.hub.model_files import ModelFiles, weights_identity
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors, merged_ids, read_json
@@ -26,6 +27,8 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import (
+    ADAPTER_CONFIG,
+    ADAPTER_WEIGHTS,
     DRAFTER_PREFIX,
     GGUF_PART,
     TOWER_PREFIX,
@@ -90,6 +93,8 @@ class DirectorySource:
         found = {}
         wrapped = self._wrapped
         for file in weight_files(self.path):
+            if file.name == ADAPTER_WEIGHTS:
+                continue
             for name, tensor in safetensors_file.raw(file).items():
                 text_name = tensor_names.unwrapped(name) or (None if wrapped else name)
                 if text_name and not text_name.startswith((DRAFTER_PREFIX, f"model.{DRAFTER_PREFIX}", TOWER_PREFIX)):
@@ -142,16 +147,21 @@ class LocatedTarget:
     def _source(self, path: Path, digest_whole_files: bool) -> TargetSource:
         if self.name == EMBEDDED:
             return GgufSource("smollm2-135m-instruct", path, digest_whole_files)
-        hub_name = self.name if path != Path(self.name).expanduser() else None
-        if is_gguf(path):
-            own_name = GGUF_PART.sub("", path.name).lower().removesuffix(".gguf")
-            return _in_a_known_layout(GgufSource(hub_name or own_name, path, digest_whole_files))
-        if (path / "config.json").is_file():
-            return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
-        raise ModelConfigError(
-            f"--target {self.name!r}: neither 'embedded', nor a GGUF file, nor a directory with a config.json, "
-            "nor the ORG/NAME of a model on the hub, nor a model that Ollama or LM Studio has downloaded"
-        )
+        named_path = Path(os.path.expanduser(self.name))
+        hub_name = None if os.path.exists(named_path) else self.name
+        if os.path.isfile(path) and is_gguf(path):
+            file_name = named_path.name if os.path.isfile(named_path) else path.name
+            local_name = GGUF_PART.sub("", file_name).lower().removesuffix(".gguf")
+            return _in_a_known_layout(GgufSource(hub_name or local_name, path, digest_whole_files))
+        if not os.path.isfile(path / "config.json") or wrong_names.has_only_an_adapter(path):
+            raise ModelConfigError(f"--target {self.name!r}: {wrong_names.explain(self.name)}")
+        listed = self.files.listed
+        if (path / ADAPTER_CONFIG).is_file() or (listed and ADAPTER_CONFIG in listed.files):
+            hub.say_once(
+                f"warning: the LoRA adapter in {self.name} is not applied: unless the weights beside it already "
+                "include it, merge it into them"
+            )
+        return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
 
 
 def _in_a_known_layout(source: GgufSource) -> GgufSource:
@@ -179,6 +189,7 @@ def locate(where: str, digest_whole_files: bool = False) -> LocatedTarget:
     No weights are downloaded, unless the hub gives no parts of files. Raises ModelConfigError that says what was looked
     for and where.
     """
+    where = hub.canonical_name(where)
     files = hub.Located(embedded_gguf()) if where == EMBEDDED else hub.locate(where, check=register.check_config)
     return LocatedTarget(where, files, digest_whole_files)
 

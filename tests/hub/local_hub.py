@@ -19,6 +19,15 @@ def digest_of(content):
     return hashlib.sha1(b"blob %d\0" % len(content) + content).hexdigest()
 
 
+def leave_partial_file(hub, name, content):
+    """Write what a killed download of org/Tiny's file has left long ago."""
+    partial = hub.cache / "models--org--Tiny" / "blobs" / f"{digest_of(hub.files[name])}.dspark.incomplete"
+    partial.parent.mkdir(parents=True, exist_ok=True)
+    partial.write_bytes(content)
+    os.utime(partial, (1, 1))
+    return partial
+
+
 class Hub(BaseHTTPRequestHandler):
     """What a test sets on the server:
 
@@ -86,13 +95,14 @@ def hub(tmp_path, monkeypatch):
     server = ThreadingHTTPServer(("127.0.0.1", 0), Hub)
     server.files = {file.name: file.read_bytes() for file in original(tmp_path / "original").iterdir()}
     server.asked, server.downloads, server.sizes, server.commit, server.has_ranges = [], [], {}, COMMIT, True
+    server.reachable = [server.server_address]
     server.sent = []  # the bytes of each reply
     server.status, server.edit_listing, server.answer = (200, ""), lambda info: None, lambda request: None
     server.send = lambda request, name, content: request.wfile.write(content)
     server.endpoint, server.cache = f"http://127.0.0.1:{server.server_port}", tmp_path / "cache"
 
     def only_this_hub(address, *rest, connect=socket.create_connection, **options):
-        if address != server.server_address:
+        if address not in server.reachable:
             pytest.fail(f"the client tried {address}")
         return connect(address, *rest, **options)
 

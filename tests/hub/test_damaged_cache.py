@@ -29,7 +29,7 @@ def test_doctor_names_a_damaged_file_and_the_command_that_mends_it(hub, name, da
     file.write_bytes(DAMAGES[damage](hub.files[name]))
     result = CliRunner().invoke(app, ["doctor", "org/Tiny"])
     assert (result.exit_code, f"{name}: its digest is not the hub's" in result.output) == (1, True)
-    _, _, repository, named, _, commit, force = result.output.split("`")[1].split()
+    *_, repository, named, _, commit, force = result.output.split("`")[1].split()
     hf_hub_download(repository, named, revision=commit, force_download=force == "--force-download")
     assert file.read_bytes() == hub.files[name]
 

@@ -17,14 +17,14 @@ import pytest
 from filelock import FileLock, Timeout
 from rich.progress import Progress
 
-from dspark.hub import cache_digests, download, hub_api
+from dspark.hub import cache_digests, download, file_streams, hub_api
 from dspark.hub.hub import locate
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import INDEX, SINGLE
 from dspark.targets.outline import open_outline
-from tests.hub.local_hub import Hub, digest_of
+from tests.hub.local_hub import Hub, digest_of, leave_partial_file
 
-SHARDS = {"1.safetensors": b"1" * 1000, "2.safetensors": b"2" * (3 << 20)}
+SHARDS = {"1.safetensors": b"1" * 1000, "2.safetensors": bytes(range(256)) * (3 << 12)}
 PATIENCE_S = 120
 LIMITED = 429, {"RateLimit": '"resolvers";r=0;t=200', "RateLimit-Policy": '"fixed window";"resolvers";q=9;w=300'}
 
@@ -40,7 +40,7 @@ def sharded(hub, monkeypatch):
 @pytest.fixture
 def waits(monkeypatch):
     waited = []
-    for module in ("huggingface_hub.utils._http", "huggingface_hub.file_download", download.download_process.__name__):
+    for module in ("huggingface_hub.utils._http", "dspark.hub.resumable"):
         monkeypatch.setattr(f"{module}.time", SimpleNamespace(sleep=waited.append))
     return waited
 
@@ -98,7 +98,7 @@ def test_the_failure_of_the_process_is_explained_and_keeps_what_is_whole(sharded
 
 @pytest.mark.system
 @pytest.mark.parametrize("stop", ["Ctrl-C", pytest.param("kill", marks=pytest.mark.slow)])
-def test_a_download_ends_with_its_parent_and_keeps_whole_files(sharded, stop, monkeypatch):
+def test_a_download_ends_with_its_parent_and_is_resumed(sharded, stop, monkeypatch):
     released = threading.Event()
 
     def send(request, name, content):
@@ -123,11 +123,13 @@ def test_a_download_ends_with_its_parent_and_keeps_whole_files(sharded, stop, mo
         finally:
             parent.kill()
             released.set()
-    assert (partial_files(sharded), "the download is stopped" in said) == ([], stop == "Ctrl-C")
+    assert ("the download is stopped" in said) == (stop == "Ctrl-C")
+    (kept_bytes,) = (file.stat().st_size for file in partial_files(sharded))
     sharded.send, sharded.downloads = usual, []
     monkeypatch.setattr(download, "IN_THREAD_MAX_BYTES", 1 << 30)
     download.fetch(hub_api.listing("org/Tiny"), list(SHARDS))
     assert sharded.downloads == ["2.safetensors"]
+    assert sharded.sent[-1] == len(SHARDS["2.safetensors"]) - kept_bytes
 
 
 class XetHub(Hub):
@@ -144,33 +146,57 @@ class XetHub(Hub):
         if not self.path.startswith("/xet/"):
             return super().do_GET()
         self.server.asked.append(self.path)
-        head, chunks = (b"\0" + self.CHUNK.to_bytes(3, "little")) * 2, len(self.CONTENT) // self.CHUNK
+        if "reconstructions" in self.path:
+            self.server.xet_start = int(self.headers.get("Range", "0-").removeprefix("bytes=").partition("-")[0])
+        skipped_chunks, offset = divmod(self.server.xet_start, self.CHUNK)
+        chunks = len(self.CONTENT) // self.CHUNK - skipped_chunks
+        head = (b"\0" + self.CHUNK.to_bytes(3, "little")) * 2
         block, span = (head + self.CONTENT[: self.CHUNK]) * chunks, {"start": 0, "end": chunks}
         place = {"range": span, "url": f"{self.server.endpoint}/xet/block"}
         plan = {
-            "offset_into_first_range": 0,
-            "terms": [{"hash": self.HASH, "unpacked_length": len(self.CONTENT), "range": span}],
+            "offset_into_first_range": offset,
+            "terms": [{"hash": self.HASH, "unpacked_length": chunks * self.CHUNK, "range": span}],
             "fetch_info": {self.HASH: [place | {"url_range": {"start": 0, "end": len(block) - 1}}]},
         }
-        bodies = {"/xet/token": b"{}", "/xet/block": block, f"/xet/v1/reconstructions/{self.HASH}": json.dumps(plan)}
+        token = {"casUrl": f"{self.server.endpoint}/xet", "accessToken": "none", "exp": 1 << 32}
+        bodies = {
+            "/xet/token": json.dumps(token),
+            "/xet/block": block,
+            f"/xet/v1/reconstructions/{self.HASH}": json.dumps(plan),
+        }
         body = bodies.get(self.path, b"")
         self.send_response(200 if body else 404)
-        token = {"Cas-Url": f"{self.server.endpoint}/xet", "Access-Token": "none", "Token-Expiration": 1 << 32}
-        for name, value in token.items():
-            self.send_header(f"X-Xet-{name}", str(value))
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         return self.wfile.write(body if isinstance(body, bytes) else body.encode())
 
 
 @pytest.mark.system
-def test_xet_brings_what_it_stores(sharded, shown, monkeypatch):
+@pytest.mark.parametrize("kept_bytes", [pytest.param(0, marks=pytest.mark.slow), 1_000_001])
+def test_xet_brings_the_missing_bytes(sharded, shown, monkeypatch, kept_bytes):
     pytest.importorskip("hf_xet")
     sharded.RequestHandlerClass = XetHub
+    sharded.xet_start = 0
+    leave_partial_file(sharded, "2.safetensors", XetHub.CONTENT[:kept_bytes])
     monkeypatch.delenv("HF_HUB_DISABLE_XET", raising=False)
     assert (locate("org/Tiny").download() / "2.safetensors").read_bytes() == XetHub.CONTENT
     assert ("/xet/block" in sharded.asked, "2.safetensors" in sharded.downloads) == (True, False)
     assert shown.count(sum(map(len, SHARDS.values()))) + shown.count(len(XetHub.CONTENT)) > 1, "Xet's progress is lost"
+    assert sharded.xet_start == kept_bytes
+
+
+def test_http_takes_over_where_xet_has_failed(sharded, monkeypatch):
+    def fail_midway(metadata, offset):
+        yield XetHub.CONTENT[:1001]
+        raise RuntimeError("blocked")
+
+    sharded.RequestHandlerClass = XetHub
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_XET", False)
+    monkeypatch.setattr(file_streams, "_stream_xet", fail_midway)
+    url = huggingface_hub.hf_hub_url("org/Tiny", "2.safetensors")
+    chunks = file_streams.stream(url, huggingface_hub.get_hf_file_metadata(url), 0, allows_xet=True)
+    assert b"".join(chunk for _, chunk in chunks) == XetHub.CONTENT
+    assert sharded.sent == [len(XetHub.CONTENT) - 1001]
 
 
 @pytest.mark.parametrize("path", ["/api/", SINGLE])
@@ -190,15 +216,6 @@ def test_a_busy_server_is_asked_again(hub, waits, path):
     busy = [(503, {})] * 2
     hub.answer = lambda request: busy.pop() if busy and path in request.path and request.command == "GET" else None
     assert ((locate("org/Tiny").download() / SINGLE).is_file(), busy) == (True, [])
-
-
-def test_a_cut_connection_goes_on_where_it_was(hub, waits, monkeypatch):
-    monkeypatch.setattr("huggingface_hub.constants.DOWNLOAD_CHUNK_SIZE", 1 << 12)
-    hub.send = lambda request, name, content: request.wfile.write(content[: len(hub.files[SINGLE]) // 2 + 5000])
-    assert ((locate("org/Tiny").download() / SINGLE).read_bytes(), hub.downloads.count(SINGLE)) == (
-        hub.files[SINGLE],
-        2,
-    )
 
 
 def test_the_lock_is_the_one_that_other_tools_take(hub):
@@ -237,7 +254,7 @@ def test_a_gated_model_leaves_the_cache_sound(hub, opened):
 def test_partial_files_that_nobody_writes_are_deleted(hub):
     blobs = hub_api.folder_of("org/Tiny") / "blobs"
     blobs.mkdir(parents=True)
-    for name in ("a.dspark.incomplete", "b.12345678.incomplete", "locked.12345678.incomplete", "c.incomplete"):
+    for name in ("a", "a.dspark.incomplete", "b.12345678.incomplete", "locked.12345678.incomplete", "c.incomplete"):
         (blobs / name).touch()
         os.utime(blobs / name, (1, 1))
     with FileLock(hub.cache / ".locks" / blobs.parent.name / "locked.lock"):
@@ -280,8 +297,3 @@ def test_the_bar_counts_bytes_only_where_the_hub_tells_sizes(monkeypatch, capsys
         pass
     bar = capsys.readouterr().err
     assert ("bytes" in bar, "0:00:" in bar) == (bool(size), not size)
-
-
-def test_a_full_disk_under_xet_is_not_blamed_on_the_network():
-    failure = hub_api.diagnosis(RuntimeError("I/O error: No space left on device (os error 28)"))
-    assert (failure.cause, str(failure)) == ("full", "No space left on device")

@@ -79,7 +79,7 @@ def test_paths_never_go_to_the_hub(hub, tmp_path, monkeypatch):
     write_target(tmp_path / "org" / "Tiny")
     assert open_target("org/Tiny").name == "tiny"
     for missing in ("./model", "models/missing.gguf", "a/b/c"):
-        with pytest.raises(ModelConfigError, match="neither"):
+        with pytest.raises(ModelConfigError, match="there is no file or folder"):
             open_target(missing)
     assert hub.asked == []
 

@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import sqlite3
+from contextlib import closing
 
 import httpx
 import numpy as np
@@ -20,32 +22,10 @@ from dspark.random_models.gguf_writer import new_gguf
 from dspark.targets.generation_config import generation_config
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
+from tests.hub.other_programs import OWN_HOST, pulled, put
 from tests.models import hybrid_files
 from tests.models.gguf_files import write_gguf
 from tests.processes import child
-
-OWN_HOST = "models.ollama.ai"
-
-
-@pytest.fixture
-def home(tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.delenv("OLLAMA_MODELS", raising=False)
-    monkeypatch.setattr(ollama, "_OF_THE_SERVICE", tmp_path / "service")
-    return tmp_path
-
-
-def put(file, content=""):
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(content)
-    return file
-
-
-def pulled(root, path=f"{OWN_HOST}/library/tiny/1b", layers=("template", "model", "params")):
-    listed = [{"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{kind}"} for kind in layers]
-    put(root / "manifests" / path, json.dumps({"schemaVersion": 2, "layers": listed}))
-    write_gguf(blob := put(root / "blobs" / "sha256-model"), lambda writer: writer.add_sampling_temp(0.5))
-    return blob
 
 
 @pytest.mark.parametrize(
@@ -161,3 +141,33 @@ def test_a_server_and_its_worker_take_such_names(home):
         body = {"model": "tiny:1b", "prompt": "abc", "temperature": 0, "ignore_eos": True}
         answer = httpx.post(server.wait_for(r"ready: (http\S+)") + "/v1/completions", json=body, timeout=60).json()
     assert answer["speculation"]["accepted"] > 0
+
+
+@pytest.mark.parametrize("form", ["manifest", "list of references", "inline list"])
+def test_ollamas_current_layout_wins_over_the_older_one(home, form):
+    root = home / ".ollama" / "models"
+    pulled(root)
+
+    def variant(runner):
+        put(root / "blobs" / f"sha256-{runner}")
+        manifest = {"layers": [{"mediaType": "application/vnd.ollama.image.model", "digest": f"sha256:{runner}"}]}
+        put(root / "blobs" / f"sha256-of-{runner}", json.dumps(manifest))
+        return {"runner": runner} | ({"digest": f"sha256:of-{runner}"} if form == "list of references" else manifest)
+
+    variants = [{"runner": "mlx", "digest": "sha256:absent"}, variant("ggml"), variant("llamacpp")]
+    content = variants[-1] if form == "manifest" else {"manifests": variants}
+    link = root / "manifests-v2/ollama.com/library/tiny/1b"
+    link.parent.mkdir(parents=True)
+    link.symlink_to(put(root / "blobs" / "sha256-named", json.dumps(content)))
+    assert names.on_disk("tiny:1b") == root / "blobs" / "sha256-llamacpp"
+    assert ollama.list_models() == {"tiny:1b": [root / "blobs" / "sha256-llamacpp"]}
+
+
+def test_the_folder_of_ollamas_desktop_settings_is_searched(home):
+    blob = pulled(home / "large disk")
+    database = put(home / "Library/Application Support/Ollama/db.sqlite")
+    assert names.on_disk("tiny:1b") is None
+    with closing(sqlite3.connect(database)) as settings, settings:
+        settings.execute("CREATE TABLE settings (models TEXT)")
+        settings.execute("INSERT INTO settings VALUES (?)", [str(home / "large disk")])
+    assert names.on_disk("tiny:1b") == blob

@@ -185,7 +185,7 @@ def test_a_gated_sibling_gives_way_to_its_mirror(tiny_pair, gated):
 def test_a_refusal_is_remembered_until(tiny_pair, gated, monkeypatch, change):
     gated.closed.append("/open/")
     config, (line,) = chosen(tiny_pair.target)
-    assert (config.method, "it is gated" in line, "hf download" in line) == ("suffix", True, True)
+    assert (config.method, "it is gated" in line, "dspark pull" in line) == ("suffix", True, True)
     gated.asked, gated.closed = [], []
     assert (chosen(tiny_pair.target)[0].method, gated.asked) == ("suffix", [])
     if change == "a login":

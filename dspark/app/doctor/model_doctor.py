@@ -7,7 +7,7 @@ from pathlib import Path
 from dspark.app.doctor.machine import Report, engine_options
 from dspark.drafters.blocks import phrases
 from dspark.errors import UserError
-from dspark.hub import cache_digests, gguf_names, hub, hub_cache
+from dspark.hub import cache_digests, gguf_names, hub, hub_cache, wrong_names
 from dspark.models.config import add_path_to_errors, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
@@ -15,7 +15,7 @@ from dspark.models.engines.engine import AUTO, Options
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import embedded_gguf
-from dspark.models.files.weight_files import PHRASES, gguf_files, is_gguf, listed_weights
+from dspark.models.files.weight_files import PHRASES, gguf_files, is_gguf, listed_weights, visible_files
 from dspark.models.files.zeroed import zeroed
 from dspark.models.shapes import check_target
 from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config
@@ -30,14 +30,13 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
 
     Raise UserError for a model that is not on this machine.
     """
+    model = hub.canonical_name(model)
     path = embedded_gguf() if model == EMBEDDED else hub.on_disk(model) or Path(model).expanduser()
     is_cached = not path.exists()
     if is_cached and not (hub.NAME.fullmatch(model) and (path := _in_cache(model) or path)):
-        raise UserError(f"{model}: it is not a file, a directory or ORG/NAME")
+        raise UserError(f"{model}: {wrong_names.explain(model)}")
     if not path.exists():
-        raise UserError(
-            f"{model}: it is neither on this disk nor in the hub's cache: `dspark serve {model}` fetches it"
-        )
+        raise UserError(f"{model}: it is neither on this disk nor in the hub's cache: `dspark pull {model}` fetches it")
     report = Report()
     folder = path if path.is_dir() else path.parent
     for file in _files(path):
@@ -59,7 +58,7 @@ def _remedy(model: str, file: Path) -> str:
     repository = model.partition(":")[0]
     snapshot = hub_cache.snapshot_of(repository, file)
     name = file.relative_to(snapshot).as_posix()
-    command = f"hf download {repository} {name} --revision {snapshot.name} --force-download"
+    command = f"dspark hf download {repository} {name} --revision {snapshot.name} --force-download"
     return f"unless you have edited it, run `{command}`"
 
 
@@ -111,8 +110,7 @@ def as_text(report: Report) -> str:
 def _files(path: Path) -> list[Path]:
     if not path.is_dir():
         return [path.with_name(name) for name in gguf_files(path.name)]
-    files = {file for file in path.rglob("*") if not file.is_dir()}
-    files = {file for file in files if not any(part[0] == "." for part in file.relative_to(path).parts)}
+    files = {file for file in visible_files(path, "**/*") if not file.is_dir()}
     if not any(file.suffix in (".safetensors", ".gguf") for file in files):
         files.add(path / "model.safetensors")
     elif path.parent.name != "snapshots" and (path / "model.safetensors.index.json").is_file():

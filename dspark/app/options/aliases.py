@@ -70,9 +70,9 @@ _INSTEAD = {
     "--tokenizer --tokenizer-mode --load-format --config-format": (
         "tokenizer, configuration and weights are those of --target: safetensors in a directory, or a GGUF"
     ),
-    "--revision": "fetch it with `hf download ORG/NAME --revision REVISION --local-dir DIR`, and give --target DIR",
+    "--revision": "run `dspark hf download ORG/NAME --revision REVISION --local-dir DIR`, and give --target DIR",
     "--download-dir": "downloads go where the variable HF_HUB_CACHE or HF_HOME says",
-    "--hf-token -hft": "run `hf auth login`, or set the variable HF_TOKEN",
+    "--hf-token -hft": "run `dspark hf auth login`, or set the variable HF_TOKEN",
     "-hff --hf-file": "name a repository's GGUF by its tag or its name, as in --target ORG/NAME:Q8_0",
     "--enable-chunked-prefill -cb --cont-batching": (
         "continuous batching and chunked prefill are always on; --slots and --max-num-batched-tokens limit a batch"

@@ -25,6 +25,7 @@ HELP_FLAGS = ["--help", "-h", HELP_ALL]
 
 TOPICS = {
     "Everyday commands": ("serve", "chat", "install", "doctor", "status", "join", "pairings"),
+    "Models and disk space": ("pull", "ls", "rm", "hf"),
     "Remote workers": ("worker", "spark", "check", "keys", "outline", "plan"),
     "Clusters": ("launch", "logs", "restart", "stop"),
     "Training a drafter": ("train", "export"),
@@ -118,7 +119,8 @@ def use_for_commands(*apps: typer.Typer) -> None:
     """Make every command of `apps` a `Command`. Call this after all of them are registered."""
     for app in apps:
         for command in app.registered_commands:
-            command.cls = Command
+            if command.cls is None or not issubclass(command.cls, Command):
+                command.cls = Command
 
 
 def _list_all_options(context: Any) -> _Sections:

@@ -73,6 +73,8 @@ def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
 
     def folder_of(name: str) -> PurePosixPath | None:
         path = PurePosixPath(name)
+        if path.name.startswith("."):  # such as the `._NAME` of macOS
+            return None
         if method == _MTP and gguf_names.in_head_folder(name):
             return path.parent.parent
         return path.parent if f"{method}-" in path.name else None

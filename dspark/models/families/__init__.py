@@ -43,7 +43,12 @@ def of_directory(raw: Mapping[str, Any]) -> Family:
             f"architectures {architecture!r} is not computed by dspark's own engine: let vLLM serve it, with "
             "`dspark worker` as its drafter (docs/guides/deepseek-v4.md)"
         )
-    return _find(_IN_DIRECTORIES, "architectures", architecture)
+    if architecture not in _IN_DIRECTORIES:
+        raise ModelConfigError(
+            f"architectures {architecture!r} is not supported in safetensors: name a GGUF of this model, since "
+            "llama.cpp knows more architectures, or take one of the families in docs/guides/models.md"
+        )
+    return _IN_DIRECTORIES[architecture]
 
 
 def defaults_of(raw: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -61,7 +66,11 @@ def is_wrapper(raw: Mapping[str, Any]) -> bool:
 def of_gguf(architecture: str) -> Family:
     """The family that a GGUF names. Raises ModelConfigError."""
     known = {name: family for family in FAMILIES for name in family.gguf_architectures}
-    return _find(known, "general.architecture", architecture)
+    if architecture not in known:
+        raise ModelConfigError(
+            f"general.architecture {architecture!r} is not supported: the target must be one of {', '.join(known)}"
+        )
+    return known[architecture]
 
 
 def has_mtp(architecture: str) -> bool:
@@ -81,9 +90,3 @@ def from_hf(raw: Mapping[str, Any]) -> DecoderConfig:
     if text.get("model_type", kind) != kind:
         raise ModelConfigError(f"text_config.model_type {text['model_type']!r} is not supported: only {kind} is")
     return family.read({"quantization_config": raw.get("quantization_config"), **text})
-
-
-def _find(known: Mapping[str, Family], field: str, name: str) -> Family:
-    if name not in known:
-        raise ModelConfigError(f"{field} {name!r} is not supported: the target must be one of {', '.join(known)}")
-    return known[name]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
@@ -16,6 +16,9 @@ MASK_EMBEDDING = "mask_embedding.pt"
 """Some DFlash checkpoints keep the mask token's embedding in this file, and draft badly without it."""
 PHRASES = "phrases.safetensors.xz"
 """The name of the file of phrases next to a drafter's weights."""
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+"""The files of a LoRA adapter, as PEFT writes them."""
 DRAFTER_PREFIX = "mtp."
 """The prefix of the tensors of a drafter that is stored in its target's files."""
 TOWER_PREFIX = "model.visual."
@@ -23,6 +26,21 @@ TOWER_PREFIX = "model.visual."
 GGUF_PART = re.compile(r"-\d{5}-of-((?!00000)\d{5})(?=\.gguf$)")
 """The part number and count in the name of each file of a split GGUF."""
 _LONGEST_NAME = 255
+
+
+def visible_files(directory: Path, pattern: str) -> list[Path]:
+    """Return the sorted paths that match a pattern, without hidden ones and without those in unreadable folders.
+
+    On exFAT and network disks, macOS puts a hidden `._NAME` beside each file, which `Path.glob` takes for weights.
+    """
+    with suppress(OSError):
+        matches = directory.glob(pattern)
+        return sorted(path for path in matches if not _is_hidden(path.relative_to(directory)))
+    return []
+
+
+def _is_hidden(relative_path: PurePath) -> bool:
+    return any(part.startswith(".") for part in relative_path.parts)
 
 
 def is_gguf(path: Path) -> bool:
@@ -87,7 +105,7 @@ def weight_files(directory: Path) -> list[Path]:
         needed = for_text(directory, names)
         files = [directory / name for name in names if name in needed or (directory / name).is_file()]
     else:
-        files = sorted(directory.glob("*.safetensors"))
+        files = visible_files(directory, "*.safetensors")
     if not files:
         raise ModelConfigError(f"{directory} has no *.safetensors file: only safetensors weights are loaded")
     for file in files:

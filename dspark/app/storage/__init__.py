@@ -1,0 +1,1 @@
+"""What dspark keeps on disk: the work of `dspark pull`, `ls` and `rm`."""

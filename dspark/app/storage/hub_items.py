@@ -1,0 +1,119 @@
+"""Lists the models in the hub's cache: one item for each GGUF, and one for the other files of a repository.
+
+The client's `scan_cache_dir` is not used, because it omits damaged repositories and follows links out of the cache.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from dspark.app.storage.items import Entries, Item, is_folder, real_path, scan
+from dspark.hub import gguf_names, hub_cache
+from dspark.models.config import ModelConfigError
+from dspark.models.files.weight_files import for_text, gguf_files, listed_weights, visible_files
+
+_SHARED_BLOB = re.compile(r"blobs/[0-9a-f]{2}/[0-9a-f]{64}")
+"""The path in the cache of a file that the client stores once for all repositories, whose blobs link to it."""
+_QUANTISATION = re.compile(r"(?i)(?<=[-.])(UD-)?([IT]?Q\d\w*|B?F\d+|[A-Z]{2}FP4\w*)$")
+
+
+def list_items() -> Iterator[Item]:
+    folders = hub_cache.list_repositories()
+    if not folders:
+        return
+    scanned = {repository: scan(folder) for repository, folder in folders.items()}
+    cache = next(iter(folders.values())).parent
+    shared_blobs = _find_shared_blobs(cache, {path for entries in scanned.values() for path in entries})
+    for repository, folder in folders.items():
+        whole = Item(
+            name=repository,
+            kind="model",
+            path=folder,
+            entries=scanned[repository],
+            repository=repository,
+            locks=[(hub_cache.locks_folder(folder), "*.lock")],
+        )
+        for item in _split_repository(whole):
+            for link in item.entries.keys() & shared_blobs.keys():
+                item.entries.update(shared_blobs[link])
+            yield item
+
+
+def _find_shared_blobs(cache: Path, model_paths: set[Path]) -> dict[Path, Entries]:
+    """Return the shared file for each blob that links to one, unless something else, such as a data set, uses it."""
+    links_by_file = defaultdict(set)
+    for link in visible_files(cache, "*--*/blobs/*"):
+        file = real_path(link)
+        if file.is_relative_to(cache) and _SHARED_BLOB.fullmatch(file.relative_to(cache).as_posix()):
+            links_by_file[file].add(link)
+    shared_blobs = {}
+    for file, links in links_by_file.items():
+        if links <= model_paths:
+            shared_blobs |= dict.fromkeys(links, scan(file) | scan(file.with_suffix(".refs")))
+    return shared_blobs
+
+
+def _split_repository(whole: Item) -> Iterator[Item]:
+    """Yield a repository's items. All of them have its folders and references, so those go with the last one."""
+    files = {path for path, entry in whole.entries.items() if not is_folder(entry) and not path.name.startswith("._")}
+    blobs = {path for path in files if path.parent == whole.path / "blobs"}
+    snapshot_files = {path for path in files if (whole.path / "snapshots") in path.parent.parents}
+    bookkeeping = whole.entries.keys() - blobs - snapshot_files
+    real_paths = {path: real_path(path) for path in blobs | snapshot_files}
+
+    def entries_of(paths: set[Path]) -> Entries:
+        contents = {real_paths[path] for path in paths}
+        linked_blobs = {blob for blob in blobs if real_paths[blob] in contents}
+        return {path: whole.entries[path] for path in paths | linked_blobs | bookkeeping}
+
+    ggufs = defaultdict(set)
+    for path in sorted(snapshot_files):
+        if path.suffix == ".gguf":
+            name = "/".join(path.relative_to(whole.path / "snapshots").parts[1:])
+            ggufs[gguf_files(name)[0]].add(path)
+    others = blobs | snapshot_files
+    for name, paths in ggufs.items():
+        entries = entries_of(paths)
+        others -= entries.keys()
+        yield replace(
+            whole,
+            name=f"{whole.name}:{_shortest_tag(name, list(ggufs))}",
+            path=min(paths),
+            entries=entries,
+            is_complete=any(_has_all_parts(path) for path in paths),
+        )
+    if others or not ggufs:
+        is_downloading = any(path.suffix == ".incomplete" for path in others)
+        is_complete = not is_downloading and any(map(_has_weights, visible_files(whole.path, "snapshots/*")))
+        # Beside GGUFs it needs a tag too, because the repository's name stands for all of its items.
+        name = f"{whole.name}:other-files" if ggufs and not is_complete else whole.name
+        yield replace(whole, name=name, entries=entries_of(others), is_complete=is_complete)
+
+
+def _shortest_tag(name: str, names: list[str]) -> str:
+    """Return a GGUF's quantisation if that tag selects it among `names`, and otherwise its file's name."""
+    file_tag = gguf_names.short_name(name)
+    quantisation = _QUANTISATION.search(file_tag)
+    if quantisation and gguf_names.pick(sorted(names), quantisation[0], is_whole_list=False) == name:
+        return quantisation[0]
+    return file_tag
+
+
+def _has_weights(snapshot: Path) -> bool:
+    """Return whether a snapshot has all its safetensors, or weights in a layout that other programs read."""
+    with suppress(ModelConfigError, OSError):
+        names = for_text(snapshot, listed_weights(snapshot))
+        if len(names) > 1:
+            return all((snapshot / name).is_file() for name in names)
+    suffixes = {file.suffix for file in visible_files(snapshot, "**/*")}
+    return bool(suffixes & {".safetensors", ".bin", ".pt", ".pth", ".onnx"})
+
+
+def _has_all_parts(gguf: Path) -> bool:
+    return all(os.path.isfile(gguf.with_name(part)) for part in gguf_files(gguf.name))

@@ -1,0 +1,90 @@
+"""Implements `dspark ls`: finds everything that dspark has stored, and the models of Ollama and LM Studio."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from dspark.app.storage import hub_items
+from dspark.app.storage.items import DSPARK, Entries, Item, format_size, merge_entries, real_path, scan, size_bytes
+from dspark.hub import lm_studio, ollama
+from dspark.models.engines.llama_cpp.rpc import tensor_cache
+from dspark.process import addons
+from dspark.reports import tables
+
+
+def list_items() -> list[Item]:
+    caches = [cache for cache in _list_caches() if size_bytes(cache.entries) or os.path.islink(cache.path)]
+    return [*hub_items.list_items(), *_list_models_of_other_programs(), *caches, *_list_addons()]
+
+
+def _list_addons() -> Iterator[Item]:
+    for name, path in addons.installed().items():
+        yield Item(name=name, kind="add-on", path=path, entries=scan(path), note="from `dspark install`")
+
+
+def _list_models_of_other_programs() -> Iterator[Item]:
+    for owner, models in {"Ollama": ollama.list_models(), "LM Studio": lm_studio.list_models()}.items():
+        for name, files in models.items():
+            yield Item(
+                name=name,
+                kind="model",
+                path=files[0],
+                entries=_scan_all([*files, *map(real_path, files)]),
+                owner=owner,
+                note=f"belongs to {owner}",
+                is_complete=all(map(os.path.isfile, files)),
+            )
+
+
+def _list_caches() -> Iterator[Item]:
+    from huggingface_hub import constants
+
+    def cache(name: str, note: str, *folders: Path) -> Item:
+        locks = [(folder, "*/lock") for folder in folders]
+        path = next(filter(os.path.lexists, folders), folders[0])
+        return Item(name=name, kind="cache", path=path, entries=_scan_all(folders), note=note, locks=locks)
+
+    assets = Path(constants.HF_ASSETS_CACHE, "dspark")
+    lent = tensor_cache.default_folder()
+    yield cache("joined", "weights that `dspark join` has fetched", assets / "joined")
+    yield cache("lent", "layers that other machines have offloaded to this one", lent)
+    yield cache("worker-parts", "the parts of targets that workers read", assets / "parts")
+    metadata = [assets / "identities", assets / "pieces", assets / "refusals", lent.with_name("llama.cpp")]
+    yield cache("metadata", "digests and facts about models", *metadata)
+
+    state = Path(os.path.expanduser(os.environ.get("XDG_STATE_HOME") or "~/.local/state"), "dspark")
+    logs = {path: entry for path, entry in scan(state).items() if path.name.endswith((".log", ".log.1"))}
+    note = "logs of clusters and background servers"
+    yield Item(name="logs", kind="cache", path=state, entries=logs, note=note, locks=[(state, "**/*lock")])
+
+
+def _scan_all(paths: Sequence[Path]) -> Entries:
+    return {found: entry for path in paths for found, entry in scan(path).items()}
+
+
+def total_bytes(items: Sequence[Item]) -> int:
+    """Return the size of the items that dspark may delete. A file that several of them share counts once."""
+    return size_bytes(merge_entries([item for item in items if item.owner == DSPARK]))
+
+
+def as_json(item: Item) -> dict[str, object]:
+    return {
+        "name": item.name,
+        "kind": item.kind,
+        "owner": item.owner,
+        "size_bytes": size_bytes(item.entries),
+        "complete": item.is_complete,
+        "path": str(item.path),
+    }
+
+
+def as_text(items: Sequence[Item]) -> str:
+    if not items:
+        return "Nothing is stored yet. `dspark ls --suggest` names models that fit this machine."
+    rows = [["NAME", "KIND", "SIZE", ""]]
+    for item in items:
+        note = item.note if item.is_complete else f"incomplete; {item.note or '`dspark pull` resumes a download'}"
+        rows.append([item.name, item.kind, format_size(size_bytes(item.entries)), note])
+    return f"{tables.as_columns(rows, str.ljust)}\n\n`dspark rm NAME` can free up to {format_size(total_bytes(items))}."

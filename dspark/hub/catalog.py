@@ -1,0 +1,33 @@
+"""Reads the short list of models that `dspark ls --suggest` chooses from."""
+
+from __future__ import annotations
+
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CatalogModel:
+    """One entry of `catalog.toml`."""
+
+    name: str
+    about: str
+    download_bytes: int
+    has_run: bool
+    """Whether dspark has run the published files that the name stands for."""
+    layers: int
+    footprint: dict[str, Any]
+    """The fields of the model's `Footprint` that follow from its architecture."""
+    expert_fraction: float = 0
+    """The fraction of the weights that belongs to MoE experts."""
+
+    @property
+    def is_gguf(self) -> bool:
+        return ":" in self.name
+
+
+def read() -> list[CatalogModel]:
+    entries = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))["model"]
+    return [CatalogModel(**entry) for entry in entries]

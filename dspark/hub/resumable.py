@@ -1,0 +1,195 @@
+"""Downloads a file into the hub's cache so that a later process can resume it, which the hub's client cannot do.
+
+The client still sends the requests, and the cache keeps its layout and its locks.
+
+Invariants:
+
+- A partial file is named after the content's digest, and holds a prefix of that content. Its length is all the state
+  that there is, so the process may be killed at any moment.
+- Bytes are written at their offsets, and never appended. So two writers do no harm where locks have no effect, as on
+  some network file systems.
+- A file enters a snapshot only after its digest has been checked, if the hub reports one.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dspark.hub import cache_digests, file_streams, hub_api, hub_cache, proxies
+from dspark.hub.hub_api import HubError, HubFile
+from dspark.process import shared_files
+
+if TYPE_CHECKING:
+    from huggingface_hub import HfFileMetadata
+
+PARTIAL_SUFFIX = ".dspark.incomplete"
+MAX_OUTAGE_S = 30 * 60
+"""The sum of the pauses after which a download that gets no further gives up."""
+MAX_FIRST_WAIT_S = 7
+"""The same before any byte has arrived. A firewall is then more likely than an outage."""
+_MAX_PAUSE_S = 10
+_PROGRESS_STEP_BYTES = 1 << 20
+
+
+class Job(NamedTuple):
+    """The files to download from one commit. `folder` is the repository's folder in the cache."""
+
+    endpoint: str
+    folder: str
+    repository: str
+    commit: str
+    files: list[HubFile]
+
+
+@dataclass
+class Downloader:
+    """The downloader of a job's files, which several threads may share."""
+
+    job: Job
+    on_progress: Callable[[str, int], None]
+    """The function that gets a file's name and the number of its bytes that are on disk."""
+    allows_xet: bool
+
+    def __post_init__(self) -> None:
+        self._folder = Path(self.job.folder)
+        self._received_up_to: dict[str, int] = {}
+        """The furthest offset that has arrived in this job, by file name."""
+        proxies.normalize_environment()
+
+    def download(self, file: HubFile) -> None:
+        """Put a file into the snapshot, and wait out network outages. Raises the client's errors and OSError."""
+        waited_s = 0.0
+        while True:
+            earlier_offset = self._received_up_to.get(file.name)
+            try:
+                self._attempt(file)
+                break
+            except Exception as error:
+                if not _is_transient(error):
+                    raise
+                reason = str(hub_api.diagnosis(error))
+            if self._received_up_to.get(file.name) != earlier_offset:
+                waited_s = 0.0
+            if waited_s >= (MAX_OUTAGE_S if self._received_up_to else MAX_FIRST_WAIT_S):
+                raise HubError("outage" if self._received_up_to else "other", reason)
+            if not waited_s:
+                _say(f"the download of {file.name} is interrupted ({reason}); it resumes when the hub answers")
+            pause_s = min(waited_s + hub_api.RETRY_S, _MAX_PAUSE_S)
+            time.sleep(pause_s)
+            waited_s += pause_s
+        if file.size:
+            self.on_progress(file.name, file.size)
+
+    def _attempt(self, file: HubFile) -> None:
+        from huggingface_hub import get_hf_file_metadata, hf_hub_url
+
+        job = self.job
+        url = hf_hub_url(job.repository, file.name, revision=job.commit, endpoint=job.endpoint)
+        try:
+            metadata = get_hf_file_metadata(url, endpoint=job.endpoint)
+        except Exception as error:
+            if hub_api.diagnosis(error).cause != "limit":
+                raise
+            # Only now, since the client's own retries would fill the terminal during an outage.
+            metadata = get_hf_file_metadata(url, endpoint=job.endpoint, retry_on_errors=True)
+        blob_name = metadata.etag or file.digest
+        if not re.fullmatch(r"[\w+=-][\w.+=-]*", blob_name):
+            raise OSError(f"the server gives {file.name} no ETag that can name a file")
+        blob = self._folder / "blobs" / blob_name
+        snapshot_file = self._folder / "snapshots" / job.commit / file.name
+
+        with ExitStack() as locks:
+            try:
+                locks.enter_context(hub_cache.lock_blob(blob, timeout_s=1))
+            except TimeoutError:
+                _say(f"waiting for another process that is downloading {file.name}")
+                locks.enter_context(hub_cache.lock_blob(blob, timeout_s=None))
+            if snapshot_file.is_file():
+                return
+            hub_cache.create_repository(self._folder)
+            try:
+                # Another commit may have left this blob, and it may have been damaged since.
+                is_new = not (blob.is_file() and cache_digests.confirm(blob, file.digest, blob.name))
+                if is_new:
+                    self._download_blob(file, url, metadata, blob)
+                _add_to_snapshot(blob, snapshot_file, is_new=is_new)
+            except FileNotFoundError:
+                if not snapshot_file.is_file():  # otherwise a process that the lock did not stop has finished first
+                    raise
+
+    def _download_blob(self, file: HubFile, url: str, metadata: HfFileMetadata, blob: Path) -> None:
+        partial = blob.with_name(blob.name + PARTIAL_SUFFIX)
+        is_resumed = partial.exists()
+        try:
+            self._complete(partial, file, url, metadata)
+        except OSError as error:
+            if hub_api.diagnosis(error).cause == "full":  # a disk that stays full would break other programs
+                partial.unlink(missing_ok=True)
+            raise
+        if cache_digests.confirm(partial, file.digest, blob.name):
+            partial.replace(blob)
+            return
+        partial.unlink()
+        if not is_resumed:
+            raise OSError(f"{file.name} arrived with a wrong digest")
+        _say(f"the resumed {file.name} has a wrong digest, so it is downloaded again")  # as after a power cut
+        self._download_blob(file, url, metadata, blob)
+
+    def _complete(self, partial: Path, file: HubFile, url: str, metadata: HfFileMetadata) -> None:
+        """Fetch the bytes that the partial file lacks."""
+        partial.touch()
+        size_bytes = file.size or metadata.size
+        end = partial.stat().st_size if size_bytes else 0  # a range that starts at an unknown end would be an error
+        reported_end = end
+        self.on_progress(file.name, end)
+        if size_bytes and end >= size_bytes:
+            return
+        chunks = file_streams.stream(url, metadata, end, allows_xet=self.allows_xet)
+        with closing(chunks), partial.open("r+b") as output:
+            for offset, chunk in chunks:
+                output.seek(offset)
+                output.write(chunk)
+                end = offset + len(chunk)
+                self._received_up_to[file.name] = max(end, self._received_up_to.get(file.name, 0))
+                if abs(end - reported_end) >= _PROGRESS_STEP_BYTES:
+                    self.on_progress(file.name, end)
+                    reported_end = end
+        if metadata.size and end < metadata.size:
+            raise ConnectionError(f"it ended after {end:,} of {metadata.size:,} bytes")
+
+
+def _add_to_snapshot(blob: Path, snapshot_file: Path, *, is_new: bool) -> None:
+    """Link a blob into a snapshot. Without symbolic links, move a new blob there and copy an old one."""
+    from huggingface_hub.file_download import are_symlinks_supported
+
+    snapshot_file.parent.mkdir(parents=True, exist_ok=True)
+    if are_symlinks_supported(blob.parents[1]):
+        shared_files.put(snapshot_file, lambda link: link.symlink_to(os.path.relpath(blob, link.parent)))
+    elif is_new:
+        blob.replace(snapshot_file)
+    else:
+        shared_files.put(snapshot_file, lambda copy: shutil.copyfile(blob, copy))
+
+
+def _is_transient(error: Exception) -> bool:
+    """Return whether the network or the server has failed, so that the same request may succeed later."""
+    from huggingface_hub import errors, utils
+    from socksio import SOCKSError
+
+    client: Any = utils  # it does not list what it exports
+    if isinstance(error, errors.HfHubHTTPError):
+        return error.response.status_code >= 500 or error.response.status_code == 408
+    return isinstance(error, (client.httpx.TransportError, ConnectionError, SOCKSError))
+
+
+def _say(line: str) -> None:
+    print(f"{line}\n", end="", file=sys.stderr, flush=True)  # in one write, since progress messages share the pipe

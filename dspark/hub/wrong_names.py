@@ -1,0 +1,89 @@
+"""Explains why a name stands for no model, and finds the name that the user may have meant."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+from dspark.hub import catalog, hub_cache, lm_studio, local_paths, ollama
+from dspark.models.files.weight_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, visible_files
+
+ONLY_AN_ADAPTER = "only a LoRA adapter, and dspark applies none: merge it into its base model, and name the result"
+_HOW_TO_FIND = "`dspark ls` lists the models on this machine, and `dspark ls --suggest` some to download"
+_MIN_SIMILARITY = 0.8
+_MAX_NAMED_FILES = 5
+
+
+def explain(name: str) -> str:
+    """Return the cause and the remedy for a name that is neither a model on disk nor of the form ORG/NAME."""
+    path = Path(os.path.expanduser(name))
+    if "://" in name:
+        return f"it is not the address of a model on the Hugging Face hub{near_match(name)}: {_HOW_TO_FIND}"
+    try:
+        path.stat()
+    except PermissionError:
+        return "this user may not open its folder: check the permissions"
+    except (OSError, ValueError):
+        return _explain_missing(name, path)
+    if not os.access(path, os.R_OK):
+        return "this user may not read it: check its permissions"
+    if path.is_dir():
+        return _explain_folder(path)
+    if path.with_name("config.json").is_file():
+        return f"this file is not a GGUF: name its folder, {path.absolute().parent}"
+    return "this file is not a GGUF: name a GGUF, or a folder with a config.json and safetensors weights"
+
+
+def has_only_an_adapter(folder: Path) -> bool:
+    weights = {file.name for file in visible_files(folder, "*.safetensors")}
+    return os.path.isfile(folder / ADAPTER_CONFIG) and weights <= {ADAPTER_WEIGHTS}
+
+
+def near_match(name: str, candidates: Iterable[str] | None = None) -> str:
+    """Return " (did you mean ...?)" with the most similar candidate, or an empty string if none is similar.
+
+    By default the candidates are the models on this machine and the suggested ones.
+    """
+    if candidates is None:
+        candidates = ["embedded", *hub_cache.list_repositories(), *ollama.list_models(), *lm_studio.list_models()]
+        candidates += [model.name for model in catalog.read()]
+    scores = {candidate: _similarity(name, candidate) for candidate in candidates if candidate != name}
+    best = max(scores, key=scores.__getitem__, default=None)
+    return f" (did you mean {best}?)" if best and scores[best] >= _MIN_SIMILARITY else ""
+
+
+def _similarity(name: str, candidate: str) -> float:
+    """Compare two names, ignoring publisher, case and punctuation. The candidate counts with and without its tag."""
+
+    def simplify(text: str) -> str:
+        return re.sub(r"gguf|instruct|[\W_]", "", Path(text).name.lower())
+
+    forms = (candidate, candidate.partition(":")[0])
+    return max(difflib.SequenceMatcher(None, simplify(name), simplify(form)).ratio() for form in forms)
+
+
+def _explain_missing(name: str, path: Path) -> str:
+    if os.path.islink(path):
+        return f"it is a symbolic link to {path.readlink()}, which does not exist"
+    if "/" in name or os.sep in name or name.endswith(".gguf"):
+        neighbours = map(str, visible_files(path.parent, "*"))
+        return f"there is no file or folder {path.absolute()}{near_match(name, neighbours)}"
+    return (
+        f"no file or folder has this name, and neither Ollama nor LM Studio has downloaded it{near_match(name)}. "
+        f"dspark downloads from the Hugging Face hub, where a name is ORG/NAME: {_HOW_TO_FIND}"
+    )
+
+
+def _explain_folder(folder: Path) -> str:
+    if has_only_an_adapter(folder):
+        return f"this folder has {ONLY_AN_ADAPTER}"
+    models = local_paths.list_ggufs(folder) + local_paths.list_ggufs(folder, "*/*.gguf")
+    for pattern in ("*/config.json", "snapshots/*/config.json"):
+        models += [config.parent for config in visible_files(folder, pattern)]
+    if not models:
+        return f"this folder has neither a config.json nor a GGUF of a language model: {_HOW_TO_FIND}"
+    names = ", ".join(map(str, models[:_MAX_NAMED_FILES]))
+    return f"name one of the models in this folder, such as {names}"

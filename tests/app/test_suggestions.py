@@ -1,0 +1,56 @@
+"""`dspark ls --suggest`, and its catalog against files that have the published models' shapes."""
+
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+from dspark.app.storage import suggestions
+from dspark.hub import catalog
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.engines.llama_cpp import llama_install, offload
+from dspark.process import host_memory, nvidia
+from dspark.random_models import published_sizes, random_gguf
+from dspark.startup.memory_use import GIB
+from dspark.targets.source import locate
+
+
+@pytest.mark.parametrize(("free_gib", "largest"), [(2, "360M"), (5, "Qwen3.5-4B"), (14, "gpt-oss"), (28, "35B")])
+def test_the_suggestions_follow_the_free_memory(free_gib, largest):
+    assert largest in suggestions.suggest(suggestions.Machine(free_gib * GIB))[0].model.name
+
+
+def test_a_machine_without_memory_gets_a_remedy():
+    machine = suggestions.Machine(0)
+    assert "Close other programs" in suggestions.as_text(machine, suggestions.suggest(machine))
+
+
+def test_a_card_counts_before_llama_cpp_is_installed(monkeypatch):
+    monkeypatch.delenv(nvidia.VISIBLE, raising=False)
+    monkeypatch.setattr(nvidia, "list_gpus", lambda: [{"index": "0", "uuid": "a", "free": 11 * GIB, "total": 12 * GIB}])
+    monkeypatch.setattr(host_memory, "free_bytes", lambda: 16 * GIB)
+    monkeypatch.setattr(llama_install, "built_for_gpus", lambda: False)
+    monkeypatch.setattr(llama_install, "detect_backend", lambda: llama_install.CUDA)
+    report = json.loads(CliRunner().invoke(app, ["ls", "--suggest", "--json"]).stdout)
+    found = {model["name"]: (model["runs_on"], model["tested"]) for model in report["suggestions"]}
+    assert found["unsloth/Qwen3.6-35B-A3B-GGUF:UD-Q4_K_M"] == ("GPU+CPU", False)
+    assert found["unsloth/Qwen3.5-9B-GGUF:Q4_K_M"] == ("GPU", False)
+    assert found["HuggingFaceTB/SmolLM2-360M-Instruct"] == ("CPU", True)
+    assert "`dspark install llama`" in CliRunner().invoke(app, ["ls", "--suggest"]).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", [one for one in catalog.read() if "SmolLM" not in one.name], ids=lambda one: one.name)
+def test_the_catalog_agrees_with_the_engine(model, tmp_path):
+    (name,) = (name for name in published_sizes.MODELS if name in model.name.lower())
+    path = tmp_path / "model.gguf"
+    random_gguf.write(path, random_gguf.named(name, None), "Q4_K_M", lambda line: None, hollow=True)
+    engine = register.choose(locate(str(path)).source, Options(dtype="packed", role="verifier"))
+    footprint = engine.footprint()
+    assert model.footprint == {field: getattr(footprint, field) for field in model.footprint}
+    assert model.layers == engine.description.layers
+    assert model.download_bytes == pytest.approx(path.stat().st_size, rel=0.05)
+    expert_bytes = sum(offload.list_expert_bytes(engine))
+    assert model.expert_fraction * model.download_bytes == pytest.approx(expert_bytes, rel=0.01)
