@@ -51,6 +51,16 @@ def freeze_existing_objects() -> Iterator[None]:
         gc.unfreeze()
 
 
+def collect_all() -> None:
+    """Free all garbage, frozen or not, such as the weights of a model that was unloaded while serving."""
+    was_frozen = gc.get_freeze_count() > 0
+    gc.unfreeze()
+    for _ in range(3):  # finalizers keep the weights alive through the first collections
+        gc.collect()
+    if was_frozen:
+        gc.freeze()
+
+
 def into_huge_pages() -> None:
     """Ask Linux to put Python's objects into huge pages, unless those are switched off.
 

@@ -9,9 +9,11 @@ from pathlib import Path
 
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.models.config import ModelConfigError
+from dspark.models.engines.engine import ModelEngine
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import weight_files
+from dspark.models.segments import Target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.parallel.group import RankGroup
 from dspark.process import packages
@@ -77,6 +79,31 @@ class SparkSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class TargetLoading:
+    """A function that loads a verifier's target, and keeps what the verifier says about its ranks up to date."""
+
+    engine: ModelEngine
+    slot_tokens: int
+    tp_sampler: str
+    facts: dict[str, object] = field(default_factory=dict)
+    group_facts: dict[str, object] = field(default_factory=dict)
+
+    def __call__(self, group: RankGroup | None, engine: ModelEngine | None = None) -> Target:
+        """Load the whole target, or lead `group` in loading it. `engine` replaces the verifier's for this load."""
+        engine = engine or self.engine
+        for name in ("group_epoch", "ranks", "tp_sampler"):
+            self.group_facts.pop(name, None)
+        for name in ("tensor_parallel_size", "distributed_backend"):
+            self.facts.pop(name, None)
+        if group is None:
+            return engine.load(self.slot_tokens)
+        model = group_target.lead(group, engine.source.config, self.tp_sampler, engine.load, self.slot_tokens)
+        self.facts.update(tensor_parallel_size=group.size, distributed_backend=group.backend)
+        self.group_facts.update(group_epoch=group.epoch, ranks=group.hosts, tp_sampler=str(self.tp_sampler))
+        return model
+
+
+@dataclass(frozen=True, slots=True)
 class Spark:
     """A loaded verifier. The caller starts `engine` and `watch`."""
 
@@ -86,6 +113,8 @@ class Spark:
     model_name: str
     facts: dict[str, object]
     """Everything that can change an answer, for `/version` and the system fingerprint."""
+    load_target: TargetLoading
+    """The function that loads the target again, for `EngineRunner.replace_target` and `EngineRunner.fallback`."""
     watch: WorkersWatch | MemberSync | None = None
     """The thread that follows the workers file, or the machines that come and go."""
     group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they change no text
@@ -95,7 +124,6 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     """Load the verifier. A configuration that cannot work raises ModelConfigError before the weights are read."""
     target = pair.engine
     options = pair.engine.options
-    group = settings.group
     check_context(settings.engine.max_context, target.description.max_context)
     drafter = pair.drafter if settings.has_remote_workers or settings.local_drafter else None
     # Only the depth planner can tell when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
@@ -107,10 +135,8 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     files = _open_prefix_files(pair, settings)
     drafts, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
     slot_tokens = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
-    if group is None:
-        model = target.load(slot_tokens)
-    else:
-        model = group_target.lead(group, target.source.config, settings.tp_sampler, target.load, slot_tokens)
+    load_target = TargetLoading(target, slot_tokens, settings.tp_sampler)
+    model = load_target(settings.group)
     metrics = Metrics(depth)
     core = Engine(
         model, tokenizer, settings.engine, drafter, drafts, lookup_settings=lookup, answers=answers, files=files
@@ -123,7 +149,8 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
                 opened.close()
             raise LocalDrafterError(str(error)) from None
     engine = EngineRunner(core, metrics)
-    facts: dict[str, object] = {
+    facts = load_target.facts
+    facts |= {
         "target_identity": target.source.identity(),
         "engine": target.name,
         "kernels": target.kernels,
@@ -139,11 +166,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     }
     optional = {"chat_template": settings.chat_template, "suppress_tokens": model.description.suppressed_ids}
     facts |= {name: hashlib.sha256(repr(value).encode()).hexdigest()[:12] for name, value in optional.items() if value}
-    group_facts: dict[str, object] = {}
-    if group is not None:
-        facts |= {"tensor_parallel_size": group.size, "distributed_backend": group.backend}
-        group_facts = {"group_epoch": group.epoch, "ranks": group.hosts, "tp_sampler": str(settings.tp_sampler)}
-    return Spark(engine, tokenizer, metrics, target.source.name, facts, watch, group_facts)
+    return Spark(engine, tokenizer, metrics, target.source.name, facts, load_target, watch, load_target.group_facts)
 
 
 def _open_answers(pair: Pair, settings: SparkSettings, lookup: PromptLookupSettings | None) -> EarlierAnswers | None:

@@ -9,6 +9,7 @@ import shlex
 import shutil
 import socket
 import sys
+from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -217,7 +218,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         )
     name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else spark.model_name
     settings = endpoint_settings(endpoint.http, defaults, spark.facts)
-    bridge = EngineBridge(spark.engine, name, spark.facts | spark.group_facts)
+    bridge = EngineBridge(spark.engine, name, ChainMap(spark.group_facts, spark.facts))  # both follow the target
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
     for warning in app.state.warnings:
         say(f"warning: {warning}")

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from functools import partial
 from random import Random
 
 from dspark.errors import GroupBrokenError
@@ -23,8 +22,7 @@ from dspark.lab.sim.process import Process
 from dspark.lab.sim.ranks import Ranks
 from dspark.lab.sim.system import SimSystem
 from dspark.lab.sim.toy_models import ToyModels
-from dspark.lab.sim.toy_states import StrictStates
-from dspark.lab.sim.toy_target import ToyTarget, ToyTokenizer, toy_drafter
+from dspark.lab.sim.toy_target import ToyTarget, ToyTokenizer, add_states, toy_drafter
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.traffic import Traffic
 from dspark.startup.speculative import PromptLookupSettings
@@ -41,10 +39,10 @@ MAX_IDLE_STEPS = 64
 """The number of steps for which adaptive depth may ask for no draft at all: several of a world's longest pauses."""
 RAM_TIER_BYTES = 8192
 """The capacity of the RAM tier. It holds a few texts, so that they are offloaded, restored and evicted."""
-STATE_BYTES = 768
-"""The size of a recurrent state."""
 PIECE = 32
 """The tokens that a KV transfer copies at a time. Texts are short here, and should still take several steps."""
+MAX_STEPS_ALONE = 12
+"""The most steps that rank 0 makes with the whole target before a lost rank is back."""
 
 
 class Host(Process):
@@ -114,14 +112,33 @@ class Host(Process):
         """Run the engine for ever, and restart a group that breaks. Unlike a server's, its links to workers stay."""
         while True:
             try:
-                engine = self.engine = self._new_engine()
+                if self.engine is None:
+                    self.engine = self._new_engine()
+                else:
+                    self._serve_alone(self.engine)
                 while True:
-                    self._run_step(engine)
+                    self._run_step(self.engine)
             except GroupBrokenError as error:
                 assert self.ranks is not None
-                if self.engine is not None:
+                if self.engine is not None and self._options.falls_back:
+                    self._detach_target(self.engine)
+                elif self.engine is not None:
                     self._fail_requests(self.engine, error)
                 self.ranks.disband()
+
+    def _serve_alone(self, engine: Engine) -> None:
+        """Make some steps with the whole target, and then replace it by a new group."""
+        assert self.ranks is not None
+        engine.attach_target(add_states(self.target, self._options, self._ledger))
+        for _ in range(self._rng.randint(1, MAX_STEPS_ALONE)):
+            self._run_step(engine)
+        self._detach_target(engine)
+        engine.attach_target(self.ranks.form())
+
+    def _detach_target(self, engine: Engine) -> None:
+        self._ledger.counts["moved_requests"] += len(engine.scheduler.running)
+        engine.detach_target()
+        self.traffic.admitted([])
 
     def _new_engine(self) -> Engine:
         options = self._options
@@ -140,12 +157,10 @@ class Host(Process):
         def pass_seconds(rows: int) -> float:
             return (options.forward_us[0] + rows * options.row_us) / 1e6
 
-        target = self.ranks.form() if self.ranks else self.target
+        target = self.ranks.form() if self.ranks else add_states(self.target, options, self._ledger)
         drafter = toy_drafter(options)
         lookup_settings = PromptLookupSettings(searches_request_text=options.copies_own_text)
         if options.rollback is not None:
-            complain = partial(self._ledger.violate, "wrong_context")
-            target = StrictStates(target, STATE_BYTES, options.rollback, complain)
             lookup_settings = replace(lookup_settings, depth=min(lookup_settings.depth, options.rollback))
         link = self.source if drafter else None
         engine = Engine(target, ToyTokenizer(), settings, drafter, link, pass_seconds, lookup_settings)

@@ -81,7 +81,10 @@ class Options:
     translated: bool = False
     """Whether a worker that reads tokens has another tokenizer."""
     recurrent: bool = False
-    """Whether the target has a recurrent state, provided that it runs on one rank."""
+    """Whether the target has a recurrent state."""
+    falls_back: bool = False
+    """Whether rank 0 replaces a broken group by the whole target, and later that by a new group, keeping its requests.
+    """
     final_norm: bool = False
     """Whether a worker that reads taps is an MTP head."""
     pooled: bool = False
@@ -97,7 +100,7 @@ class Options:
     @property
     def rollback(self) -> int | None:
         """The target's rollback. With a state it is that of dspark's engines, or just what the drafts need."""
-        if not self.recurrent or self.ranks > 1:
+        if not self.recurrent:
             return None
         return MAX_REPLAY_TOKENS if self.depth % 2 else self.depth
 
@@ -187,6 +190,7 @@ def _drawn(seed: int, world: int) -> Options:
         source=Source.COPIES if world % 9 == 8 else Source.TOKENS if world % 3 == 1 else Source.TAPS,
         translated=world % 6 == 4,
         recurrent=world % 7 >= 5,
+        falls_back=world % 5 in (1, 2, 4),
         final_norm=world % 15 == 12,
         pooled=world % 11 in (6, 7, 9, 10),
         chooses=world % 13 in (1, 7, 12),

@@ -1,6 +1,6 @@
 """Two ranks that share a target: the production `RankGroup`, heartbeats, plans and sharded sampler on simulated TCP.
 
-A served group repairs nothing: it ends, its requests fail, and it is started again. So what is checked is that no wrong
+A group repairs nothing: it ends, and its requests fail or move to another target. So what is checked is that no wrong
 token comes out before that, that both ranks end, and that a group never ends without a fault that is reason enough.
 """
 
@@ -19,7 +19,7 @@ from dspark.lab.sim.network import Channel, Sink
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.process import Process
 from dspark.lab.sim.system import Packet, SimSocket, SimSystem
-from dspark.lab.sim.toy_target import ToyTarget
+from dspark.lab.sim.toy_target import ToyTarget, add_states
 from dspark.lab.sim.trace import Trace
 from dspark.models.engines.shares import Share
 from dspark.models.segments import Target
@@ -149,7 +149,8 @@ class Ranks:
         self._systems[0].changed()
 
     def _load(self, _positions: int, share: Share) -> Target:
-        return self._target.share(share, self._compute, lambda: self._ended)
+        part = self._target.share(share, self._compute, lambda: self._ended)
+        return add_states(part, self._options, self._ledger)
 
     def _compute(self, rank: int) -> None:
         if rank and (fault := self.slow) is not None:

@@ -18,18 +18,21 @@ from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options, Source
 from dspark.lab.sim.oracle import Committed
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
+from dspark.lab.sim.toy_states import StrictStates
 from dspark.models import saved
 from dspark.models.config import DecoderConfig
 from dspark.models.description import Description
 from dspark.models.engines.shares import Share
 from dspark.models.saved import Saved
-from dspark.models.segments import ForwardResult, Segment
+from dspark.models.segments import ForwardResult, Segment, Target
 from dspark.parallel.group import RankGroup
 from dspark.startup.speculative import ResolvedDrafter
 
 _LAYERS = max(TAP_LAYERS) + 2
 _EMPTY = (-1, -1)
 FAILING_PIECE = 7
+STATE_BYTES = 768
+"""The size of a recurrent state."""
 
 
 class Cache(NamedTuple):
@@ -161,6 +164,13 @@ class ToyTarget:
             kind = "half_commits" if self._rank else "wrong_context"
             self._ledger.violate(kind, f"slot {slot}: rank {self._rank} attends to {cached}")
         return salt
+
+
+def add_states(target: ToyTarget, options: Options, ledger: Ledger) -> Target:
+    """Give a target, or a rank's share of one, a recurrent state if its world has one."""
+    if options.rollback is None:
+        return target
+    return StrictStates(target, STATE_BYTES, options.rollback, lambda breach: ledger.violate("wrong_context", breach))
 
 
 class ToyTokenizer:

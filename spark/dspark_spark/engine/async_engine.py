@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -21,7 +21,7 @@ _Outbox = list[tuple[asyncio.Queue[Delta], Delta]]
 class EngineBridge:
     """Implements `api.AsyncEngine` over an `EngineRunner`. All deltas of a step wake the event loop once."""
 
-    def __init__(self, engine: EngineRunner, model_name: str, facts: dict[str, object]) -> None:
+    def __init__(self, engine: EngineRunner, model_name: str, facts: Mapping[str, object]) -> None:
         self.model_name = model_name
         self.max_context = engine.settings.max_context
         self._engine = engine
@@ -62,7 +62,7 @@ class EngineBridge:
             from dspark.sampling.guidance import GrammarCompiler
 
             core = self._engine.core
-            self._compiler = GrammarCompiler(core.tokenizer, core.model.description.vocab_size)
+            self._compiler = GrammarCompiler(core.tokenizer, core.vocab_size)
         return self._compiler.compile(spec)
 
     def _wake(self) -> None:

@@ -18,6 +18,7 @@ Invariants:
 - Every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in every step
   that samples for it. In the match mode the key has no round, so that no round can change the text.
 - A failure inside one request, such as NaN logits, ends only that request.
+- Only ADMIT, VERIFY and JUDGE give the target work. So a target that is lost never leaves a commit half done.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from dspark.drafters.draft_window import max_cached_taps
-from dspark.errors import UserError
+from dspark.errors import GroupBrokenError, UserError
 from dspark.models.description import Description
 from dspark.models.saved import TRANSFER_BLOCK, pool_slack
 from dspark.models.segments import Target
@@ -68,6 +69,7 @@ from dspark_spark.engine.step import Outcome, Step
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
+from dspark_spark.monitoring.metrics import PrefixCounts
 from dspark_spark.monitoring.tally import Tally
 
 logger = logging.getLogger(__name__)
@@ -175,10 +177,11 @@ class Engine:
     ) -> None:
         target = model.description
         self.settings = settings
-        self.model = model
+        self.files = files
         self.drafter = drafter
         self.link = link
         self.tokenizer = tokenizer
+        self.vocab_size = target.vocab_size
         self.stopwatch = Stopwatch()
         drafter_depth = drafter.depth if drafter else 0
         max_drafts = max(drafter_depth, lookup_settings.depth if lookup_settings else 0)
@@ -190,13 +193,14 @@ class Engine:
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
         self._next_pump_s = 0.0
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
+        self._pass_seconds = pass_seconds
         self.planner: DepthPlanner | None = None
         if settings.adaptive_depth and max_drafts:
             max_batch_tokens = settings.slots * (max_drafts + 1)
             self.planner = DepthPlanner(
                 drafter_depth,
                 max_batch_tokens,
-                pass_seconds or make_forward_timer(model, tokenizer.encode(PROFILED_TEXT)),
+                pass_seconds,
                 in_passes=bool(drafter and drafter.in_passes),
                 even_passes=target.even_passes,
                 reuses_graph=target.reuses_graph,
@@ -219,13 +223,12 @@ class Engine:
         self.rounds = DraftRounds(client, drafter_depth, self.groups, self.planner, lookup_settings)
 
         # Caching and scheduling
-        self.cache = _make_cache(model, cache_config, tokenizer, self.contexts)
-        self.disk_tier = DiskTier(files, model, self.cache, self.contexts) if files else None
-        self.scheduler = Scheduler(self.cache, self._on_start, self._on_stop)
-        self._transfers = TransferScheduler(
-            self.cache.transfers, self.disk_tier, settings.transfer_time_share, self.scheduler.ready
-        )
-        self._prefill = PrefillPlanner(settings.prefill_chunk, target.cuts_anywhere, target.rollback or 0)
+        self._cache_config = cache_config
+        self._earlier_counts = PrefixCounts()
+        self.scheduler = Scheduler(self._on_start, self._on_stop)
+        self.disk_tier: DiskTier | None = None
+        self.has_target = False
+        self.attach_target(model)
 
         # The state machine
         self.stage = Stage.ADMIT
@@ -254,6 +257,63 @@ class Engine:
     def has_work(self) -> bool:
         """Whether the engine is `busy`, or has KV transfers left."""
         return self.busy or self._transfers.has_work
+
+    @property
+    def prefix_counts(self) -> PrefixCounts:
+        """The figures of the prefix cache. Its totals include those of earlier targets."""
+        earlier = self._earlier_counts
+        if not self.has_target:
+            return earlier
+        now = self.cache.counts()
+        return now._replace(restored=earlier.restored + now.restored, evicted=earlier.evicted + now.evicted)
+
+    def attach_target(self, model: Target) -> None:
+        """Compute with `model` from now on, starting with empty caches. If this raises, there is still no target.
+
+        Every target of an engine must be the same model on the same model engine, whole or on any number of ranks.
+        """
+        settings = self.settings
+        target = model.description
+        time_pass = self._pass_seconds
+        if self.planner is not None and time_pass is None:
+            time_pass = make_forward_timer(model, self.tokenizer.encode(PROFILED_TEXT))
+        cache = _make_cache(model, self._cache_config, self.tokenizer, self.contexts)
+        self.disk_tier = DiskTier(self.files, model, cache, self.contexts) if self.files else None
+        self.model = model
+        self.cache = cache
+        self.scheduler.attach_cache(cache)
+        self._transfers = TransferScheduler(
+            cache.transfers, self.disk_tier, settings.transfer_time_share, self.scheduler.ready
+        )
+        self._prefill = PrefillPlanner(settings.prefill_chunk, target.cuts_anywhere, target.rollback or 0)
+        if self.planner is not None:
+            self.planner.change_target(time_pass)
+        self.has_target = True
+
+    def detach_target(self) -> None:
+        """Drop every reference to the target and its caches, without calling it. No stage may run until there is one.
+
+        Call this between two steps, or after the target has raised. The running requests wait as after a preemption,
+        and the next target computes their committed tokens again. Whatever the step had not committed is discarded.
+        """
+        if not self.has_target:
+            return
+        if self.stage in (Stage.VERIFY, Stage.JUDGE):
+            for _, proposal in self.current_step.batch.decoding:
+                if proposal is not None:
+                    self._tally.discards["target_fault"] += 1
+        self.scheduler.detach_cache()
+        self.stage = Stage.ADMIT
+        self.current_step = Step(Batch([], []), [])
+        self.stopwatch.abandon()
+        self.groups.forget()
+        if self.planner is not None:
+            self.planner.change_target(None)
+        counts = self.prefix_counts
+        self._earlier_counts = PrefixCounts(counts.restored, counts.evicted)
+        self.has_target = False
+        self.disk_tier = None
+        del self.model, self.cache, self._transfers
 
     def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
         """Take the events, and run one stage. The time from this call to the next counts as that stage's."""
@@ -369,7 +429,7 @@ class Engine:
                 self.cache.kv_cache, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
             )
         except (MemoryError, RuntimeError) as error:
-            if not is_out_of_memory(error):
+            if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
                 raise
             logger.error("a request ends: %s (%s)", NO_MEMORY, str(error))  # the record must not keep the tensors
             self._shrink_batch(batch)
@@ -496,9 +556,10 @@ class Engine:
             if not proposal.from_lookup and sequence.lease and sequence.lease.worker:
                 sequence.lease.worker.accepted += delivered
         if isinstance(delta, Delta) and delta.finish_reason is not None:
-            if outcome.taps is not None and self.model.description.rollback is not None:
-                # A recurrent state cannot be rolled back to before the anchor.
-                self._keep_computed(outcome, length_before, 0)
+            if outcome.taps is not None:
+                # Keep all but the text's last token, as a request without drafts would.
+                committed = len(sequence.tokens) - length_before
+                self._keep_computed(outcome, length_before, max(0, min(accepted, committed - 1)))
             self._finish(sequence, delta)
             return
         self._keep_computed(outcome, length_before, accepted)

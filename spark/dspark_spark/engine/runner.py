@@ -10,12 +10,22 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 
 from dspark.errors import DeviceFailedError, GroupBrokenError
+from dspark.models.segments import Target
 from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, Sink, Stage, StageOutput, Submit
 from dspark_spark.engine.request_queue import RequestQueue
+from dspark_spark.engine.target_tasks import (
+    DistributedTarget,
+    Result,
+    TargetLoader,
+    TargetTasks,
+    fall_back,
+    swap_target,
+)
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from dspark_spark.monitoring.round_trace import RoundTrace
@@ -44,6 +54,9 @@ class EngineRunner:
         self.on_delivered: list[Callable[[], None]] = []
         self.on_idle: Callable[[], None] = lambda: None  # in the engine's thread; what it raises ends the loop
         self.failure: Exception | None = None  # what ended the loop; None while it runs, and after `stop`
+        self.fallback: TargetLoader | None = None
+        """The loader of the target that replaces a lost one. Without it, a lost target ends the loop."""
+        self._tasks = TargetTasks(core)
         self.trace = RoundTrace()
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
         self._reporter = LinkReporter(metrics)
@@ -77,6 +90,22 @@ class EngineRunner:
     def alive(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether any request is running or waiting."""
+        return self.core.busy or len(self._inbox) > 0
+
+    def replace_target(self, load: TargetLoader) -> Future[None]:
+        """Replace the target between two steps. Requests wait meanwhile, and continue from their committed tokens.
+
+        If `load` raises, the future gets its error, and the target counts as lost.
+        """
+        return self._tasks.submit(lambda: swap_target(self.core, load))
+
+    def call_with_target(self, function: Callable[[Target], Result]) -> Future[Result]:
+        """Call `function` with the target between two steps, in the engine's thread. It must not keep the target."""
+        return self._tasks.submit(lambda: function(self.core.model))
+
     def submit(self, request: GenerateRequest, sink: Sink) -> None:
         """Queue a request; `sink` is called from the engine thread. Raises EngineBusyError when the queue is full."""
         self._inbox.submit(request, sink)
@@ -105,18 +134,14 @@ class EngineRunner:
     def _run(self) -> None:
         end = Delta(finish_reason=FINISH_ABORT)
         try:
-            if self.core.planner is not None:
-                self.core.planner.warm_up()
-            while not self._stop.is_set():
-                if self.failure is not None:
-                    raise self.failure
-                if not self.step():
-                    self._profile_while_idle()
-                    self._ping_while_idle()
-                    self.on_idle()
-                elif self.core.planner is not None and self.core.planner.is_profile_check_due:
-                    self._publish()
-                    self.core.planner.refine()
+            while (reason := self._serve_until_lost()) is not None:
+                fallback = self.fallback
+                if fallback is None:
+                    raise GroupBrokenError(reason)
+                if self._stop.is_set():
+                    break
+                self._publish()
+                fall_back(self.core, fallback, reason)
         except Exception as error:
             self.failure = error
             end = Delta(finish_reason=FINISH_ERROR, error=f"the engine failed: {error}")
@@ -125,6 +150,36 @@ class EngineRunner:
         finally:
             self._shut_down(end)
 
+    def _serve_until_lost(self) -> str | None:
+        """Run steps until `stop`, or return why the target is lost. The error itself would keep the weights alive."""
+        planner = self.core.planner
+        try:
+            if planner is not None:
+                planner.warm_up()
+            while not self._stop.is_set():
+                if self.failure is not None:
+                    raise self.failure
+                if self._tasks:
+                    self._publish()
+                    self._tasks.run_next()
+                elif not self.step():
+                    self._use_idle_time()
+                elif planner is not None and planner.is_profile_check_due:
+                    self._publish()
+                    planner.refine()
+        except GroupBrokenError as error:
+            if self.fallback is None or self.failure is not None:
+                raise
+            return str(error)
+        return None
+
+    def _use_idle_time(self) -> None:
+        if self.fallback is not None and isinstance(self.core.model, DistributedTarget):
+            self.core.model.check()
+        self._profile_while_idle()
+        self._ping_while_idle()
+        self.on_idle()
+
     def _ping_while_idle(self) -> None:
         """Use an idle moment to measure the round trip to at most one worker."""
         for probe in self.link.round_trip_probes if self.link else ():
@@ -132,7 +187,7 @@ class EngineRunner:
                 return
 
     def _is_idle(self) -> bool:
-        return not (len(self._inbox) or self._stop.is_set())
+        return not (len(self._inbox) or self._tasks or self._stop.is_set())
 
     def _profile_while_idle(self) -> None:
         """Complete the planner's profile. A request that arrives meanwhile waits for one pass at most."""
@@ -145,6 +200,7 @@ class EngineRunner:
     def _shut_down(self, end: Delta) -> None:
         """Leave no client waiting, whatever ended the loop."""
         self._inbox.close()
+        self._tasks.close()
         self._keep(self.core.shut_down(end))
         self._deltas += [(event.sink, end) for event in self._inbox.receive(0) if isinstance(event, Submit)]
         self._publish()
@@ -152,6 +208,8 @@ class EngineRunner:
             self.link.close()
         if self.core.disk_tier is not None:
             self.core.disk_tier.close(flush=self.failure is None)
+        elif self.core.files is not None:
+            self.core.files.close()
 
     def _run_stage(self, events: Iterable[Event]) -> StageOutput:
         return self._keep(self.core.run_stage(events, time.perf_counter_ns()))
@@ -184,7 +242,7 @@ class EngineRunner:
         while self._records:
             self.metrics.record_round(self._records.popleft())
         self.metrics.set_load(*self._load)
-        self.metrics.set_prefixes(self.core.cache.counts())
+        self.metrics.set_prefixes(self.core.prefix_counts)
         if self.link is not None:
             self._reporter.publish(self.link)
 

@@ -52,19 +52,17 @@ class Scheduler:
     """The waiting queue and the running requests.
 
     `on_start` is called when a request has got a slot. `on_stop` is called before a request is suspended, with whether
-    that is a preemption.
+    that is a preemption. Call `attach_cache` before anything is scheduled.
     """
 
     def __init__(
         self,
-        cache: PrefixCache,
         on_start: Callable[[Sequence], None],
         on_stop: Callable[[Sequence, bool], None],
     ) -> None:
         self.waiting: list[Entry] = []
         self.running: dict[str, Entry] = {}
         """The requests that have a slot, by request id and in their order of admission."""
-        self._cache = cache
         self._on_start = on_start
         self._on_stop = on_stop
         self._arrivals = count()
@@ -75,6 +73,23 @@ class Scheduler:
     def free(self) -> list[int]:
         """The slots without a request."""
         return list(self._cache.free)
+
+    def attach_cache(self, cache: PrefixCache) -> None:
+        """Take slots from `cache` from now on."""
+        self._cache = cache
+        self._may_start = True
+
+    def detach_cache(self) -> None:
+        """Move all running requests back to the queue, and drop the cache.
+
+        The cache is not told, because a lost target may have left it in the middle of a change.
+        """
+        for sequence, sink in self.running.values():
+            self._on_stop(sequence, False)
+            sequence.suspend()
+            insort(self.waiting, (sequence, sink), key=_scheduling_order)
+        self.running.clear()
+        del self._cache
 
     def sequences(self) -> list[Sequence]:
         return [sequence for sequence, _ in self.running.values()]

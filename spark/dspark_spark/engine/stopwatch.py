@@ -50,6 +50,11 @@ class Stopwatch:
         self._laps = {}
         return laps
 
+    def abandon(self) -> None:
+        """Forget the laps of a step that will not be completed."""
+        self.lap = None
+        self._laps = {}
+
     def take(self) -> tuple[int, dict[str, float]]:
         """Return the number of steps and their summed laps since the last call."""
         with self._lock:

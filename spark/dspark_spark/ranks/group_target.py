@@ -96,6 +96,10 @@ class GroupTarget:
         self._saved: WeakValueDictionary[int, _Saved] = WeakValueDictionary()
         self._saves = 0
 
+    def check(self) -> None:
+        """Raise GroupBrokenError if a rank has failed."""
+        self._rank.group.check()
+
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> int:
         self._change(NewCache(slots, length, pool))
         return len(self._rank.caches) - 1

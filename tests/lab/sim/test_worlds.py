@@ -168,6 +168,14 @@ def test_two_ranks_cut_drafts_hit_the_cache_and_end_their_group_under_faults(sam
     assert [name for name in EXERCISED if not result.exercised[name]] == []
 
 
+@pytest.mark.parametrize(("world", "recurrent"), [(0, True), (1, False)])
+def test_requests_move_between_a_group_and_the_whole_target(world: int, recurrent: bool) -> None:
+    options = replace(draw_options(SEED, world, RANK_KINDS), falls_back=True, recurrent=recurrent, prompt_max=70)
+    result = World(SEED, world, 200, options=options).run()
+    assert result.violations == []
+    assert result.exercised["moved_requests"] > 0
+
+
 def test_a_run_that_has_not_met_a_feature_is_not_clean() -> None:
     done = Counter(dict.fromkeys(EXERCISED, 1000), adaptive_rounds=10_000, caching_rounds=10_000)
     assert campaign.Tally(rounds=10_000, exercised=done).clean

@@ -136,7 +136,7 @@ class DepthPlanner:
     Args:
         depth: the most drafts that the drafter can propose.
         max_batch_tokens: the most anchors and drafts that one pass can have.
-        measure: times a forward pass over a number of tokens. See `make_forward_timer`.
+        measure: times a forward pass over a number of tokens. See `make_forward_timer` and `change_target`.
         in_passes: whether the drafter is autoregressive, so that each draft takes it a pass.
         even_passes: whether the target's passes take the same time for any tokens, which is not so with MoE.
         reuses_graph: whether a change of the batch's size slows the target's next passes.
@@ -147,7 +147,7 @@ class DepthPlanner:
         self,
         depth: int,
         max_batch_tokens: int,
-        measure: Callable[[int], float],
+        measure: Callable[[int], float] | None,
         *,
         in_passes: bool = False,
         even_passes: bool = True,
@@ -371,6 +371,14 @@ class DepthPlanner:
         """Drop all drafting times and accounts, because another worker drafts from now on."""
         self._loads.clear()
 
+    def change_target(self, measure: Callable[[int], float] | None) -> None:
+        """Drop all measured times, and time passes with `measure` from now on. It is None while there is no target."""
+        self._measure = measure
+        self._times = None
+        self._loads.clear()
+        self._load = LoadStats(DraftAccount(1))
+        self._plans = []
+
     def record_timing(self, timing: StepTiming) -> None:
         """Update the cost model with a step's times, and enter what the workers' drafts gained into the account."""
         pass_times = self._pass_times()
@@ -419,6 +427,7 @@ class DepthPlanner:
 
     def _pass_times(self) -> PassTimes:
         if self._times is None:
+            assert self._measure is not None
             self._times = PassTimes(
                 self._max_batch_tokens,
                 self._measure,

@@ -1,0 +1,94 @@
+"""Replaces the target of a running engine, and runs other threads' work on it, between two steps."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Protocol, TypeAlias, TypeVar, runtime_checkable
+
+from dspark.errors import GroupBrokenError
+from dspark.models.segments import Target
+from dspark.process import garbage, logs
+from dspark_spark.engine.engine import Engine
+
+logger = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
+TargetLoader: TypeAlias = Callable[[], Target]
+"""A function that loads a target. It runs in the engine's thread, after the previous target's memory was freed."""
+
+
+@runtime_checkable
+class DistributedTarget(Protocol):
+    """A target that can be lost while it has no work."""
+
+    def check(self) -> None:
+        """Raise GroupBrokenError if it is lost."""
+
+
+class TargetTasks:
+    """The tasks that wait for the engine's thread. Only `submit` may be called from other threads."""
+
+    def __init__(self, core: Engine) -> None:
+        self._core = core
+        self._queue: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
+        self._lock = threading.Lock()
+        self._is_closed = False
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def submit(self, task: Callable[[], Result]) -> Future[Result]:
+        """Queue a task. Its future fails with GroupBrokenError if the engine stops first."""
+        future: Future[Result] = Future()
+        with self._lock:
+            self._queue.append((task, future))
+        if self._is_closed:
+            self.close()
+        return future
+
+    def run_next(self) -> None:
+        """Run the oldest task. Raises GroupBrokenError if that leaves the engine without a working target."""
+        task, future = self._queue.popleft()
+        if not future.set_running_or_notify_cancel():
+            return
+        try:
+            future.set_result(task())
+        except Exception as error:
+            # The future's owner may keep the error, and a traceback would keep the weights.
+            error.__cause__ = None
+            error.__context__ = None
+            future.set_exception(error.with_traceback(None))
+            if isinstance(error, GroupBrokenError) or not self._core.has_target:
+                raise GroupBrokenError(str(error) or type(error).__name__) from None
+
+    def close(self) -> None:
+        """Fail the waiting tasks, and all later ones."""
+        with self._lock:
+            self._is_closed = True
+            futures = [future for _, future in self._queue]
+            self._queue.clear()
+        for future in futures:
+            if future.set_running_or_notify_cancel():
+                future.set_exception(GroupBrokenError("the engine has stopped"))
+
+
+def swap_target(core: Engine, load: TargetLoader) -> None:
+    """Free the engine's target, and then load the next one, so that memory never has to hold both."""
+    core.detach_target()
+    garbage.collect_all()
+    core.attach_target(load())
+    if core.planner is not None:
+        core.planner.warm_up()
+
+
+def fall_back(core: Engine, load: TargetLoader, reason: str) -> None:
+    """Replace a target that was lost for this `reason`. Raises GroupBrokenError if the next one does not load."""
+    logger.warning("%s; loading the model again, while requests wait", reason, extra=logs.event("target_lost"))
+    try:
+        swap_target(core, load)
+    except Exception as error:
+        raise GroupBrokenError(f"{reason}, and the model did not load again: {error!r}") from error
