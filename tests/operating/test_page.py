@@ -46,6 +46,23 @@ def send(page, text, max_tokens):
     return page.inner_text(".note:not(:empty)")
 
 
+@pytest.mark.parametrize(("width", "height"), [(320, 568), (360, 640), (375, 667), (390, 664), (667, 375), (844, 390)])
+def test_on_a_phone_nothing_covers_send_and_a_long_chat_scrolls(page, width, height):
+    is_on_top = """button => {
+        button.scrollIntoView({ block: "center" });
+        const box = button.getBoundingClientRect();
+        return document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2) === button;
+    }"""
+    page.set_viewport_size({"width": width, "height": height})
+    assert page.eval_on_selector("#send", is_on_top)
+    chunk = {"choices": [{"delta": {"content": "word " * 900}}]}
+    page.route("**/completions", lambda route: route.fulfill(body=f"data: {json.dumps(chunk)}\n\n"))
+    send(page, "hello", 5)
+    assert page.eval_on_selector("#send", is_on_top)
+    assert 80 < page.locator("#messages").bounding_box()["height"] < height
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
 def test_colours_follow_the_tokens_and_a_cut_stream_is_said(page):
     origins = {"token_ids": [0, 1, 2], "from_draft": [True, True, False]}
     chunk = {"choices": [{"delta": {"content": "né <b>x</b> end"}, "dspark": origins}]}
