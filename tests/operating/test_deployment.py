@@ -42,6 +42,8 @@ def test_worker_trace_and_answer_count_the_same_rounds(deployment, answer):
     drafted = sum(one["name"] == "drafter" for one in slices)
     assert metrics.total("worker_rounds_total") == drafted == answer["speculation"]["rounds"] > 0
     assert sum(one["args"]["accepted"] for one in rounds) == answer["speculation"]["accepted"]
+    (worker,) = deployment.client.get("/ready").json()["engine"]["workers"]
+    assert {name: worker[name] for name in ("verified", "accepted")} == answer["speculation"]["from_workers"]
     assert 2 * sum(one["dur"] for one in rounds) == sum(one["dur"] for one in slices)
     assert deployment.spark.wait_for(r"(http\.access)")
 

@@ -39,13 +39,13 @@ def test_the_line_follows_a_request(parts):  # noqa: F811
     spark.open(0)
     assert line_at(0) == "drafting for local: 1 request, no drafts asked for"
     worker.counters.answer_tokens, worker.counters.accepted_tokens, worker.counters.judged_tokens = 4, 3, 4
-    assert line_at(2) == "drafting for local: 1 request, 2.0 tokens/s, 75% of drafts accepted"
+    assert line_at(2) == "drafting for local: 1 request, 2.0 tokens/s, 3 draft tokens accepted"
     assert line_at(30) == "waiting for a verifier"
 
 
 def test_a_parent_names_the_verifier_and_skips_a_damaged_line():
-    told = Activity.read('worker activity [["127.0.0.1"], 2, 31.5, 1, 2]')
-    assert told.line("desk") == "drafting for desk: 2 requests, 31.5 tokens/s, 50% of drafts accepted"
+    told = Activity.read('worker activity [["127.0.0.1"], 2, 31.5, 1200]')
+    assert told.line("desk") == "drafting for desk: 2 requests, 31.5 tokens/s, 1,200 draft tokens accepted"
     assert [Activity.read(line) for line in ("worker activity [1", "worker activity [1]", "[]")] == [None] * 3
 
 

@@ -30,15 +30,14 @@ READINGS = 4
 class Activity(NamedTuple):
     """A snapshot of a worker's load.
 
-    `tokens_per_s` is the speed of the answers that it drafts for. `accepted` and `verified` count drafts since the
-    start.
+    `tokens_per_s` is the speed of the answers that it drafts for. `accepted` counts draft tokens since the start.
+    There is no acceptance rate, because a worker does not learn how many of its drafts the verifier has verified.
     """
 
     verifiers: list[str]
     requests: int
     tokens_per_s: float
     accepted: int
-    verified: int
 
     def line(self, verifier: str | None = None) -> str:
         """Format the status line. `verifier` names the verifier when the worker sees only the end of a tunnel."""
@@ -50,8 +49,8 @@ class Activity(NamedTuple):
         speed = f"{self.tokens_per_s:.1f} tokens/s" if self.tokens_per_s else "no drafts asked for"
         noun = "requests" if self.requests > 1 else "request"
         requests = f"{self.requests} {noun}, {speed}"
-        share = f", {self.accepted / self.verified:.0%} of drafts accepted" if self.verified else ""
-        return f"drafting for {who}: {requests if self.requests else 'idle'}{share}"
+        accepted = f", {self.accepted:,} draft tokens accepted" if self.accepted else ""
+        return f"drafting for {who}: {requests if self.requests else 'idle'}{accepted}"
 
     @classmethod
     def read(cls, line: str) -> Activity | None:
@@ -88,7 +87,7 @@ class Meter:
         self._readings.append((now, tokens))
         speed = (tokens - oldest_tokens) * 1e9 / max(1, now - oldest_ns)
         hosts = sorted({peer.host for peer in peers})
-        return Activity(hosts, requests, speed, counters.accepted_tokens, counters.judged_tokens)
+        return Activity(hosts, requests, speed, counters.accepted_tokens)
 
 
 def shown(worker: Worker) -> AbstractContextManager[None]:

@@ -122,7 +122,7 @@ class DraftPool:
     def workers(self) -> tuple[WorkerStatus, ...]:
         """The status of all workers, with current totals, so that a finished request is already counted."""
         return tuple(
-            replace(status, drafted=totals.drafted, accepted=totals.accepted)
+            replace(status, drafted=totals.drafted, verified=totals.verified, accepted=totals.accepted)
             if (totals := self._counts.by_worker.get(status.address))
             else status
             for status in (self.shown if self.choice is None else self.choice.statuses(self.shown))

@@ -40,6 +40,7 @@ class WorkerTotals:
     address: str
     place: WorkerPlace = "remote"
     drafted: int = 0
+    verified: int = 0
     accepted: int = 0
 
 
@@ -187,8 +188,8 @@ class WorkerStatus:
     chosen to draft now; an unused one raises no alarm. `note` says why it is unused, or how far a paired machine is
     with loading its drafter.
 
-    `drafted` and `accepted` count tokens since the start. `gain` is its speedup over the local drafter, once both are
-    measured. `freed_bytes` is the memory of the local drafter that was stopped in its favour.
+    `drafted`, `verified` and `accepted` count tokens since the start. `gain` is its speedup over the local drafter,
+    once both are measured. `freed_bytes` is the memory of the local drafter that was stopped in its favour.
     """
 
     address: str
@@ -203,6 +204,7 @@ class WorkerStatus:
     note: str | None = None
     round_trip_ms: float | None = None
     drafted: int = 0
+    verified: int = 0
     accepted: int = 0
     gain: float | None = None
     freed_bytes: int | None = None

@@ -554,6 +554,7 @@ class Engine:
             sequence.counters.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
             self._tally.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
             if not proposal.from_lookup and sequence.lease and sequence.lease.worker:
+                sequence.lease.worker.verified += len(proposal.tokens)
                 sequence.lease.worker.accepted += delivered
         if isinstance(delta, Delta) and delta.finish_reason is not None:
             if outcome.taps is not None:

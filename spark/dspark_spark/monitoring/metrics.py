@@ -101,13 +101,14 @@ class WorkerSeries:
     _FAMILIES = (
         (GaugeMetricFamily, "leases", "Requests that a worker drafts for", "leases", 1),
         (CounterMetricFamily, "draft_tokens", "Draft tokens of a worker", "drafted", 1),
+        (CounterMetricFamily, "verified_tokens", "Draft tokens of a worker that were verified", "verified", 1),
         (CounterMetricFamily, "accepted_tokens", "Draft tokens of a worker that were accepted", "accepted", 1),
         (GaugeMetricFamily, "used", "1 while a worker is chosen to draft", "is_used", 1),
         (GaugeMetricFamily, "round_trip_seconds", "Round trip of the link to a worker", "round_trip_ms", 1000),
         (GaugeMetricFamily, "gain_ratio", "Speedup of a worker over the local drafter", "gain", 1),
         (GaugeMetricFamily, "freed_bytes", "Memory freed by stopping the local drafter", "freed_bytes", 1),
     )
-    _SUMMED = ("leases", "drafted", "accepted")
+    _SUMMED = ("leases", "drafted", "verified", "accepted")
     """The figures that are summed over a leaving worker and its successor at one address. Otherwise the later wins."""
 
     def __init__(self) -> None:

@@ -78,12 +78,16 @@ def _why(name: str, worker: Mapping[str, Any], is_drafting: bool) -> str:
 
 def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
     slots, trip, gain, freed = map(worker.get, ("slots", "round_trip_ms", "gain", "freed_bytes"))
-    drafted = worker.get("drafted", 0)
+    verified = worker.get("verified")
     accepted = worker.get("accepted", 0)
+    if verified:
+        acceptance = f"{accepted:,} of {verified:,} ({accepted / verified:.0%})"
+    else:  # a server of an earlier release does not count verified drafts by worker
+        acceptance = f"{accepted:,}" if accepted else ""
     return {
         "requests": f"{worker['leases']} of {slots}" if slots else "",
         "round trip": "" if trip is None else f"{trip:.{0 if trip >= 10 else 1 if trip >= 1 else 2}f} ms",
-        "accepted": f"{accepted:,} of {drafted:,} ({accepted / drafted:.0%})" if drafted else "",
+        "accepted": acceptance,
         "gain": "" if gain is None else f"{gain:.2f}x",
         "freed": "" if not freed else f"{freed / 2**20:,.0f} MiB",
         "wire": printable(worker.get("wire_version") or ""),

@@ -334,7 +334,7 @@ class Comparison {
 // The server's state.
 
 const MEANINGS = {
-  accepted: "Its accepted draft tokens since the server started",
+  accepted: "Its accepted draft tokens, of those that the model has verified since the server started",
   gain: "Its speedup over the local drafter",
   freed: "The memory that stopping the local drafter has freed",
 };

@@ -47,5 +47,6 @@ class LinkHealth:
             place=totals.place,
             round_trip_ms=self.round_trip_ms if self.far_end[0] else None,
             drafted=totals.drafted,
+            verified=totals.verified,
             accepted=totals.accepted,
         )
