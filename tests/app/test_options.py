@@ -38,6 +38,13 @@ def config(tmp_path):
     return write
 
 
+def test_an_emoji_as_json_escapes_it_is_one_character(config):
+    _, http, *_ = parsed(config(json.dumps({"served-model-name": "llama 🦙"})))
+    assert http.served_model_name == ["llama 🦙"]
+    with pytest.raises(UserError, match=r"line 1: served-model-name: .* half of a character"):
+        parsed(config(json.dumps({"served-model-name": "llama \ud83e"})))
+
+
 def test_every_released_command_and_option_is_still_taken():
     """Commit 83edc55 wrote the list."""
     released = set(Path(__file__).with_name("released_options.txt").read_text().splitlines())

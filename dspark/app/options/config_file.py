@@ -67,7 +67,11 @@ class Value:
             raise self.error("give one value, not a list")
         if isinstance(self.node, yaml.MappingNode):
             return json.dumps(self._as_json())
-        text = str(self.node.value)
+        try:
+            # JSON escapes an emoji as a surrogate pair, which the YAML parser does not join.
+            text = str(self.node.value).encode("utf-16", "surrogatepass").decode("utf-16")
+        except UnicodeDecodeError:
+            raise self.error("a \\u escape is only half of a character: write the character itself") from None
         return os.path.expanduser(text) if text.startswith("~/") else text
 
     def _as_json(self) -> object:
