@@ -19,6 +19,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
+from dspark.process import streams
+
 ACCESS = "dspark_spark.http.access"
 ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
 WINDOW_S = 60.0
@@ -26,6 +28,7 @@ BURST = 3
 """The number of similar lines that are written at once. Further ones are summed up at the end of the window."""
 QUEUE_LINES = 10_000
 FLUSH_S = 2.0
+LAST_LINE_S = 10.0
 
 # Messages quote peers and clients, who must not be able to forge a line or to steer the terminal.
 _ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160))}
@@ -137,8 +140,7 @@ class Writer(logging.Handler):
     def _write(self, record: logging.LogRecord) -> None:
         line = self.format(record)
         with suppress(OSError, ValueError):  # a full disk or a closed stream: there is nowhere to report it
-            sys.stderr.write(line + "\n")
-            sys.stderr.flush()
+            streams.write_now(sys.stderr, line + "\n")
 
 
 def configure(level: str, log_format: str, role: str, access_log: bool = False) -> None:
@@ -213,7 +215,18 @@ def _json_format() -> LineFormat | None:
 
 def exit_at_once(reason: str, status: int) -> NoReturn:
     """End the process with a last line, from any thread, and without the interpreter's clean-up."""
-    with suppress(OSError):
-        logging.shutdown()
-        print(printable(f"dspark: {reason}", logging.ERROR), file=sys.stderr, flush=True)
+    logging.shutdown()
+    print_last_line(reason)
     os._exit(status)
+
+
+def print_last_line(reason: str) -> None:
+    """Print why the process ends. Give up after a while, so that a full pipe cannot keep a failed server alive."""
+
+    def write() -> None:
+        with suppress(OSError, ValueError):
+            streams.write_now(sys.stderr, printable(f"dspark: {reason}", logging.ERROR) + "\n")
+
+    writer = threading.Thread(target=write, name="dspark-last-line", daemon=True)
+    writer.start()
+    writer.join(LAST_LINE_S)
