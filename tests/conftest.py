@@ -53,6 +53,12 @@ SERVED_ANSWER = "e2e/test_embedded.py"
 TESTS = Path(__file__).parent
 
 
+@pytest.fixture(scope="session", autouse=True)
+def private_state_folder(tmp_path_factory):
+    """Keep tests from finding, asking or stopping the servers that their user runs."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
 def is_system(file: Path) -> bool:
     return file != TESTS / SERVED_ANSWER and any(file.is_relative_to(TESTS / place) for place in SYSTEM)
 

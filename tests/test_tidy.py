@@ -23,7 +23,7 @@ LONGEST_LINE = 120
 MAX_METHODS = 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"
-OLD_NAMES = {"dspark/cli.py", "dspark/model_check/__main__.py", "dspark/speculative.py", "dspark/models/outline.py"}
+OLD_NAMES = {"dspark/model_check/__main__.py", "dspark/speculative.py", "dspark/models/outline.py"}
 """Names that stay where they were released; each of them is one import."""
 PACKAGES = {"dspark", "dspark_proto", "dspark_workers", "dspark_spark", "dspark_vllm"}
 

@@ -6,7 +6,6 @@ settings that it needs are in place (see `roles`).
 
 from __future__ import annotations
 
-import logging
 import os
 import subprocess
 import sys
@@ -18,15 +17,21 @@ import typer
 
 from dspark import __version__, system
 from dspark.app import interrupts
-from dspark.app.commands import check, cluster, install, outline, pairing, plan, serving, storage, training
+from dspark.app.commands import chatting, check, cluster, install, outline, pairing, plan, serving, storage, training
 from dspark.app.options import help_pages
-from dspark.app.options.common import DEFAULT_URL, Engine, Json, known_device
+from dspark.app.options.common import Engine, Json, known_device
 from dspark.app.serving.endpoints import Transport
 from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
-from dspark.process import garbage, logs, packages
+from dspark.process import garbage, logs, packages, streams
 
 LABORATORY = "dspark.lab.commands.register:app"
 TORCH_SETUP = "DSPARK_ADDS_TORCH_TO"
+_COMMAND_HINTS = {
+    **dict.fromkeys(("top", "ps", "watch"), "`dspark status --watch` shows a server's workers live"),
+    "help": "`dspark --help` lists the commands, and `dspark COMMAND --help` explains one",
+    "start": "`dspark serve -d` starts a server in the background",
+    "completion": "`dspark --install-completion` sets up your shell",
+}
 
 
 class Root(help_pages.Group):
@@ -46,8 +51,8 @@ class Root(help_pages.Group):
         self._commands = dict(commands)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        if cmd_name in ("top", "ps", "watch"):
-            raise UserError(f"there is no command {cmd_name!r}: `dspark status --watch` shows a server's workers live")
+        if cmd_name in _COMMAND_HINTS and not ctx.resilient_parsing:
+            raise UserError(f"there is no command {cmd_name!r}: {_COMMAND_HINTS[cmd_name]}")
         return self._commands.get(cmd_name) or self.commands.get(cmd_name)
 
 
@@ -55,12 +60,10 @@ app = typer.Typer(
     cls=Root,
     no_args_is_help=True,
     rich_markup_mode=None,
-    add_completion=False,
     context_settings={"help_option_names": help_pages.HELP_FLAGS},
     pretty_exceptions_enable=False,
     help="An LLM server with lossless speculative decoding, on one machine or several.\n\n"
-    "Start with `dspark serve`, then run `dspark chat` in another terminal. `dspark COMMAND --help` explains each "
-    "command.",
+    "Start with `dspark run` to chat, or `dspark serve` for an API. `dspark COMMAND --help` explains each command.",
 )
 
 
@@ -79,38 +82,8 @@ def _root(
     pass
 
 
-for part in (serving, storage, pairing, check, training, cluster, plan, outline, install):
+for part in (serving, chatting, storage, pairing, check, training, cluster, plan, outline, install):
     part.register(app)
-
-
-@app.command()
-def chat(
-    url: Annotated[str, typer.Option(help="The URL of a running server, with or without /v1.")] = DEFAULT_URL,
-    api_key: Annotated[str | None, typer.Option(envvar="DSPARK_API_KEY", help="The API key to send.")] = None,
-    api_key_file: Annotated[
-        Path | None, typer.Option(help="A key file; its first key that is not a hash is sent.")
-    ] = None,
-    temperature: Annotated[
-        float | None,
-        typer.Option(min=0.0, max=2.0, help="The sampling temperature; 0 is greedy. By default the server chooses."),
-    ] = None,
-    max_tokens: Annotated[
-        int | None, typer.Option(min=1, help="The maximum tokens of an answer. By default the server chooses.")
-    ] = None,
-    system: Annotated[str | None, typer.Option(help="The system prompt.")] = None,
-    prompt: Annotated[str | None, typer.Option(help="Ask this one question and exit.")] = None,
-    compare: Annotated[
-        bool, typer.Option("--compare", help="With --prompt: answer without and with drafts, and compare the times.")
-    ] = False,
-) -> None:
-    """Chat in the terminal; accepted draft tokens are shown in green."""
-    from dspark.app.chat import session as terminal
-    from dspark.process.api_keys import key_to_send
-
-    if compare and prompt is None:
-        raise typer.BadParameter("give --prompt too, or type /compare in the chat", param_hint="--compare")
-    key = key_to_send(api_key_file) if api_key_file else api_key
-    raise typer.Exit(terminal.run(terminal.ChatOptions(url, temperature, max_tokens, system, prompt, key, compare)))
 
 
 @app.command()
@@ -208,6 +181,7 @@ def main(transport: Transport | None = None) -> None:
 
     venv = os.environ.pop(TORCH_SETUP, None)  # removed, so that no child process installs torch too
     variables = dict(os.environ)
+    streams.prepare()
     system.prepare_process()
     try:
         with (
@@ -219,9 +193,16 @@ def main(transport: Transport | None = None) -> None:
     except (UserError, GroupBrokenError) as error:
         if venv and packages.NEEDS_TORCH in str(error):  # by its text, which may be a worker's
             _restart_with_torch(venv, variables)
-        print(logs.printable(f"dspark: {error}", logging.ERROR), file=sys.stderr)
+        logs.print_last_line(str(error))
         raise SystemExit(2 if isinstance(error, UserError) else error.EXIT_STATUS) from None
     except DeviceFailedError as error:  # freeing what lies on the device could abort the process, or hang
         logs.exit_at_once(str(error), error.EXIT_STATUS)
+    except SystemExit as ending:
+        if not (isinstance(ending.code, str) and ending.code.startswith("dspark: ")):
+            raise
+        logs.print_last_line(ending.code.removeprefix("dspark: "))  # the interpreter would wait for a full pipe
+        raise SystemExit(1) from None
+    except KeyboardInterrupt:  # typer handles it only once a command runs
+        raise SystemExit(130) from None
     finally:
         interrupts.ignore()

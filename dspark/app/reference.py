@@ -28,7 +28,7 @@ which of those it takes. The names after "Also" are mostly those of vLLM, SGLang
 too. In a `--config` file, a key is an option's name without the leading dashes. Some settings come from
 [environment variables](#environment-variables)."""
 VARIABLES = {
-    "DSPARK_API_KEY": "`dspark chat` sends this API key if no option names one.",
+    "DSPARK_API_KEY": "`dspark run` and `dspark chat` send this API key if no option names one.",
     "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",
     "DSPARK_LLAMA_CPP": "`0` makes dspark behave as if llama.cpp were not installed.",
     "DSPARK_LLAMA_INDEX": "It names a mirror of the index of llama-cpp-python's wheels.",
@@ -46,7 +46,8 @@ VARIABLES = {
     "XDG_CACHE_HOME": "What llama.cpp makes of a file is kept in `dspark` under this folder, by default `~/.cache`.",
     "XDG_CONFIG_HOME": "Pairings are kept under this folder, by default `~/.config`.",
     "XDG_DATA_HOME": "With uv and pipx, `dspark install` writes under this folder, by default `~/.local/share`.",
-    "XDG_STATE_HOME": "The launcher keeps state and logs in `dspark` under this folder, by default `~/.local/state`.",
+    "XDG_STATE_HOME": "Servers and clusters keep their state and logs in `dspark` under this folder, by default "
+    "`~/.local/state`.",
     "RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, LOCAL_RANK, LOCAL_WORLD_SIZE": (
         "torchrun sets them. They take the place of the options for tensor parallelism."
     ),

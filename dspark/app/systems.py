@@ -9,7 +9,7 @@ from dspark.errors import UserError
 
 EVERYWHERE = frozenset(
     {"serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor", "status", "plan", "train", "export"}
-    | {"pull", "ls", "rm", "hf", "join", "pairings", "install", "bench report"}
+    | {"run", "logs", "stop", "pull", "ls", "rm", "hf", "join", "pairings", "install", "bench report"}
 )
 """The commands that run on every system. All others belong to the launcher or to `dspark.lab`."""
 

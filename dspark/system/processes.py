@@ -38,6 +38,7 @@ if sys.platform == "win32":
     BELOW_NORMAL_PRIORITY_CLASS = 0x4000
     ERROR_SEVERITY_WARNING = 0x80000000
     INFINITE = -1
+    JOB_OBJECT_LIMIT_BREAKAWAY_OK = 0x800
     JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 0x2000
     JobObjectExtendedLimitInformation = 9
     PROCESS_SET_INFORMATION = 0x200
@@ -83,10 +84,11 @@ def clock_resolution_s() -> float:
 class Child(subprocess.Popen[Any]):
     """A child process that Ctrl-C in the terminal does not reach, and to which `terminate` delivers SIGTERM.
 
-    On Windows, `terminate` has an effect only if the child calls `prepare_process`.
+    On Windows, `terminate` has an effect only if the child calls `prepare_process`. There a child also ends with this
+    process and with its console window, unless `outlives_parent` is set.
     """
 
-    def __init__(self, command: Sequence[str], **options: Any) -> None:
+    def __init__(self, command: Sequence[str], *, outlives_parent: bool = False, **options: Any) -> None:
         if sys.platform == "win32":
             event_name = f"dspark-end-{secrets.token_hex(16)}"
             self._terminate_event = _create_or_open_event(event_name)
@@ -95,7 +97,11 @@ class Child(subprocess.Popen[Any]):
             options["env"] = {**environment, _TERMINATE_EVENT_VARIABLE: event_name, "PYTHONUTF8": "1"}
             if options.get("text"):
                 options.update(encoding="utf-8", errors="replace")
-            super().__init__(command, creationflags=subprocess.CREATE_NEW_PROCESS_GROUP, **options)
+            flags = subprocess.CREATE_NEW_PROCESS_GROUP
+            if outlives_parent:
+                # It gets a hidden console. Without any, each of its own children would open a window.
+                flags |= subprocess.CREATE_BREAKAWAY_FROM_JOB | subprocess.CREATE_NO_WINDOW
+            super().__init__(command, creationflags=flags, **options)
         else:
             super().__init__(command, start_new_session=True, **options)
 
@@ -206,7 +212,7 @@ if sys.platform == "win32":
         """Enter a job that all children inherit. It kills them when its only handle closes, as this process exits."""
         job = c_void_p(win32.kernel32.CreateJobObjectW(None, None))
         limits = (c_uint32 * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION
-        limits[4] = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE  # BasicLimitInformation.LimitFlags
+        limits[4] = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE | JOB_OBJECT_LIMIT_BREAKAWAY_OK  # its LimitFlags
         size = ctypes.sizeof(limits)
         if win32.kernel32.SetInformationJobObject(job, JobObjectExtendedLimitInformation, limits, size):
             win32.kernel32.AssignProcessToJobObject(job, win32.CURRENT_PROCESS)

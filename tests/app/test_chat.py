@@ -35,14 +35,15 @@ def test_one_question_prints_the_answer_and_the_acceptance(
     tiny_endpoint: RunningEndpoint, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert session.run(options(tiny_endpoint.url)) == 0
-    lines = capsys.readouterr().out.strip().splitlines()
-    assert len(lines) >= 2
-    assert re.search(r"\d tokens/s\n\d+ of \d+ draft tokens accepted \(.* acceptance length \d", "\n".join(lines))
+    answer, notes = capsys.readouterr()
+    assert answer.strip()
+    assert "tokens/s" not in answer
+    assert re.search(r"\d tokens/s\n\d+ of \d+ draft tokens accepted \(.* acceptance length \d", notes)
 
 
 def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: RunningEndpoint) -> None:
     console = Console(file=io.StringIO(), force_terminal=True, color_system="standard", highlight=False)
-    conversation = Conversation(options(tiny_endpoint.url, max_tokens=40), console)
+    conversation = Conversation(options(tiny_endpoint.url, max_tokens=40), console, console)
     conversation.ask("hello")
     shown = console.file.getvalue()  # type: ignore[attr-defined]
     assert "\x1b[32m" in shown
@@ -53,11 +54,11 @@ def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: Runn
 
 
 def test_a_pipe_gets_the_text_as_it_was_written_but_for_control_characters(monkeypatch):
-    text = "# The sky is **blue** because of Rayleigh scattering.\n```\nx = a + b + c + d + e + f\n```\x1b[2J"
-    events = ({"choices": [{"delta": {"content": piece}}]} for piece in re.findall(r"\s?\S{1,4}", text))
+    text = "# The sky is **blue** because of Rayleigh scattering.\n```\n\tx = a + b + c + d + e + f\n```\x1b[2J"
+    events = ({"choices": [{"delta": {"content": piece}}]} for piece in re.findall(r"\s*\S{1,4}", text))
     monkeypatch.setattr(Client, "stream", lambda self, fields: events)
     console = Console(file=io.StringIO(), width=24)
-    conversation = Conversation(options("http://127.0.0.1:1"), console)
+    conversation = Conversation(options("http://127.0.0.1:1"), console, console)
     conversation.ask("why?")
     assert console.file.getvalue().startswith(text.replace("\x1b", "␛") + "\n0 tokens")
     assert conversation.messages[1]["content"] == text
@@ -72,14 +73,14 @@ def test_reasoning_stands_apart_and_counts_in_a_comparison(monkeypatch):
 
     monkeypatch.setattr(Client, "stream", stream)
     console = Console(file=io.StringIO(), width=200)
-    Conversation(options("http://127.0.0.1:1"), console).compare("why?")
+    Conversation(options("http://127.0.0.1:1"), console, console).compare("why?")
     assert re.search("Hm, so\n\nYes.\n.*Other\n\nYes.\n.*the texts differ", console.file.getvalue(), re.DOTALL)
 
 
 def test_the_lines_under_an_answer() -> None:
     assert Answer("", 30, 2.0).summary() == "30 tokens in 2.0 s, 15.0 tokens/s, no drafts"
-    drafted = Answer("", 30, 2.0, is_cut=True, speculation={"verified": 20, "accepted": 9, "mean_tokens_per_step": 2.5})
-    assert "\n9 of 20 draft tokens accepted (45%), acceptance length 2.50\nThe answer reached" in drafted.summary()
+    drafted = Answer("", 30, 2.0, speculation={"verified": 20, "accepted": 9, "mean_tokens_per_step": 2.5})
+    assert "\n9 of 20 draft tokens accepted (45%), acceptance length 2.50" in drafted.summary()
 
 
 @pytest.mark.parametrize(
@@ -100,8 +101,9 @@ def test_copies_are_not_passed_off_as_a_workers_drafts(workers, copies, said, co
 
 def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
     assert session.run(options(tiny_endpoint.url, temperature=1.0, compare=True)) == 0
-    shown = " ".join(capsys.readouterr().out.split())
-    assert re.search("Without drafts: .* no drafts.* With drafts: .* accepted .* The text is the same.$", shown)
+    shown, notes = (" ".join(text.split()) for text in capsys.readouterr())
+    assert re.search("Without drafts: .* With drafts: .* The text is the same.$", shown)
+    assert re.search("no drafts.* accepted ", notes)
 
 
 @pytest.mark.parametrize(
@@ -178,7 +180,7 @@ def test_refusals_are_one_line_and_status_1(
 ) -> None:
     canned.models, canned.reply = models, reply  # type: ignore[attr-defined]
     assert session.run(options(f"http://127.0.0.1:{canned.server_port}")) == 1
-    shown = " ".join(capsys.readouterr().out.split())
+    shown = " ".join(capsys.readouterr().err.split())
     assert words in shown
     assert "Traceback" not in shown
 
@@ -187,19 +189,19 @@ def test_refusals_are_one_line_and_status_1(
     ("url", "words"),
     [
         ("http://127.0.0.1:9", "start it with `dspark serve`"),
-        ("127.0.0.1:8000", "give the endpoint's base URL"),
+        ("127.0.0.1:9", "start it with `dspark serve`"),
         ("http://127.0.0.1:port", "give the endpoint's base URL"),
     ],
 )
 def test_an_endpoint_that_is_not_there(capsys: pytest.CaptureFixture[str], url: str, words: str) -> None:
     assert session.run(options(url)) == 1
-    assert words in " ".join(capsys.readouterr().out.split())
+    assert words in " ".join(capsys.readouterr().err.split())
 
 
-def typed(canned, lines, *words, path="", env=None):
+def typed(canned, lines, *words, path="", env=None, status=0):
     url = f"http://127.0.0.1:{canned.server_port}{path}"
     result = CliRunner().invoke(app, ["chat", "--url", url, *words], lines, env, catch_exceptions=False)
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == status, result.output
     return result.output
 
 
@@ -219,6 +221,38 @@ def test_a_clients_base_url_works_and_the_servers_defaults_hold(canned, path):
     prefix = "/behind" if "behind" in path else ""
     assert (route, key) == (f"{prefix}/v1/chat/completions", None)
     assert {"temperature", "max_tokens", "seed"} & body.keys() == set()
+
+
+def test_piped_text_joins_a_question_and_only_the_answer_is_output(canned):
+    words = ["chat", "--url", f"127.0.0.1:{canned.server_port}", "Which", "word?"]
+    result = CliRunner().invoke(app, words, "/new\r\nPELICAN\r\n".encode("utf-16"), {"FORCE_COLOR": "1"})
+    assert (result.exit_code, result.stdout) == (0, "half an ans\n")
+    assert questions(canned) == [["/new\nPELICAN\n\nWhich word?"]]
+
+
+def test_prompt_leaves_a_loops_input_unread_and_says_so(canned, monkeypatch, tmp_path, capsys):
+    (tmp_path / "questions").write_text("next\n")
+    with (tmp_path / "questions").open() as file:
+        monkeypatch.setattr(sys, "stdin", file)
+        app(["chat", "--url", f"127.0.0.1:{canned.server_port}", "--prompt", "hi"], standalone_mode=False)
+        assert file.read() == "next\n"
+    assert "--prompt does not send piped text" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "status"), [("hi", 3), ("hi --max-tokens 9", 3), ("hi --max-tokens 5", 0), ("--prompt hi", 0)]
+)
+def test_the_status_reports_a_limit_that_was_not_asked_for(canned, words, status):
+    event = {"choices": [{"delta": {}, "finish_reason": "length"}], "usage": {"completion_tokens": 5}}
+    canned.reply = (200, f"data: {json.dumps(event)}\n\ndata: [DONE]\n\n".encode())
+    assert "limit" in typed(canned, "", *words.split(), status=status)
+
+
+@pytest.mark.parametrize("path", ["./my cat.PNG", "'my cat.PNG'", r"my\ cat.PNG", "missing.png"])
+def test_a_named_picture_is_said_not_to_be_sent(canned, monkeypatch, tmp_path, path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "my cat.PNG").touch()
+    assert ("is not sent" in typed(canned, "", f"What is in {path}?")) == ("cat" in path)
 
 
 def test_three_ways_to_give_a_key(canned, tmp_path):
@@ -245,7 +279,7 @@ def test_a_comparison_repeats_the_last_question_with_one_seed_and_no_shared_cach
 
 def test_a_refused_question_ends_nothing_and_is_not_kept(canned):
     canned.reply = (400, b'{"error": {"message": "too long"}}')
-    assert typed(canned, "one\ntwo\n").count("400: too long") == 2
+    assert typed(canned, "one\ntwo\n", status=1).count("400: too long") == 2
     assert questions(canned) == [["one"], ["two"]]
 
 
@@ -266,7 +300,7 @@ def test_the_server_is_asked_before_the_user(canned, monkeypatch, capsys):
     canned.models = (503, b"loading")
     monkeypatch.setattr("builtins.input", lambda *_: pytest.fail("the user typed a question in vain"))
     assert session.run(options(f"http://127.0.0.1:{canned.server_port}", prompt=None)) == 1
-    assert "503: loading" in capsys.readouterr().out
+    assert "503: loading" in capsys.readouterr().err
 
 
 def test_an_interrupted_answer_says_nothing_about_drafts(monkeypatch, capsys):
@@ -275,12 +309,12 @@ def test_an_interrupted_answer_says_nothing_about_drafts(monkeypatch, capsys):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Client, "stream", interrupted)
-    assert session.run(options("unused")) == 0
-    assert capsys.readouterr().out == "half an ans\n[stopped]\n"
+    assert session.run(options("unused")) == 130
+    assert capsys.readouterr() == ("half an ans\n", "[stopped]\n")
 
 
 def test_a_block_keeps_its_indentation_and_is_no_command(canned):
-    conversation = Conversation(options(f"http://127.0.0.1:{canned.server_port}"), Console(file=io.StringIO()))
+    conversation = Conversation(options(f"http://127.0.0.1:{canned.server_port}"), Console(), Console())
     for block in ("\n  a\n  b\n", "// a\nb", "/new\nb", "/compare a\nb"):
         conversation.handle_input(block)
     assert [asked[-1] for asked in questions(canned)] == ["  a\n  b", "// a\nb", "/new\nb", "a\nb", "a\nb"]
@@ -303,8 +337,8 @@ def test_in_a_terminal_a_pasted_block_is_one_question(canned, end):
     process = subprocess.Popen(command, stdin=its, stdout=its, stderr=its, env=environment)
     try:
         wait_for(b"commands.*>")
-        # Without the marks of a paste and with them; then Alt+Enter, and the arrow up.
-        for keys in (pasted, f"\x1b[200~{pasted}\x1b[201~", "a\x1b\rb", "\x1b[A"):
+        # Without the marks of a paste and with them; then Alt+Enter, the arrow up, and Ctrl-C on a half-typed line.
+        for keys in (pasted, f"\x1b[200~{pasted}\x1b[201~", "a\x1b\rb", "\x1b[A", "typo\x03c"):
             os.write(ours, f"{keys}\r".encode())
             wait_for(b"no drafts.*>")
         os.write(ours, end.encode())
@@ -315,4 +349,4 @@ def test_in_a_terminal_a_pasted_block_is_one_question(canned, end):
         process.wait()
         os.close(ours)
         os.close(its)
-    assert [asked[-1] for asked in questions(canned)] == [block, block, "a\nb", "a\nb"]
+    assert [asked[-1] for asked in questions(canned)] == [block, block, "a\nb", "a\nb", "c"]

@@ -75,7 +75,9 @@ def answered(terminal, deltas, monkeypatch):
         return {"choices": [{"delta": {"content": delta}, "dspark": {"from_draft": [delta.isupper()]}}]}
 
     monkeypatch.setattr(Client, "stream", lambda self, fields: (event(delta) for delta in deltas))
-    conversation = Conversation(ChatOptions("unused", None, None, None, None), terminal.console, clock=lambda: 0)
+    conversation = Conversation(
+        ChatOptions("unused", None, None, None, None), terminal.console, terminal.console, clock=lambda: 0
+    )
     conversation.ask("why?")
     return conversation
 

@@ -379,7 +379,7 @@ def test_bench_without_speculation_has_nothing_to_compare(tiny_pair: TinyPair) -
 def test_chat_without_an_endpoint_ends_with_status_1() -> None:
     (answer,) = run(["chat", "--url", "http://127.0.0.1:9", "--prompt", "hi"])
     assert answer["status"] == 1
-    assert "dspark serve" in " ".join(answer["out"].split())
+    assert "dspark serve" in " ".join(answer["err"].split())
     assert not answer["torch"]
 
 
@@ -446,3 +446,11 @@ def test_doctor_says_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not report.usable
     assert any(finding.startswith("zmq is not installed") for finding in report.findings)
     assert "  - zmq is not installed" in doctor.as_text(report)
+    assert "does not work" in doctor.as_text(report).splitlines()[-1]
+
+
+def test_a_missing_optional_package_is_no_finding(monkeypatch):
+    monkeypatch.setattr(doctor, "_PACKAGES", {"absent_package": "plots"})
+    doctor._check_packages(report := doctor.Report())
+    assert "needed only for plots" in doctor.as_text(report)
+    assert "findings: none\ndspark works" in doctor.as_text(report)

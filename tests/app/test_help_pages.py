@@ -23,7 +23,7 @@ def output_of(*words):
 def test_a_short_page_has_the_everyday_options_and_names_the_full_page(name):
     page = output_of(name, "--help")
     options = page.partition("Everyday options:")[2]
-    assert re.findall(r"^  (--[\w-]+)", options, re.M) == [*SHORT_PAGES[name].everyday_options, "--help-all"]
+    assert re.findall(r"^  (?:-\w, )?(--[\w-]+)", options, re.M) == [*SHORT_PAGES[name].everyday_options, "--help-all"]
     assert len(page.splitlines()) < 100, "two screens"
 
 

@@ -249,13 +249,13 @@ def test_a_log_that_was_closed_does_not_block_the_worker(script: Callable[[str],
 
 
 def test_a_childs_activity_reaches_its_parent_and_not_the_log(script: Callable[[str], None]) -> None:
-    told = 'worker activity [["a"], 1, 2.0, 3, 4]'
+    told = 'worker activity [["a"], 1, 2.0, 3]'
     script(f"import os\nif os.environ['{TO_PARENT}']: print({told!r})\n" + READY)
     log: list[str] = []
     worker = LocalWorker([], restart=False, log=log.append, environment={TO_PARENT: "1"})
     worker.start()
     worker.wait_ready()
-    assert (worker.activity, log[0]) == ((["a"], 1, 2.0, 3, 4), "[worker] loading")
+    assert (worker.activity, log[0]) == ((["a"], 1, 2.0, 3), "[worker] loading")
     worker.stop()
     wait_until(lambda: worker.activity is None)
 

@@ -145,4 +145,4 @@ def test_help_shows_every_command_and_every_flag_in_full():
 
 
 def test_a_bare_dspark_shows_its_commands_by_topic():
-    assert "\nEveryday commands:\n  serve " in CliRunner().invoke(cli.app, []).output
+    assert "\nEveryday commands:\n  run " in CliRunner().invoke(cli.app, []).output

@@ -27,7 +27,14 @@ def own(state="up", **others):
     return worker("plain+ipc://@dspark-1", state, place="own", **others)
 
 
-GIVES = {"round_trip_ms": 1.23, "drafted": 2000, "accepted": 1040, "gain": 1.041, "freed_bytes": 310 << 20}
+GIVES = {
+    "round_trip_ms": 1.23,
+    "drafted": 3000,
+    "verified": 2000,
+    "accepted": 1040,
+    "gain": 1.041,
+    "freed_bytes": 310 << 20,
+}
 JOINED = {"workers": [own("ended", is_used=False), worker(slots=8, wire_version="2.1", **GIVES)]}
 AWAY = {"workers": [own(), worker(state="away", is_used=False)]}
 
@@ -64,9 +71,9 @@ def test_chat_says_once_that_a_worker_is_down_and_once_that_it_is_back(monkeypat
     monkeypatch.setattr(Client, "engine", lambda self: next(looks))
     monkeypatch.setattr(Client, "stream", lambda self, fields: (one for one in ()))
     said = []
-    conversation = Conversation(ChatOptions("unused", None, None, None, None), Console())
+    conversation = Conversation(ChatOptions("unused", None, None, None, None), Console(), Console())
     for _ in range(4):
-        conversation.console = Console(file=(shown := io.StringIO()))
+        conversation.notes = Console(file=(shown := io.StringIO()))
         conversation.ask("hi")
         said.append(shown.getvalue().partition("no drafts\n")[2])
     assert said == ["", "warning: laptop is away.\nDrafting now: local drafter\n", "", "Drafting now: laptop\n"]
@@ -76,7 +83,9 @@ def test_chat_warns_of_a_machine_that_fails_and_not_while_it_fetches(monkeypatch
     fetches = worker(state="connecting", is_used=False, note="It is fetching.")
     looks = iter((fetches, fetches | {"last_error": "x", "note": "It cannot draft: x."}))
     monkeypatch.setattr(Client, "engine", lambda self: {"workers": [next(looks)]})
-    conversation = Conversation(ChatOptions("unused", None, None, None, None), Console(file=(shown := io.StringIO())))
+    conversation = Conversation(
+        ChatOptions("unused", None, None, None, None), Console(), Console(file=(shown := io.StringIO()))
+    )
     for _ in range(2):
         conversation.warn_of_workers()
     assert shown.getvalue() == "laptop is fetching.\nwarning: laptop cannot draft: x.\n"

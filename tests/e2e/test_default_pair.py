@@ -10,6 +10,7 @@ from dspark.app import cli, console
 from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.serving import endpoints, process_setup
 from dspark.app.serving.default_pair import EARLIER_NAME, TARGET, choose
+from dspark.errors import UserError
 from dspark.startup.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
 from tests.e2e.served_model import serving
 
@@ -60,10 +61,14 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
         Http(),
     )
     assert f"hf download {TARGET}" in said[0]
+    monkeypatch.setattr("dspark.process.packages.has", lambda name: False)
+    with pytest.raises(UserError, match="no route"):
+        choose(ModelOptions(TARGET), Http(), '{"method": "dspark"}', lambda _: False)
 
 
 def test_it_answers_sensibly_with_accepted_drafts():
     with serving("--draft-deadline-ms", "60000", target=()) as served:
+        assert [model.id for model in served.client.models.list()] == [TARGET]
         for name, question, wanted in ((TARGET, "What is 17 + 25?", "42"), (EARLIER_NAME, "Where is Rome?", "Italy")):
             messages = [{"role": "user", "content": question}]
             answer = served.client.chat.completions.create(model=name, messages=messages, temperature=0, max_tokens=40)

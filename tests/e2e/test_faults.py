@@ -386,7 +386,7 @@ def test_serve_says_how_to_use_it_and_sigterm_ends_it_with_its_workers(packed_pa
         assert len(workers) == 2
         command = ready_lines(Http(port=int(running.url.rpartition(":")[2])), "target")[1].partition(":")[2]
         shown = subprocess.run(f"{command} --prompt abc --max-tokens 8", shell=True, capture_output=True, text=True)
-        assert (shown.returncode, "tokens/s" in shown.stdout) == (0, True), shown
+        assert (shown.returncode, "tokens/s" in shown.stderr) == (0, True), shown
         client = OpenAI(base_url=f"{running.url}/v1", api_key="none", max_retries=0)
         answer = client.completions.create(
             model="target", prompt="abc", temperature=0, max_tokens=60, extra_body={"ignore_eos": True}

@@ -31,6 +31,7 @@ NOT_RUN = {
     r"make (ci|installed)|\.venv/bin/pytest": "it runs the tests, of which this is one",
     r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/drafters/test_new_kind.py serves with it",
     r"dspark (serve --invite|join [0-9]|pairings|status$)": "tests/e2e/test_two_machines.py runs it in namespaces",
+    r"dspark (serve -d|logs --tail|stop$)": "they depend on each other; tests/e2e/test_everyday.py runs them in order",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
     r"dspark chaos --judge": "it needs the record of a run of hours",
     r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",
@@ -188,6 +189,20 @@ def chats(terminal, command):
     assert ("The text is the same." in " ".join(output.split())) == ("--compare" in command)
 
 
+def summarises(terminal, command):
+    a_server(terminal)
+    terminal.write("notes.txt", "Some notes.")
+    terminal.run(command, "--max-tokens 12")
+    summary = (terminal.folder / "summary.txt").read_text("utf-8")
+    assert summary.strip()
+    assert "tokens" not in summary
+
+
+def installs_completion(terminal, command):
+    terminal.run(f"bash -ec '{command}; exit'")  # without a second command, bash would replace itself
+    assert "dspark" in (terminal.folder / ".bashrc").read_text("utf-8")
+
+
 def answers_curl(terminal, command):
     a_server(terminal)
     answer = json.loads(terminal.run(f"{command} 2>/dev/null"))
@@ -316,6 +331,9 @@ SERVING = {
     r"dspark worker": listens,
     r"dspark spark": joins,
     r"dspark chat": chats,
+    r"dspark run": says("The answer reached its limit", "--max-tokens 1"),
+    r"cat notes.txt \| dspark run": summarises,
+    r"dspark --install-completion": installs_completion,
     r"curl -o trace.json": after(a_server, writes("trace.json")),
     r"curl \S+/v1/chat/completions": answers_curl,
     r"dspark soak": soaks,

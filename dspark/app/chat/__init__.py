@@ -1,1 +1,1 @@
-"""Implements `dspark chat`, a terminal client of a running server."""
+"""The terminal client that `dspark run` and `dspark chat` share."""

@@ -10,7 +10,7 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 from dspark import system
 
@@ -69,7 +69,7 @@ class Client:
                 raise ChatError("--api-key: a key is one line of text")
             headers["Authorization"] = f"Bearer {key}".encode()
         try:
-            connection.request(method, _API_PATH.sub("", urlsplit(self.url).path, count=1) + path, body, headers)
+            connection.request(method, _API_PATH.sub("", self._split_url().path, count=1) + path, body, headers)
             response = connection.getresponse()
             if response.status == 401:
                 problem = "does not know this API key" if key else "asks for an API key"
@@ -84,13 +84,16 @@ class Client:
         finally:
             connection.close()
 
+    def _split_url(self) -> SplitResult:
+        return urlsplit(self.url if "://" in self.url else f"http://{self.url}")
+
     def _connection(self) -> http.client.HTTPConnection:
         kinds: dict[str, type[http.client.HTTPConnection]] = {
             "http": http.client.HTTPConnection,
             "https": http.client.HTTPSConnection,
         }
         try:
-            parts = urlsplit(self.url)
+            parts = self._split_url()
             return kinds[parts.scheme](parts.hostname or "", parts.port)
         except (KeyError, ValueError, http.client.InvalidURL):
             raise ChatError(f"--url {self.url!r}: give the endpoint's base URL, e.g. http://127.0.0.1:8000") from None

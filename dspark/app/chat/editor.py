@@ -21,7 +21,7 @@ Not every terminal marks pastes.
 def editor() -> PromptSession[str]:
     """Return a line editor whose history is kept in memory only.
 
-    Its `prompt` raises EOFError and KeyboardInterrupt as `input` does.
+    Its `prompt` raises EOFError and KeyboardInterrupt as `input` does, but Ctrl-C on a half-typed line only clears it.
     """
     keys = KeyBindings()
     waiting: list[asyncio.Task[None]] = []
@@ -40,6 +40,13 @@ def editor() -> PromptSession[str]:
         if waiting:
             waiting.pop().cancel()
         waiting.append(event.app.create_background_task(send(buffer, question, buffer.text)))
+
+    @keys.add("c-c", filter=~is_searching)
+    def clear_or_interrupt(event: KeyPressEvent) -> None:
+        if event.current_buffer.text:
+            event.current_buffer.reset()
+        else:
+            event.app.exit(exception=KeyboardInterrupt)
 
     keys.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))
     keys.add("tab")(lambda event: event.current_buffer.insert_text("\t"))

@@ -10,7 +10,6 @@ from rich.console import Console
 from rich.control import Control
 from rich.segment import ControlType, Segment, Segments
 from rich.style import Style
-from rich.text import Text
 
 from dspark import system
 from dspark.app.chat.markdown import Layout, Line, sanitize, with_draft_style
@@ -38,7 +37,8 @@ class Plain:
 
     def add(self, piece: str, is_drafted: bool) -> None:
         style = "dim" if self._is_reasoning else with_draft_style("", is_drafted)
-        self._console.print(Text(sanitize(piece), style), end="", soft_wrap=True)
+        # A segment is written as it is, while rich would expand the tabs of a text.
+        self._console.print(Segments([Segment(sanitize(piece), Style.parse(style))]), end="", crop=False)
         self._last = piece
 
     def close(self) -> None:

@@ -1,10 +1,12 @@
 """A terminal chat over a running endpoint: accepted draft tokens in green, speed and acceptance under each answer.
 
 It keeps the conversation and ends on Ctrl-D; Ctrl-C stops the current answer, which cancels it at the server.
+Answers go to standard output. Reasoning, statistics, notes and errors go to standard error.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 import sys
@@ -12,13 +14,13 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
 
 from rich.console import Console
 from rich.text import Text
 
+from dspark.app.chat import piped_text, question
 from dspark.app.chat.client import ChatError, Client
 from dspark.app.chat.markdown import DRAFT_STYLE, sanitize
 from dspark.app.chat.screen import Plain, Rendered, can_redraw, without_echo
@@ -35,6 +37,10 @@ _COMPARED_BLOCK = re.compile(r"/(compare)\s+(.*)", re.IGNORECASE | re.DOTALL)
 _TIE_FACTOR = 1.05
 """Times that differ by less than this factor count as equal."""
 
+EXIT_FAILED = 1
+EXIT_CUT_OFF = 3
+EXIT_INTERRUPTED = 130
+
 Messages = list[dict[str, str]]
 
 
@@ -49,6 +55,10 @@ class ChatOptions:
     prompt: str | None
     api_key: str | None = field(default=None, repr=False)
     compare: bool = False
+    encoding: str | None = None
+    shows_statistics: bool = True
+    fails_if_cut: bool = True
+    """Whether the exit status reports an answer that was cut off by a limit other than `max_tokens`."""
 
 
 class Piece(NamedTuple):
@@ -72,21 +82,15 @@ class Answer:
     speculation: dict[str, Any] = field(default_factory=dict)
     reasoning: str = ""
 
-    @property
-    def line_end(self) -> str:
-        """An empty answer still has its line."""
-        return "" if self.text or self.reasoning else "\n"
-
     def summary(self) -> str:
         speed = f"{self.tokens} tokens in {self.seconds:.1f} s, {self.tokens / max(self.seconds, 1e-6):.1f} tokens/s"
-        cut = "\nThe answer reached its limit: --max-tokens allows more." if self.is_cut else ""
         accepted = self.speculation.get("accepted", 0)
         verified = self.speculation.get("verified", 0)
         if not verified:
-            return f"{speed}, no drafts{cut}"
+            return f"{speed}, no drafts"
         acceptance_length = self.speculation.get("mean_tokens_per_step", 0)
         share = f"{accepted} of {verified} draft tokens accepted ({accepted / verified:.0%})"
-        return f"{speed}\n{share}, acceptance length {acceptance_length:.2f}{self._sources()}{cut}"
+        return f"{speed}\n{share}, acceptance length {acceptance_length:.2f}{self._sources()}"
 
     @property
     def used_only_prompt_lookup(self) -> bool:
@@ -127,12 +131,14 @@ def verdict(alone: Answer, drafted: Answer) -> str:
 
 @dataclass
 class Conversation:
-    """Messages so far and the endpoint that they go to."""
+    """Messages so far and the endpoint that they go to. `console` shows the answers, and `notes` everything else."""
 
     options: ChatOptions
     console: Console
+    notes: Console
     messages: Messages = field(default_factory=list)
     clock: Callable[[], float] = time.perf_counter
+    last_answer: Answer = field(default_factory=Answer)
     _warned: set[tuple[str, str, bool]] = field(default_factory=set)
 
     @property
@@ -141,6 +147,7 @@ class Conversation:
 
     def ask(self, text: str) -> None:
         """One turn. Raises ChatError, and then the conversation stays as it was."""
+        self._warn_of_picture(text)
         messages = [*self.messages, {"role": "user", "content": text}]
         self._keep(messages, answer := self._answer(messages))
         if not answer.is_stopped:
@@ -152,6 +159,7 @@ class Conversation:
         if not messages:
             self._note("There is no question yet: write one after /compare.")
             return
+        self._warn_of_picture(text)
         seed = secrets.randbits(31)
         answers = []
         for title, speculate in (("Without drafts:", False), ("With drafts:", True)):
@@ -178,7 +186,7 @@ class Conversation:
             for worker in idle:
                 if (worker.name, worker.state, worker.is_down) not in before:
                     style, head = ("yellow", "warning: ") if worker.is_down else ("dim", "")
-                    self.console.print(head + worker.why, style=style, markup=False)
+                    self.notes.print(head + worker.why, style=style, markup=False)
             if before != self._warned and (drafting := [one.name for one in workers if one.is_drafting]):
                 self._note(f"Drafting now: {', '.join(drafting)}")
 
@@ -206,7 +214,20 @@ class Conversation:
                 self._note(f"There is no command /{unknown}.\n{HELP}")
 
     def _note(self, text: str) -> None:
-        self.console.print(text, style="dim", markup=False)
+        self.notes.print(text, style="dim", markup=False)
+
+    def _warn(self, text: str) -> None:
+        self.notes.print(sanitize(text), style="yellow", markup=False)
+
+    def _warn_of_picture(self, text: str) -> None:
+        if picture := question.find_picture(text):
+            self._warn(
+                f"warning: the picture {picture} is not sent. dspark reads only text, so the model sees its name."
+            )
+
+    def is_cut_by_server(self, answer: Answer) -> bool:
+        """Return whether the answer ended at a limit that the user has not asked for."""
+        return answer.is_cut and answer.tokens != self.options.max_tokens
 
     def _keep(self, messages: Messages, answer: Answer) -> None:
         if answer.text:
@@ -215,7 +236,7 @@ class Conversation:
     def _answer(self, messages: Messages, **fields: object) -> Answer:
         """Stream one answer to the console."""
         options = self.options
-        answer = Answer()
+        answer = self.last_answer = Answer()
         fields |= {"temperature": options.temperature, "max_tokens": options.max_tokens}
         system_messages = [{"role": "system", "content": options.system}] if options.system else []
         fields["messages"] = system_messages + messages
@@ -225,9 +246,14 @@ class Conversation:
                 self._show(self._pieces(events, answer, began), answer)
         except KeyboardInterrupt:
             answer.is_stopped = True
-            self.console.print(f"{answer.line_end}[stopped]", style="yellow", markup=False)
-        else:
-            self._note(answer.line_end + answer.summary())
+            self._warn("[stopped]")
+            return answer
+        if options.shows_statistics:
+            self._note(answer.summary())
+        if self.is_cut_by_server(answer):
+            self._warn("warning: the answer was cut off by the server's limit: see --max-context and --max-tokens.")
+        elif answer.is_cut:
+            self._note("The answer reached its limit: --max-tokens allows more.")
         return answer
 
     def _pieces(self, events: Iterable[dict[str, Any]], answer: Answer, began: float) -> Iterator[Piece]:
@@ -250,8 +276,9 @@ class Conversation:
         """What has come is shown and kept, however the stream ends."""
         for index, (is_reasoning, part) in enumerate(groupby(pieces, lambda piece: piece.is_reasoning)):
             if index:
-                self.console.print()
-            view = (Rendered if can_redraw(self.console) else Plain)(self.console, is_reasoning)
+                self.notes.print()
+            console = self.notes if is_reasoning else self.console
+            view = (Rendered if can_redraw(console) else Plain)(console, is_reasoning)
             texts = []
             try:
                 for piece in part:
@@ -266,38 +293,77 @@ class Conversation:
 
 
 def run(options: ChatOptions) -> int:
-    """The chat loop; returns the exit status."""
-    console = Console(highlight=False)
-    conversation = Conversation(options, console)
-    turn = conversation.compare if options.compare else conversation.ask
+    """Answer the one prompt, the piped lines or the user's input, and return the exit status."""
+    # FORCE_COLOR, which many CI systems set, must not put escape sequences into a saved answer.
+    console = Console(highlight=False, force_terminal=None if sys.stdout.isatty() else False)
+    notes = Console(highlight=False, stderr=True, soft_wrap=not sys.stderr.isatty())
+    conversation = Conversation(options, console, notes)
     try:
         if options.prompt is not None:
-            turn(options.prompt)
-            return 0
-        console.print(sanitize(f"{conversation.client.model()} at {options.url}"), markup=False)
-        console.print("Accepted drafts are ", Text("green", style=DRAFT_STYLE), ". /help lists the commands.", sep="")
+            return _answer_once(conversation, options.prompt)
+        notes.print(sanitize(f"{conversation.client.model()} at {options.url}"), markup=False)
         conversation.warn_of_workers()
-        read = _reader(console)
-        while True:
-            try:
-                conversation.handle_input(read())
-            except ChatError as error:  # a prompt that is too long, a server that restarts: the chat goes on
-                _complain(console, error)
-    except (EOFError, KeyboardInterrupt):
-        console.print()
-        return 0
+        return _chat_at_terminal(conversation) if sys.stdin.isatty() else _answer_piped_lines(conversation)
+    except KeyboardInterrupt:
+        return EXIT_INTERRUPTED
     except ChatError as error:
-        _complain(console, error)
-        return 1
+        _complain(notes, str(error))
+    except OSError as error:  # the client reports its own as ChatError
+        _complain(notes, f"the answer cannot be written: {error.strerror}")
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail again
+    return EXIT_FAILED
 
 
-def _reader(console: Console) -> Callable[[], str]:
-    if not (sys.stdin.isatty() and can_redraw(console)):
-        return partial(input, "> ")
-    from dspark.app.chat.editor import editor  # a tenth of a second, which `--prompt` and pipes do not pay
+def _answer_once(conversation: Conversation, prompt: str) -> int:
+    if conversation.options.compare:
+        conversation.compare(prompt)
+    else:
+        conversation.ask(prompt)
+    answer = conversation.last_answer
+    if answer.is_stopped:
+        return EXIT_INTERRUPTED
+    return EXIT_CUT_OFF if conversation.options.fails_if_cut and conversation.is_cut_by_server(answer) else 0
+
+
+def _answer_piped_lines(conversation: Conversation) -> int:
+    status = 0
+    with suppress(EOFError):
+        for line in piped_text.read_lines(conversation.options.encoding):
+            if not _try_input(conversation, line):
+                status = EXIT_FAILED
+            if conversation.last_answer.is_stopped:
+                return EXIT_INTERRUPTED
+    return status
+
+
+def _chat_at_terminal(conversation: Conversation) -> int:
+    notes = conversation.notes
+    notes.print("Accepted drafts are ", Text("green", style=DRAFT_STYLE), ". /help lists the commands.", sep="")
+    read = _reader(conversation)
+    with suppress(EOFError, KeyboardInterrupt):
+        while True:
+            _try_input(conversation, read())
+    notes.print()
+    return 0
+
+
+def _try_input(conversation: Conversation, line: str) -> bool:
+    """Handle a line, and return whether that worked. The chat outlasts a refused prompt or a server that restarts."""
+    try:
+        conversation.handle_input(line)
+    except ChatError as error:
+        _complain(conversation.notes, str(error))
+        return False
+    return True
+
+
+def _reader(conversation: Conversation) -> Callable[[], str]:
+    if not can_redraw(conversation.console):
+        return lambda: conversation.notes.input("> ")
+    from dspark.app.chat.editor import editor  # a tenth of a second, which single questions and pipes do not pay
 
     return editor().prompt
 
 
-def _complain(console: Console, error: ChatError) -> None:
-    console.print(sanitize(f"dspark chat: {error}"), style="red", markup=False)
+def _complain(console: Console, problem: str) -> None:
+    console.print(sanitize(f"dspark: {problem}"), style="red", markup=False)

@@ -1,4 +1,4 @@
-"""`dspark launch`, `status`, `logs`, `stop` and `restart`."""
+"""Implements `dspark launch` and `restart` for clusters, and `status`, `logs` and `stop` for clusters and servers."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from typer import Argument, Option
 
 from dspark import system
 from dspark.app import systems
+from dspark.app.instances import control as servers
+from dspark.app.instances import registry
 from dspark.app.options.common import DEFAULT_URL, Json
 from dspark.errors import UserError
 
@@ -132,8 +134,46 @@ def _control(which: str | None) -> Control:
     return (kubernetes.KubernetesControl if folder.record()["backend"] == "kubernetes" else control.Control)(folder)
 
 
+def _find_cluster(which: str | None) -> Control | None:
+    """Return the cluster with this name, by default the running or latest one, or None if there is no such cluster."""
+    if not system.IS_POSIX:
+        return None
+    from dspark.app.launcher.control import NoClusterError
+
+    try:
+        return _control(which)
+    except NoClusterError:
+        return None
+
+
+def _find_server(given: str | None, cluster: Control | None, command: str) -> registry.Instance | None:
+    """Return the server that `command` is meant for, or None if it is meant for the `cluster`.
+
+    A running cluster comes first, as it did in earlier releases, then a running server, then whichever ran last.
+    """
+    candidates = servers.matching(given)
+    if cluster and (cluster.is_alive() or not candidates):
+        return None
+    if not candidates:
+        if given:
+            running = "; ".join(instance.describe() for instance in registry.running()) or "none"
+            raise UserError(f"no server or cluster {given} was started here; running servers: {running}")
+        raise UserError("no server or cluster runs here: `dspark serve -d` or `dspark launch FILE` starts one")
+    server = servers.choose(candidates, command)
+    if cluster and not server.is_running() and cluster.folder.path.stat().st_mtime > server.folder.stat().st_mtime:
+        return None
+    return server
+
+
+def _find_named_server(which: str | None, command: str) -> registry.Instance | None:
+    """Return the server that `which` names, or None if a cluster is meant."""
+    if which and not which.isdigit() and not (servers.matching(which) or registry.running()):
+        return None  # if the name is wrong, the launcher lists the clusters
+    return _find_server(which, _find_cluster(which), command)
+
+
 def status(
-    which: Annotated[str | None, Argument(help="A cluster's name or file, or the URL of any endpoint.")] = None,
+    which: Annotated[str | None, Argument(help="A server's port or URL, or a cluster's name or file.")] = None,
     cluster: Which = None,
     url: Annotated[str | None, Option(help="The URL of a server, however it was started.")] = None,
     watch: Annotated[bool, Option("--watch", "-w", help="Look again every second, until Ctrl-C.")] = False,
@@ -141,17 +181,17 @@ def status(
 ) -> None:
     """Show a server's workers and their speed, or a cluster's roles and worker pools.
 
-    If you name neither and no cluster runs, it shows the server on this machine's port 8000. The exit code is 0 when
-    all is well, else 1.
+    If you name neither and no cluster runs, it shows the server on this machine's port 8000, or else your latest
+    `dspark serve`. The exit code is 0 when all is well, else 1.
     """
-    url = url or (which if which and ":" in which else None)
-    if is_implied := not (url or which or cluster) and not _cluster_is_meant():
-        url = DEFAULT_URL
-    fetch_status = (
-        partial(_server_status, url, show_url=watch or is_implied)
-        if url
-        else partial(_cluster_status, _control(which or cluster))
-    )
+    if url or (which and ":" in which and not servers.matching(which)):
+        fetch_status = partial(_server_status, url or str(which), show_url=watch)
+    elif which and (server := _find_named_server(which, "status")):
+        fetch_status = partial(_server_status, server.record.url, show_url=watch or which != server.record.url)
+    elif which or cluster or _cluster_is_meant():
+        fetch_status = partial(_cluster_status, _control(which or cluster))
+    else:
+        fetch_status = partial(_server_status, _default_url(), show_url=True)
     if watch:
         from dspark.app.diagnostics import status_watch
 
@@ -167,30 +207,47 @@ def _cluster_is_meant() -> bool:
 
     A running server takes precedence over a stopped cluster, but not over a failed one, which the user should see.
     """
+    cluster = _find_cluster(None)
+    if cluster is None:
+        return False
+    return cluster.folder.record()["state"] != "stopped" or not (registry.running() or _answers(DEFAULT_URL))
+
+
+def _answers(url: str) -> bool:
     from dspark.app.diagnostics import pool_table
 
-    if not system.IS_POSIX:
-        return False
-    from dspark.app.launcher import control
-
     try:
-        if control.find(None).record()["state"] != "stopped":
-            return True
-    except control.NoClusterError:
-        return False
-    try:
-        pool_table.fetch(DEFAULT_URL)
+        pool_table.fetch(url)
     except UserError:
-        return True
-    return False
+        return False
+    return True
+
+
+def _default_url() -> str:
+    """Return the URL for a bare `dspark status`. The server on the default port may have no record, as in Docker."""
+    urls = [instance.record.url for instance in registry.running()]
+    return DEFAULT_URL if not urls or DEFAULT_URL in urls or _answers(DEFAULT_URL) else urls[-1]
 
 
 def _server_status(url: str, *, show_url: bool) -> Status:
     from dspark.app.diagnostics import pool_table
 
-    facts = pool_table.fetch(url)
-    heading = f"the server at {url}\n" if show_url else ""
-    return facts, heading + pool_table.render(facts), pool_table.is_healthy(facts)
+    recorded = servers.matching(url)
+    try:
+        facts = pool_table.fetch(url)
+    except UserError:
+        if recorded and not recorded[-1].is_running() and recorded[-1].log.exists():
+            remedy = f"`dspark logs {recorded[-1].record.port}` shows why, and `dspark serve -d` starts a server"
+            raise UserError(f"{recorded[-1].describe()} has ended: {remedy}") from None
+        if recorded and recorded[-1].is_running() and not recorded[-1].is_ready():
+            return {"ready": False}, f"{recorded[-1].describe()} is starting", False
+        raise
+    lines = [pool_table.render(facts)]
+    if show_url:
+        running = registry.running()
+        heading = next((one.describe() for one in running if one in recorded), f"the server at {url}")
+        lines = [heading, *lines, *(f"also running: {one.describe()}" for one in running if one not in recorded)]
+    return facts, "\n".join(lines), pool_table.is_healthy(facts)
 
 
 def _cluster_status(control: Control) -> Status:
@@ -212,7 +269,8 @@ def _watched(fetch_status: Callable[[], Status], as_json: bool) -> str:
 
 def logs(
     role: Annotated[
-        str | None, Argument(help="A group, a pool, one role, or 'launcher'; by default all of them.")
+        str | None,
+        Argument(help="A server's port. For a cluster: a group, a pool, one role, or 'launcher'; by default all."),
     ] = None,
     follow: Annotated[bool, Option("--follow", "-f", help="Keep printing; Ctrl-C ends only the view.")] = False,
     tail: Annotated[
@@ -221,13 +279,31 @@ def logs(
     previous: Annotated[bool, Option("--previous", help="Print the output from before the last restart.")] = False,
     cluster: Which = None,
 ) -> None:
-    """Print the output of a cluster's roles."""
-    _control(cluster).logs(role, follow, tail, previous)
+    """Print the output of a background server, or of a cluster's roles."""
+    server = None
+    if cluster is None:
+        found = _find_cluster(None)
+        is_port = role is not None and role.isdigit() and bool(servers.matching(role))
+        server = _find_server(role, None if is_port else found, "logs")
+    if server:
+        servers.show_log(server, follow=follow, last_lines=tail, previous=previous)
+    else:
+        _control(cluster).logs(role, follow, tail, previous)
 
 
-def stop(which: Annotated[str | None, Argument(help=_WHICH)] = None, cluster: Which = None) -> None:
-    """Let a cluster's requests finish, and end all its processes."""
-    _control(which or cluster).stop()
+def stop(
+    which: Annotated[
+        str | None,
+        Argument(help="A server's port or model, or a cluster's name or file; not needed while only one runs."),
+    ] = None,
+    cluster: Which = None,
+) -> None:
+    """Let the requests of a server or a cluster finish, and end all its processes."""
+    server = None if cluster else _find_named_server(which, "stop")
+    if server:
+        servers.stop(server)
+    else:
+        _control(which or cluster).stop()
 
 
 def restart(

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import os
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -14,7 +15,8 @@ import typer
 
 from dspark.app import console
 from dspark.app.installing import offer
-from dspark.app.options import binding, common, llama_options
+from dspark.app.instances import children, lifetime, registry
+from dspark.app.options import binding, common, help_pages, llama_options
 from dspark.app.options.settings import (
     Decoding,
     Drafting,
@@ -35,6 +37,7 @@ from dspark.app.serving import (
     link_keys,
     model_setup,
     placement,
+    ports,
     process_setup,
     unused_gpu,
     worker_setup,
@@ -64,7 +67,10 @@ def _parse_worker_count(typed: str) -> int:
     return count
 
 
-ModelName = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
+ModelName = Annotated[
+    str | None,
+    typer.Argument(help="The target, as --target takes it.", show_default=False, autocompletion=common.complete_model),
+]
 WorkerCount = Annotated[
     int,
     typer.Option(
@@ -83,6 +89,14 @@ WorkersFile = Annotated[
         help="A file with one worker on each line, as ADDRESS [DRAFTER_DIRECTORY]; '#' begins a comment. Only these "
         "workers draft. It is read once a second: the worker of a new line joins, and that of a deleted line is "
         "drained."
+    ),
+]
+Detach = Annotated[
+    bool,
+    typer.Option(
+        "--detach",
+        "-d",
+        help="Return when the server is ready, and leave it running in the background until `dspark stop`.",
     ),
 ]
 
@@ -113,6 +127,9 @@ def serve(
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
     worker: WorkerAddresses = None,
     workers_file: WorkersFile = None,
+    detach: Detach = False,
+    background_folder: Annotated[Path | None, typer.Option(hidden=True)] = None,
+    parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Serve a model over an OpenAI-compatible API, with its drafter on this machine or on another.
 
@@ -128,6 +145,9 @@ def serve(
     place = placement.place(ranks)
     requested = _read_model_options(context, parsed, model)
     logs.start(place.name("spark"))
+    if detach and background_folder is None:
+        _detach(context, requested, place)
+        return
     if place.rank > 0:
         requested, _ = default_pair.choose(requested, http, speculative, is_given)
         groups.follow_verifier(place, requested, link.secret_file)
@@ -158,7 +178,10 @@ def serve(
         raise typer.BadParameter("0 leaves the drafts to others: add --invite or a --worker", param_hint="--workers")
     if place.size == 1:
         requested = offer.offer_installation(requested)
+    endpoint = _tie_to_parent(context, endpoint, parent_pid)
     requested, http = default_pair.choose(requested, http, speculative, is_given)
+    if parent_pid is None and endpoint.sockets:  # the servers of `dspark run` and of the Python API are private
+        endpoint = _register(context, endpoint, requested.target, background_folder)
     endpoint = replace(endpoint, http=http, last_lines=paired.invitation_lines if paired else list)
 
     # 3. Configure the process. Ranks divide the cores, but a worker gets all, since the ranks wait while it drafts.
@@ -324,6 +347,41 @@ def _read_model_options(
     if source is not None and source.name == "COMMANDLINE":
         raise typer.BadParameter(f"{model!r} names the target too: give one of them", param_hint="--target")
     return replace(options, target=model)
+
+
+def _detach(context: typer.Context, requested: ModelOptions, place: RankPlacement) -> None:
+    """Run this command again in the background."""
+    if place.rank > 0:
+        raise typer.BadParameter("only rank 0 has a server; `dspark launch -d` runs all ranks", param_hint="--detach")
+    arguments = context.meta[help_pages.ARGUMENTS]
+    if place.size == 1:
+        device = offer.offer_installation(requested).device  # the child has no terminal at which to ask
+        if device != requested.device:
+            arguments = ["--device", device, *arguments]
+    children.start_in_background(arguments)
+
+
+def _tie_to_parent(context: typer.Context, endpoint: endpoints.Endpoint, parent_pid: int | None) -> endpoints.Endpoint:
+    """Make this server end with the `dspark run` that has started it, if one has."""
+    if parent_pid is None:
+        return endpoint
+    return replace(endpoint, on_ready=context.with_resource(lifetime.tied_to_parent(parent_pid)))
+
+
+def _register(
+    context: typer.Context, endpoint: endpoints.Endpoint, target: str, background_folder: Path | None
+) -> endpoints.Endpoint:
+    """Let `run`, `status`, `logs` and `stop` find this server, and return an endpoint that reports its readiness."""
+    http = endpoint.http
+    port = ports.number(endpoint.sockets)
+    record = registry.Record(
+        pid=os.getpid(),
+        port=port,
+        url=endpoints.local_url(http.host, port),
+        target=registry.canonical_name(target),
+        api_key_file=str(http.api_key_file.absolute()) if http.api_key_file else None,
+    )
+    return replace(endpoint, on_ready=context.with_resource(lifetime.registered(record, background_folder)))
 
 
 def _refuse_other_drafters(addresses: list[str] | None, local_workers: int, joining: Joining) -> None:

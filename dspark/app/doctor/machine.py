@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field
 import psutil
 
 from dspark import __version__, native, system
+from dspark.app.instances import registry
 from dspark.app.serving import cores
 from dspark.errors import UserError
 from dspark.models.engines import register
@@ -102,8 +103,11 @@ def _check_packages(report: Report) -> None:
     for name, purpose in _PACKAGES.items():
         if importlib.util.find_spec(name) is not None:
             continue
-        report.findings.append(f"{name} is not installed ({purpose})")
-        report.usable = report.usable and name not in _REQUIRED
+        if name in _REQUIRED:
+            report.findings.append(f"{name} is not installed ({purpose})")
+            report.usable = False
+        else:
+            report.facts[name] = f"none; needed only for {purpose}"
 
 
 def _check_kernels(report: Report) -> None:
@@ -223,6 +227,10 @@ def _compare_results(report: Report, gpu: int | None, name: str) -> None:
 
 
 def _check_port(report: Report, port: int) -> None:
+    for instance in registry.running():
+        if instance.record.port == port:
+            report.facts["running_server"] = instance.describe()
+            return
     with socket.socket() as probe:
         try:
             probe.bind(("127.0.0.1", port))
@@ -248,4 +256,8 @@ def as_text(report: Report) -> str:
         lines += [f"  {name.replace('_', ' '):38} {value}" for name, value in values.items()]
     lines.append("findings" if report.findings else "findings: none")
     lines += [f"  - {finding}" for finding in report.findings]
+    if report.usable:
+        lines.append("dspark works on this machine. Try `dspark run`.")
+    else:
+        lines.append("dspark does not work like this: the findings say what to fix.")
     return "\n".join(lines)

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app.diagnostics import pool_table
+from dspark.app.instances.log_view import LogView
+from dspark.app.instances.registry import state_root
 from dspark.app.launcher import slurm, state, tools
-from dspark.app.launcher.log_view import LogView
 from dspark.errors import UserError
 from dspark.reports.tables import as_columns
 
@@ -17,7 +18,7 @@ SQUEUE_S = 2.0
 
 
 class NoClusterError(UserError):
-    """No cluster was ever launched on this machine."""
+    """No cluster, or none of the given name, was ever launched on this machine."""
 
 
 def find(given: str | None) -> state.Folder:
@@ -25,7 +26,7 @@ def find(given: str | None) -> state.Folder:
 
     By default, that is the running cluster, or else the last one that ran.
     """
-    files = sorted(state.root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
+    files = sorted(state_root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
     folders = [folder for file in files if (folder := state.Folder(file.parent.name)).record()]
     if not folders:
         raise NoClusterError("no cluster was launched here: run `dspark launch FILE`")
@@ -34,7 +35,7 @@ def find(given: str | None) -> state.Folder:
         path = Path(given).resolve()
         folders = [one for one in folders if one.name == given or Path(one.record()["file"]).resolve() == path]
         if not folders:
-            raise UserError(f"no cluster {given} was launched here: use {known}")
+            raise NoClusterError(f"no cluster {given} was launched here: use {known}")
     alive = [folder for folder in folders if Control(folder).is_alive()]
     if len(alive) > 1:
         raise UserError(f"several clusters run: choose with --cluster {' or '.join(one.name for one in alive)}")

@@ -11,11 +11,11 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
+from dspark.app.instances.log_view import LogView
 from dspark.app.launcher import slurm, state, tools
 from dspark.app.launcher.backends import Backend, Ssh
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.control import Control
-from dspark.app.launcher.log_view import LogView
 from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.supervisor import FAILED, Supervisor
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
+from dspark.app.instances.registry import state_root
 from dspark.errors import UserError
 
 LOG_BYTES = 64 << 20
@@ -20,10 +21,6 @@ RECORD_PADDING_BYTES = 16 << 10
 """A record is padded by this much, so that it can grow in place when the disk is full."""
 LAUNCHER = "launcher"
 POLL_S = 0.1
-
-
-def root() -> Path:
-    return Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser().absolute() / "dspark"
 
 
 def write_whole(path: Path, text: str) -> None:
@@ -68,7 +65,7 @@ def is_locked(path: Path) -> bool:
 class Folder:
     def __init__(self, name: str) -> None:
         self.name = name
-        self.path = root() / name
+        self.path = state_root() / name
         self.lock_file = self.path / "launcher.lock"
 
     def claim(self) -> IO[bytes]:

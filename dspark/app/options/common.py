@@ -22,6 +22,14 @@ _OTHER_DTYPES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": 
 _MAX_LAYERS = 1 << 20
 
 
+def complete_model(incomplete: str) -> list[str]:
+    """Return the names of downloaded models that begin with `incomplete`, for the shell's completion."""
+    from dspark.hub import hub_cache, lm_studio, ollama
+
+    names = {*hub_cache.list_repositories(), *ollama.list_models(), *lm_studio.list_models()}
+    return sorted(name for name in names if name.startswith(incomplete))
+
+
 def known_device(value: str) -> str:
     if value != "cpu" and not value.startswith("cuda"):
         raise typer.BadParameter("use 'cpu' or 'cuda'")

@@ -22,12 +22,14 @@ from dspark.app.options import aliases, command_line
 HELP_ALL = "--help-all"
 HELP_FLAGS = ["--help", "-h", HELP_ALL]
 """The names of the parser's help option. `Command.parse_args` notes which page was asked for."""
+ARGUMENTS = "dspark.arguments"
+"""The key in a context's `meta` of the words that follow the command's name."""
 
 TOPICS = {
-    "Everyday commands": ("serve", "chat", "install", "doctor", "status", "join", "pairings"),
+    "Everyday commands": ("run", "serve", "chat", "install", "doctor", "status", "logs", "stop", "join", "pairings"),
     "Models and disk space": ("pull", "ls", "rm", "hf"),
     "Remote workers": ("worker", "spark", "check", "keys", "outline", "plan"),
-    "Clusters": ("launch", "logs", "restart", "stop"),
+    "Clusters": ("launch", "restart"),
     "Training a drafter": ("train", "export"),
     "Tools that measure and test dspark": ("bench", "prove", "soak", "conformance", "fuzz", "sim", "chaos"),
 }
@@ -64,6 +66,7 @@ SHORT_PAGES = {
             "--port",
             "--api-key-file",
             "--invite",
+            "--detach",
             "--config",
         ),
     ),
@@ -81,9 +84,12 @@ class Command(TyperCommand):
     """A command that accepts the aliases of its options, and has plain help pages."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if ctx.resilient_parsing:  # the shell asks for completions, so a mistake on the line must not be reported
+            return super().parse_args(ctx, args)
         if not set(args) & set(ctx.help_option_names):
             systems.check_command(ctx)
         args = command_line.resolve_aliases(ctx, args)
+        ctx.meta[ARGUMENTS] = list(args)
         ctx.meta[HELP_ALL] = HELP_ALL in args
         return super().parse_args(ctx, args)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import ipaddress
 import json
 import re
 import shlex
@@ -20,7 +21,7 @@ from dspark.app import interrupts
 from dspark.app.console import say
 from dspark.app.options.common import DEFAULT_URL
 from dspark.app.options.settings import Http
-from dspark.app.serving import ports
+from dspark.app.serving import default_pair, ports
 from dspark.errors import UserError
 from dspark.process import certificates, device_health, garbage
 from dspark.process.api_keys import check_api_key, read_api_keys
@@ -56,6 +57,9 @@ class Endpoint:
     """A function that returns further lines to print after the `ready_lines`."""
     transport: Transport | None = None
     """The Python API's replacement for the HTTP server. With it, there are no `sockets`."""
+    on_ready: Callable[[], None] = lambda: None
+    """A function that is called once those lines are printed."""
+    waits_for_worker: bool = True
 
     def duplicate(self, on_signal: Callable[[], None]) -> Endpoint:
         """Return an endpoint on duplicates of the sockets, so that the port stays bound when its server closes them."""
@@ -187,6 +191,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
         system_fingerprint=fingerprint(__version__, facts),
         defaults=defaults,
         model_aliases=tuple(http.served_model_name or ())[1:],
+        unlisted_model_names=default_pair.unlisted_names(http),
         api_key=http.api_key,
         api_key_file=http.api_key_file,
         is_loopback=is_local(f"tcp://[{http.host}]" if ":" in http.host else f"tcp://{http.host}"),
@@ -229,7 +234,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         spark.engine.start()
         if spark.watch is not None:
             spark.watch.start()
-        if spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
+        if endpoint.waits_for_worker and spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
             why = spark.engine.link.last_error or "none is listed or has joined"
             say(f"serving without a worker until there is one: {why}")
         with certificates.watch_expiry(tls, spark.metrics.alarms), garbage.freeze_existing_objects():
@@ -259,6 +264,12 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
         signalled = True
         endpoint.on_signal()
 
+    def on_listening(port: int) -> None:
+        http = replace(endpoint.http, port=port)
+        bound_ips = [listener.getsockname()[0] for listener in endpoint.sockets]
+        announce(http, model, *network_lines(http, bound_ips), *endpoint.last_lines())
+        endpoint.on_ready()
+
     port = ports.number(endpoint.sockets)
     ports.allow_restart(endpoint.sockets)
     try:
@@ -269,7 +280,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
                 endpoint.http.host,
                 port,
                 sockets=endpoint.sockets,
-                on_listening=lambda port: announce(replace(endpoint.http, port=port), model, *endpoint.last_lines()),
+                on_listening=on_listening,
                 is_alive=is_alive,
                 on_signal=on_signal,
                 limits=ConnectionLimits(endpoint.http.client_timeout),
@@ -295,10 +306,30 @@ def announce(http: Http, model: str, *last_lines: str) -> None:
     say(*ready_lines(http, model), *last_lines)
 
 
+def network_lines(http: Http, bound_ips: Sequence[str]) -> list[str]:
+    """Return the URLs for other devices and a warning if they need no key, or nothing for a server on loopback."""
+    if all(ipaddress.ip_address(ip).is_loopback for ip in bound_ips):
+        return []
+    lines = []
+    if "0.0.0.0" in bound_ips:
+        from dspark.pairing.discovery import local_addresses
+
+        if urls := [f"http://{ip}:{http.port}" for ip in local_addresses()]:
+            lines.append(f"  other devices:   {' or '.join(urls)}")
+    if not (http.api_key or http.api_key_file):
+        lines.append("warning: anyone who can reach this machine can use the server: set a key with --api-key-file")
+    return lines
+
+
+def local_url(host: str, port: int) -> str:
+    """Return the URL at which this machine reaches a server that listens on `host`."""
+    host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # `::` is bound for IPv6 only
+    return f"http://{f'[{host}]' if ':' in host else host}:{port}"
+
+
 def ready_lines(http: Http, model: str) -> list[str]:
     """Return the last lines of a start. Programs wait for the first, whose second word is the endpoint's URL."""
-    host = "127.0.0.1" if http.host in ("0.0.0.0", "::", "") else http.host
-    url = f"http://{f'[{host}]' if ':' in host else host}:{http.port}"
+    url = local_url(http.host, http.port)
     script = Path(sys.executable).with_name("dspark")  # `make serve` runs it from an environment that is not active
     words = ["dspark" if shutil.which("dspark") or not script.is_file() else _shorten_path(script), "chat"]
     if url != DEFAULT_URL:

@@ -87,7 +87,7 @@ class LocalWorkers:
     """
 
     def __init__(self, workers: Sequence[LocalWorker]) -> None:
-        self._workers = workers
+        self._workers = list(workers)
         self._stopped: list[LocalWorker] = []
         self.endpoints = [worker.endpoint for worker in workers]
 
@@ -101,6 +101,12 @@ class LocalWorkers:
         while self._stopped:
             self._stopped[0].start()
             del self._stopped[0]
+
+    def drop(self, worker: LocalWorker) -> None:
+        """Stop a worker for good. Call this before the verifier starts to serve."""
+        worker.stop()
+        self._workers.remove(worker)
+        self.endpoints.remove(worker.endpoint)
 
     def stop(self) -> int | None:
         """Stop all workers. Return the bytes of memory that this frees, or None if that is unknown."""
@@ -208,7 +214,11 @@ class LocalWorker:
     def _start_error(self, problem: str) -> WorkerStartError:
         if self._reader is not None:
             self._reader.join(0.5)  # the last lines say why
-        return WorkerStartError(f"the drafter worker {problem}:\n" + "\n".join(self._last_lines))
+        if crash := system.describe_crash(self._final_exit_code() or 0):
+            problem += f" ({crash})"
+        if self._last_lines:
+            problem += ":\n" + "\n".join(self._last_lines)
+        return WorkerStartError(f"the drafter worker {problem}")
 
     def stop(self) -> None:
         """Terminate the child and wait for it. Kill it if it has not exited after `STOP_TIMEOUT_S`."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
 from typing import Any
 
 from dspark import system
+from dspark.app.instances import registry
 from dspark.errors import UserError
 
 Address = tuple[int, tuple[Any, ...]]
@@ -46,6 +48,10 @@ def number(sockets: list[socket.socket]) -> int:
 
 def port_in_use(host: str, port: object) -> UserError:
     """What to say when somebody else listens on the port."""
+    for instance in registry.running():
+        if instance.record.port == port and instance.record.pid != os.getpid():
+            remedy = f"end it with `dspark stop {port}`, or give another port"
+            return UserError(f"--port {port}: dspark already serves {instance.describe()}: {remedy}")
     return UserError(f"--port {port}: another program has it on {host}: end that one, or give another port")
 
 

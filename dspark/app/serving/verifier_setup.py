@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from dspark.app.console import say
 from dspark.app.options.settings import Decoding, Drafting, Link, Remembering, Sampler
 from dspark.app.serving import endpoints, worker_setup
-from dspark.app.serving.local_worker import LocalWorker, LocalWorkers
+from dspark.app.serving.local_worker import LocalWorker, LocalWorkers, WorkerStartError
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.process.device_health import check_device
 from dspark_proto.transports import Security
@@ -77,12 +77,25 @@ class Verifier:
         )
         spark = load_spark(self.model.pair, settings)
         while self._starting_workers:
-            self._starting_workers.pop().wait_ready()
+            self._await_worker(self._starting_workers.pop())
         return spark
+
+    def _await_worker(self, worker: LocalWorker) -> None:
+        """Wait until a local worker is ready. Its failure ends the start only if the user has named the drafter."""
+        assert self._local_workers is not None
+        try:
+            worker.wait_ready()
+        except WorkerStartError as error:
+            if self.model.pair.is_named:
+                raise
+            self._local_workers.drop(worker)
+            say(f"warning: answers are unchanged but may be slower until the next start, because {error}")
 
     def serve(self, spark: Spark, endpoint: endpoints.Endpoint) -> None:
         """Answer requests until a signal arrives or the engine fails."""
         self.has_served = True
+        if self._local_workers and not self._local_workers.endpoints:
+            endpoint = replace(endpoint, waits_for_worker=False)
         endpoints.serve_endpoint(spark, endpoint, self._sampling_defaults, self.options.security.tls)
 
 

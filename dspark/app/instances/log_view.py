@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
-from dspark.app.launcher.state import POLL_S
+POLL_S = 0.1
 
 
 class LogView:
@@ -42,5 +42,8 @@ class LogView:
         self.show()
 
     def _print(self, path: Path, file: IO[bytes], last: int | None) -> None:
+        if file.tell() > os.fstat(file.fileno()).st_size:  # the log was rotated by truncating it
+            file.seek(0)
         for line in deque(file, last):
-            print(self._files[path] + line.decode("utf-8", "replace"), end="", flush=True)
+            text = line.decode("utf-8", "replace").replace("\r\n", "\n")
+            print(self._files[path] + text, end="", flush=True)

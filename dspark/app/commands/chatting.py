@@ -1,0 +1,182 @@
+"""Implements `dspark run`, which finds or starts its server, and `dspark chat`, which is given the URL of one."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from typer import Argument, Option
+
+from dspark.app import console
+from dspark.app.chat import piped_text, question
+from dspark.app.installing import offer
+from dspark.app.instances import children, registry
+from dspark.app.instances.log_view import POLL_S
+from dspark.app.options.common import DEFAULT_URL, complete_model, known_device
+from dspark.process.api_keys import key_to_send
+
+ApiKey = Annotated[str | None, Option(envvar="DSPARK_API_KEY", help="The API key to send.")]
+ApiKeyFile = Annotated[Path | None, Option(help="A key file; its first key that is not a hash is sent.")]
+Temperature = Annotated[
+    float | None,
+    Option(min=0.0, max=2.0, help="The sampling temperature; 0 is greedy. By default the server chooses."),
+]
+MaxTokens = Annotated[int | None, Option(min=1, help="The maximum tokens of an answer. By default the server chooses.")]
+SystemPrompt = Annotated[str | None, Option(help="The system prompt.")]
+Encoding = Annotated[
+    str | None, Option(help="The encoding of piped text, such as cp1252 or shift_jis. By default it is detected.")
+]
+ServerOption = Annotated[
+    str | None, Option(help="As for `dspark serve`.", rich_help_panel="Options that always start a private server")
+]
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands."""
+    app.command()(run)
+    app.command()(chat)
+
+
+def run(
+    context: typer.Context,
+    model: Annotated[
+        str | None,
+        Argument(
+            help="The model, as `dspark serve` takes it. If you leave it out, your latest running server answers, or "
+            "else the default model.",
+            autocompletion=complete_model,
+            show_default=False,
+        ),
+    ] = None,
+    words: Annotated[
+        list[str] | None,
+        Argument(
+            metavar="question",
+            help="The question, in quotes. Without a question or piped text, a chat begins.",
+            show_default=False,
+        ),
+    ] = None,
+    system: SystemPrompt = None,
+    temperature: Temperature = None,
+    max_tokens: MaxTokens = None,
+    encoding: Encoding = None,
+    verbose: Annotated[
+        bool, Option("--verbose", "-v", help="Print the server's log and the answer's statistics to standard error.")
+    ] = False,
+    api_key: ApiKey = None,
+    api_key_file: ApiKeyFile = None,
+    max_context: ServerOption = None,
+    device: ServerOption = None,
+    quantization: ServerOption = None,
+    drafter: ServerOption = None,
+    threads: ServerOption = None,
+) -> None:
+    """Ask a model one question, or chat with it, in one terminal.
+
+    It uses your running `dspark serve` of that model, or starts a private server and ends it afterwards. Piped text is
+    put before the question, as in `cat notes.txt | dspark run "Summarise this."`. Only the answer goes to standard
+    output.
+
+    The exit status is 1 if the server refuses or fails, 2 if the command or its input is wrong, 3 if the server's limit
+    cuts the answer off, and 130 after Ctrl-C.
+    """
+    from dspark.app.chat import session
+
+    model, question_words = question.split_model([] if model is None else [model, *(words or [])])
+    is_interactive = not question_words and sys.stdin.isatty()
+    prompt = None if is_interactive else question.compose(question_words, encoding)
+    shows_progress = verbose or sys.stderr.isatty()
+    server_options = {
+        "--max-context": max_context,
+        "--device": device and known_device(device),
+        "--quantization": quantization,
+        "--drafter": drafter,
+        "--threads": threads,
+    }
+    arguments = [f"{flag}={value}" for flag, value in server_options.items() if value is not None]
+
+    instance = None if arguments else _find_server(model)
+    if instance:
+        if shows_progress and not is_interactive:
+            console.note(f"asking {instance.describe()}")
+        if not (api_key or api_key_file) and instance.record.api_key_file:
+            api_key_file = Path(instance.record.api_key_file)
+        access = children.Access(instance.record.url, key_to_send(api_key_file) if api_key_file else api_key)
+    else:
+        if not (device or quantization):  # the child has no terminal at which to ask
+            arguments += offer.offer_for_model(model)
+        if model:
+            arguments.append(f"--target={model}")
+        server = children.private_server(arguments, shows_progress=shows_progress, verbose=verbose)
+        try:
+            access = context.with_resource(server)
+        except SystemExit:
+            if model and model.isalpha():
+                console.note(f'{model!r} was taken as the model. A question is a sentence in quotes: "{model} ..."')
+            raise
+
+    options = session.ChatOptions(
+        access.url, temperature, max_tokens, system, prompt, access.api_key, shows_statistics=shows_progress
+    )
+    raise typer.Exit(session.run(options))
+
+
+def _find_server(model: str | None) -> registry.Instance | None:
+    """Return the latest running server of `model`, or of any model for None. Wait for one that is still starting."""
+    target = model and registry.canonical_name(model)
+    for instance in reversed(registry.running()):
+        if target not in (None, instance.record.target):
+            continue
+        if not instance.is_ready():
+            console.note(f"waiting for {instance.describe()}, which is starting")
+        while instance.is_running():
+            if instance.is_ready():
+                return instance
+            time.sleep(POLL_S)
+    return None
+
+
+def chat(
+    words: Annotated[
+        list[str] | None,
+        Argument(
+            metavar="question",
+            help="Ask this one question, after any piped text, and exit as `dspark run` does.",
+            show_default=False,
+        ),
+    ] = None,
+    url: Annotated[str, Option(help="The URL of a running server, with or without /v1.")] = DEFAULT_URL,
+    api_key: ApiKey = None,
+    api_key_file: ApiKeyFile = None,
+    temperature: Temperature = None,
+    max_tokens: MaxTokens = None,
+    system: SystemPrompt = None,
+    encoding: Encoding = None,
+    prompt: Annotated[str | None, Option(help="Ask this one question and exit, without reading piped text.")] = None,
+    compare: Annotated[
+        bool, Option("--compare", help="With a question: answer without and with drafts, and compare the times.")
+    ] = False,
+) -> None:
+    """Chat with a running server; accepted draft tokens are shown in green.
+
+    Without a question, each line of piped text is one turn of the chat.
+    """
+    from dspark.app.chat import session
+
+    if words and prompt is not None:
+        raise typer.BadParameter("put the whole question in quotes, and give it only once", param_hint="--prompt")
+    if words:
+        prompt = question.compose(words, encoding)
+    elif prompt is not None and piped_text.is_redirected():
+        # Reading it would break scripts of earlier releases, such as `while read line; do dspark chat --prompt ...`.
+        console.note('warning: --prompt does not send piped text. To send it, leave the option out: dspark chat "..."')
+    if compare and prompt is None:
+        raise typer.BadParameter("give a question too, or type /compare in the chat", param_hint="--compare")
+    key = key_to_send(api_key_file) if api_key_file else api_key
+    options = session.ChatOptions(
+        url, temperature, max_tokens, system, prompt, key, compare, encoding=encoding, fails_if_cut=bool(words)
+    )
+    raise typer.Exit(session.run(options))

@@ -1,0 +1,1 @@
+"""Tracks the servers that `dspark serve` runs on this machine, and starts them as child processes."""

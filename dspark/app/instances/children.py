@@ -1,0 +1,130 @@
+"""Starts `dspark serve` as a child process: in the background for `serve -d`, or privately for `dspark run`."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import IO, NoReturn
+
+from dspark import system
+from dspark.app import console, interrupts
+from dspark.app.instances import registry
+from dspark.app.instances.log_view import POLL_S, LogView
+from dspark.errors import UserError
+from dspark.process import logs
+from dspark.process.signals import exit_on_signals
+
+STOP_TIMEOUT_S = 10.0
+_SERVE = (sys.executable, "-P", "-m", "dspark.cli", "serve")
+_ALWAYS_SHOWN = ("warning:", "this machine's GPU")
+"""The beginnings of those start-up lines of a private server that even a script's user must see."""
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """The URL of a server, and the API key to send to it."""
+
+    url: str
+    api_key: str | None = field(repr=False)
+
+
+def start_in_background(arguments: Sequence[str]) -> None:
+    """Start a server that outlives this process, and show its log until it is ready.
+
+    If it fails to start, SystemExit is raised with its status. Ctrl-C before it is ready stops it.
+    """
+    try:
+        folder = registry.create_folder()
+        log = folder / registry.LOG_FILE
+        descriptor = system.open_private(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    except (OSError, RuntimeError) as error:
+        raise UserError(f"--detach: {error}: set XDG_STATE_HOME to a folder that you can write to") from None
+    with open(descriptor, "ab") as output:
+        server = system.Child(
+            [*_SERVE, "--background-folder", str(folder), *arguments],
+            outlives_parent=True,
+            env=os.environ | {"PYTHONIOENCODING": "utf-8"},
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+        )
+    try:
+        with exit_on_signals():
+            LogView({log: ""}).follow(
+                until=lambda: server.poll() is not None or (folder / registry.READY_FILE).exists()
+            )
+        if server.poll() is not None:
+            _exit_like(server)
+    except BaseException:
+        _stop(server)
+        if not (folder / registry.RECORD_FILE).exists():  # no later command would find or remove the folder
+            shutil.rmtree(folder, ignore_errors=True)
+        raise
+    console.say("It keeps running in the background: see `dspark status`, `dspark logs -f` and `dspark stop`.")
+
+
+@contextmanager
+def private_server(arguments: Sequence[str], *, shows_progress: bool, verbose: bool) -> Iterator[Access]:
+    """Run a server for this process alone during the block. Raise SystemExit with its status if it fails to start.
+
+    It shares this process's standard error, where it draws the progress of a download and explains a failure.
+    """
+    api_key = secrets.token_urlsafe()
+    command = [*_SERVE, "--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
+    command += ["--join-listen", "off"]  # a `dspark serve` that starts meanwhile needs that port
+    command += ["--api-key", f"sha256:{hashlib.sha256(api_key.encode()).hexdigest()}"]  # others can read the command
+    command += ["--log-level", "info" if verbose else "warning", *arguments]
+    url: Future[str] = Future()
+    with exit_on_signals():
+        server = system.Child(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, errors="replace")
+        try:
+            reader = threading.Thread(target=_read_output, args=(server.stdout, url, shows_progress), daemon=True)
+            reader.start()
+            while reader.is_alive() and not url.done():
+                time.sleep(POLL_S)  # on Windows, Ctrl-C would not interrupt a wait for the result
+            if not url.done():
+                _exit_like(server)
+            yield Access(url.result(), api_key)
+        finally:
+            _stop(server)
+
+
+def _read_output(output: IO[str], url: Future[str], shows_progress: bool) -> None:
+    """Show a private server's start-up lines, report its URL, and then keep its pipe from filling up."""
+    with output:
+        for line in output:
+            if url.done():
+                continue
+            if line.startswith("ready: "):
+                url.set_result(line.split()[1])
+            elif shows_progress or line.startswith(_ALWAYS_SHOWN):
+                with suppress(OSError):
+                    console.note(line.rstrip())
+
+
+def _exit_like(server: system.Child) -> NoReturn:
+    """Exit with the status of a server that has failed to start. Unless it has crashed, it has already said why."""
+    status = server.wait()
+    crash = system.describe_crash(status)
+    logs.print_last_line(f"the server did not start ({crash or f'exit status {status}'})")
+    raise SystemExit(1 if crash or status == 0 else status)
+
+
+def _stop(server: system.Child) -> None:
+    with interrupts.ignored():
+        server.terminate()
+        try:
+            server.wait(STOP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            server.kill()
+            server.wait()

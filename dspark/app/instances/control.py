@@ -1,0 +1,79 @@
+"""Implements `dspark logs` and `dspark stop` for the servers of `dspark serve`."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Sequence
+
+from dspark import system
+from dspark.app.instances import registry
+from dspark.app.instances.log_view import POLL_S, LogView
+from dspark.app.instances.registry import Instance
+from dspark.errors import UserError
+
+STOP_TIMEOUT_S = 90.0
+"""The longest wait for a server to end. It gives its running requests 30 seconds."""
+
+
+def matching(given: str | None) -> list[Instance]:
+    """Return the known servers with this port, URL or model, the oldest first. None matches all of them."""
+    instances = registry.known()
+    if given is None:
+        return instances
+    address = re.sub(r"^http://|(/v1)?/?$", "", given).replace("localhost", "127.0.0.1")
+    target = None if "://" in given else registry.canonical_name(given)
+    return [
+        instance
+        for instance in instances
+        if given == str(instance.record.port)
+        or f"http://{address}" == instance.record.url
+        or target == instance.record.target
+    ]
+
+
+def choose(candidates: Sequence[Instance], command: str) -> Instance:
+    """Return the running server among `candidates`, or else the latest. Raise UserError if several run."""
+    running = [instance for instance in candidates if instance.is_running()]
+    if len(running) > 1:
+        choices = [f"  dspark {command} {instance.record.port}  # {instance.describe()}" for instance in running]
+        raise UserError("\n".join(["several servers run, so name one by its port or URL:", *choices]))
+    return (running or candidates)[-1]
+
+
+def show_log(instance: Instance, *, follow: bool, last_lines: int | None, previous: bool) -> None:
+    """Print a background server's log, or with `previous` that of the one before it on the same port."""
+    if previous:
+        same_port = matching(str(instance.record.port))
+        earlier = [other for other in same_port if other.folder < instance.folder and other.log.exists()]
+        if not earlier:
+            raise UserError(f"--previous: no earlier server on port {instance.record.port} has left a log")
+        instance = earlier[-1]
+    if not instance.log.exists():
+        raise UserError(f"{instance.describe()} prints its log where it was started: `dspark serve -d` keeps one")
+    view = LogView({instance.log: ""}, last_lines)
+    if follow:
+        view.follow(until=lambda: not instance.is_running())
+
+
+def stop(instance: Instance) -> None:
+    """Let a server finish its requests, and wait until its process has ended."""
+    if not instance.is_running():
+        print(f"{instance.describe()} has already ended")
+        return
+    print(f"stopping {instance.describe()}", flush=True)
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    try:
+        # The file is opened first, because a server may remove its folder before its process ends.
+        with open(system.open_private(instance.folder / registry.LOCK_FILE, os.O_RDWR), "rb") as lock:
+            (instance.folder / registry.STOP_FILE).touch()
+            while not system.try_lock(lock.fileno()):
+                if time.monotonic() > deadline:
+                    raise SystemExit(f"dspark: the server does not react: kill process {instance.record.pid}")
+                time.sleep(POLL_S)
+    except FileNotFoundError:
+        pass  # it has just ended by itself
+    except OSError as error:
+        raise UserError(f"{instance.folder}: {error.strerror}: end process {instance.record.pid} yourself") from None
+    print("stopped")

@@ -1,0 +1,95 @@
+"""The server's side of being managed: it ends on `dspark stop`, or with the `dspark run` that has started it.
+
+Both context managers yield a function that the server calls once it has printed its ready lines.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from dspark import system
+from dspark.app.instances import registry
+from dspark.errors import UserError
+from dspark.process import live_line
+from dspark.process.signals import exit_on_signals
+
+logger = logging.getLogger(__name__)
+
+MAX_LOG_BYTES = 64 << 20
+
+
+@contextmanager
+def registered(record: registry.Record, background_folder: Path | None) -> Iterator[Callable[[], None]]:
+    """Let other commands find and stop this server during the block.
+
+    `background_folder` is the folder that `dspark serve -d` has made for it. A server in the foreground also runs
+    where it cannot write a record, as in a read-only container.
+    """
+    folder = _try_to_publish(record, background_folder)
+    if folder is None:
+        yield lambda: None
+        return
+
+    def mark_ready() -> None:
+        with suppress(OSError):
+            (folder / registry.READY_FILE).touch()
+
+    def poll() -> None:
+        with suppress(OSError):
+            (folder / registry.STOP_FILE).unlink()  # this fails unless a stop is requested
+            logger.info("stopping, as `dspark stop` has asked")
+            signal.raise_signal(signal.SIGTERM)
+        if background_folder:
+            with suppress(OSError):
+                _rotate_log(folder / registry.LOG_FILE)
+
+    try:
+        with live_line.repeated(poll):
+            yield mark_ready
+    finally:
+        if background_folder is None:
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def _try_to_publish(record: registry.Record, background_folder: Path | None) -> Path | None:
+    try:
+        folder = background_folder or registry.create_folder()
+        registry.publish(folder, record)
+    except (OSError, RuntimeError) as error:
+        if background_folder:
+            raise UserError(f"--detach: {error}: set XDG_STATE_HOME to a folder that you can write to") from None
+        logger.debug("`dspark run` and `dspark stop` will not find this server: %s", error)
+        return None
+    return folder
+
+
+def _rotate_log(log: Path) -> None:
+    """Move the text of a long log to a second file. It is copied, because child processes keep the log open."""
+    if log.stat().st_size > MAX_LOG_BYTES:
+        shutil.copy(log, f"{log}.1")
+        os.ftruncate(sys.stdout.fileno(), 0)
+        os.lseek(sys.stdout.fileno(), 0, os.SEEK_SET)  # on Windows, an inherited file is not in append mode
+
+
+@contextmanager
+def tied_to_parent(parent_pid: int) -> Iterator[Callable[[], None]]:
+    """End this server when the process `parent_pid` has ended, even if that was killed."""
+
+    def poll() -> None:
+        if not system.is_parent_alive(parent_pid):
+            signal.raise_signal(signal.SIGTERM)
+
+    def silence_warnings() -> None:
+        # They would land in the middle of an answer. The chat itself reports a drafter that is down.
+        if not logger.isEnabledFor(logging.INFO):
+            logging.disable(logging.WARNING)
+
+    with exit_on_signals(), live_line.repeated(poll):
+        yield silence_warnings

@@ -1,0 +1,132 @@
+"""The records by which `run`, `status`, `logs` and `stop` find this user's `dspark serve` processes.
+
+Each server has a folder with its record and a lock file. A background server also has its log there.
+
+Invariants:
+
+- A server locks its file before it writes its record, and the system releases the lock when the process ends. So a
+  record that outlives a crash or a reboot never counts as a running server.
+- A stop is requested through a file, and the server then signals itself. That works on Windows too, and cannot hit
+  another process that has been given the same process id.
+- A record holds no API key.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from contextlib import suppress
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+
+from dspark import system
+
+LOCK_FILE = "lock"
+LOG_FILE = "server.log"
+RECORD_FILE = "server.json"
+READY_FILE = "ready"
+STOP_FILE = "stop"
+KEPT_LOGS = 5
+"""The number of ended background servers whose logs are kept."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """What a server tells other commands about itself. `target` is the `canonical_name` of its model."""
+
+    pid: int
+    port: int
+    url: str
+    target: str
+    api_key_file: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Instance:
+    """A server that runs or has run."""
+
+    folder: Path
+    record: Record
+
+    @property
+    def log(self) -> Path:
+        return self.folder / LOG_FILE
+
+    def describe(self) -> str:
+        return f"{self.record.target} at {self.record.url} (process {self.record.pid})"
+
+    def is_ready(self) -> bool:
+        """Return whether the server has finished starting."""
+        return (self.folder / READY_FILE).exists()
+
+    def is_running(self) -> bool:
+        """Return whether the server runs on this machine. In a shared home, another machine may hold the lock."""
+        import psutil
+
+        return self.is_locked() and psutil.pid_exists(self.record.pid)
+
+    def is_locked(self) -> bool:
+        try:
+            with (self.folder / LOCK_FILE).open("r+b") as lock:
+                return not system.try_lock(lock.fileno())
+        except OSError:
+            return False
+
+
+def state_root() -> Path:
+    """Return the folder for the state of servers and clusters. Raises RuntimeError if the user has no home."""
+    return Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser().absolute() / "dspark"
+
+
+def _servers_root() -> Path:
+    return state_root() / "_servers"  # no cluster can have this name
+
+
+def canonical_name(model: str) -> str:
+    """Return a model's name in a form that means the same in every working directory."""
+    from dspark.hub import hub
+
+    path = os.path.expanduser(model)
+    return os.path.realpath(path) if os.path.exists(path) else hub.canonical_name(model)
+
+
+def known() -> list[Instance]:
+    """Return all servers that have a record, the oldest first."""
+    try:
+        folders = sorted(_servers_root().iterdir())
+    except (OSError, RuntimeError):
+        return []
+    names = {field.name for field in fields(Record)}
+    instances = []
+    for folder in folders:
+        with suppress(OSError, ValueError, TypeError):  # it is being written or removed
+            stored = dict(json.loads((folder / RECORD_FILE).read_bytes()))
+            record = Record(**{name: value for name, value in stored.items() if name in names})
+            instances.append(Instance(folder, record))
+    return instances
+
+
+def running() -> list[Instance]:
+    """Return the servers that are starting or serving, the oldest first."""
+    return [instance for instance in known() if instance.is_running()]
+
+
+def create_folder() -> Path:
+    """Create the folder of a new server, and remove outdated ones. Raises OSError, or RuntimeError without a home."""
+    ended = [instance for instance in known() if not instance.is_locked()]
+    kept = [instance for instance in ended if instance.log.exists()][-KEPT_LOGS:]
+    for instance in ended:
+        if instance not in kept:
+            shutil.rmtree(instance.folder, ignore_errors=True)
+    folder = _servers_root() / f"{time.time_ns()}-{os.getpid()}"
+    folder.mkdir(0o700, parents=True)
+    return folder
+
+
+def publish(folder: Path, record: Record) -> None:
+    """Mark this process as a running server. Raises OSError."""
+    # The descriptor is never closed, so that `dspark stop` returns only when the model's memory is free.
+    system.try_lock(system.open_private(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT))
+    (folder / RECORD_FILE).write_text(json.dumps(asdict(record)), "utf-8")

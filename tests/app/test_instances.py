@@ -1,0 +1,111 @@
+"""Which server a command means, and what remains of servers that have ended."""
+
+import os
+import sys
+from types import SimpleNamespace
+
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+from dspark.app.commands import chatting, cluster
+from dspark.app.instances import control, lifetime, registry
+from dspark.app.instances.log_view import LogView
+from dspark.app.options.settings import Http
+from dspark.app.serving import endpoints
+from dspark.errors import UserError
+
+
+@pytest.fixture(autouse=True)
+def state(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+
+
+def record(port):
+    return registry.Record(pid=os.getpid(), port=port, url=f"http://127.0.0.1:{port}", target=f"org/{port}")
+
+
+def server(port, *, has_crashed=False, log=""):
+    folder = registry.create_folder()
+    registry.publish(folder, record(port))
+    (folder / registry.READY_FILE).touch()
+    (folder / registry.LOG_FILE).write_text(log)
+    if has_crashed:  # its lock is free, and its process id belongs to another process
+        (folder / registry.LOCK_FILE).unlink()
+        (folder / registry.LOCK_FILE).touch()
+    return registry.Instance(folder, record(port))
+
+
+def dspark(*words):
+    return CliRunner().invoke(app, words, catch_exceptions=False).stdout
+
+
+def test_stop_never_guesses_among_servers_and_prefers_a_running_cluster(monkeypatch):
+    stopped = []
+    monkeypatch.setattr(control, "stop", stopped.append)
+    first = server(81)
+    server(82)
+    with pytest.raises(UserError, match=r"dspark stop 81 .*\n  dspark stop 82"):
+        dspark("stop")
+    with pytest.raises(UserError, match=r"no server or cluster 83 .* org/81"):
+        dspark("stop", "83")
+    for name in ("81", "org/81", "localhost:81", "http://127.0.0.1:81/v1"):
+        dspark("stop", name)
+    launched = SimpleNamespace(is_alive=lambda: True, stop=lambda: stopped.append("cluster"))
+    monkeypatch.setattr(cluster, "_control", lambda which: launched)
+    dspark("stop")
+    assert stopped == [first] * 4 + ["cluster"]
+
+
+def test_run_uses_only_a_live_server_of_its_model():
+    first = server(81)
+    second = server(82)
+    server(83, has_crashed=True)
+    assert [chatting._find_server(name) for name in ("org/81", None, "org/83")] == [first, second, None]
+    assert chatting._find_server("hf.co/org/81") == first
+
+
+def test_the_latest_logs_outlive_their_servers():
+    for number in range(9):
+        server(81, has_crashed=True, log=f"start {number}\n")
+    assert len(registry.known()) == registry.KEPT_LOGS + 1
+    assert (dspark("logs"), dspark("logs", "81", "--previous")) == ("start 8\n", "start 7\n")
+
+
+@pytest.mark.parametrize("text", ["", "[1]", '{"pid": 1}'])
+def test_a_damaged_record_hides_no_other_server(text):
+    (server(81).folder / registry.RECORD_FILE).write_text(text)
+    assert [server(82)] == registry.running()
+
+
+def test_only_a_background_server_needs_a_writable_home(monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
+    monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
+    with lifetime.registered(record(81), None) as mark_ready:
+        mark_ready()
+    with pytest.raises(UserError, match="XDG_STATE_HOME"):
+        dspark("serve", "-d", "--port", "0")
+
+
+def test_a_long_log_is_rotated_and_can_still_be_followed(monkeypatch, capsys):
+    log = server(81, log="old line\n").log
+    view = LogView({log: ""})
+    with log.open("a") as output, monkeypatch.context() as patch:
+        patch.setattr(lifetime, "MAX_LOG_BYTES", 5)
+        patch.setattr(sys, "stdout", output)
+        lifetime._rotate_log(log)
+        print("new")
+    view.show()
+    assert (log.with_suffix(".log.1").read_text(), log.read_text()) == ("old line\n", "new\n")
+    assert capsys.readouterr().out == "old line\nnew\n"
+
+
+def test_a_public_server_gives_its_address_and_warns_without_a_key(monkeypatch):
+    monkeypatch.setattr("dspark.pairing.discovery.local_addresses", lambda: ["192.0.2.7"])
+    address, warning = endpoints.network_lines(Http(), ["0.0.0.0"])
+    assert address.endswith(" http://192.0.2.7:8000")
+    assert "--api-key-file" in warning
+    assert endpoints.network_lines(Http(), ["192.0.2.7"]) == [warning]
+    assert endpoints.network_lines(Http(api_key=["key"]), ["0.0.0.0"]) == [address]
+    assert endpoints.network_lines(Http(), ["127.0.0.1", "::1"]) == []
+    assert endpoints.local_url("::", 81) == "http://[::1]:81"

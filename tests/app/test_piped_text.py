@@ -1,0 +1,84 @@
+"""Piped text arrives as it was written, in the encodings in which people save it."""
+
+import gzip
+import io
+import sys
+
+import pytest
+
+from dspark.app.chat import piped_text, question
+from dspark.errors import UserError
+
+GERMAN = "Grüße aus Köln: „die Größe“ kostet 5 €.\n\tDanke\n"
+RUSSIAN = "Секретное слово записано в этом файле. Никому его не говорите, пожалуйста.\n"
+JAPANESE = "秘密の言葉はペリカンです。このファイルを誰にも見せないでください。\n"
+CHINESE = "这个文件里有一个秘密。请不要把它告诉任何人。我们明天上午在办公室开会。\n"
+
+
+@pytest.fixture(autouse=True)
+def utf8_locale(monkeypatch):
+    monkeypatch.setattr("locale.getencoding", lambda: "utf-8")
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_unicode_is_read_silently_whole_and_by_lines(encoding, line_end, monkeypatch, capsys):
+    text = GERMAN + CHINESE + "🦙\n"
+    raw = text.replace("\n", line_end).encode(encoding)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(raw)))
+    assert piped_text.decode(raw) == text
+    assert list(piped_text.read_lines(None)) == text.splitlines()
+    assert capsys.readouterr() == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        (GERMAN, "cp1252"),
+        ("café", "cp1252"),
+        ("¿Qué año? Não, é a informação.", "cp1252"),
+        ("Hasło zostało zapisane w tym pliku. Proszę, nie mów go nikomu, bo będą kłopoty.", "cp1250"),
+        (RUSSIAN, "cp1251"),
+        (RUSSIAN, "koi8_r"),
+        (JAPANESE, "cp932"),
+        (CHINESE, "gb18030"),
+    ],
+)
+def test_a_code_page_is_guessed_and_named(text, encoding, capsys):
+    assert piped_text.decode(text.encode(encoding)) == text
+    assert f"read as {encoding}; --encoding" in capsys.readouterr().err
+
+
+def test_the_option_and_the_locale_come_before_a_guess(monkeypatch):
+    monkeypatch.setattr("locale.getencoding", lambda: "cp1250")
+    assert piped_text.decode("řeč".encode("cp1250")) == "řeč"
+    assert piped_text.decode("Köln".encode("cp850"), "cp850") == "Köln"
+
+
+def test_a_cut_character_costs_only_itself(capsys):
+    assert piped_text.decode(CHINESE.encode()[:-2]) == CHINESE[:-2] + "\ufffd"
+    assert "replaced" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("raw", "encoding", "said"),
+    [
+        (b"%PDF-1.7\n", None, "not text"),
+        (gzip.compress(b"text", mtime=0), None, "not text"),
+        (b"\x7fELF\x02\x01\x01\0\0\0\0\0", None, "not text"),
+        (b"y\n" * 60, None, "more than"),
+        (b"text", "klingon", "--encoding klingon"),
+    ],
+)
+def test_what_cannot_be_sent_is_refused(raw, encoding, said, monkeypatch):
+    monkeypatch.setattr(piped_text, "MAX_INPUT_BYTES", 100)
+    with pytest.raises(UserError, match=said):
+        piped_text.decode(raw, encoding)
+
+
+def test_a_model_is_told_from_a_question(tmp_path):
+    (spaced := tmp_path / "my model").mkdir()
+    for name in ("embedded", "qwen3:8b", "Org/Name-GGUF:Q4_K_M", "./modèle.gguf", r"C:\models\x", str(spaced)):
+        assert question.split_model([name, "why"]) == (name, ["why"])
+    for text in ("Why?", "Summarise.", "What is TCP/IP", "你好", "long " * 2000):
+        assert question.split_model([text]) == (None, [text])

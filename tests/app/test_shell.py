@@ -1,0 +1,43 @@
+"""What a shell's user meets before any command runs: completion, and Ctrl-C during the imports."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+
+
+@pytest.mark.parametrize(
+    ("line", "offered"),
+    [
+        ("dspark sto", ["stop"]),
+        ("dspark bench perp", ["perplexity"]),
+        ("dspark serve --det", ["--detach"]),
+        ("dspark serve --typo -ngl 9 --det", ["--detach"]),
+        ("dspark serve --config missing.yaml --det", ["--detach"]),
+        ("dspark serve --log-format j", ["json"]),
+        ("dspark run Org/T", ["Org/Tiny"]),
+        ("dspark serve Org/T", ["Org/Tiny"]),
+        ("dspark top x", []),
+    ],
+)
+def test_completion_works_and_reports_no_mistakes(line, offered, monkeypatch):
+    monkeypatch.setattr("dspark.hub.hub_cache.list_repositories", lambda: {"Org/Tiny": None, "Other/One": None})
+    variables = {"_DSPARK_COMPLETE": "complete_bash", "COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
+    result = CliRunner().invoke(app, env=variables, prog_name="dspark", catch_exceptions=False)
+    assert result.output.split() == offered
+
+
+def test_ctrl_c_during_the_imports_prints_no_traceback():
+    program = """
+import signal, sys
+signal.signal(signal.SIGINT, signal.default_int_handler)
+sys.addaudithook(lambda event, names: event == "import" and names[0] == "typer" and signal.raise_signal(signal.SIGINT))
+from dspark.cli import main
+main()
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True)
+    assert (ended.returncode, ended.stderr) == (-signal.SIGINT, b"")
