@@ -211,6 +211,7 @@ class RankGroup:
             elif self.leaving and not self.heartbeats.draining:
                 return
             else:
+                self.check()
                 self.on_idle()
 
     def agree(self, values: NDArray[np.int64], what: str) -> None:

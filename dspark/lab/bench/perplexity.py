@@ -11,16 +11,19 @@ import math
 import statistics
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import islice
 from operator import attrgetter
 from pathlib import Path
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dspark.errors import UserError
+from dspark.lab.bench import compact_pair
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment, Target
 from dspark.targets.loading import load_for_serving
@@ -65,8 +68,12 @@ def run(
     text: Path | None = None,
     like_peer: bool = False,
     reference: str | None = None,
+    compact_ranks: bool = False,
 ) -> Result:
-    """Load the target as `dspark serve` does and measure it. Raises UserError for a text that cannot be used."""
+    """Load the target as `dspark serve` does and measure it. Raises UserError for a text that cannot be used.
+
+    With `compact_ranks`, two ranks share it, and the divergence is from a single rank unless there is a `reference`.
+    """
     source = open_target(target)
     path = text or OWN_TEXT
     ids = source.tokenizer().encode(_read(path))
@@ -76,26 +83,34 @@ def run(
     if like_peer and len(ids) < window:
         raise UserError(f"--text {path} has fewer than {window} tokens, which --like-peer needs: give a longer text")
     exact = None if reference is None else _load_reference(reference, source, device, window)
-    model, used = load_for_serving(
-        source,
-        device=device,
-        dtype=dtype,
-        quantization=quantization,
-        kv_cache_dtype=kv_cache_dtype,
-        max_positions=window,
-    )
-    started = time.perf_counter()
-    predict = partial(second_halves if like_peer else predictions, ids=ids, window=window)
-    losses = [-float(log_p[token]) for log_p, token in predict(model)]
-    seconds = time.perf_counter() - started
+    options: dict[str, Any] = {
+        "device": device,
+        "dtype": dtype,
+        "quantization": quantization,
+        "kv_cache_dtype": kv_cache_dtype,
+        "max_positions": window,
+    }
+    with ExitStack() as stack:
+        if compact_ranks:
+            leader = stack.enter_context(compact_pair.loaded(target, options))
+            model = cast(Target, leader)
+            used = f"{leader.dtype} on two compact ranks"
+            exact = exact or load_for_serving(source, **options)[0]
+        else:
+            model, used = load_for_serving(source, **options)
+        started = time.perf_counter()
+        predict = partial(second_halves if like_peer else predictions, ids=ids, window=window)
+        losses = [-float(log_p[token]) for log_p, token in predict(model)]
+        seconds = time.perf_counter() - started
+        # The passes run again, since a long text's logits would not fit into memory.
+        divergence = None if exact is None else _mean_divergence(predict(exact), predict(model))
     perplexity = math.exp(statistics.fmean(losses))
-    divergence = None
-    if exact is not None:  # the passes run again, since a long text's logits would not fit into memory
-        pairs = zip(predict(exact), predict(model), strict=True)
-        divergence = statistics.fmean(
-            float((np.exp(log_p) * (log_p - log_q)).sum()) for (log_p, _), (log_q, _) in pairs
-        )
     return Result(source.name, used, quantization, path.name, perplexity, len(losses), seconds, divergence)
+
+
+def _mean_divergence(exact: Iterator[Prediction], measured: Iterator[Prediction]) -> float:
+    pairs = zip(exact, measured, strict=True)
+    return statistics.fmean(float((np.exp(log_p) * (log_p - log_q)).sum()) for (log_p, _), (log_q, _) in pairs)
 
 
 def _load_reference(reference: str, target: TargetSource, device: str, window: int) -> Target:
