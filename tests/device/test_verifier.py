@@ -31,8 +31,6 @@ OTHERS = [
     {"logit_bias": {7: 100.0}, "frequency_penalty": 2.0},
     {"repetition_penalty": 0.5, "presence_penalty": -2.0},
     {"allowed_token_ids": (200,), "bad_words": ((200, 200, 200),)},
-    DRY,
-    XTC,
 ]
 
 
@@ -165,3 +163,9 @@ def test_a_dspark_drafter_on_the_taps_of_recurrent_layers_changes_no_greedy_text
         drafted, _ = answers(parts, model, [{}] * 2)
         assert [ids for ids, *_ in drafted] == alone
         assert 0 < sum(stats.accepted for *_, stats in drafted) < sum(stats.verified for *_, stats in drafted)
+
+
+def test_the_samplers_of_llama_cpp_get_what_whole_rows_give(gpu, tiny_pair, parts):
+    requests = [DRY, XTC, DRY | XTC]
+    found, wanted = (answers(parts, load(tiny_pair, "fp32", keep)[0], requests) for keep in (True, False))
+    assert found == wanted

@@ -46,6 +46,10 @@ class ChatTokenizer(Protocol):
         """The chat template; empty where there is none."""
         ...
 
+    def __hash__(self) -> int:
+        """Return a hash, by which searches of the vocabulary are cached. That of `object` will do."""
+        ...
+
     def encode(self, text: str, add_special: bool) -> list[int]:
         """Return the text's token ids. `add_special` adds BOS and the like, as the tokenizer is configured."""
         ...

@@ -278,7 +278,7 @@ class PrefixFiles:
         """Write a file in place of older ones. Return False if the capacity forbids it, or raise if the disk does."""
         size_bytes = _padded(_file_bytes(array.nbytes for array in arrays), _PAGE)
         start = _start_position(name)
-        missing_bytes = self._count_missing_bytes(size_bytes)
+        missing_bytes = _count_missing_bytes(self.path, size_bytes)
         if not self._evict_for(size_bytes, used_ns, start, missing_bytes):
             if missing_bytes:
                 raise OSError(errno.ENOSPC, "its disk is nearly full")
@@ -293,15 +293,6 @@ class PrefixFiles:
                 raise
             self._write_atomically(name, encode(arrays), used_ns)
         return True
-
-    def _count_missing_bytes(self, size_bytes: int) -> int:
-        """Return how many bytes must be freed so that a new file leaves the disk its reserve."""
-        with suppress(OSError):
-            disk = shutil.disk_usage(self.path)
-            if disk.total:  # some file systems report no size
-                reserve_bytes = min(MAX_RESERVE_BYTES, int(RESERVE_SHARE * disk.total))
-                return max(0, size_bytes + reserve_bytes - disk.free)
-        return 0
 
     def _write_atomically(self, name: str, parts: Iterable[memoryview], used_ns: int) -> None:
         with open(self._folder.open(TEMPORARY_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
@@ -392,6 +383,16 @@ class PrefixFiles:
         if not self._warned:
             logger.warning("--prefix-cache-dir %s: %s: no prefix is stored until that ends", self.path, error.strerror)
         self._warned = True
+
+
+def _count_missing_bytes(folder: Path, size_bytes: int) -> int:
+    """Return how many bytes must be freed so that a new file in `folder` leaves the disk its reserve."""
+    with suppress(OSError):
+        disk = shutil.disk_usage(folder)
+        if disk.total:  # some file systems report no size
+            reserve_bytes = min(MAX_RESERVE_BYTES, int(RESERVE_SHARE * disk.total))
+            return max(0, size_bytes + reserve_bytes - disk.free)
+    return 0
 
 
 def _common_prefix_length(name: str, other: str) -> int:
