@@ -39,7 +39,7 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
     folder = folder_of(listed.repository)
     if files := listed.named([name for name in names if not (snapshot / name).is_file()]):
         _delete_partial_files(folder)
-        _check_disk_space(folder, missing_bytes(listed, names))
+        _check_disk_space(folder, _missing_bytes(folder, files))
         job = Job(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
         is_little = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
         with _bar(files) as show:
@@ -64,13 +64,16 @@ def _delete_partial_files(folder: Path) -> None:
                 file.unlink()
 
 
-def missing_bytes(listed: Listing, names: Sequence[str]) -> int:
-    """Return how many bytes of these files neither this process nor another has downloaded yet."""
-    blobs = folder_of(listed.repository) / "blobs"
+def _missing_bytes(folder: Path, files: Sequence[HubFile]) -> int:
+    """Return how many bytes of these files neither this process nor another has downloaded yet.
+
+    If a mirror lists no digests, any partial file may be the right one, and the estimate errs on the low side.
+    """
     total_bytes = 0
-    for file in listed.named([name for name in names if not (listed.snapshot / name).is_file()]):
+    for file in files:
+        pattern = f"{file.digest}*" if file.digest else f"*{PARTIAL_SUFFIX}"
         with suppress(FileNotFoundError):  # it has just become whole
-            sizes = [path.stat().st_size for path in blobs.glob(f"{file.digest}*")] if file.digest else []
+            sizes = [path.stat().st_size for path in (folder / "blobs").glob(pattern)]
             total_bytes += max(0, file.size - max(sizes, default=0))
     return total_bytes
 

@@ -308,15 +308,12 @@ def _size(listed: Listing, names: Sequence[str]) -> int:
 
 
 def fetch_weights(listed: Listing, what: str, names: Sequence[str]) -> None:
-    """Download files, and say first how much of them is missing."""
+    """Download those of the files that are missing, and announce that first."""
+    if all((listed.snapshot / name).is_file() for name in names):
+        return
     size_bytes = _size(listed, names)
-    missing_bytes = download.missing_bytes(listed, names)
-    if missing_bytes == size_bytes:
-        size = f" ({size_bytes / 1e6:,.0f} MB)" if size_bytes else ""
-        print(f"downloading {what}{size}", file=sys.stderr, flush=True)
-    elif missing_bytes:
-        remainder = f"{missing_bytes / 1e6:,.0f} of {size_bytes / 1e6:,.0f} MB are left"
-        print(f"resuming the download of {what} ({remainder})", file=sys.stderr, flush=True)
+    size = f" ({size_bytes / 1e6:,.0f} MB)" if size_bytes else ""
+    print(f"downloading {what}{size}", file=sys.stderr, flush=True)
     download.fetch(listed, names)
 
 

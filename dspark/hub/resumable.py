@@ -155,7 +155,9 @@ class Downloader:
             return
         chunks = file_streams.stream(url, metadata, end, allows_xet=self.allows_xet)
         with closing(chunks), partial.open("r+b") as output:
-            for offset, chunk in chunks:
+            for number, (offset, chunk) in enumerate(chunks):
+                if number == 0 and offset:
+                    _say(f"resuming the download of {file.name} after {offset / 1e6:,.0f} MB")
                 output.seek(offset)
                 output.write(chunk)
                 end = offset + len(chunk)

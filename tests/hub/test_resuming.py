@@ -158,6 +158,18 @@ def test_two_writers_do_no_harm_where_locks_have_no_effect(hub, monkeypatch):
     assert (download.fetch(listed, [SINGLE]) / SINGLE).read_bytes() == hub.files[SINGLE]
 
 
+@pytest.mark.parametrize("lists_digests", [True, False])
+def test_only_the_missing_bytes_need_disk_space(hub, monkeypatch, capsys, lists_digests):
+    if not lists_digests:
+        hub.edit_listing = lambda info: [entry.pop("blobId") for entry in info["siblings"]]
+    located = locate("org/Tiny")
+    leave_partial_file(hub, SINGLE, hub.files[SINGLE][:-100])
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=100))
+    located.download()
+    assert hub.sent[-1] == 100
+    assert "resuming the download" in capsys.readouterr().err
+
+
 def test_a_disk_that_fills_up_is_not_left_full(hub, monkeypatch):
     def stream(*_, **__):
         yield 0, b"some"
