@@ -66,6 +66,14 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
         choose(ModelOptions(TARGET), Http(), '{"method": "dspark"}', lambda _: False)
 
 
+@pytest.mark.parametrize("target", [TARGET, "org/Other"])
+def test_naming_the_default_model_says_what_that_changes(monkeypatch, target):
+    said = []
+    monkeypatch.setattr(console, "say", said.append)
+    choose(ModelOptions(target), Http(), "{}", lambda name: name == "model")
+    assert any("leave out this name" in line for line in said) == (target == TARGET)
+
+
 def test_it_answers_sensibly_with_accepted_drafts():
     with serving("--draft-deadline-ms", "60000", target=()) as served:
         assert [model.id for model in served.client.models.list()] == [TARGET]

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from dspark import system
 from dspark.app.cli import app
+from dspark.app.instances import registry
 from dspark.app.joining.task_files import assets_folder
 from dspark.app.storage import inventory, removal
 from dspark.errors import UserError
@@ -145,6 +146,13 @@ def test_what_is_in_use_is_refused(hub):
         for name in ("org/Tiny", "joined"):
             with pytest.raises(UserError, match="stop it first"):
                 run("rm", name, "-y")
+
+
+def test_a_server_of_the_model_is_named(hub, home, monkeypatch):
+    pull_ggufs(hub)
+    record = registry.Record(pid=7, port=8000, url="http://127.0.0.1:8000", target="org/G:Q4_0")
+    monkeypatch.setattr(registry, "running", lambda: [registry.Instance(home, record)])
+    assert "a server is running org/G:Q4_0" in removal.plan(["org/G"], inventory.list_items()).describe()
 
 
 def test_no_other_name_deletes_anything(hub, home, monkeypatch):

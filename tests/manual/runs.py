@@ -32,6 +32,7 @@ NOT_RUN = {
     r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/drafters/test_new_kind.py serves with it",
     r"dspark (serve --invite|join [0-9]|pairings|status$)": "tests/e2e/test_two_machines.py runs it in namespaces",
     r"dspark (serve -d|logs --tail|stop$)": "they depend on each other; tests/e2e/test_everyday.py runs them in order",
+    r"dspark (pull|rm) ": "it changes the cache of models; tests/hub/test_storage.py runs it with a mock hub",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
     r"dspark chaos --judge": "it needs the record of a run of hours",
     r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",
@@ -364,6 +365,8 @@ MEASURING = {
     r"dspark bench wire": says("zmq", "--repetitions 8 --transports zmq"),
 }
 CHECKING = {
+    r"dspark ls --suggest": says("free RAM"),
+    r"dspark ls": says("Nothing is stored|can free"),
     r"python -m tests.style": counts_style_findings,
     r"dspark fuzz": says("escapes", "--frames 400"),
     r"dspark sim": says("wrong", "--rounds 300 --seed 1"),

@@ -32,6 +32,11 @@ def choose(
     from dspark.startup.speculative import DEFAULT_DRAFTER
 
     if is_given("target") or is_given("model"):
+        if options.target == TARGET and not (is_given("quantization") or is_given("generation_config")):
+            console.say(
+                "a named model is served as it is published; leave out this name to get dspark's settings for it, "
+                "which are a lower temperature and, on a CPU, --quantization int8"
+            )
         return options, http
     engine_options = process_setup.engine_options(options)
     embedded = replace(options, target="embedded")

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from dspark.app.instances import registry
 from dspark.app.storage import hub_items
 from dspark.app.storage.items import DSPARK, Entries, Item, format_size, merge_entries, real_path, scan, size_bytes
 from dspark.hub import lm_studio, ollama
@@ -53,8 +54,14 @@ def _list_caches() -> Iterator[Item]:
     yield cache("worker-parts", "the parts of targets that workers read", assets / "parts")
     metadata = [assets / "identities", assets / "pieces", assets / "refusals", lent.with_name("llama.cpp")]
     yield cache("metadata", "digests and facts about models", *metadata)
+    yield from _list_logs()
 
-    state = Path(os.path.expanduser(os.environ.get("XDG_STATE_HOME") or "~/.local/state"), "dspark")
+
+def _list_logs() -> Iterator[Item]:
+    try:
+        state = registry.state_root()
+    except RuntimeError:  # a user without a home has none
+        return
     logs = {path: entry for path, entry in scan(state).items() if path.name.endswith((".log", ".log.1"))}
     note = "logs of clusters and background servers"
     yield Item(name="logs", kind="cache", path=state, entries=logs, note=note, locks=[(state, "**/*lock")])

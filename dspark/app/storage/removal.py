@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark import system
+from dspark.app.instances import registry
 from dspark.app.storage.items import DSPARK, Entries, Item, format_size, is_folder, merge_entries, real_path, size_bytes
 from dspark.errors import UserError
 from dspark.hub import addresses, gguf_names, wrong_names
@@ -39,6 +40,10 @@ class Removal:
         for item in self.items:
             if os.path.islink(item.path) and real_path(item.path) not in item.entries:
                 lines.append(f"{item.name} is a link to {real_path(item.path)}, which stays.")
+        repositories = {item.repository for item in self.items}
+        for server in registry.running():
+            if server.record.target.partition(":")[0] in repositories:
+                lines.append(f"warning: a server is running {server.describe()}")
         return "\n".join(lines)
 
     def execute(self) -> tuple[int, list[str]]:
