@@ -11,12 +11,11 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib.metadata import distribution
@@ -25,25 +24,11 @@ from pathlib import Path
 import pytest
 
 from dspark.random_models.tiny_gguf import write_gguf
+from tests.installations import ROOT, call, clean, make_repository
 
 pytestmark = pytest.mark.install
 
-ROOT = Path(__file__).resolve().parent.parent
 NATIVE = ("dspark/native/_rows.", "dspark/native/_step.", "dspark_proto/_codec.")
-OURS = {"PYTHONPATH", "VIRTUAL_ENV", "DSPARK_NATIVE", "DSPARK_LLAMA_CPP"}
-
-
-def call(*command: object, cwd: Path, status: int = 0) -> str:
-    """What the command prints, errors too."""
-    words = [str(word) for word in command]
-    done = subprocess.run(words, cwd=cwd, env=clean(), text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-    assert done.returncode == status, f"{shlex.join(words)}\n{done.stdout}"
-    return done.stdout
-
-
-def clean() -> Mapping[str, str]:
-    """The variables of a user's shell."""
-    return {name: value for name, value in os.environ.items() if name not in OURS}
 
 
 def link(source: str | Path, goal: str | Path) -> None:
@@ -84,15 +69,7 @@ def wheel_of(package: object, place: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A repository of the tracked files alone: nothing that was built in the checkout can help."""
-    sources = tmp_path_factory.mktemp("sources")
-    for name in call("git", "ls-files", cwd=ROOT).splitlines():
-        (sources / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy2(ROOT / name, sources / name, follow_symlinks=False)
-    call("git", "init", "--quiet", cwd=sources)
-    call("git", "add", "--all", cwd=sources)
-    call("git", "-c", "user.name=test", "-c", "user.email=test", "commit", "--quiet", "-m", "all", cwd=sources)
-    return sources
+    return make_repository(tmp_path_factory.mktemp("sources"))
 
 
 @pytest.fixture(scope="module")

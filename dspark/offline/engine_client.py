@@ -58,7 +58,8 @@ class EngineClient:
         self._outgoing: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self._incoming: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._log_tail: deque[str] = deque(maxlen=_LOG_TAIL_LINES)
-        command = [sys.executable, "-P", "-m", "dspark.offline.engine_process", str(self._owner_pid), _encode(options)]
+        encoded_options = _encode({**options, "parent_pid": self._owner_pid})
+        command = [sys.executable, "-P", "-m", "dspark.offline.engine_process", encoded_options]
         pipe = subprocess.PIPE
         self._process = system.Child(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, errors="replace")
         self._threads = [

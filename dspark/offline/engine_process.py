@@ -1,6 +1,6 @@
 """The process behind an `LLM`: `dspark serve`, with pipes in place of its port.
 
-    python -m dspark.offline.engine_process PARENT_PID OPTIONS_AS_JSON
+    python -m dspark.offline.engine_process OPTIONS_AS_JSON
 
 Requests go through the HTTP endpoint's own ASGI application, so validation, defaults and results cannot differ from
 those over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
@@ -8,7 +8,8 @@ those over HTTP. Each message is a line of JSON, in which `body` is the text of 
 - Standard input brings `{"id", "path", "body"}` and `{"cancel": [ids]}`.
 - Standard output takes `{"ready": true}` after each load of the model, and `{"id", "status", "body", "ignored"}`.
 
-The process ends on SIGTERM, and when its parent has died.
+The process ends on SIGTERM, and with the process that the option `parent_pid` names. The end of its input would not
+show that, because the parent's forks keep the pipe open.
 """
 
 from __future__ import annotations
@@ -21,17 +22,14 @@ import queue
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import typer
 
-from dspark import system
 from dspark.app import cli
 from dspark.app.options import aliases, command_line
-from dspark.process.signals import exit_on_signals
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message
@@ -115,7 +113,7 @@ class PipeTransport:
             self._send({"id": request["id"], **reply})
 
     def _send(self, message: Mapping[str, object]) -> None:
-        with suppress(OSError):  # the parent has died, and `_end_with_parent` will notice
+        with suppress(OSError):  # the parent has died, so this process is about to end
             print(json.dumps(message), file=self._replies, flush=True)
 
 
@@ -147,7 +145,7 @@ def to_arguments(options: Mapping[str, Any]) -> list[str]:
     """Return the arguments of `dspark serve` for keyword options. An unknown one is left for the parser to explain."""
     commands: Any = typer.main.get_command(cli.app)
     declared = command_line.options_of(commands.get_command(None, "serve"))
-    arguments = []
+    arguments: list[str] = []
     for name, value in options.items():
         flag = aliases.canonical_flag(aliases.as_flag(name), declared) or aliases.as_flag(name)
         option = declared.get(flag)
@@ -161,22 +159,12 @@ def to_arguments(options: Mapping[str, Any]) -> list[str]:
     return arguments
 
 
-def _end_with_parent(parent_pid: int) -> None:
-    """Raise SIGTERM once the parent is gone. The end of input cannot tell, since its forks keep the pipe open."""
-    while system.is_parent_alive(parent_pid):
-        time.sleep(POLL_INTERVAL_S)
-    signal.raise_signal(signal.SIGTERM)
-
-
 def main() -> None:
     """Run `dspark serve` on the pipes."""
-    parent_pid, options = sys.argv[1:]
     transport = PipeTransport()
-    sys.argv[1:] = ["serve", *to_arguments(json.loads(options))]
-    threading.Thread(target=_end_with_parent, args=(int(parent_pid),), name="dspark-parent", daemon=True).start()
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a child inherits that the caller ignores it
-    with exit_on_signals():
-        cli.main(transport.serve)
+    sys.argv[1:] = ["serve", *to_arguments(json.loads(sys.argv[1]))]
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the caller may ignore it, and a child inherits that
+    cli.main(transport.serve)
 
 
 if __name__ == "__main__":

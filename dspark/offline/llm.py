@@ -158,13 +158,13 @@ class LLM:
 
 def _read_prompt(prompt: Prompt) -> str | list[int]:
     """Return the text or the token ids. Nothing else may pass, since the route takes a nested list for a batch."""
-    match prompt:
-        case str(text):
+    if isinstance(prompt, str):
+        return prompt
+    if isinstance(prompt, Mapping) and len(prompt) == 1:
+        if isinstance(text := prompt.get("prompt"), str):
             return text
-        case {"prompt": str(text), **others} if not others:
-            return text
-        case {"prompt_token_ids": token_ids, **others} if not others:
-            return [operator.index(token_id) for token_id in token_ids]
+        if "prompt_token_ids" in prompt:
+            return [operator.index(token_id) for token_id in prompt["prompt_token_ids"]]
     raise TypeError(
         f'a prompt is a text or {{"prompt_token_ids": [...]}}, and `chat` takes messages: got {prompt!r:.80}'
     )

@@ -22,8 +22,8 @@ NOT_RUN = {
     r"dspark plan --target deepseek-ai/": "it needs a download",
     r"st run |python tests/proto/atheris_frames": "it needs a program that the tests do not install",
     r"(CMAKE_ARGS=.* )?pip install|make setup|deploy/setup.sh": "it installs into the environment of the running tests",
-    r"uv tool install": "it needs uv and a registry; tests/test_installed.py installs the same package with pip",
-    r"dspark install": "it needs a registry; tests/test_installed.py runs it",
+    r"uv tool install": "it needs uv and a registry; tests/test_tool_installation.py runs it",
+    r"dspark install": "it needs a registry; tests/test_tool_installation.py runs it",
     r"docker build": "it needs Docker and a registry of images",
     r"make docs": "it installs Sphinx; `make ci` runs it before the tests",
     r"dspark (serve|join) .*--lend": "it needs a second host; tests/e2e/test_lending.py offloads layers in namespaces",
@@ -361,6 +361,7 @@ MEASURING = {
     r"dspark bench acceptance": says(
         "accepted per position", f"{TINY} {DRAFTING} --prompts 1 --max-tokens 12 --threads 1"
     ),
+    r"dspark bench offline": says("64 of 64 texts are equal", f"{TINY} --max-tokens 4 --repetitions 1"),
     r"dspark bench rows": says("dense validate", "--rounds 2"),
     r"dspark bench wire": says("zmq", "--repetitions 8 --transports zmq"),
 }

@@ -159,7 +159,7 @@ def _wheels(backend: Backend, cuda_version: nvidia.CudaVersion | None) -> list[W
         say("nvidia-smi names no version of CUDA, so no wheel can be chosen for it: --cuda-version names one")
         return []
     newest_minor = {major: minor for major, minor in _CUDA_WHEELS if (major, minor) <= max_version}
-    majors = [major for major in (13, 12) if major in newest_minor] or list(newest_minor)
+    majors: list[int] = [major for major in (13, 12) if major in newest_minor] or list(newest_minor)
     return [Wheel(CUDA, f"cu{major}{newest_minor[major]}", cuda_runtime.requirements(major)) for major in majors]
 
 

@@ -12,6 +12,7 @@ from dspark.lab.commands import (
     conformance,
     device_bench,
     fuzz,
+    offline,
     peers,
     perplexity,
     plan,
@@ -40,6 +41,7 @@ for part in (prove, fuzz, sim, chaos):
     part.register(app)
 app.command()(soak.soak)
 bench_app.command("plan")(plan.bench_plan)
+bench_app.command("offline")(offline.bench_offline)
 bench_app.command("vllm")(plugin.bench_vllm)
 bench_app.command("vllm-memory")(plugin.bench_vllm_memory)
 help_pages.use_for_commands(app, bench_app, conformance_app)

@@ -1,0 +1,39 @@
+"""Helpers of the tests that install dspark outside the checkout."""
+
+import os
+import shlex
+import shutil
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+OURS = {"PYTHONPATH", "VIRTUAL_ENV", "DSPARK_NATIVE", "DSPARK_LLAMA_CPP"}
+
+
+def call(*command: object, cwd: Path, status: int = 0) -> str:
+    """What the command prints, errors too."""
+    words = [str(word) for word in command]
+    done = subprocess.run(words, cwd=cwd, env=clean(), text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    assert done.returncode == status, f"{shlex.join(words)}\n{done.stdout}"
+    return done.stdout
+
+
+def clean() -> Mapping[str, str]:
+    """The variables of a user's shell."""
+    return {name: value for name, value in os.environ.items() if name not in OURS}
+
+
+def make_repository(folder: Path) -> Path:
+    """Make a repository of the tracked files alone, so that nothing that was built in the checkout can help."""
+    for name in call("git", "ls-files", cwd=ROOT).splitlines():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(ROOT / name, folder / name, follow_symlinks=False)
+    call("git", "init", "--quiet", cwd=folder)
+    commit_all(folder)
+    return folder
+
+
+def commit_all(repository: Path) -> None:
+    call("git", "add", "--all", cwd=repository)
+    call("git", "-c", "user.name=test", "-c", "user.email=test", "commit", "--quiet", "-m", "all", cwd=repository)
