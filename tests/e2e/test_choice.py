@@ -9,7 +9,7 @@ from tests.processes import wait_until
 
 NEVER_SLOWER = """
 from dspark_spark.drafting.choice import rules
-rules.TRIED_BELOW = rules.KEPT_BELOW = rules.AWAY_S = 0
+rules.MIN_TRIAL_GAIN = rules.MIN_KEPT_GAIN = rules.AWAY_S = 0
 rules.ROUNDS = 3
 """
 """The verdict must not depend on this machine's load."""

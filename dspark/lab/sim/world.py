@@ -57,7 +57,13 @@ from dspark_spark.engine.pacing import account
 RANK_DELAY_US = (20, 300)
 SHORT_PAUSES: dict[str, Any] = {"MIN_PAUSE_STEPS": 2, "MAX_PAUSE_STEPS": 8}
 """The lengths of pauses in speculation. A server's pause would outlast a world, and hide its faults."""
-FICKLE: dict[str, Any] = {"ROUNDS": 2, "TRIED_BELOW": 1.0, "KEPT_BELOW": 1.0, "RETRY_S": 0.5, "LONGEST_RETRY_S": 0.5}
+FICKLE: dict[str, Any] = {
+    "ROUNDS": 2,
+    "MIN_TRIAL_GAIN": 1.0,
+    "MIN_KEPT_GAIN": 1.0,
+    "RETRY_S": 0.5,
+    "LONGEST_RETRY_S": 0.5,
+}
 """Rules that change the drafter every few rounds, by the luck of their times."""
 PHASE_ONE = 0.9
 """Share of a world's rounds that run under faults."""

@@ -312,9 +312,9 @@ class DraftPool:
         return True
 
     def _least_loaded(self, lease: DraftLease, now: int, excluded: PoolWorker | None) -> PoolWorker | None:
-        """The least loaded worker that can take the lease, the first of equals."""
+        """Return the least loaded worker that can take the lease, and among equals the fastest."""
         able = [worker for worker in self._workers if worker is not excluded and worker.can_take(lease, now)]
-        return min(able, key=lambda worker: (not worker.is_used, worker.load), default=None)
+        return min(able, key=lambda worker: (not worker.is_used, worker.load, worker.expected_wait), default=None)
 
     # -- rounds ------------------------------------------------------------------------------------------------
 

@@ -67,13 +67,15 @@ class PoolWorker:
     """A member with its link and health.
 
     A `leaving` worker is no longer a member, and is removed when its rounds are over. `is_used` is False if the pool's
-    choice prefers others. The worker then gets only the leases that those cannot take.
+    choice prefers others. The worker then gets only the leases that those cannot take. `expected_wait` breaks ties
+    between equally loaded workers.
     """
 
     member: Member
     link: DraftLink
     leaving: bool = False
     is_used: bool = True
+    expected_wait: float = 0.0
     backoff_until_ns: int = 0
     late_rounds: int = 0
 

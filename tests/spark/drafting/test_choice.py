@@ -149,3 +149,18 @@ def test_after_a_farewell_the_local_drafter_starts_at_once_and_each_event_has_on
         "verifier local joined",  # the worker's line
         "the local drafter has started",
     ]
+
+
+@pytest.mark.parametrize("faster", ["laptop", "mini"])
+def test_of_two_idle_machines_the_faster_gets_a_request(parts, faster):
+    served = Served(parts)
+    choice = served.rig.pool.choice
+    choice.rules = rules.Rules(has_own=False, in_passes=False)
+    machines = [PairedMachine(WorkerStatus(name, "connecting", 0, None), name) for name in ("laptop", "mini")]
+    served.machines = MemberSync(served.rig.pool, None, [], lambda: machines, served.member_at)
+    for name in ("laptop", "mini"):
+        choice.rules.record_wait({name}, 0.002 if name == faster else 0.008, 0.01, 3, is_lost=False)
+    served.until(lambda: [row.state for row in served.rows().values()] == ["up", "up"])
+    served.rig.ask(PROMPT, max_tokens=200)
+    served.until(lambda: any(row.leases for row in served.rows().values()))
+    assert served.rows()[faster].leases == 1

@@ -34,7 +34,9 @@ class DrafterChoice:
                 leaving.append(worker.member.address)
         has_changed = self.rules.update(now_ns / NS, up, leaving)
         for worker in workers:
-            worker.is_used = _name(worker.link.health.totals) in self.rules.used
+            name = _name(worker.link.health.totals)
+            worker.is_used = name in self.rules.used
+            worker.expected_wait = self.rules.ranking.expected_wait(name)
         return has_changed
 
     def _round_trip_ms(self, worker: PoolWorker) -> float | None:

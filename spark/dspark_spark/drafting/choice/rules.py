@@ -2,13 +2,14 @@
 
 A new machine gets a trial: it drafts alone until it is measured, and then the local drafter does, unless that has been
 measured already. The machine is *kept* unless it is clearly slower, in which case it is *set aside*. A kept machine
-that becomes slow gets a new trial.
+that becomes slow gets a new trial. Among several kept machines with equal load, a request goes to the fastest.
 
 The local drafter is stopped while a machine is kept. It restarts when the last machine announces that it is leaving,
 when none has been up for a while, or when a trial is about to fail against a stale measurement.
 
-Three rules prevent flapping. A kept machine may be slower than a new one. Each further rejection lasts twice as long.
-So does the local drafter's minimum uptime after each further restart.
+Three rules prevent flapping. The first is hysteresis: the speedup that keeps a machine is lower than the one that
+passes a trial. Each further rejection lasts twice as long. So does the local drafter's minimum uptime after each
+further restart.
 
 The choice is lossless, because it sees only the timings of finished steps, and applies only to future rounds, which
 draw with fresh keys. A round in flight stays with its worker and is verified as usual (`draft_pool`).
@@ -24,16 +25,16 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from dspark.process import logs
-from dspark_spark.drafting.choice.waits import Wait, Waits, estimate_gain, mean_share
+from dspark_spark.drafting.choice.waits import Ranking, Wait, Waits, estimate_gain, mean_share
 
 logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # the simulator sets up no log
 
 LOCAL = ""
 """The name that stands for all local workers, among the addresses of the remote ones."""
-TRIED_BELOW = 0.95
+MIN_TRIAL_GAIN = 0.95
 """The speedup over the local drafter that passes a trial. A few percent are a fair price for the freed memory."""
-KEPT_BELOW = 0.90
+MIN_KEPT_GAIN = 0.90
 """The speedup below which a kept machine gets a new trial."""
 ROUNDS = 12
 """The number of rounds in a measurement, and between two reviews of a kept machine."""
@@ -90,6 +91,7 @@ class Rules:
         self.used: frozenset[str] = frozenset([LOCAL])
         self.trial: str | None = None
         self.standings: dict[str, MachineRecord] = {}
+        self.ranking = Ranking(ROUNDS)
         self.on_change: Callable[[], None] = lambda: None
         self._in_passes = in_passes
         self._local_waits = Waits()
@@ -111,6 +113,7 @@ class Rules:
         penalty = LOST_ROUND_PENALTY if is_lost else 0.0
         passes = max(1, depth) if self._in_passes else 1
         wait = Wait(wait_s / target_s + penalty, passes)
+        self.ranking.record(drafters, wait)
         self._draftless_steps = 0
         self._rounds += 1
         self._target_s += (target_s - self._target_s) / ROUNDS if self._target_s else target_s
@@ -152,19 +155,30 @@ class Rules:
                 record.verdict = "untried"
         if self.trial not in remotes or not remotes[self.trial].waits.seen:
             self.trial = next((name for name, one in remotes.items() if self._try_begin_trial(name, one, up)), None)
-        needs_local = self.trial is not None and self._try_finish_trial(self.trial, now_s, up)
+        if self.trial is not None:
+            self._finish_trial_if_decided(self.trial, now_s, up)
+        # A trial that goes on although its machine is measured lacks only a measurement of the local drafter.
+        needs_local = self.trial is not None and self.standings[self.trial].waits.is_measured
         kept = frozenset(name for name, record in remotes.items() if record.verdict == "kept")
         self._update_local_drafter(
             now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_spare=bool(kept)
         )
-        if self.trial is not None:
-            self.used = frozenset([LOCAL if needs_local and LOCAL in up else self.trial])
-        elif kept or self.wants_local:  # otherwise the machines that were just lost stay chosen, and count as missing
-            self.used = kept or frozenset([LOCAL] if LOCAL in up or not remotes else remotes)
+        self.used = self._choose_used(kept, frozenset(up), needs_local=needs_local)
         if before != (self.used, self.trial):
             self._draftless_steps = self._rounds = 0
             self.on_change()
         return before[0] != self.used
+
+    def _choose_used(self, kept: frozenset[str], up: frozenset[str], *, needs_local: bool) -> frozenset[str]:
+        if self.trial is not None:
+            return frozenset([LOCAL if needs_local and LOCAL in up else self.trial])
+        if kept:
+            return kept
+        if not self.wants_local:
+            return self.used  # the machines that were just lost stay chosen, and count as missing
+        if up and LOCAL not in up:
+            return up  # any machine is better than none until the local drafter is up
+        return frozenset([LOCAL])
 
     def _waits(self, name: str) -> Waits:
         return self._local_waits if name == LOCAL else self.standings.setdefault(name, MachineRecord()).waits
@@ -182,20 +196,20 @@ class Rules:
         if round_trip_ms is not None and self._is_local_fresh:
             wait_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
             target_ms = 1e3 * self._target_s
-            if (target_ms + wait_ms) / (target_ms + round_trip_ms) < TRIED_BELOW:
+            if (target_ms + wait_ms) / (target_ms + round_trip_ms) < MIN_TRIAL_GAIN:
                 why = f"a round trip to it takes {round_trip_ms:.3g} ms, and drafting here only {wait_ms:.3g} ms"
                 _record_rejection(name, record, why)
                 return False
         record.waits.clear()
         return True
 
-    def _try_finish_trial(self, name: str, now_s: float, up: Mapping[str, float | None]) -> bool:
-        """End the trial if possible. Return True if it still needs a measurement of the local drafter."""
+    def _finish_trial_if_decided(self, name: str, now_s: float, up: Mapping[str, float | None]) -> None:
+        """Keep the machine or set it aside, if the measurements suffice for that."""
         record = self.standings[name]
         if not (record.waits.is_measured and self._local_waits.is_measured):
-            return record.waits.is_measured
+            return
         gain = estimate_gain(self._local_waits.seen, record.waits.seen)
-        if gain.upper_bound >= TRIED_BELOW:
+        if gain.upper_bound >= MIN_TRIAL_GAIN:
             record.verdict = "kept"
             record.rejection_reason = None
             text = "%s drafts from now on: answers are %.2f times as fast as with the local drafter"
@@ -209,16 +223,15 @@ class Rules:
             link = "" if up[name] is None else f" (a round trip takes {up[name]:.3g} ms)"
             _record_rejection(name, record, f"with it answers were only {gain.measured:.2f} times as fast{link}")
         else:
-            return True
+            return
         record.gain = round(gain.measured, 3)
         self.trial = None
-        return False
 
     def _review_kept(self, record: MachineRecord, first: int) -> None:
         """Schedule a new trial for a kept machine if its waits from index `first` on are too long."""
         if record.verdict == "kept" and self._local_waits.is_measured and len(record.waits.seen) > 1:
             gain = estimate_gain(self._local_waits.seen, list(record.waits.seen)[first:])
-            if gain.upper_bound < KEPT_BELOW:
+            if gain.upper_bound < MIN_KEPT_GAIN:
                 record.verdict = "untried"
             elif not first:
                 record.gain = round(gain.measured, 3)

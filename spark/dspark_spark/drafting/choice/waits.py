@@ -13,6 +13,8 @@ from math import fsum, sqrt
 from typing import NamedTuple
 
 KEPT = 64
+RANKING_LIFE_ROUNDS = 8192
+"""The number of other drafters' rounds after which a slower drafter is measured again, since it may have recovered."""
 ERRORS = 2.0
 """The number of standard errors that a remote drafter is given as the benefit of the doubt."""
 
@@ -43,6 +45,43 @@ class Waits:
     def clear(self) -> None:
         self.seen.clear()
         self.is_measured = False
+
+
+class _Average(NamedTuple):
+    share_per_pass: float
+    samples: int
+    last_round: int
+
+
+_UNMEASURED = _Average(0.0, 0, 0)
+
+
+class Ranking:
+    """A comparison of the drafters with each other, by a moving average of their waits over about `rounds` rounds."""
+
+    def __init__(self, rounds: int) -> None:
+        self._window_rounds = rounds
+        self._rounds = 0
+        self._averages: dict[str, _Average] = {}
+
+    def record(self, drafters: set[str], wait: Wait) -> None:
+        """Record a round. One that waited for several `drafters` does not show which of them was slow."""
+        if len(drafters) != 1:
+            return
+        (name,) = drafters
+        previous = self._fresh_average(name)
+        samples = min(previous.samples + 1, self._window_rounds)
+        change = (wait.share / wait.passes - previous.share_per_pass) / samples
+        self._rounds += 1
+        self._averages[name] = _Average(previous.share_per_pass + change, samples, self._rounds)
+
+    def expected_wait(self, name: str) -> float:
+        """Return a drafter's wait for one pass. It is 0 without a measurement, so that the next request makes one."""
+        return self._fresh_average(name).share_per_pass
+
+    def _fresh_average(self, name: str) -> _Average:
+        average = self._averages.get(name, _UNMEASURED)
+        return average if self._rounds - average.last_round <= RANKING_LIFE_ROUNDS else _UNMEASURED
 
 
 def mean_share(waits: Sequence[Wait]) -> float:
