@@ -40,13 +40,16 @@ class _Lane:
     chunks: deque[tuple[float, bytes]] = field(default_factory=deque)
     open: bool = True
     sink_is_full: bool = False
+    busy_until_s: float = 0.0
+    """The time at which a link of limited rate has transmitted all chunks."""
 
 
 class Relay:
     """Listens on a free loopback port and opens a connection to `target` for every one that it accepts."""
 
-    def __init__(self, target: tuple[str, int], delay_ms: float = 0.0) -> None:
-        """`delay_ms` is added to a round trip: half of it in each direction."""
+    def __init__(self, target: tuple[str, int], delay_ms: float = 0.0, rate_mbit: float = 0.0) -> None:
+        """Add half of `delay_ms` to each direction, and limit each to `rate_mbit` Mbit/s unless that is 0."""
+        self._seconds_per_byte = 8e-6 / rate_mbit if rate_mbit else 0.0
         self.target = target
         self.accepted = self.round_trips = 0
         """A round trip is counted when the far end speaks after the near one has."""
@@ -117,7 +120,8 @@ class Relay:
                 self.round_trips += 1
             self._is_asked = is_near
         after = lane.chunks[-1][0] if lane.chunks else 0.0
-        lane.chunks.append((max(after, time.perf_counter() + self.delay_ms / 2000), data))
+        lane.busy_until_s = max(lane.busy_until_s, time.perf_counter()) + len(data) * self._seconds_per_byte
+        lane.chunks.append((max(after, lane.busy_until_s + self.delay_ms / 2000), data))
 
     def _deliver(self, lane: _Lane) -> None:
         """Send what is due; an empty chunk is the end of the stream."""
@@ -189,10 +193,10 @@ class RelayThread:
 class DelayedLink:
     """A relay in a process of its own. `endpoint` is where to connect to; use it as a context manager."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, rate_mbit: float = 0.0) -> None:
         """Start a relay to `endpoint`, which is tcp://host:port."""
         scheme, _, address = endpoint.rpartition("://")
-        command = [sys.executable, "-P", "-m", "dspark.lab.relay", address]
+        command = [sys.executable, "-P", "-m", "dspark.lab.relay", address, str(rate_mbit)]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdout is not None
         line = self._process.stdout.readline().strip()
@@ -223,10 +227,10 @@ class DelayedLink:
         self.close()
 
 
-def main(address: str) -> None:
+def main(address: str, rate_mbit: str = "0") -> None:
     """Relay to `host:port` until standard input closes."""
     host, _, port = address.rpartition(":")
-    relay = Relay((host, int(port)))
+    relay = Relay((host, int(port)), rate_mbit=float(rate_mbit))
     print(f"{READY_PREFIX}127.0.0.1:{relay.port}", flush=True)
     commands = sys.stdin.fileno()
     pending = b""
@@ -244,4 +248,4 @@ def main(address: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

@@ -32,21 +32,28 @@ class Spreading:
     """The settings of a layer offload.
 
     `program` is llama.cpp's RPC server, `layers` counts as `-ngl` does, and `link_ms` is added to each round trip.
+    `link_mbit` is the rate of the link in Mbit/s, or 0 for no limit.
     """
 
     program: str
     layers: int
     link_ms: float
     cores: Split
+    link_mbit: float = 0.0
+
+    @property
+    def facts(self) -> dict[str, float]:
+        """The keys that these settings add to a result."""
+        return {"rpc_layers": self.layers, "link_ms": self.link_ms, "link_mbit": self.link_mbit}
 
     @staticmethod
-    def of(name: str | None, layers: int, link_ms: float) -> Spreading | None:
+    def of(name: str | None, layers: int, link_ms: float, link_mbit: float = 0.0) -> Spreading | None:
         """Return the settings for these options, or None if none is given. Raises UserError if some are missing."""
-        if name is None and not (layers or link_ms):
+        if name is None and not (layers or link_ms or link_mbit):
             return None
         if not layers or (program := shutil.which(name or "")) is None:
             raise UserError("give both --rpc-server, the path of llama.cpp's ggml-rpc-server, and --rpc-layers")
-        return Spreading(program, layers, link_ms, split_cores(share=2))
+        return Spreading(program, layers, link_ms, split_cores(share=2), link_mbit)
 
 
 class FarSide:
@@ -67,7 +74,7 @@ class FarSide:
         settings = self._spreading
         enter = self._stack.enter_context
         port = enter(closing(ReservedPort())).number
-        self._link = enter(DelayedLink(f"tcp://127.0.0.1:{port}"))
+        self._link = enter(DelayedLink(f"tcp://127.0.0.1:{port}", settings.link_mbit))
         self._link.delay(settings.link_ms)
         delayed = self._link.endpoint.removeprefix("tcp://")
         threads = ["--threads", str(len(settings.cores.worker))]

@@ -201,4 +201,4 @@ def _facts(options: PeersOptions, servers: Sequence[LlamaServer]) -> dict[str, o
         "max_tokens": options.max_tokens,
         "turns": options.repetitions,
         "starts": options.starts,
-    } | ({"rpc_layers": options.spreading.layers, "link_ms": options.spreading.link_ms} if options.spreading else {})
+    } | (options.spreading.facts if options.spreading else {})

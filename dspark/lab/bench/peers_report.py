@@ -126,6 +126,8 @@ def as_table(result: Mapping[str, Any]) -> str:
             lines.append(_LINE(*whole, *decode, shown(arm["ttft_ms"], 0), "; ".join([name, *trips])))
     if "link_ms" in result:
         lines.append(f"{result['rpc_layers']} layers lay on half of the cores, {result['link_ms']:g} ms away")
+    if result.get("link_mbit"):
+        lines.append(f"the link carried {result['link_mbit']:g} Mbit/s")
     if "ratio_lender" in result:
         lines.append(f"a lender's encrypted link over the bare port: {result['ratio_lender']:.2f}")
     lines += ["", f"resident memory, ratio {result['ratio_memory']:.2f}:"]

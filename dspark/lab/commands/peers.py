@@ -49,6 +49,7 @@ _RpcServer = Annotated[
 ]
 _RpcLayers = Annotated[int, typer.Option(min=0, help="How many layers go to the RPC server, as -ngl counts them.")]
 _LinkMs = Annotated[float, typer.Option(min=0, help="The milliseconds that each round trip to it takes in addition.")]
+_LinkMbit = Annotated[float, typer.Option(min=0, help="The rate of the link to it, in Mbit/s. 0 means no limit.")]
 
 
 def peers(
@@ -76,6 +77,7 @@ def peers(
     rpc_server: _RpcServer = None,
     rpc_layers: _RpcLayers = 0,
     link_ms: _LinkMs = 0.0,
+    link_mbit: _LinkMbit = 0.0,
     plot: Annotated[Path | None, typer.Option(help="Also draw the result into this .svg or .png file.")] = None,
     as_json: Json = False,
 ) -> None:
@@ -104,7 +106,7 @@ def peers(
         cases=peers_benchmark.chosen_cases(case or ()),
         serve_arguments=shlex.split(serve_args),
         starts=starts,
-        spreading=Spreading.of(rpc_server, rpc_layers, link_ms),
+        spreading=Spreading.of(rpc_server, rpc_layers, link_ms, link_mbit),
     )
     result = peers_benchmark.run(options, progress)
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))
