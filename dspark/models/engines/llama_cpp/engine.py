@@ -89,6 +89,7 @@ class LlamaCppEngine(ModelEngine):
         self._full_cache_description = self._describe_full_cache(gguf, sizes, architecture)
         self.description = self._describe_for_length(facts.max_context)
         self._check_moe_options()
+        self._cpu_lm_head = offload.keeps_lm_head_local(self)
 
     @staticmethod
     def check_machine() -> None:
@@ -140,14 +141,18 @@ class LlamaCppEngine(ModelEngine):
             cache_is_cleared=True,
             score_bytes=offload.score_bytes(self),
             on_gpu=False,
-            offload=offload.describe(self),
+            offload=offload.describe(self, cpu_lm_head=self._cpu_lm_head),
         )
 
     def _load(self, positions: int | None, share: Share | None) -> LlamaCppTarget:
-        setup = replace(Setup.of(self.options, step_library.threads()), short_context=self._short_context)
+        setup = replace(
+            Setup.of(self.options, step_library.threads()),
+            short_context=self._short_context,
+            cpu_lm_head=self._cpu_lm_head,
+        )
         gpus = self.gpus if setup.gpu_layers else ()
         host_weight_bytes = self.weight_bytes()
-        placement = offload.describe(self)
+        placement = offload.describe(self, cpu_lm_head=self._cpu_lm_head)
         reuses_graph = False
         if placement and gpus:
             host_weight_bytes -= placement.gpu_part.weight_bytes

@@ -7,16 +7,21 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from dspark.models.engines.device import RPC
+from dspark.models.engines.device import RAM, RPC
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
 from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS, PLANNED, Offload, OffloadedPart, Planned
 from dspark.models.engines.llama_cpp import library, llama_install
+from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 
 MOE_MICRO_BATCH_TOKENS = 2048
 """The default micro-batch with experts on the host, which llama.cpp uploads to the GPU for each pass over a prompt."""
+CPU_BYTES_PER_S = 20e9
+"""An estimate of the rate at which a desktop's CPU multiplies by weights."""
+_LOGITS_BYTES_PER_ROUND = 4 * 4
+"""The fp32 logits of a typical round with three drafts, for each entry of the vocabulary."""
 _LAZY_TENSOR = "per_layer_token_embd.weight"
 _LAZY_ARCHITECTURES = frozenset({"deepseek41", "gemma4", "qwen4exp"})
 _LAZY_ABOVE_BYTES = 4 << 30
@@ -50,11 +55,35 @@ def score_bytes(engine: ModelEngine) -> int:
     return DEFAULT_MICRO_BATCH_TOKENS * _read_hyperparameter(engine, "attention.head_count") * 4
 
 
-def describe(engine: ModelEngine) -> Offload | None:
+def keeps_lm_head_local(engine: ModelEngine) -> bool:
+    """Return whether the LM head stays on this machine's CPU, where llama.cpp would put it on an RPC server.
+
+    From there, each token's logits would cross the network, which are about a hundred times its hidden state. That pays
+    only for a GPU on a link that carries them in less time than the CPU needs for the head.
+    """
+    shares = Setup.of(engine.options).tensor_split or [1] * len(engine.gpus)
+    used_devices = [gpu for gpu, share in zip(engine.gpus, shares, strict=False) if share]
+    if not used_devices or used_devices[-1].backend != RPC:
+        return False
+    device = used_devices[-1]
+    if device.kind == RAM:
+        return True
+    logits_bytes = engine.description.vocab_size * _LOGITS_BYTES_PER_ROUND
+    transfer_s = logits_bytes * servers.get_proxy(device.description).seconds_per_byte
+    return transfer_s > _lm_head_bytes(engine) / CPU_BYTES_PER_S
+
+
+def _lm_head_bytes(engine: ModelEngine) -> int:
+    assert isinstance(engine.source, GgufSource)
+    tensors = engine.source.file.container.tensors
+    return int(tensors["output.weight" if "output.weight" in tensors else "token_embd.weight"].n_bytes)
+
+
+def describe(engine: ModelEngine, *, cpu_lm_head: bool = False) -> Offload | None:
     """Return the ways to offload this model and the one that its options ask for, or None without a GPU."""
     if not engine.gpus:
         return None
-    parts = _list_parts(engine)
+    parts = _list_parts(engine, cpu_lm_head)
     layers = engine.options.n_gpu_layers
     requested_layers: int | Planned
     if layers is None or layers == AUTO_LAYERS:
@@ -121,7 +150,7 @@ def _layer_tensors(engine: ModelEngine) -> Iterator[tuple[int, str, int]]:
             yield int(match[1]), name, int(tensor.n_bytes)
 
 
-def _list_parts(engine: ModelEngine) -> list[OffloadedPart]:
+def _list_parts(engine: ModelEngine, cpu_lm_head: bool) -> list[OffloadedPart]:
     """Return what the GPUs hold for each value of `--n-gpu-layers`.
 
     llama.cpp offloads the LM head first, and then the layers from last to first. The embedding stays on the host. The
@@ -138,6 +167,8 @@ def _list_parts(engine: ModelEngine) -> list[OffloadedPart]:
     for name, tensor in tensors.items():
         if name.startswith("output") or (name == "token_embd.weight" and "output.weight" not in tensors):
             block_bytes[blocks] += int(tensor.n_bytes)
+    if cpu_lm_head:
+        block_bytes[blocks] -= _lm_head_bytes(engine)
     blocks_without_kv = 1 + blocks - layer_count
     parts = []
     for offloaded in range(blocks + 2):

@@ -36,6 +36,8 @@ class Setup:
     tensor_split: tuple[float, ...] = ()
     cpu_experts: int = 0
     """The number of leading layers whose MoE experts stay on the CPU."""
+    cpu_lm_head: bool = False
+    """Whether the LM head stays on the CPU, although it counts as the first offloaded layer."""
     key_type: str = "f16"
     value_type: str = "f16"
     flash_attention: str = "auto"
@@ -83,6 +85,17 @@ class Setup:
             moe_cache_bytes=0 if options.n_gpu_layers == 0 else options.moe_cache_mib << 20,
             maps_experts=options.mmap_experts,
         )
+
+    @property
+    def cpu_tensor_pattern(self) -> str:
+        """A regular expression for the tensors of offloaded layers that stay on the CPU. It is empty if none do."""
+        patterns = []
+        if self.cpu_experts > 0:
+            layers = "|".join(map(str, range(min(self.cpu_experts, 1024))))
+            patterns.append(rf"blk\.({layers})\.ffn_(up|down|gate|gate_up)_(ch|)exps")
+        if self.cpu_lm_head:
+            patterns.append(r"^(output|token_embd)\.")  # a tied LM head has the embedding's name
+        return "|".join(patterns)
 
 
 def _parse_tensor_split(text: str) -> tuple[float, ...]:

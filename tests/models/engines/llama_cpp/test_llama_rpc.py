@@ -1,6 +1,7 @@
 """A model with layers behind llama.cpp's RPC: its results, its round trips, its loss, and who else gets in."""
 
 import errno
+import hashlib
 import os
 import socket
 import subprocess
@@ -20,7 +21,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import llama_install
-from dspark.models.engines.llama_cpp.rpc import child, proxy, servers, tensor_cache, wire
+from dspark.models.engines.llama_cpp.rpc import child, graph_cache, lender, proxy, servers, tensor_cache, wire
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.targets.source import open_target
@@ -140,6 +141,90 @@ def test_a_new_stream_ends_a_server_that_hangs_in_a_request(port):
                 stuck.kill()
 
 
+@pytest.mark.parametrize(
+    ("is_ram", "seconds_per_byte", "sends_logits"), [(True, 0, False), (False, 1e-7, False), (False, 0, True)]
+)
+def test_logits_cross_the_network_only_from_a_gpu_on_a_fast_link(
+    file, port, monkeypatch, is_ram, seconds_per_byte, sends_logits
+):
+    monkeypatch.setattr(wire, "IS_RAM", wire.IS_RAM if is_ram else 0)
+    server = servers.get_proxy(port.address)
+    assert 0 <= server.seconds_per_byte < 1
+    server.seconds_per_byte = seconds_per_byte
+    model = load(file, port.address)
+    planned = register.choose(open_target(file), replace(HERE, rpc=port.address, n_gpu_layers=99)).footprint()
+    assert planned.offload.gpu_part.weight_bytes == server.sent_bytes
+    sizes, read_reply = [], server._server.read_reply
+    server._server.read_reply = lambda size: sizes.append(size) or read_reply(size)
+    assert_same(steps(model, ()), steps(load(file), ()))
+    assert sizes[-1] == 4 * (model.description.vocab_size if sends_logits else model.description.hidden_size)
+
+
+def test_a_server_keeps_few_graphs_and_one_that_it_has_lost_is_sent_again(file, port, monkeypatch):
+    monkeypatch.setattr(graph_cache, "SIZE_CLASS_BUDGET_BYTES", 0)
+    model = load(file, port.address)
+    channel = servers.get_proxy(port.address)._server
+    sent, send = [], channel.send_request
+    channel.send_request = lambda command, body: sent.append((command, wire.graph_key(body))) or send(command, body)
+    other_cache = model.new_cache(1, 64)
+    found = []
+    for number, result in enumerate(steps(model, ())):
+        found.append(result)
+        for length in range(1, 20) if number == 1 else ():
+            model.forward(other_cache, [Segment(0, 0, PROMPT[:length], length)], tap_layers=())
+        if number == 2:
+            del other_cache  # which frees buffers on the server
+    assert_same(found, steps(load(file), ()))
+    assert len({key for command, key in sent if command == Command.GRAPH_COMPUTE}) == graph_cache.MIN_SLOTS
+    assert Command.GRAPH_RECOMPUTE in dict(sent)
+
+
+def test_damaged_weights_on_a_lender_are_sent_again(file, port, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(proxy, "HASHED_SIZES", range(1, 1 << 20))
+    expected = list(steps(load(file, port.address), ()))
+    servers.close_all()
+    files = sorted((tmp_path / "kept").iterdir(), key=os.path.getsize)[-3:]
+    cut, changed, longer = contents = [one.read_bytes() for one in files]
+    for one, damaged in zip(files, [cut[:4096], changed[::-1], longer + b"more"], strict=True):
+        one.write_bytes(damaged)
+    assert_same(steps(load(file, port.address), ()), expected)
+    assert [one.read_bytes() for one in files] == contents
+    assert caplog.text.count("fails its checksum") == 3
+
+
+def test_a_cached_tensor_of_an_earlier_release_is_used_if_its_name_verifies_it(tmp_path):
+    name = hashlib.sha256(b"weights").digest()[:8]
+    file = tmp_path / f"{name.hex()}.tensor"
+    file.write_bytes(b"weights")
+    tensor_cache.TensorCache(tmp_path, 30).open(name).close()
+    file.write_bytes(b"weigh")
+    assert tensor_cache.TensorCache(tmp_path, 30).open(name) is None
+
+
+def test_a_server_that_hangs_in_a_pass_is_lost_after_a_deadline(file, port):
+    model = load(file, port.address)
+    running = steps(model, ())
+    next(running)
+    connection = servers.get_proxy(port.address)._server.socket
+    assert connection.gettimeout() == proxy.REPLY_TIMEOUT_S
+    connection.settimeout(0.1)
+    rpc_children()[0].suspend()
+    with pytest.raises(GroupBrokenError, match="has not answered for"):
+        next(running)
+
+
+def test_a_server_that_hangs_while_it_starts_blocks_no_later_stream(port, tmp_path, monkeypatch, caplog):
+    (tmp_path / "sitecustomize.py").write_text("import time; time.sleep(120)")
+    with monkeypatch.context() as patched:
+        patched.setenv("PYTHONPATH", str(tmp_path))
+        patched.setattr(lender, "START_TIMEOUT_S", 0.1)
+        with connected_to(port.address) as first:
+            assert first.recv(1) == b""
+    assert "it hung for 0.1 s" in caplog.text
+    with connected_to(port.address) as second:
+        assert Channel(second).call(Command.HELLO, bytes(24))[0] == wire.PROTO_VERSION[0]
+
+
 class Scripted:
     """A server of one device that offers RDMA, and ends the connection in the middle of its next reply."""
 
@@ -150,7 +235,7 @@ class Scripted:
 
     def _run(self, client, version):
         with client.socket, suppress(OSError):
-            for reply in (bytes([*version, 0, 0]) + b"\7" * 24, wire.U32.pack(1), wire.U64_PAIR.pack(5, 9), None):
+            for reply in (bytes([*version, 0]) + b"\7" * 24, wire.U32.pack(1), wire.U64_PAIR.pack(5, 9), None):
                 self.greetings.append(client.read(wire.REQUEST_HEADER.unpack(client.read(wire.REQUEST_HEADER.size))[1]))
                 client.send_reply(reply) if reply else client.socket.sendall(wire.U64.pack(16) + b"\7" * 9)
 
@@ -222,8 +307,8 @@ def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port,
     port.is_there = False
     with pytest.raises(ModelConfigError, match=f"--rpc {port.address} does not answer .* start the ggml-rpc-server"):
         load(file, port.address)
-    with pytest.raises(ConnectionError, match=r"version 9\.0 of RPC, and this llama\.cpp 10\.0"):
-        proxy.RpcProxy("far", "it", Scripted((9, 0)).near)
+    with pytest.raises(ConnectionError, match=r"version 10\.0\.1 of RPC, and this llama\.cpp 10\.0\.2"):
+        proxy.RpcProxy("far", "it", Scripted((10, 0, 1)).near)
     with pytest.raises(ModelConfigError, match="--rpc a:1 does not go with --engine packed"):
         register.candidates(Options(engine="packed", rpc="a:1"))
     assert llama_install.rpc_obstacle() is None
@@ -237,7 +322,7 @@ def keep(cache, name, size):
 
 
 def kept(folder):
-    return sorted(bytes.fromhex(file.stem) for file in folder.iterdir())
+    return sorted(bytes.fromhex(file.name.partition(".")[0]) for file in folder.iterdir())
 
 
 def test_the_tensor_cache_drops_the_least_recently_used_and_nothing_of_the_model_in_use(tmp_path, monkeypatch):

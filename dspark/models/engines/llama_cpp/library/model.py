@@ -84,9 +84,7 @@ class Model:
         # The library keeps pointers to these arrays. The lists of devices and overrides end with a null entry.
         handles = (c_void_p * (len(gpus) + 1))(*map(open_device, gpus))
         tensor_split = (ctypes.c_float * MAX_DEVICES)(*setup.tensor_split)
-        cpu_moe_layers = "|".join(map(str, range(min(setup.cpu_experts, 1024))))
-        expert_pattern = rf"blk\.({cpu_moe_layers})\.ffn_(up|down|gate|gate_up)_(ch|)exps"
-        pattern_buffer = ctypes.create_string_buffer(expert_pattern.encode())
+        pattern_buffer = ctypes.create_string_buffer(setup.cpu_tensor_pattern.encode())
         cpu_buffer_type = bind("ggml_backend_cpu_buffer_type", c_void_p)()
         overrides = (c_void_p * 4)(ctypes.addressof(pattern_buffer), cpu_buffer_type)
         self._keep_alive: object = handles, tensor_split, pattern_buffer, overrides
@@ -101,7 +99,7 @@ class Model:
                 devices=ctypes.addressof(handles),
                 n_gpu_layers=setup.gpu_layers if gpus else 0,
                 tensor_split=tensor_split,
-                tensor_buft_overrides=ctypes.addressof(overrides) if gpus and cpu_moe_layers else None,
+                tensor_buft_overrides=ctypes.addressof(overrides) if gpus and setup.cpu_tensor_pattern else None,
                 no_alloc=headers_only,
                 load_mtp=setup.with_head,
                 load_mode=load_mode,

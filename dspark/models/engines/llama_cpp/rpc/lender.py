@@ -27,12 +27,15 @@ from pathlib import Path
 from dspark import system
 from dspark.models.engines.device import RAM
 from dspark.models.engines.llama_cpp.rpc import child, wire
+from dspark.models.engines.llama_cpp.rpc.proxy import REPLY_TIMEOUT_S
 from dspark.models.engines.llama_cpp.rpc.tensor_cache import TensorCache
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.process import host_memory
 
 logger = logging.getLogger(__name__)
 
+START_TIMEOUT_S = 55.0
+"""The time that a server has to start. It ends before the host gives up, so that the next stream finds it gone."""
 _CHUNK_BYTES = 1 << 20
 
 
@@ -95,6 +98,7 @@ class Lender:
             try:
                 with _start_server(self._settings) as (connected, is_ram):
                     sockets.append(connected)
+                    connected.settimeout(REPLY_TIMEOUT_S)  # a hanging server must not keep the memory forever
                     logger.info("lending this machine's %s", "memory" if is_ram else "GPU")
                     _Relay(Channel(stream), Channel(connected), is_ram, self._open_tensor_cache()).run()
             except OSError as error:
@@ -127,6 +131,10 @@ def _start_server(settings: LenderSettings) -> Iterator[tuple[socket.socket, boo
     with system.Child(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment) as process:
         assert process.stdin is not None
         assert process.stdout is not None
+        deadline_s = time.monotonic() + START_TIMEOUT_S
+        watchdog = threading.Timer(START_TIMEOUT_S, process.kill)
+        watchdog.daemon = True
+        watchdog.start()
         try:
             output = device_kind = process.stdout.readline().strip()
             while device_kind in ("gpu", RAM) and process.poll() is None:
@@ -138,13 +146,17 @@ def _start_server(settings: LenderSettings) -> Iterator[tuple[socket.socket, boo
                     # Until the child confirms the connection, the port may belong to another user's program.
                     output = process.stdout.readline().strip()
                     if output == child.ADMITTED:
+                        watchdog.cancel()
                         yield connected, device_kind == RAM
                         return
                     break
             else:
                 output = process.stdout.read().strip() or output
+            if time.monotonic() >= deadline_s:
+                output = f"it hung for {START_TIMEOUT_S:g} s"
             raise OSError(f"llama.cpp's RPC server has not started ({output or 'it gives no reason'})")
         finally:
+            watchdog.cancel()
             process.kill()
 
 

@@ -2,7 +2,7 @@
 
 Connected directly, the client would abort the process when its server is lost, wait one round trip for each output of a
 pass, and offer the server RDMA. The proxy answers for a lost server with placeholders, fetches all outputs of a graph
-together, and hides the offer.
+together, and hides the offer. It also bounds the graphs that the server keeps, and the time that it may hang.
 
 Invariant: `loss_reason` is set before the client gets a placeholder for a lost server's reply. So results are valid if
 `check` passes after they have been read.
@@ -11,25 +11,33 @@ Invariant: `loss_reason` is set before the client gets a placeholder for a lost 
 from __future__ import annotations
 
 import hashlib
+import math
 import socket
 import threading
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
+from typing import TypeVar
 
 import psutil
 
 from dspark.errors import GroupBrokenError
 from dspark.models.engines.device import RAM, RPC, Device
-from dspark.models.engines.llama_cpp.rpc import wire
+from dspark.models.engines.llama_cpp.rpc import bandwidth, wire
+from dspark.models.engines.llama_cpp.rpc.graph_cache import GraphCache
 from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.models.engines.llama_cpp.setup import MAX_DEVICES
 from dspark_proto.buffers import Buffer
 
+Result = TypeVar("Result")
+
 HELLO_TIMEOUT_S = 60.0
 """The time that a lender has to answer HELLO. It first starts its server, which may have to initialise a GPU."""
+REPLY_TIMEOUT_S = 600.0
+"""The time after which a server that neither replies nor reads counts as lost. A CPU may prefill for minutes."""
 HASHED_SIZES = range(1 << 16, wire.HASH_THRESHOLD + 1)
 """The sizes of the weights for which the proxy tries SET_TENSOR_HASH. The client does that itself for larger ones."""
-_MAX_GRAPHS = 4096
 _POLL_INTERVAL_S = 0.2
 _READ_ONLY_COMMANDS = frozenset(
     {Command.GET_TENSOR, Command.GET_TENSOR_2D, Command.GET_DEVICE_MEMORY, Command.GET_ALLOC_SIZE}
@@ -56,8 +64,7 @@ class RpcProxy:
         """The callback that gets that message when the server is lost. It is called once, in the proxy's thread."""
         self._server = Channel(connected)
         self._is_closed = False
-        self._outputs_by_graph: dict[bytes, list[bytes]] = {}
-        """The GET_TENSOR requests for each graph's outputs. GRAPH_RECOMPUTE names a graph without repeating it."""
+        self._graphs_by_device: defaultdict[bytes, GraphCache] = defaultdict(lambda: GraphCache(self._server))
         self._unfetched_outputs: dict[bytes, list[bytes]] = {}
         """The requests for the outputs of each device's last graph, until the client asks for one of them."""
         self._prefetched: dict[tuple[int, int, int], bytes] = {}
@@ -65,13 +72,20 @@ class RpcProxy:
             connected.settimeout(hello_timeout_s)
             self._server_hello, self.devices = self._handshake()
             self._server_flags = self._server_hello[3]
-            connected.settimeout(None)
+            connected.settimeout(REPLY_TIMEOUT_S)
             self._listener = socket.create_server(("127.0.0.1", 0))
         except BaseException:
             connected.close()
             raise
         self.endpoint = "{}:{}".format(*self._listener.getsockname())
         threading.Thread(target=self._run, name="dspark-rpc", daemon=True).start()
+
+    @cached_property
+    def seconds_per_byte(self) -> float:
+        """The measured cost of the link. Read it before a model is loaded, since the proxy serves one client."""
+        with suppress(OSError), socket.create_connection(self._listener.getsockname(), HELLO_TIMEOUT_S) as connected:
+            return bandwidth.measure_seconds_per_byte(Channel(connected))
+        return math.inf
 
     def check(self) -> None:
         """Raise GroupBrokenError if the client may have received a placeholder instead of a result."""
@@ -87,10 +101,11 @@ class RpcProxy:
 
     def _handshake(self) -> tuple[bytes, list[Device]]:
         """Check the server's version. Return the version and flag bytes of its HELLO, and its devices."""
-        major, minor, _, flags = hello = self._server.call(Command.HELLO, wire.NO_CONN_CAPS)[:4]
-        if major != wire.PROTO_VERSION[0] or minor > wire.PROTO_VERSION[1]:
-            local_version = "{}.{}".format(*wire.PROTO_VERSION)
-            raise ConnectionError(f"it speaks version {major}.{minor} of RPC, and this llama.cpp {local_version}")
+        hello = self._server.call(Command.HELLO, wire.NO_CONN_CAPS)[:4]
+        *version, flags = hello
+        if tuple(version) != wire.PROTO_VERSION:
+            remote, local = ("{}.{}.{}".format(*numbers) for numbers in (version, wire.PROTO_VERSION))
+            raise ConnectionError(f"it speaks version {remote} of RPC, and this llama.cpp {local}: install the same")
         (count,) = wire.U32.unpack(self._server.call(Command.DEVICE_COUNT))
         devices = []
         if not 0 < count <= MAX_DEVICES:
@@ -164,17 +179,17 @@ class RpcProxy:
 
     def _forward(self, command: int, body: bytes) -> None:
         """Forward a request that has no reply, and keep track of the outputs that can be prefetched."""
+        if command in (Command.GRAPH_COMPUTE, Command.GRAPH_RECOMPUTE):
+            device = wire.graph_device(body)
+            graphs = self._graphs_by_device[device]
+            forward = graphs.compute if command == Command.GRAPH_COMPUTE else graphs.recompute
+            self._unfetched_outputs[device] = self._unless_lost(forward, body) or []
+            return
         self._unless_lost(self._server.send_request, command, body)
         self._unless_lost(self._server.flush)
-        if command in (Command.GRAPH_COMPUTE, Command.GRAPH_RECOMPUTE):
-            key = wire.graph_key(body)
-            if command == Command.GRAPH_COMPUTE:
-                if len(self._outputs_by_graph) >= _MAX_GRAPHS:
-                    self._outputs_by_graph.clear()
-                self._outputs_by_graph[key] = wire.build_output_requests(body)
-            device = key[: wire.U32.size]
-            self._unfetched_outputs[device] = self._outputs_by_graph.get(key, [])
-        elif command == Command.FREE_BUFFER:
+        if command == Command.FREE_BUFFER:
+            for graphs in self._graphs_by_device.values():
+                graphs.on_free_buffer()
             self._unfetched_outputs.clear()
 
     def _fetch_reply(self, command: int, body: bytes) -> Buffer:
@@ -209,12 +224,14 @@ class RpcProxy:
                 self._prefetched[buffer, address, size] = self._server.read_reply(size)
         return self._prefetched.pop(wanted)
 
-    def _unless_lost(self, call: Callable[..., bytes | None], *arguments: object) -> bytes | None:
+    def _unless_lost(self, call: Callable[..., Result], *arguments: object) -> Result | None:
         """Call a function that talks to the server. Return None if the server is lost, before or during the call."""
         try:
             return None if self.loss_reason else call(*arguments)
         except OSError as error:
-            self._mark_lost(error.strerror or str(error))
+            is_hanging = isinstance(error, TimeoutError) and error.errno is None  # TCP's own timeout has a number
+            reason = f"it has not answered for {REPLY_TIMEOUT_S:g} s" if is_hanging else error.strerror
+            self._mark_lost(reason or str(error))
             return None
 
     def _mark_lost(self, reason: str) -> None:

@@ -28,7 +28,7 @@ UNREACHABLE_S = 120
 It also applies to a server that reads nothing for that long, as during a prefill on a slow CPU.
 """
 lenders: dict[str, Callable[[], socket.socket]] = {}
-"""The function that connects to each lender, by name. It raises OSError while the lender is offline."""
+"""The function that connects to each lender, by name. It raises `ServerUnreachableError` if that is forbidden."""
 _proxies: dict[str, RpcProxy] = {}
 _lock = threading.Lock()
 

@@ -1,10 +1,16 @@
-"""A lender's disk cache of the weights that it has received. Each tensor is a file, named by the sender's hash.
+"""A lender's disk cache of the weights that it has received.
+
+Each tensor is a file `HASH.DIGEST.tensor`, with the sender's hash and the SHA-256 of its content, which is checked at
+every use. Earlier releases wrote `HASH.tensor`. Such a file is used only if that hash begins its SHA-256, as the
+proxy's hashes do.
 
 It replaces llama.cpp's cache, which has no size limit and mistakes a truncated file for a complete one.
 """
 
 from __future__ import annotations
 
+import hashlib
+import logging
 import os
 import shutil
 import time
@@ -16,6 +22,8 @@ from typing import BinaryIO
 from dspark import system
 from dspark_proto.buffers import Buffer
 
+logger = logging.getLogger(__name__)
+
 MIN_FREE_DISK_BYTES = 2 << 30
 """The disk space that the cache always leaves free."""
 _ABANDONED_S = 3600
@@ -24,6 +32,12 @@ _ABANDONED_S = 3600
 
 def default_folder() -> Path:
     return Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "lent")
+
+
+def _matches_digest(file: Path) -> bool:
+    expected = file.stem.rpartition(".")[2]
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest().startswith(expected)
 
 
 class TensorCache:
@@ -40,9 +54,11 @@ class TensorCache:
         self._used_bytes = 0
         self._evictable: dict[Path, int] = {}
         """The sizes of the files that this connection has not used, with the least recently used first."""
+        self._files_by_hash: dict[str, Path] = {}
         stats = {file: file.stat() for file in folder.iterdir()}
         for file, stat in sorted(stats.items(), key=lambda item: item[1].st_mtime):
             if file.suffix == ".tensor":
+                self._files_by_hash[file.name.partition(".")[0]] = file
                 self._evictable[file] = stat.st_size
                 self._used_bytes += stat.st_size
             elif file.suffix == ".part" and time.time() - stat.st_mtime > _ABANDONED_S:
@@ -50,12 +66,18 @@ class TensorCache:
         self._evict_for(0)
 
     def open(self, tensor_hash: bytes) -> BinaryIO | None:
-        """Open a cached tensor and mark it as used, or return None on a miss."""
-        file = self._path_of(tensor_hash)
+        """Open a cached tensor and mark it as used, or return None on a miss. A damaged file is deleted."""
+        file = self._files_by_hash.get(tensor_hash.hex())
+        if file is None:
+            return None
         with suppress(OSError):
-            os.utime(file)
-            self._evictable.pop(file, None)
-            return file.open("rb")
+            if _matches_digest(file):
+                os.utime(file)
+                self._evictable.pop(file, None)
+                return file.open("rb")
+            logger.warning("%s fails its checksum, so that tensor is fetched again", file)
+            file.unlink()
+            self._used_bytes -= self._evictable.pop(file, 0)
         return None
 
     def write_through(self, tensor_hash: bytes, size: int, chunks: Iterable[Buffer]) -> Iterator[Buffer]:
@@ -63,7 +85,8 @@ class TensorCache:
 
         Disk errors do not interrupt the chunks. The file appears either complete or not at all.
         """
-        partial_file = self._path_of(tensor_hash).with_suffix(f".{os.getpid()}.part")
+        partial_file = self._folder / f"{tensor_hash.hex()}.{os.getpid()}.part"
+        digest = hashlib.sha256()
         unwritten_bytes = size
         opened = None
         with suppress(OSError):
@@ -71,6 +94,7 @@ class TensorCache:
         try:
             for chunk in chunks:
                 if opened is not None:
+                    digest.update(chunk)
                     with suppress(OSError):
                         unwritten_bytes -= opened.write(chunk)
                 yield chunk
@@ -79,15 +103,13 @@ class TensorCache:
                     os.fsync(opened.fileno())
                     self._used_bytes += opened.tell()
                     opened.close()
-                    partial_file.replace(self._path_of(tensor_hash))
+                    file = self._folder / f"{tensor_hash.hex()}.{digest.hexdigest()}.tensor"
+                    self._files_by_hash[tensor_hash.hex()] = partial_file.replace(file)
         finally:
             if opened is not None:
                 with suppress(OSError):
                     opened.close()
                     partial_file.unlink()
-
-    def _path_of(self, tensor_hash: bytes) -> Path:
-        return self._folder / f"{tensor_hash.hex()}.tensor"
 
     def _evict_for(self, size: int) -> bool:
         """Evict tensors until `size` more bytes fit, and return whether they do.

@@ -20,8 +20,14 @@ import numpy as np
 from dspark import system
 from dspark_proto.buffers import Buffer
 
-PROTO_VERSION = (10, 0)
-"""`RPC_PROTO_MAJOR_VERSION` and `RPC_PROTO_MINOR_VERSION` of ggml-rpc.h."""
+PROTO_VERSION = (10, 0, 2)
+"""The major, minor and patch version in ggml-rpc.h.
+
+Unlike llama.cpp, dspark requires the same patch version too. It changes with the list of ggml's operations, which
+travel as numbers, so another one could compute something else without an error.
+"""
+GRAPH_CACHE_MAX = 1024
+"""The number of graphs of one device at which the client and the server forget them all."""
 HASH_THRESHOLD = 10 << 20
 """The size in bytes above which llama.cpp's client tries SET_TENSOR_HASH before it sends a tensor."""
 CONN_CAPS_SIZE = 24
@@ -136,6 +142,11 @@ def placeholder_reply(command: int, body: Buffer) -> bytes:
 def graph_key(body: Buffer) -> bytes:
     """Return the `device` and `uid` that the bodies of GRAPH_COMPUTE and GRAPH_RECOMPUTE begin with."""
     return bytes(body[:_GRAPH_KEY_BYTES])
+
+
+def graph_device(body: Buffer) -> bytes:
+    """Return the `device` alone."""
+    return bytes(body[: U32.size])
 
 
 def build_output_requests(graph: Buffer) -> list[bytes]:
