@@ -19,8 +19,6 @@ from dspark.pairing.sockets import CallbackSocket, create_link_socket
 from dspark_proto.join.fields import JoinError
 from dspark_proto.transports.dialer import has_name
 
-_RECONNECT_INTERVAL_MS = 10**9
-"""An interval that never passes in practice. With reconnection off, ZeroMQ would drop unread messages such as a BYE."""
 _MONITORED_EVENTS = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED
 )
@@ -44,7 +42,6 @@ class Connection:
         dealer = create_link_socket(context, zmq.DEALER, secret_key, ipv6=False)
         dealer.curve_publickey = public_key
         dealer.curve_serverkey = host_key
-        dealer.reconnect_ivl = _RECONNECT_INTERVAL_MS
         monitor = dealer.get_monitor_socket(_MONITORED_EVENTS, f"inproc://watch-{secrets.token_hex(8)}")
         self.dealer = CallbackSocket(dealer, self._on_frame)
         self._monitor = CallbackSocket(monitor, self._on_monitor_event)

@@ -1,24 +1,29 @@
 """Finds hosts on the local network with mDNS.
 
-A host announces its address, with the fingerprint of its key and the number of its open invitation as TXT properties.
+A host makes a separate announcement on each network, with only its addresses there and under a random name. Its TXT
+properties are the number of an open invitation, and a *tag*: an HMAC of that name, keyed by the host's public key. Its
+guests know that key. Others cannot tell that two announcements come from the same machine.
+
 Anyone can announce anything, so a discovered address is only a candidate. The code or the key authenticates the host.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import ipaddress
 import logging
 import secrets
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from typing import Any, cast
 
-import psutil
 import zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
+from dspark.pairing import networks
 from dspark.pairing.addresses import ALL_INTERFACES, MAX_LINK_PORT, HostAddress
+from dspark.pairing.store import fingerprint
 from dspark.process import logs
 
 logger = logging.getLogger(__name__)
@@ -26,31 +31,68 @@ logging.getLogger("zeroconf").setLevel(logging.ERROR)  # it logs a traceback whe
 
 SERVICE_TYPE = "_dspark._tcp.local."
 POLL_INTERVAL_S = 1.0
-MAX_CANDIDATES = 16
+MAX_CANDIDATES = 32
 _POLLS_PER_BROWSER = 20
 _RESOLVE_TIMEOUT_MS = 3000
 _CLOUD_METADATA_IP = "169.254.169.254"
 
+Filter = Callable[[str, Mapping[str, str | None]], bool]
+"""A function that selects announcements by their name and their properties."""
+
 
 def local_addresses(host: str = ALL_INTERFACES) -> list[str]:
     """Return the IPv4 addresses at which other machines may reach a socket that is bound to `host`."""
-    interfaces_up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
-    ips = set()
-    for interface, entries in psutil.net_if_addrs().items():
-        for entry in entries:
-            if interface in interfaces_up and entry.family == socket.AF_INET and not entry.address.startswith("127."):
-                ips.add(entry.address)
-    return sorted(ips if host in (ALL_INTERFACES, "::") else ips & {host})
+    return sorted({str(address.ip) for addresses in _addresses_by_interface(host) for address in addresses})
 
 
-async def announce(address: HostAddress, get_properties: Callable[[], Mapping[str, str]]) -> None:
+def _addresses_by_interface(host: str) -> list[list[ipaddress.IPv4Interface]]:
+    selected = [
+        [address for address in interface.addresses if host in (ALL_INTERFACES, "::", str(address.ip))]
+        for interface in networks.list_interfaces()
+    ]
+    return [addresses for addresses in selected if addresses]
+
+
+def compute_tag(host_key: bytes, name: str) -> str:
+    return hmac.digest(host_key, f"dspark join tag {name}".encode(), "sha256").hex()[:16]
+
+
+def select_host(host_key: bytes) -> Filter:
+    """Return the filter for a paired host. An earlier release announces its key's fingerprint instead of a tag."""
+
+    def is_host(name: str, properties: Mapping[str, str | None]) -> bool:
+        return properties.get("tag") == compute_tag(host_key, name) or properties.get("key") == fingerprint(host_key)
+
+    return is_host
+
+
+def select_invitation(number: int) -> Filter:
+    return lambda name, properties: properties.get("invitation") == str(number)
+
+
+async def announce(address: HostAddress, host_key: bytes, get_properties: Callable[[], Mapping[str, str]]) -> None:
     """Announce a host until cancelled, and start over whenever its IP addresses or its properties change."""
-    await _repeat_forever(lambda: _announce_until_change(address, get_properties))
+    await _repeat_forever(lambda: _announce_until_change(address, host_key, get_properties))
 
 
-async def search(key: str, value: str, candidates: list[HostAddress]) -> None:
-    """Search until cancelled, and keep in `candidates` the latest hosts whose property `key` has this `value`."""
-    await _repeat_forever(lambda: _browse(key, value, candidates))
+async def search(selects: Filter, candidates: list[HostAddress]) -> None:
+    """Search until cancelled, and keep in `candidates` the latest addresses of the selected hosts."""
+    await _repeat_forever(lambda: _browse(selects, candidates))
+
+
+@asynccontextmanager
+async def searching(selects: Filter, *, enabled: bool) -> AsyncIterator[list[HostAddress]]:
+    """Yield a list that `search` fills in the background."""
+    candidates: list[HostAddress] = []
+    if not enabled:
+        yield candidates
+        return
+    task = asyncio.create_task(search(selects, candidates))
+    try:
+        yield candidates
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
 
 async def _repeat_forever(work: Callable[[], Awaitable[None]]) -> None:
@@ -63,28 +105,60 @@ async def _repeat_forever(work: Callable[[], Awaitable[None]]) -> None:
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _announce_until_change(address: HostAddress, get_properties: Callable[[], Mapping[str, str]]) -> None:
-    ips = local_addresses(address.host)
+async def _announce_until_change(
+    address: HostAddress, host_key: bytes, get_properties: Callable[[], Mapping[str, str]]
+) -> None:
+    interfaces = _addresses_by_interface(address.host)
     properties = dict(get_properties())
-    async with _open_mdns(ips) as mdns:
-        if mdns is not None:
+
+    async def announce_on(addresses: list[ipaddress.IPv4Interface]) -> None:
+        ips = [str(one.ip) for one in addresses]
+        async with _open_mdns(ips) as mdns:
+            if mdns is None:
+                return
+            await mdns.zeroconf.async_wait_for_start()
+            for reader in mdns.zeroconf.engine.readers:
+                reader.transport.set_protocol(_SubnetFilter(reader.transport.get_protocol(), addresses))
             # A random name collides with no other host, and no mDNS cache holds a stale address for it.
             name = f"dspark-{secrets.token_hex(6)}"
             info = AsyncServiceInfo(
                 SERVICE_TYPE,
                 f"{name}.{SERVICE_TYPE}",
                 address.port,
-                properties=properties,
+                properties={**properties, "tag": compute_tag(host_key, name)},
                 server=f"{name}.local.",
                 parsed_addresses=ips,
             )
             broadcast = await mdns.async_register_service(info, cooperating_responders=True)
             await broadcast
-        while ips == local_addresses(address.host) and properties == get_properties():
+            await has_changed.wait()
+
+    has_changed = asyncio.Event()
+    async with asyncio.TaskGroup() as announcers:
+        for addresses in interfaces:
+            announcers.create_task(announce_on(addresses))
+        while interfaces == _addresses_by_interface(address.host) and properties == get_properties():
             await asyncio.sleep(POLL_INTERVAL_S)
+        has_changed.set()
 
 
-async def _browse(key: str, value: str, candidates: list[HostAddress]) -> None:
+class _SubnetFilter(asyncio.DatagramProtocol):
+    """Passes on only the datagrams from one interface's subnets.
+
+    zeroconf hears the queries of all interfaces, and would answer by unicast with this one's addresses.
+    """
+
+    def __init__(self, protocol: asyncio.BaseProtocol, addresses: list[ipaddress.IPv4Interface]) -> None:
+        self._protocol = cast(asyncio.DatagramProtocol, protocol)
+        self._addresses = addresses
+
+    def datagram_received(self, data: bytes, addr: tuple[str | Any, int]) -> None:
+        sender = ipaddress.ip_address(addr[0])
+        if any(sender in address.network for address in self._addresses):
+            self._protocol.datagram_received(data, addr)
+
+
+async def _browse(selects: Filter, candidates: list[HostAddress]) -> None:
     """Run one mDNS browser for a limited time, or until this machine's IP addresses change.
 
     A browser queries less and less often, and misses what is announced while the machine sleeps. A new one asks again.
@@ -95,7 +169,7 @@ async def _browse(key: str, value: str, candidates: list[HostAddress]) -> None:
         def on_service(name: str, state_change: zeroconf.ServiceStateChange, **_: object) -> None:
             if mdns is not None and state_change is not zeroconf.ServiceStateChange.Removed:
                 with suppress(RuntimeError):  # the task group is shutting down
-                    resolvers.create_task(_resolve(mdns, name, key, value, candidates))
+                    resolvers.create_task(_resolve(mdns, name, selects, candidates))
 
         browser = AsyncServiceBrowser(mdns.zeroconf, SERVICE_TYPE, handlers=[on_service]) if mdns else None
         try:
@@ -108,20 +182,26 @@ async def _browse(key: str, value: str, candidates: list[HostAddress]) -> None:
                 await browser.async_cancel()
 
 
-async def _resolve(mdns: AsyncZeroconf, name: str, key: str, value: str, candidates: list[HostAddress]) -> None:
-    """Add the addresses of the service `name` to `candidates`, if its property `key` has this `value`."""
+async def _resolve(mdns: AsyncZeroconf, name: str, selects: Filter, candidates: list[HostAddress]) -> None:
+    """Add the addresses of the service `name` to `candidates`, if the filter selects it."""
     with suppress(zeroconf.Error):  # anyone can announce a malformed name
         info = AsyncServiceInfo(SERVICE_TYPE, name)
         is_resolved = await info.async_request(mdns.zeroconf, _RESOLVE_TIMEOUT_MS)
-        if not is_resolved or info.decoded_properties.get(key) != value:
+        if not is_resolved or not selects(name.partition(".")[0], info.decoded_properties):
             return
         if not info.port or info.port > MAX_LINK_PORT:
             return
-        for ip in info.parsed_addresses(zeroconf.IPVersion.V4Only):
-            address = HostAddress(ip, info.port)
-            if _is_safe_to_dial(ip) and address not in candidates:
-                candidates.append(address)
-                del candidates[:-MAX_CANDIDATES]
+        ips = filter(_is_safe_to_dial, info.parsed_addresses(zeroconf.IPVersion.V4Only))
+        add_candidates(candidates, [HostAddress(ip, info.port) for ip in ips])
+
+
+def add_candidates(candidates: list[HostAddress], found: list[HostAddress]) -> None:
+    """Merge `found` into `candidates`. The best routes come first, and among equal ones the newest."""
+    interfaces = networks.list_interfaces()
+    merged = sorted(
+        dict.fromkeys(found + candidates), key=lambda address: networks.rank_route(address.host, interfaces)
+    )
+    candidates[:] = merged[:MAX_CANDIDATES]
 
 
 def _is_safe_to_dial(ip: str) -> bool:

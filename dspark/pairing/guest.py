@@ -1,7 +1,6 @@
 """The guest's end of a link: it pairs with a code once, and then reconnects to its host whenever the link is down.
 
-It dials all candidate addresses at once: the one that the user gave, the one that worked last, and those from mDNS.
-Only the owner of the host's key can complete the CURVE handshake, so a wrong address costs just one connection.
+Of several paired hosts, it joins the first that answers, and keeps to that one. `dialing` chooses the route.
 
 Invariants:
 
@@ -16,34 +15,32 @@ import logging
 import math
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
-
-import zmq
+from typing import Any
 
 from dspark.errors import UserError
-from dspark.pairing import discovery
-from dspark.pairing.addresses import HostAddress, parse_address
+from dspark.pairing import permissions
+from dspark.pairing.addresses import HostAddress
 from dspark.pairing.connection import Connection
-from dspark.pairing.invitation import PairingClient
+from dspark.pairing.dialing import Destination, Dialer, redeem_code
 from dspark.pairing.link import Link, Service
 from dspark.pairing.sockets import LoopThread
-from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
+from dspark.pairing.store import Pairing, Store, machine_name
 from dspark_proto.join.fields import JoinError, Part
-from dspark_proto.join.messages import Bye, Hello, Status
+from dspark_proto.join.messages import MEMORY, Bye, Hello, Status
 from dspark_proto.join.pairing import Code, Party
-from dspark_proto.join.session import ByeError
+from dspark_proto.join.session import ByeError, RefusedTask
 from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
 
-SEARCH_TIMEOUT_S = 10.0
-"""How long the guest searches for the host that has a code."""
-SEARCH_AFTER_REFUSAL_S = 2.0
-"""How long the search continues after a machine has refused the code, in case that machine was an impostor."""
-HANDSHAKE_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.5
+BETTER_ROUTE_INTERVAL_S = 3.0
+"""The time between two attempts to move a link to a better route."""
+REVOKE_TIMEOUT_S = 5.0
+"""How long `tell_revoked` tries to reach the host."""
 FIRST_LINK_TIMEOUT_S = 15.0
 """How long the guest tries to bring up the link after its code was accepted. Once paired, it tries forever."""
 DUPLICATE_WINDOW_S = 60.0
@@ -61,6 +58,10 @@ class Connected:
     name: str
     address: HostAddress
     is_new: bool = False
+    release: str | None = None
+    """The host's version of dspark, if it says."""
+    denied_services: tuple[str, ...] = ()
+    """The services of this machine that the host's owner has not permitted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,8 +72,14 @@ class Disconnected:
     reason: str
 
 
-Event = Connected | Disconnected | Task | UserError
+HostChoice = Code | Pairing | list[Pairing]
+"""The host to join: the one that has a code, a paired one, or whichever of several answers first."""
+Event = Connected | Disconnected | Task | RefusedTask | UserError
 """What a guest reports to its owner. A UserError means that the guest has given up."""
+
+
+class _RevokedError(UserError):
+    """The user of this machine has revoked the pairing."""
 
 
 class Guest:
@@ -82,33 +89,33 @@ class Guest:
     """
 
     def __init__(self, store: Store, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
-        self._dialer = _Dialer(store, services, on_event)
+        self._client = _LinkClient(store, services, on_event)
         self._loop = LoopThread()
 
-    def start(self, host: Pairing | Code, given_address: HostAddress | None) -> None:
+    def start(self, host: HostChoice, given_address: HostAddress | None) -> None:
         """Pair first if `host` is a code, and keep a link up from then on. `given_address` comes from the user."""
-        self._loop.call_soon(self._dialer.start, host, given_address)
+        self._loop.call_soon(self._client.start, host, given_address)
 
     def set_status(self, status: Status) -> None:
         """Send `status` to the host now, and again after each reconnection."""
-        self._loop.call_soon(self._dialer.set_status, status)
+        self._loop.call_soon(self._client.set_status, status)
 
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> socket.socket:
         """Open a stream to a service of the host. It ends early if the link goes down, or if the host refuses it."""
         caller_end, link_end = socket.socketpair()
-        self._loop.call_soon(self._dialer.attach, link_end, service, digest, offset)
+        self._loop.call_soon(self._client.attach, link_end, service, digest, offset)
         return caller_end
 
     @property
     def round_trip_ms(self) -> float | None:
-        link = self._dialer.link
+        link = self._client.link
         return None if link is None else link.round_trip_ms
 
     def close(self) -> None:
         self._loop.close()
 
 
-class _Dialer:
+class _LinkClient:
     """The implementation of `Guest`. All of its methods run in the link's thread."""
 
     def __init__(self, store: Store, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
@@ -118,13 +125,12 @@ class _Dialer:
         self._on_event = on_event
         self._identity = Party(store.public_key, machine_name())
         self._status = Status()
-        self._pairing: Pairing | None = None
-        """The stored pairing. When joining with a code, it is None until the first link is up."""
-        self._disconnect_reason: str | None = None
-        self._connections: list[Connection] = []
+        self._disconnect_reasons: dict[bytes, str] = {}
+        """The last reason that was reported for each host's key."""
         self._replaced_at_s = -math.inf
+        self._first_link_deadline_s = math.inf
 
-    def start(self, host: Pairing | Code, given_address: HostAddress | None) -> None:
+    def start(self, host: HostChoice, given_address: HostAddress | None) -> None:
         self._main_task = asyncio.create_task(self._run(host, given_address))
 
     def set_status(self, status: Status) -> None:
@@ -138,164 +144,190 @@ class _Dialer:
         else:
             self.link.attach(local, service, digest, offset)
 
-    async def _run(self, host: Pairing | Code, given_address: HostAddress | None) -> None:
-        self._context = zmq.Context()
-        last_address: HostAddress | None
+    async def _run(self, host: HostChoice, given_address: HostAddress | None) -> None:
+        self._dialer = Dialer(self._store.keys)
         try:
             if isinstance(host, Code):
-                party, last_address = await self._pair(host, given_address)
+                destinations = [await redeem_code(host, self._identity, given_address)]
+                self._first_link_deadline_s = time.monotonic() + FIRST_LINK_TIMEOUT_S
             else:
-                self._pairing = host
-                party = Party(host.public_key, host.name)
-                if given_address is None and host.typed:
-                    given_address = parse_address(host.typed)
-                last_address = parse_address(host.reached) if host.reached else None
-            await self._keep_connected(party, given_address, last_address)
+                pairings = host if isinstance(host, list) else [host]
+                destinations = [Destination.of(pairing, given_address) for pairing in pairings]
+            await self._keep_connected(*await self._connect_to_any(destinations))
         except UserError as error:
             self._on_event(error)
         except Exception as error:  # nothing awaits this task, so the command would otherwise wait forever
             self._on_event(UserError(f"the link has failed: {error!r}"))
             raise
         finally:
-            for connection in self._connections:
-                connection.close()
-            self._context.destroy()  # `term` would wait forever for the socket of a half-constructed connection
+            self._dialer.close()
 
-    async def _pair(self, code: Code, given_address: HostAddress | None) -> tuple[Party, HostAddress]:
-        """Return the identity and the address of the host that knows `code`, or raise UserError."""
-        client = PairingClient(code, self._identity)
-        deadline_s = time.monotonic() + SEARCH_TIMEOUT_S
-        async with _discover("invitation", str(code.number), enabled=given_address is None) as discovered:
-            while time.monotonic() < deadline_s:
-                candidates = [given_address] if given_address else list(discovered)
-                for address in candidates:
-                    if host := await client.try_address(address):
-                        return host, address
-                if given_address:
-                    break
-                if client.has_connected:
-                    deadline_s = min(deadline_s, time.monotonic() + SEARCH_AFTER_REFUSAL_S)
-                await asyncio.sleep(0.1)
-        not_found = (
-            f"no machine nearby has a code that begins with {code.number}. A code is good once, and for ten minutes. "
-            f"If this one is fresh, the network blocks mDNS: run `dspark join HOST {code}`"
-        )
-        raise UserError(client.failure or not_found)
-
-    async def _keep_connected(
-        self, host: Party, given_address: HostAddress | None, last_address: HostAddress | None
-    ) -> None:
-        """Connect, run the link until it ends, and repeat. Raises UserError when a retry cannot help."""
-        first_link_deadline_s = time.monotonic() + FIRST_LINK_TIMEOUT_S
-
-        def is_first_link_overdue() -> bool:
-            return self._pairing is None and time.monotonic() > first_link_deadline_s
-
-        while True:
-            known = [address for address in (given_address, last_address) if address is not None]
-            is_host_local = bool(known) and known[0].is_local
-            async with _discover("key", fingerprint(host.key), enabled=not is_host_local) as discovered:
-                while not (connection := await self._dial(host, [*known, *discovered])):
-                    if is_first_link_overdue():
-                        raise UserError(
-                            f"the code is right, but {last_address} does not answer: open that TCP port in its firewall"
-                        )
-                    self._check_not_revoked()
-                    await asyncio.sleep(POLL_INTERVAL_S)
-
-            last_address = connection.address
-            try:
-                reason = await self._run_link(host, connection, given_address)
-            finally:
-                connection.close()
-            self._on_link_ended(host, reason)
-            if is_first_link_overdue():
-                raise UserError(f"the code is right, but the link to {last_address} fails: {reason}")
-            await asyncio.sleep(POLL_INTERVAL_S)
-
-    async def _dial(self, host: Party, addresses: list[HostAddress]) -> Connection | None:
-        """Dial all `addresses` at once, and return the first connection whose peer proves to have the host's key."""
-        winner = None
-        self._connections.clear()
+    async def _connect_to_any(self, destinations: Sequence[Destination]) -> tuple[Destination, Connection]:
+        """Wait for the first host that answers. Raises UserError once none is left to wait for."""
+        attempts = {asyncio.create_task(self._connect(destination)): destination for destination in destinations}
         try:
-            for address in dict.fromkeys(addresses):
-                self._connections.append(Connection(self._context, self._store.keys, host.key, address))
-            handshakes = [connection.handshake for connection in self._connections]
-            with suppress(TimeoutError):
-                for handshake in asyncio.as_completed(handshakes, timeout=HANDSHAKE_TIMEOUT_S):
-                    winner = await handshake
-                    if winner is not None:
-                        return winner
+            while True:
+                done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+                attempt = done.pop()
+                destination = attempts.pop(attempt)
+                if attempt.exception() is None or not attempts:
+                    return destination, attempt.result()
         finally:
-            for connection in self._connections:
-                if connection is not winner:
-                    connection.close()
+            for attempt in attempts:
+                attempt.cancel()
+            await asyncio.gather(*attempts, return_exceptions=True)
 
-        if any(connection.is_refused for connection in self._connections):
-            # A refusal is not encrypted, so anyone could have sent it. Keep the pairing.
-            self._report_disconnected(host, f"it does not know this machine any more: {_PAIR_AGAIN_HINT}")
-        elif self._disconnect_reason is None:  # an earlier reason, such as why the link ended, says more
-            self._report_disconnected(host, "it does not answer: start `dspark serve` there")
-        return None
+    async def _connect(self, destination: Destination) -> Connection:
+        """Dial until the host answers. Raises UserError when a retry cannot help."""
+        async with destination.search() as discovered:
+            while True:
+                if self._is_suspended(destination):
+                    self._report_disconnected(destination, self._explain_suspension())
+                elif connection := await self._dialer.dial(destination, discovered):
+                    return connection
+                elif time.monotonic() > self._first_link_deadline_s:
+                    raise UserError(
+                        f"the code is right, but {destination.last} does not answer: open that TCP port in its firewall"
+                    )
+                else:
+                    self._report_no_answer(destination, discovered)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _run_link(self, host: Party, connection: Connection, given_address: HostAddress | None) -> JoinError:
-        """Run a link over `connection`, and return the reason why it ended."""
+    def _report_no_answer(self, destination: Destination, discovered: Sequence[HostAddress]) -> None:
+        other_servers = sorted(set(discovered) - set(destination.list_candidates(discovered)))
+        if destination.is_refused:  # a refusal is not encrypted, so anyone could have sent it, and the pairing stays
+            reason = f"it does not know this machine any more: {_PAIR_AGAIN_HINT}"
+        elif other_servers:
+            reason = f"it has a server only on another port. To move to that one, run: dspark join {other_servers[0]}"
+        elif destination.host.key in self._disconnect_reasons:
+            return  # an earlier reason, such as why the link ended, says more
+        else:
+            reason = "it does not answer: start `dspark serve` there"
+        self._report_disconnected(destination, reason)
+
+    async def _keep_connected(self, destination: Destination, connection: Connection) -> None:
+        """Run the link until it ends, connect again, and repeat. Raises UserError when a retry cannot help."""
+        while True:
+            destination.last = connection.address
+            with closing(connection):
+                outcome = await self._run_link(destination, connection)
+            if isinstance(outcome, Connection):
+                connection = outcome
+                continue
+            self._on_link_ended(destination, outcome)
+            if time.monotonic() > self._first_link_deadline_s:
+                raise UserError(f"the code is right, but the link to {destination.last} fails: {outcome}")
+            await asyncio.sleep(POLL_INTERVAL_S)
+            connection = await self._connect(destination)
+
+    async def _run_link(self, destination: Destination, connection: Connection) -> JoinError | Connection:
+        """Run a link over `connection`. Return the reason why it ended, or a better connection that replaces it."""
 
         def on_message(message: Part) -> None:
-            if isinstance(message, Task):
+            if isinstance(message, Task | RefusedTask):
                 self._on_event(message)
             elif isinstance(message, Hello):
                 self.link = link
-                self._disconnect_reason = None
+                self._disconnect_reasons.clear()
                 link.session.tell(self._status)
-                self._on_hello(host, connection.address, given_address)
+                self._on_hello(destination, connection.address, message)
 
         link = Link(connection.dealer.send, self._services, on_message, is_host=False)
         connection.link = link
+        better_route = asyncio.create_task(self._wait_for_better_route(destination, connection.address, link))
+        outcomes: list[asyncio.Future[Any]] = [link.ended, better_route]
+        bye = Bye(reason="leaving")
         try:
-            while not link.ended.done():
-                await asyncio.wait([link.ended], timeout=POLL_INTERVAL_S)
-                self._check_not_revoked()
-            return link.ended.result()
+            while True:
+                await asyncio.wait(outcomes, timeout=POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+                if self._is_suspended(destination):
+                    link.end(JoinError(self._explain_suspension()), Bye(reason="fault"))
+                if link.ended.done():
+                    return link.ended.result()
+                if better_route.done():
+                    bye = Bye(reason="replaced")
+                    return better_route.result()
+                if self.link is not None:
+                    self._save_note(destination)
+        except _RevokedError:
+            bye = Bye(reason="revoked")
+            raise
         finally:
             self.link = None
-            link.end(ByeError("leaving"), Bye(reason="leaving"))
+            link.end(ByeError(bye.reason), bye)
+            better_route.cancel()
+            await asyncio.gather(better_route, return_exceptions=True)
 
-    def _on_hello(self, host: Party, address: HostAddress, given_address: HostAddress | None) -> None:
+    async def _wait_for_better_route(self, destination: Destination, current: HostAddress, link: Link) -> Connection:
+        """Return a connection over a better route. A lender does not move, because that would unload the model."""
+
+        def should_move() -> bool:
+            return not link.session.carries(MEMORY) and destination.may_have_better_route(current)
+
+        while True:
+            await asyncio.sleep(BETTER_ROUTE_INTERVAL_S)
+            with suppress(OSError):  # an interface may vanish while they are listed
+                if not should_move():
+                    continue
+                async with destination.search() as discovered:
+                    while should_move():
+                        if better := await self._dialer.dial_better(destination, discovered, current):
+                            return better
+                        await asyncio.sleep(BETTER_ROUTE_INTERVAL_S)
+
+    def _on_hello(self, destination: Destination, address: HostAddress, hello: Hello) -> None:
         """Store the pairing and the host's addresses. The HELLO shows that the host has stored its side."""
-        is_new = self._pairing is None
-        try:
-            stored = self._pairing or self._store.add("host", host.key, host.name)
-        except UserError as error:
-            self._on_event(error)
-            return
-        addresses = {"reached": str(address), "typed": str(given_address) if given_address else None}
-        self._pairing = stored.model_copy(update=addresses)
-        if self._pairing != stored:
+        is_new = destination.pairing is None
+        if is_new:
             try:
-                self._store.update(self._pairing)
+                destination.pairing = self._store.add("host", destination.host.key, destination.host.name)
+            except UserError as error:
+                self._on_event(error)
+                return
+        self._first_link_deadline_s = math.inf
+        typed = str(destination.given) if destination.given else None
+        self._save_note(destination, reached=str(address), typed=typed, release=hello.release)
+        allowed = self._services if hello.allowed is None else hello.allowed  # an earlier release allows everything
+        denied = tuple(service for service in self._services if not permissions.is_permitted(service, allowed))
+        self._on_event(Connected(destination.name, address, is_new, hello.release, denied))
+
+    def _save_note(self, destination: Destination, **changes: object) -> None:
+        stored = destination.pairing
+        if stored is None:
+            return
+        destination.pairing = stored.seen_now(**changes)
+        if destination.pairing != stored:
+            try:
+                self._store.update(destination.pairing)
             except UserError as error:
                 logger.warning("cannot save the address of %s for the next start: %s", stored.name, error)
-        self._on_event(Connected(stored.name, address, is_new))
 
-    def _check_not_revoked(self) -> None:
-        if self._pairing is not None and not self._store.has(self._pairing):
-            raise UserError(f"the pairing with {self._pairing.name} is revoked on this machine")
+    def _is_suspended(self, destination: Destination) -> bool:
+        """Return whether the pairings' folder is missing. Raises _RevokedError if only this pairing is."""
+        pairing = destination.pairing
+        if pairing is None or self._store.has(pairing):
+            return False
+        if self._store.is_revoked(pairing):
+            raise _RevokedError(f"the pairing with {pairing.name} is revoked on this machine")
+        return True
 
-    def _on_link_ended(self, host: Party, error: JoinError) -> None:
+    def _explain_suspension(self) -> str:
+        return f"this machine's pairings are missing from {self._store.folder}"
+
+    def _on_link_ended(self, destination: Destination, error: JoinError) -> None:
         """Report why the link has ended, or raise UserError if the guest must not reconnect."""
         bye_reason = error.reason if isinstance(error, ByeError) else None
         match bye_reason:
             case "revoked":
-                if self._pairing is not None:
-                    self._store.revoke(self._pairing)
-                raise UserError(f"{host.name} has revoked the pairing: to pair again, {_PAIR_AGAIN_HINT}")
+                if destination.pairing is not None:
+                    self._store.revoke(destination.pairing)
+                raise UserError(f"{destination.name} has revoked the pairing: to pair again, {_PAIR_AGAIN_HINT}")
             case "version":
-                raise UserError(f"{host.name} has another release of dspark: install the same on both machines")
+                raise UserError(f"{destination.name} has another release of dspark: install the same on both machines")
             case "replaced":
                 if time.monotonic() - self._replaced_at_s < DUPLICATE_WINDOW_S:
                     raise UserError(
-                        f"another `dspark join` with this machine's key has joined {host.name}: run only one"
+                        f"another `dspark join` with this machine's key has joined {destination.name}: run only one"
                     )
                 self._replaced_at_s = time.monotonic()
                 reason = "it has lost the link"
@@ -305,25 +337,32 @@ class _Dialer:
                 reason = "dspark was stopped there"
             case _:
                 reason = str(error)
-        self._report_disconnected(host, reason)
+        self._report_disconnected(destination, reason)
 
-    def _report_disconnected(self, host: Party, reason: str) -> None:
-        if reason != self._disconnect_reason:
-            self._disconnect_reason = reason
-            name = self._pairing.name if self._pairing else host.name
-            self._on_event(Disconnected(name, reason))
+    def _report_disconnected(self, destination: Destination, reason: str) -> None:
+        if reason != self._disconnect_reasons.get(destination.host.key):
+            self._disconnect_reasons[destination.host.key] = reason
+            self._on_event(Disconnected(destination.name, reason))
 
 
-@asynccontextmanager
-async def _discover(key: str, value: str, *, enabled: bool) -> AsyncIterator[list[HostAddress]]:
-    """Yield a list that mDNS fills in the background, with the hosts whose property `key` has this `value`."""
-    candidates: list[HostAddress] = []
-    if not enabled:
-        yield candidates
-        return
-    search = asyncio.create_task(discovery.search(key, value, candidates))
-    try:
-        yield candidates
-    finally:
-        search.cancel()
-        await asyncio.gather(search, return_exceptions=True)
+def tell_revoked(store: Store, host: Pairing) -> bool:
+    """Ask `host` to forget this machine. Return whether it was reached, and is of a release that does so."""
+
+    async def tell() -> bool:
+        destination = Destination.of(host)
+        with closing(Dialer(store.keys)) as dialer, suppress(TimeoutError):
+            async with asyncio.timeout(REVOKE_TIMEOUT_S), destination.search() as discovered:
+                while not (connection := await dialer.dial(destination, discovered)):
+                    await asyncio.sleep(POLL_INTERVAL_S)
+
+                def say_bye(hello: Part) -> None:
+                    link.end(ByeError("revoked"), Bye(reason="revoked"))
+
+                link = Link(connection.dealer.send, {}, say_bye, is_host=False)
+                connection.link = link
+                await link.ended
+                return link.session.peer is not None and link.session.peer.release is not None
+        return False
+
+    with closing(LoopThread()) as loop:
+        return loop.run(tell())

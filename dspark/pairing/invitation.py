@@ -9,11 +9,12 @@ Each frame is preceded by its length, as two bytes in little-endian order.
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 
-from dspark.errors import UserError
+from dspark.pairing import listening
 from dspark.pairing.addresses import HostAddress
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError
@@ -22,10 +23,8 @@ from dspark_proto.join.pairing import Code, Invitation, Party, RefusedError
 
 EXCHANGE_TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 3.0
-MAX_EXCHANGES_PER_IP = 4
-"""The limit on concurrent exchanges with one IP address. Each costs the host a few milliseconds of CPU time."""
 _EXCHANGE_ERRORS = (OSError, EOFError, JoinError)  # a timeout is an OSError
-_NEW_CODE_HINT = "start `dspark serve --invite` again for a new one"
+_NEW_CODE_HINT = "run `dspark pairings --invite` there for a new one"
 
 
 async def _read_frame(reader: asyncio.StreamReader) -> bytes:
@@ -39,35 +38,36 @@ def _write_frame(writer: asyncio.StreamWriter, frame: bytes) -> None:
     writer.write(len(frame).to_bytes(2, "little") + frame)
 
 
-async def listen(invitation: Invitation, address: HostAddress, on_guess: Callable[[str], None]) -> asyncio.Server:
+def listen(invitation: Invitation, address: HostAddress, on_guess: Callable[[str], None]) -> listening.Acceptor:
     """Start the host's server on the invitation port of `address`. Raises OSError if the port cannot be bound.
 
     `on_guess` is called with the client's IP address after each guess at the code, whether right or wrong.
     """
-    active_ips: list[str] = []
+    pending = listening.PendingConnections()
 
-    async def serve_client(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer = writer.get_extra_info("peername")
-        ip = peer[0] if peer else ""
+    async def serve_client(connected: socket.socket, ip: str) -> None:
         exchange = pairing.Host(invitation)
-        active_ips.append(ip)
-        with closing(writer), suppress(*_EXCHANGE_ERRORS):
-            async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
-                while not exchange.is_over and active_ips.count(ip) <= MAX_EXCHANGES_PER_IP:
-                    frame = await _read_frame(reader)
-                    tries_before = invitation.tries
-                    _write_frame(writer, exchange.answer(frame, time.time()))
-                    if invitation.tries < tries_before:
-                        on_guess(ip)
-        active_ips.remove(ip)
+        with suppress(*_EXCHANGE_ERRORS):
+            reader, writer = await asyncio.open_connection(sock=connected)
+            with closing(writer):
+                async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+                    while not exchange.is_over:
+                        frame = await _read_frame(reader)
+                        tries_before = invitation.tries
+                        _write_frame(writer, exchange.answer(frame, time.time()))
+                        if invitation.tries < tries_before:
+                            on_guess(ip)
 
-    # For asyncio "::" means IPv6 only, whereas the link's ZeroMQ socket accepts IPv4 there too.
-    bind_host = None if address.host == "::" else address.host
-    return await asyncio.start_server(serve_client, bind_host, address.invitation_port)
+    def accept(connected: socket.socket, ip: str) -> None:
+        task = asyncio.create_task(serve_client(connected, ip))
+        task.add_done_callback(lambda _: connected.close())  # also if it is cancelled before it starts
+        pending.add(task, ip)
+
+    return listening.listen(address.host, address.invitation_port, accept)
 
 
 class PairingClient:
-    """The guest's side of the exchange, which tries one code at one address after another.
+    """The guest's side of the exchange, which tries one code at several addresses, also concurrently.
 
     Any address may belong to an impostor, who gains one guess per exchange. So all addresses share one limit of tries.
     """
@@ -87,8 +87,8 @@ class PairingClient:
         return bool(self._connected_addresses)
 
     async def try_address(self, address: HostAddress) -> Party | None:
-        """Return the host at `address` if it knows the code, and else None. Raises UserError when no tries are left."""
-        if address in self._connected_addresses:
+        """Return the host at `address` if it knows the code, and else None."""
+        if address in self._connected_addresses or not self._tries_left:
             return None
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -107,9 +107,8 @@ class PairingClient:
             self.failure = _explain_refusal(address, error.refusal)
         except _EXCHANGE_ERRORS as error:
             why = error if isinstance(error, JoinError) else "it broke off"
-            self.failure = f"{address.host} does not answer as a dspark with this code would ({why}): {_NEW_CODE_HINT}"
-        if not self._tries_left:
-            raise UserError(self.failure)
+            remedy = _NEW_CODE_HINT + _ipv6_hint(address)
+            self.failure = f"{address.host} does not answer as a dspark with this code would ({why}): {remedy}"
         return None
 
     async def _run_exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Party | None:
@@ -119,15 +118,24 @@ class PairingClient:
         host_key = pairing.offerer(offer).key
         if host_key in self._tried_host_keys:
             return None  # a host may have several addresses, and a wrong code must cost it only one try
+        if not self._tries_left:
+            return None
         self._tried_host_keys.add(host_key)
         self._tries_left -= 1
         _write_frame(writer, exchange.prove(offer))
         return exchange.confirmed(await _read_frame(reader))
 
 
+def _ipv6_hint(address: HostAddress) -> str:
+    if ":" not in address.host:
+        return ""
+    return f". If it is fresh, that server may need `--join-listen [::]:{address.port}` for IPv6"
+
+
 def _explain_unreachable(address: HostAddress, error: OSError) -> str:
     if isinstance(error, ConnectionRefusedError):
-        return f"{address.host} has no open invitation. A code is good once, and for ten minutes: {_NEW_CODE_HINT}"
+        remedy = _NEW_CODE_HINT + _ipv6_hint(address)
+        return f"{address.host} has no open invitation. A code is good once, and for ten minutes: {remedy}"
     why = error.strerror or "no answer"
     ports = f"{address.port} and {address.invitation_port}"
     return f"{address.host}: {why}: check the address, and open TCP ports {ports} in its firewall"

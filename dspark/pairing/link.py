@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import cast
 
+from dspark import __version__
 from dspark_proto.buffers import Buffer
 from dspark_proto.join.fields import JoinError, Part
 from dspark_proto.join.messages import DATA_BYTES_MAX, Bye, Close, Credit, Data, Open
@@ -26,6 +27,8 @@ logger = logging.getLogger(__name__)
 Service = Callable[[Open], socket.socket]
 """A handler for a peer's request to open a stream. It returns a connected socket at once, or raises OSError."""
 
+MAX_BACKLOG_BYTES = 32 << 20
+"""The most that a link buffers in each direction, for all its streams together. Beyond that, the link ends."""
 _TICK_INTERVAL_S = PING_S / 4
 
 
@@ -33,7 +36,8 @@ class Link:
     """One end of a link, for the lifetime of one connection.
 
     The owner passes each incoming frame to `receive`. `send` transmits an outgoing frame, and returns False if it
-    cannot. `on_message` is called with the peer's HELLO, TASK and STATUS messages.
+    cannot. `on_message` is called with the peer's HELLO, TASK and STATUS messages. A host gives the permissions
+    that the guest has as `allowed`.
     """
 
     def __init__(
@@ -43,6 +47,7 @@ class Link:
         on_message: Callable[[Part], None],
         *,
         is_host: bool,
+        allowed: tuple[str, ...] | None = None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[JoinError] = self._loop.create_future()
@@ -53,7 +58,9 @@ class Link:
         self._pipes: dict[int, _Pipe] = {}
         """The pipes by stream id. That of a closed stream stays until its socket has taken the last byte."""
         self._is_broken = False
-        self.session = Session(self._send, list(services), time.monotonic(), is_host=is_host)
+        self.session = Session(
+            self._send, list(services), time.monotonic(), is_host=is_host, release=__version__, allowed=allowed
+        )
         self._timer = self._loop.call_later(_TICK_INTERVAL_S, self._tick)
 
     @property
@@ -117,7 +124,10 @@ class Link:
     def _dispatch(self, message: Part | Data | None) -> None:
         match message:
             case Data():
-                self._pipes[message.stream].on_data(message.payload)
+                pipe = self._pipes[message.stream]
+                pipe.on_data(message.payload)
+                if pipe.uncredited_bytes:
+                    self._check_backlog()
             case Credit():
                 self._pipes[message.stream].on_credit()
             case Close():
@@ -134,6 +144,10 @@ class Link:
                     )
             case Part():
                 self._on_message(message)
+
+    def _check_backlog(self) -> None:
+        if sum(pipe.uncredited_bytes for pipe in self._pipes.values()) > MAX_BACKLOG_BYTES:
+            raise JoinError("too much data that nothing reads")
 
     def _limit_closed_pipes(self) -> None:
         """Abort the oldest closed pipes, so that a peer cannot pile up sockets whose data nobody reads."""
@@ -158,9 +172,9 @@ class _Pipe(asyncio.BufferedProtocol):
         self._pipes = pipes
         self._read_buffer = memoryview(bytearray(DATA_BYTES_MAX))
         self._transport: asyncio.Transport | None = None
-        self._early_data = bytearray()
-        """The data that arrived before the transport was ready."""
-        self._uncredited_bytes = 0
+        self._backlog = bytearray()
+        """The data that the transport cannot take yet. It would keep an object for each DATA, however small."""
+        self.uncredited_bytes = 0
         self._is_writing_paused = True
         self.is_open = True
         self._start_task = asyncio.create_task(self._start(local))
@@ -176,10 +190,8 @@ class _Pipe(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._is_writing_paused = False
-        self._transport.write(bytes(self._early_data))
-        self._early_data.clear()
-        self._return_credit()
+        self._transport.set_write_buffer_limits(0)
+        self.resume_writing()
         if not self.is_open:
             self._transport.close()
 
@@ -196,9 +208,9 @@ class _Pipe(asyncio.BufferedProtocol):
             self._transport.resume_reading()
 
     def on_data(self, payload: Buffer) -> None:
-        self._uncredited_bytes += len(payload)
-        if self._transport is None:
-            self._early_data += payload
+        self.uncredited_bytes += len(payload)
+        if self._transport is None or self._is_writing_paused:
+            self._backlog += payload
         elif not self._transport.is_closing():
             self._transport.write(payload)
         self._return_credit()
@@ -208,12 +220,19 @@ class _Pipe(asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         self._is_writing_paused = False
+        self._write_backlog()
         self._return_credit()
+
+    def _write_backlog(self) -> None:
+        if self._transport is not None and self._backlog:
+            backlog = self._backlog
+            self._backlog = bytearray()
+            self._transport.write(backlog)
 
     def _return_credit(self) -> None:
         if self.is_open and not self._is_writing_paused:
-            self._session.passed_on(self._stream, self._uncredited_bytes)
-            self._uncredited_bytes = 0
+            self._session.passed_on(self._stream, self.uncredited_bytes)
+            self.uncredited_bytes = 0
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -225,8 +244,9 @@ class _Pipe(asyncio.BufferedProtocol):
         self._session.close(self._stream)
         if abort:
             self._pipes.pop(self._stream, None)
-            self._early_data.clear()
+            self._backlog.clear()
             if self._transport is not None:
                 self._transport.abort()
         elif self._transport is not None:
+            self._write_backlog()
             self._transport.close()

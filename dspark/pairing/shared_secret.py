@@ -14,6 +14,7 @@ from pathlib import Path
 import zmq
 from zmq.utils import z85
 
+from dspark import __version__
 from dspark.errors import UserError
 from dspark.pairing.store import Pairing, Role, Store
 from dspark_proto.join.messages import MEMORY
@@ -44,7 +45,14 @@ class SecretStore(Store):
         for peer_name in peer_names:
             public_key, _ = self._derive_keys(peer_name)
             self._pairings.append(
-                Pairing(role=peer_role, name=peer_name, key=public_key.hex(), since=date.today(), allowed=(MEMORY,))
+                Pairing(
+                    role=peer_role,
+                    name=peer_name,
+                    key=public_key.hex(),
+                    since=date.today(),
+                    allowed=(MEMORY,),
+                    release=__version__,
+                )
             )
 
     @cached_property
@@ -62,6 +70,9 @@ class SecretStore(Store):
 
     def revoke(self, pairing: Pairing) -> None:
         pass
+
+    def take_message(self, name: str, max_age_s: float) -> bytes | None:
+        return None
 
     def _derive_keys(self, name: str) -> tuple[bytes, bytes]:
         secret_key = hmac.digest(self._secret, f"dspark join key of {name}".encode(), "sha256")

@@ -21,6 +21,8 @@ LINGER_MS = 300
 """How long a closed socket keeps sending, so that its BYE reaches the peer."""
 _MAX_MESSAGES_PER_DRAIN = 64
 """The number of messages after which a busy socket yields to the event loop."""
+_RECONNECT_INTERVAL_MS = 10**9
+"""An interval that never passes in practice. With reconnection off, ZeroMQ would drop unread messages such as a BYE."""
 
 # Plain integers are faster than pyzmq's enums, and these are used for every message.
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -83,6 +85,7 @@ def create_link_socket(
     socket.sndhwm = MAX_QUEUED_MESSAGES
     socket.maxmsgsize = FRAME_BYTES_MAX + 64  # for the sequence number and CURVE's overhead
     socket.handshake_ivl = 5000
+    socket.reconnect_ivl = _RECONNECT_INTERVAL_MS
     return socket
 
 
@@ -91,15 +94,15 @@ class CallbackSocket:
 
     It replaces `zmq.asyncio`, which creates a future per message and would add that cost to every round.
 
-    ZeroMQ's file descriptor is edge-triggered. So another `_drain` is scheduled wherever messages may be left unread.
+    ZeroMQ's file descriptor is edge-triggered. So another `drain` is scheduled wherever messages may be left unread.
     """
 
     def __init__(self, socket: zmq.Socket[bytes], on_message: Callable[[list[zmq.Frame]], None]) -> None:
         self.socket = socket
         self._on_message = on_message
         self._loop = asyncio.get_running_loop()
-        self._unwatch = system.watch_readable(self._loop, socket.fileno(), self._drain)
-        self._loop.call_soon(self._drain)
+        self._unwatch = system.watch_readable(self._loop, socket.fileno(), self.drain)
+        self._loop.call_soon(self.drain)
 
     def send(self, *parts: bytes) -> bool:
         """Send a message without blocking. Return False if the peer is gone or its queue is full."""
@@ -110,19 +113,20 @@ class CallbackSocket:
         except zmq.ZMQError:
             return False
         finally:
-            self._loop.call_soon(self._drain)  # a send may consume the notification of an incoming message
+            self._loop.call_soon(self.drain)  # a send may consume the notification of an incoming message
         return True
 
-    def _drain(self) -> None:
-        for _ in range(_MAX_MESSAGES_PER_DRAIN):
+    def drain(self, max_messages: int = _MAX_MESSAGES_PER_DRAIN) -> None:
+        """Handle the messages that have arrived."""
+        for _ in range(max_messages):
             if self.socket.closed or not int(self.socket.get(_EVENTS)) & _POLLIN:
                 return
             try:
                 self._on_message(self.socket.recv_multipart(_NOBLOCK, copy=False))
             except Exception:
-                self._loop.call_soon(self._drain)  # the remaining messages get no new notification
+                self._loop.call_soon(self.drain)  # the remaining messages get no new notification
                 raise
-        self._loop.call_soon(self._drain)
+        self._loop.call_soon(self.drain)
 
     def close(self) -> None:
         if not self.socket.closed:

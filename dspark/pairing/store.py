@@ -5,7 +5,8 @@ The folder holds:
 - `key`, the secret key;
 - `ROLE-FINGERPRINT.json` for each pairing, which is written once;
 - `ROLE-FINGERPRINT.note` for the fields of a pairing that a running process changes;
-- `guest-FINGERPRINT.permissions` for what the user allows a guest.
+- `guest-FINGERPRINT.permissions` for what the user allows a guest;
+- for a moment, the files of `invitation_requests`.
 
 Processes need no lock. To revoke a pairing is to delete its file, which a running process notices by polling. Updates
 go to the note, because rewriting the pairing's own file could undo a concurrent revocation. For the same
@@ -22,25 +23,28 @@ import os
 import re
 import secrets
 import socket
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import date
+from datetime import UTC, date, datetime, timedelta
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
+from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from dspark import system
 from dspark.errors import UserError
-from dspark_proto.join.fields import Name
+from dspark_proto.join.fields import Name, Text
 from dspark_proto.join.messages import MEMORY
 
 logger = logging.getLogger(__name__)
 
 FOLDER_VARIABLE = "DSPARK_PAIRINGS"
 _NOTE_SUFFIX = ".note"
-_NOTE_FIELDS = {"typed", "reached", "offers"}
+_NOTE_FIELDS = {"typed", "reached", "offers", "release", "seen"}
+_SEEN_INTERVAL = timedelta(minutes=10)
+"""How often a lasting link updates `Pairing.seen`."""
 _PERMISSIONS = TypeAdapter(tuple[Name, ...])
 Role = Literal["host", "guest"]
 
@@ -61,12 +65,30 @@ class Pairing(BaseModel):
     """The address at which a host answered last."""
     offers: tuple[Name, ...] = ()
     """The services that a guest offered on its latest link, and was permitted to."""
+    release: Text | None = None
+    """The version of dspark on its latest link. It is None for a release that does not say."""
+    seen: AwareDatetime | None = None
+    """When it was last connected, to within ten minutes."""
     allowed: Annotated[tuple[Name, ...], Field(exclude=True)] = ()
     """The services for which a guest has the permission that `dspark.pairing.permissions` describes."""
 
     @property
     def public_key(self) -> bytes:
         return bytes.fromhex(self.key)
+
+    def seen_now(self, **changes: object) -> Pairing:
+        """Return a copy with these `changes`, for a connected machine. It differs only if it is worth saving."""
+        now = datetime.now(UTC).replace(microsecond=0)
+        is_recent = self.seen is not None and abs(now - self.seen) < _SEEN_INTERVAL
+        return self.model_copy(update={**changes, "seen": self.seen if is_recent else now})
+
+    def describe_last_seen(self) -> str:
+        return f"last seen {self.seen.astimezone():%Y-%m-%d %H:%M}" if self.seen else "not seen by this version"
+
+    def is_namesake(self, other: Pairing) -> bool:
+        """Return whether `other` may be the same machine with another key, to whose name `Store.add` gave a number."""
+        stems = [{pairing.name, re.sub(r"-[0-9]+$", "", pairing.name)} for pairing in (self, other)]
+        return self.role == other.role and self.key != other.key and bool(stems[0] & stems[1])
 
 
 def fingerprint(key: bytes) -> str:
@@ -175,9 +197,9 @@ class Store:
 
     def update(self, pairing: Pairing) -> None:
         """Save the fields of `pairing` that can change, unless it has been revoked."""
+        if not self.has(pairing):
+            return
         with self._access_folder():
-            if not self.has(pairing):
-                return
             permissions_file = self._permissions_file(pairing)
             if pairing.role == "guest" and not permissions_file.exists():  # so far, they follow from the note
                 self._write(permissions_file, _PERMISSIONS.dump_json(pairing.allowed), overwrite=False)
@@ -190,6 +212,39 @@ class Store:
 
     def has(self, pairing: Pairing) -> bool:
         return not _is_missing(self._pairing_file(pairing))
+
+    def is_revoked(self, pairing: Pairing) -> bool:
+        """Return whether the pairing has been deleted from a folder that is still this machine's.
+
+        A folder that is missing, empty or replaced, as while it is unmounted or restored, revokes nothing. It is
+        checked on both sides of the pairing's file, because it may go or come back between any two calls.
+        """
+        if self.has(pairing):
+            return False
+        return self._has_own_key() and not self.has(pairing) and self._has_own_key()
+
+    def _has_own_key(self) -> bool:
+        from zmq.utils import z85
+
+        with suppress(OSError):
+            return (self.folder / "key").read_bytes().strip() == z85.encode(self.keys[1])
+        return False
+
+    def leave_message(self, name: str, content: bytes) -> None:
+        """Write a private file for another process of this user."""
+        with self._access_folder():
+            self._write(self.folder / name, content)
+
+    def take_message(self, name: str, max_age_s: float) -> bytes | None:
+        """Delete such a file and return its content, or None if it is missing or too old. Only one process gets it."""
+        file = self.folder / name
+        with suppress(OSError, UserError):
+            age_s = time.time() - file.stat().st_mtime
+            with self._access_folder():
+                content = file.read_bytes()
+                file.unlink()
+            return content if age_s <= max_age_s else None
+        return None
 
     def revoke(self, pairing: Pairing) -> None:
         with self._access_folder():

@@ -14,6 +14,9 @@ from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, gpu_usage, host_
 from dspark.startup.plan import MIN_CONTEXT_TOKENS, PREFERRED_CONTEXT_TOKENS
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 
+MAX_DRAFTER_RESERVE_BYTES = 8 << 30
+_DRAFTER_PROCESS_BYTES = 512 << 20
+
 
 def needed_bytes(model: Footprint, request: MemoryRequest) -> float:
     """Return the memory for the weights and the smallest KV cache that serves the request."""
@@ -43,6 +46,27 @@ def divide(model: Footprint, host_bytes: float, request: MemoryRequest) -> list[
         if layer_counts:
             return layer_counts
     return None
+
+
+def drafter_reserves(model: Footprint, request: MemoryRequest) -> dict[str, int]:
+    """Return the bytes that each lender of RAM can set aside for a drafter, by name. `model` has been divided.
+
+    That is half of what its layers leave with the preferred context. The other half may go to a larger KV cache.
+    """
+    offload = model.offload
+    assert offload is not None
+    offloaded_bytes = gpu_usage(model, _candidate_shapes(model, request)[0]).total_bytes
+    reserves = {}
+    for device, layers in zip(offload.gpus, offload.split, strict=True):
+        if device.kind == RAM:
+            spare_bytes = max(device.free - MARGIN_BYTES - offloaded_bytes * layers / sum(offload.split), 0)
+            reserves[device.description] = min(int(spare_bytes / 2), MAX_DRAFTER_RESERVE_BYTES)
+    return reserves
+
+
+def max_drafter_weight_bytes(reserve_bytes: int) -> float:
+    """Estimate the largest drafter that runs in a reserve, with as much again for its KV cache and buffers."""
+    return max(reserve_bytes - _DRAFTER_PROCESS_BYTES, 0) / 2
 
 
 def _candidate_shapes(model: Footprint, request: MemoryRequest) -> list[CacheShape]:

@@ -26,11 +26,11 @@ PAGE = (ROOT / "docs/guides/two-machines.md").read_text("utf-8")
 SERVE, JOIN, CHAT, STATUS, PAIRINGS, REVOKE = commands_in(PAGE)
 CODE = JOIN.split()[-1]
 UNHURRIED = """
-from dspark.pairing import guest
+from dspark.pairing import dialing
 from dspark_proto.join import session
 from dspark_spark.drafting.choice import rules
-guest.SEARCH_TIMEOUT_S, session.SILENCE_S = 60, 4
-rules.TRIED_BELOW = rules.KEPT_BELOW = 0
+dialing.SEARCH_TIMEOUT_S, session.SILENCE_S = 60, 4
+rules.MIN_TRIAL_GAIN = rules.MIN_KEPT_GAIN = 0
 """
 """No measured time may decide who drafts, or whether a machine is found. A lost one is missed sooner."""
 IMPOSTOR = """
@@ -38,6 +38,7 @@ import sys, time
 from dspark.pairing import addresses, codes, host, store
 codes.new_code = lambda: codes.Code(int(sys.argv[1]), ("no", "guess"))
 host.fingerprint = lambda key: sys.argv[2]
+store.Store().add("guest", bytes(32), "earlier")  # for which a host announces its fingerprint
 held = host.Host(store.Store(), addresses.HostAddress("10.77.0.3", 7000), {}, invite=True)
 print("announcing", flush=True)
 time.sleep(600)
@@ -141,7 +142,8 @@ def nobody_else_pairs(machines, code):
     relay = machines.third.submit(spoil_pairing, listener, ("10.77.0.1", DEFAULT_PORT + 1), 2)
     assert "something on the way changes" in machines.run(machines.laptop, f"dspark join 10.77.0.3 {code}", 2)
     relay.result()
-    assert [machines.store(host).pairings() for host in (machines.desktop, machines.laptop, machines.third)] == [[]] * 3
+    assert machines.store(machines.desktop).pairings() == machines.store(machines.laptop).pairings() == []
+    assert [pairing.name for pairing in machines.store(machines.third).pairings()] == ["earlier"]
 
 
 def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):

@@ -5,12 +5,14 @@ import random
 import socket
 import threading
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
+import zmq
 from typer.testing import CliRunner
 
 from dspark.app import cli
+from dspark.pairing import sockets
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected, Guest
 from dspark.pairing.host import Host
@@ -34,6 +36,25 @@ def free_place():
         place = HostAddress("127.0.0.1", random.SystemRandom().randrange(20000, 30000))
         with suppress(OSError), socket.create_server(place), socket.create_server((place.host, place.port + 1)):
             return place
+
+
+@contextmanager
+def bare_guest(machines, **options):
+    """A paired machine's connection, with nothing behind it."""
+    public, secret = machines.second.keys
+    with zmq.Context() as context, sockets.create_link_socket(context, zmq.DEALER, secret, ipv6=False) as dealer:
+        dealer.curve_publickey, dealer.curve_serverkey = public, machines.first.keys[0]
+        dealer.rcvtimeo = 1000 * PATIENCE_S
+        for name, value in options.items():
+            setattr(dealer, name, value)
+        dealer.connect(machines.place.endpoint)
+        yield dealer
+
+
+def listens(host, port):
+    with suppress(ConnectionError), socket.create_connection((host, port)):
+        return True
+    return False
 
 
 def echo(request):
@@ -91,7 +112,7 @@ class Machines:
         host = self.host(host_services, invite=True)
         joiner = self.join(host.code, services=guest_services)
         assert joiner.next(Connected).is_new
-        until(lambda: host.guests and host.guests[0].address)
+        until(lambda: any(guest.address for guest in host.guests))
         return host, joiner
 
     def are_unpaired(self):

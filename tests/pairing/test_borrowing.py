@@ -12,12 +12,13 @@ from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO_LAYERS
 from dspark.models.engines.llama_cpp.rpc import servers, wire
 from dspark.pairing.guest import Connected
+from dspark.pairing.store import Store
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
-from dspark_proto.join.task import Task
-from tests.pairing.conftest import until
+from dspark_proto.join.task import File, Piece, Task
+from tests.pairing.conftest import run_pairings, until
 
 
 @pytest.mark.system
@@ -78,6 +79,39 @@ def test_a_lent_gpu_gets_no_drafter_and_the_first_machine_says_what_it_does(mach
     assert [(task.form != "own", "this machine's GPU" in task.reason) for task in told] == [(True, True)] * 2
     for words in ("`dspark join --lend --device cpu`", "no lender is used", f"{name} can read and change the texts"):
         assert sum(words in line for line in said) == 1
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_a_broken_lender_blocks_no_other_and_a_full_or_revoked_one_is_explained(machines, tmp_path, monkeypatch):
+    def refuse(request):
+        raise ConnectionRefusedError
+
+    machine = ModelOptions(write_gguf(tmp_path / "model.gguf"), dtype="packed", threads=1, n_gpu_layers=AUTO_LAYERS)
+    monkeypatch.setattr(servers, "lenders", {})
+    monkeypatch.setattr(spread, "MAX_DRAFTER_RESERVE_BYTES", 1 << 20)
+    third = Store(tmp_path / "third")
+    third.add("host", machines.first.public_key, "first")
+    machines.first.set_allowed(machines.first.add("guest", third.public_key, "healthy"), [MEMORY])
+    host, _ = machines.paired(guest_services={MEMORY: refuse})
+    with lending.open_services(Lend(lend=True), machine) as services:
+        healthy = machines.join(place=machines.place, store=third, services=services)
+        until(lambda: all(guest.services for guest in host.guests))
+        assert borrowing.describe(machine, placement.place(Ranks()), host, Joining(lenders=1))[0].rpc == "healthy"
+        servers.close_all()
+
+        weights = File(name="a.gguf", size=9, pieces=(Piece(offset=0, size=9, digest=bytes(32)),))
+        host.set_task(Task(number=5, target="model", target_files=(weights,)))
+        assert "RAM to the target" in healthy.next(Task).reason
+
+        run_pairings(machines.first, "--deny-lend", "healthy")
+        until(lambda: not host.guests[0].allowed)
+        with pytest.raises(servers.ServerUnreachableError, match="--allow-lend healthy"):
+            servers.get_proxy("healthy")
+        run_pairings(machines.first, "--revoke", "healthy")
+        until(lambda: len(host.guests) == 1)
+        with pytest.raises(servers.ServerUnreachableError, match="is revoked: run `dspark pairings --invite`"):
+            servers.get_proxy("healthy")
 
 
 def test_options_of_lending_that_cannot_be_had_name_the_remedy(tmp_path, monkeypatch):

@@ -7,12 +7,13 @@ import os
 import socket
 import threading
 import time
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
 import zmq
 
+from dspark import __version__
 from dspark.errors import UserError
 from dspark.pairing import discovery, guest, host, invitation, sockets
 from dspark.pairing.addresses import HostAddress
@@ -23,9 +24,9 @@ from dspark.process.logs import Repeats
 from dspark_proto.join import messages as m
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError
-from dspark_proto.join.pairing import Code, Invitation, Party
+from dspark_proto.join.pairing import Code, Party
 from dspark_proto.join.session import STREAMS_MAX, Session
-from tests.pairing.conftest import PATIENCE_S, dial, echo, says_back, until
+from tests.pairing.conftest import PATIENCE_S, bare_guest, dial, echo, says_back, until
 
 CODE, OWN = Code(7, ("copper", "violin")), Party(b"g" * 32, "second")
 
@@ -62,14 +63,6 @@ def test_a_code_grows_old_while_its_machine_sleeps(machines, monkeypatch):
     monkeypatch.setattr(time, "time", lambda: now() + 3600)
     assert first.code is None
     machines.join(code).next(UserError)
-
-
-async def test_an_invitation_on_all_of_ipv6_takes_ipv4_too_as_the_link_does(monkeypatch):
-    async def families(attend, name, port):
-        return {found[0] for found in socket.getaddrinfo(name, port, flags=socket.AI_PASSIVE)}
-
-    monkeypatch.setattr(asyncio, "start_server", families)
-    assert socket.AF_INET in await invitation.listen(Invitation(CODE, OWN, 0), HostAddress("::"), print)
 
 
 async def test_streams_that_were_closed_with_bytes_unread_are_bounded_and_end_with_the_link():
@@ -123,24 +116,13 @@ def test_a_check_or_an_observer_that_raises_stops_nothing(machines):
         assert says_back(rounds)
 
 
-@contextmanager
-def bare_guest(machines):
-    """A paired machine's connection, with nothing behind it."""
-    public, secret = machines.second.keys
-    with zmq.Context() as context, sockets.create_link_socket(context, zmq.DEALER, secret, ipv6=False) as dealer:
-        dealer.curve_publickey, dealer.curve_serverkey = public, machines.first.keys[0]
-        dealer.rcvtimeo = 1000 * PATIENCE_S
-        dealer.connect(machines.place.endpoint)
-        yield dealer
-
-
 def test_a_guest_s_faults_are_summed_up_in_the_log(machines, caplog):
     caplog.set_level(logging.INFO, host.__name__)
     machines.first.add("guest", machines.second.keys[0], "second")
     first = machines.host()
     for stream in range(1, 10):
         with bare_guest(machines) as dealer:
-            Session(dealer.send, [], 0, is_host=False).tell(m.Close(stream=stream))
+            Session(dealer.send, [], 0, is_host=False, release=__version__).tell(m.Close(stream=stream))
             until(lambda stream=stream: f"stream {stream}" in str(first.guests[0].disconnect_reason))
     assert sum(map(Repeats().admits, caplog.records)) == 6
 
@@ -163,7 +145,7 @@ def test_a_guest_that_is_closed_just_as_its_call_is_answered_ends(machines, monk
         is_answered.set()
         await asyncio.sleep(PATIENCE_S)
 
-    monkeypatch.setattr(guest, "_discover", slow_to_end)
+    monkeypatch.setattr(discovery, "searching", slow_to_end)
     second = guest.Guest(machines.second, {}, lambda event: None)
     second.start(machines.second.pairings()[0], None)
     assert is_answered.wait(PATIENCE_S)
@@ -282,12 +264,14 @@ def test_two_first_starts_at_once_get_one_key(machines, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "work", [lambda: discovery.announce(HostAddress("pc"), dict), lambda: discovery.search("", "", [])]
+    "work", [lambda: discovery.announce(HostAddress("pc"), b"", dict), lambda: discovery.search(None, [])]
 )
 async def test_mdns_begins_again_after_an_error(monkeypatch, work):
     looks = []
     monkeypatch.setattr(discovery, "POLL_INTERVAL_S", 0)
-    monkeypatch.setattr(discovery, "local_addresses", lambda *_: looks.append(1) or failing())  # so it sends nothing
+    monkeypatch.setattr(
+        discovery.networks, "list_interfaces", lambda *_: looks.append(1) or failing()
+    )  # so it sends nothing
     task = asyncio.create_task(work())
     while len(looks) < 3 and not task.done():
         await asyncio.sleep(0)

@@ -12,20 +12,14 @@ from dspark.app import cli
 from dspark.app.joining import inviting
 from dspark.app.options.settings import Joining
 from dspark.errors import UserError
-from dspark.pairing import codes, host
+from dspark.pairing import codes, ports
 from dspark.pairing.addresses import HostAddress, parse_address
 from dspark.pairing.guest import Connected, Disconnected
 from dspark.pairing.store import FOLDER_VARIABLE, Store
 from dspark_proto.join import pairing
 from dspark_proto.join.pairing import Code
-from tests.pairing.conftest import free_place, until
+from tests.pairing.conftest import free_place, listens, until
 from tests.pairing.relays import spoil_pairing
-
-
-def listens(host, port):
-    with suppress(ConnectionRefusedError), socket.create_connection((host, port)):
-        return True
-    return False
 
 
 def wrong(code):
@@ -56,14 +50,14 @@ def test_a_used_code_pairs_nobody_else(machines):
     code = first.code
     machines.join(code).next(Connected)
     third = Store(machines.folder / "third")
-    assert "--invite` again" in str(machines.join(code, store=third).next(UserError))
+    assert "pairings --invite" in str(machines.join(code, store=third).next(UserError))
     assert (len(machines.first.pairings()), third.pairings()) == (1, [])
 
 
 def test_a_wrong_code_costs_a_try_and_the_third_ends_the_invitation(machines):
     code = machines.host(invite=True).code
     said = [str(machines.join(wrong(code)).next(UserError)) for _ in range(3)]
-    assert ["tries left: 2" in said[0], "tries left: 1" in said[1], "--invite` again" in said[2]] == [True] * 3
+    assert ["tries left: 2" in said[0], "tries left: 1" in said[1], "pairings --invite" in said[2]] == [True] * 3
     machines.join(code).next(UserError)
     assert machines.are_unpaired()
     until(lambda: not listens(*machines.place))
@@ -94,7 +88,7 @@ def test_an_old_code_is_refused_and_the_ports_close(machines, monkeypatch):
 
 @pytest.mark.parametrize("changed", range(4))
 def test_a_relay_that_changes_a_bit_ends_without_a_pairing(machines, monkeypatch, changed):
-    monkeypatch.setattr(host, "FIRST_CONNECT_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(ports, "FIRST_CONNECT_TIMEOUT_S", 0.0)
     first, middle = machines.host(invite=True), free_place()
     listener = socket.create_server((middle.host, middle.invitation_port))
     passing = threading.Thread(
@@ -102,7 +96,8 @@ def test_a_relay_that_changes_a_bit_ends_without_a_pairing(machines, monkeypatch
     )
     passing.start()
     assert (
-        "dspark serve --invite" in (said := str(machines.join(first.code, middle).next(UserError))) or "tries" in said
+        "dspark pairings --invite" in (said := str(machines.join(first.code, middle).next(UserError)))
+        or "tries" in said
     )
     passing.join()
     assert machines.are_unpaired()
@@ -134,7 +129,8 @@ def test_the_guest_can_revoke_too(machines):
     first, joiner = machines.paired()
     machines.second.revoke(machines.second.pairings()[0])
     assert "revoked on this machine" in str(joiner.next(UserError))
-    until(lambda: first.guests[0].address is None)
+    until(lambda: not first.guests and not listens(*machines.place))
+    assert machines.are_unpaired()
 
 
 def test_another_machine_at_the_host_s_address_gets_no_link(machines):

@@ -20,7 +20,7 @@ def test_the_code_grants_what_the_guest_offers_with_it(machines):
 def test_a_later_offer_is_used_only_while_the_owner_allows_it(machines, caplog, service, verb):
     host, drafter = machines.paired(guest_services={DRAFTS: echo})
     drafter.guest.close()
-    machines.join(services=ALL_SERVICES)
+    assert machines.join(services=ALL_SERVICES).next(Connected).denied_services == (MEMORY, COMPUTE)
     until(lambda: host.guests[0].denied_services)
     (guest,) = host.guests
     assert guest.services == guest.last_services == (DRAFTS,)

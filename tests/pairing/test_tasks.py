@@ -384,3 +384,11 @@ def test_the_host_gives_no_byte_beyond_its_pieces(two, workers, packed_pair):
         (None, 0),
     ]
     assert [given(*one) for one in asked] == [1, 0, 0, 0, 0]
+
+
+def test_a_worker_that_does_not_load_in_time_fails(two, sibling_pair, monkeypatch):
+    monkeypatch.setattr("dspark.app.joining.task_runner.LOAD_TIMEOUT_S", 0)
+    two.serve(sibling_pair.target, {"method": "draft_model", "model": str(sibling_pair.drafter)})
+    two.join()
+    two.wait_for_phase("failed")
+    assert "has not loaded within" in two.guest.status.reason

@@ -161,3 +161,25 @@ def test_an_unknown_type_is_ignored_after_the_hello_of_this_version(ends):
     for first, said in [(b"\xff", "no HELLO"), (m.encode(m.Hello(version=2, services=())), "version")]:
         with pytest.raises(JoinError, match=said):
             Ends().host.receive(bytes(4) + first, 0)
+
+
+def test_a_link_outlasts_a_long_silence_only_while_it_lends(ends):
+    ends.host.peer = m.Hello(version=1, services=(m.MEMORY,))
+    stream = ends.host.open(m.MEMORY)
+    ends.host.tick(119)
+    with pytest.raises(JoinError, match="no answer for 120 s"):
+        ends.host.tick(121)
+    ends.host.close(stream)
+    with pytest.raises(JoinError, match="no answer for 10 s"):
+        ends.host.tick(11)
+
+
+def test_an_invalid_task_fails_and_the_link_goes_on(ends):
+    task = m.Task.model_construct(number=7, target="model", form="no name")
+    ends.host.tell(task)
+    refused, status = ends.carry()
+    assert (refused.status, status.task, status.phase) == (status, 7, "failed")
+    for sender, number in [(ends.guest, 7), (ends.host, -1)]:
+        sender.tell(task.model_copy(update={"number": number}))
+        with pytest.raises(JoinError, match="a bad TASK"):
+            ends.carry()

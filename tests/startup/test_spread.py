@@ -69,3 +69,10 @@ def test_a_card_adds_to_what_fits_and_shared_memory_does_not():
         for gpus in ([], [device(24, backend="MTL")], [device(24, backend="CUDA")])
     ]
     assert has == [31, 31, 54]
+
+
+@pytest.mark.parametrize(("free_gib", "reserve_gib"), [(44, 0), (49, 2), (90, 8)])
+def test_a_lender_of_ram_has_a_drafter_only_in_what_its_layers_leave(free_gib, reserve_gib):
+    whole = model(device(free_gib, RAM))
+    divided = replace(whole, offload=replace(whole.offload, layers=40, split=(40,)))
+    assert spread.drafter_reserves(divided, REQUEST) == {"one": reserve_gib * GIB}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -14,8 +15,8 @@ from dspark.errors import UserError
 
 if TYPE_CHECKING:
     from dspark.pairing.addresses import HostAddress
-    from dspark.pairing.store import Pairing, Store
-    from dspark_proto.join.pairing import Code
+    from dspark.pairing.guest import HostChoice
+    from dspark.pairing.store import Store
 
 
 def register(app: typer.Typer) -> None:
@@ -36,7 +37,7 @@ def join(
         typer.Argument(
             metavar="[HOST] [CODE]",
             help="The code that `dspark serve --invite` has printed; it is needed once. HOST is that machine's "
-            "address, if the network blocks mDNS, or the name of one of several paired machines.",
+            "address, which is then preferred to others, or the name of one of several paired machines.",
             show_default=False,
         ),
     ] = None,
@@ -59,14 +60,15 @@ def join(
     arguments = words or []
     with lending.open_services(lend, options) as lending_services:
         store = lending.secret_store(lend, arguments) or Store()
-        host, address = _choose_host(store, " ".join(arguments))
+        host, address = _choose_host(store, " ".join(arguments), lends=lend.lend)
         joined.run(store, host, address, options, cache_gib, lending_services)
 
 
-def _choose_host(store: Store, arguments: str) -> tuple[Pairing | Code, HostAddress | None]:
-    """Return the code or the stored pairing that `[HOST] [CODE]` selects, and the host's address if it is given.
+def _choose_host(store: Store, arguments: str, *, lends: bool) -> tuple[HostChoice, HostAddress | None]:
+    """Return the code or the stored pairings that `[HOST] [CODE]` selects, and the host's address if it is given.
 
-    Raises UserError if the arguments are malformed, or do not select exactly one host.
+    Raises UserError if the arguments are malformed. A machine that `lends` must select exactly one host, since that
+    host can run any code on it.
     """
     from dspark.pairing import codes
     from dspark.pairing.addresses import parse_address
@@ -80,6 +82,8 @@ def _choose_host(store: Store, arguments: str) -> tuple[Pairing | Code, HostAddr
     hosts = store.pairings("host")
     for host in hosts:
         if host.name == name_or_address:
+            for other in filter(host.is_namesake, hosts):
+                say(f"if {host.name} has a new key, join {other.name} ({other.describe_last_seen()})")
             return host, None
 
     address = parse_address(name_or_address) if name_or_address else None
@@ -87,10 +91,10 @@ def _choose_host(store: Store, arguments: str) -> tuple[Pairing | Code, HostAddr
         raise UserError("this machine is not paired: run `dspark serve --invite` on the other one, and give its code")
     hosts_at_address = [host for host in hosts if address and str(address) in (host.typed, host.reached)]
     candidates = hosts_at_address or hosts  # a host may have moved to a new address
-    if len(candidates) > 1:
-        names = " and ".join(host.name for host in candidates)
-        raise UserError(f"this machine is paired with {names}: name the one to join")
-    return candidates[0], address
+    if lends and len(candidates) > 1:
+        names = " and ".join(f"{host.name} ({host.describe_last_seen()})" for host in candidates)
+        raise UserError(f"this machine is paired with {names}: name the one to lend to")
+    return candidates, address
 
 
 def pairings(
@@ -108,10 +112,15 @@ def pairings(
         typer.Option(metavar="NAME", help="Let this machine be a rank (`join --compute`). It can then change answers."),
     ] = None,
     deny_compute: Annotated[str | None, typer.Option(metavar="NAME", help="Withdraw that permission at once.")] = None,
+    invite: Annotated[bool, typer.Option("--invite", help="Get a new code from the server that runs here.")] = False,
+    join_port: Annotated[
+        int, typer.Option(min=1, max=65534, help="With --invite, the port of that server's --join-listen.")
+    ] = 7780,
     as_json: Json = False,
 ) -> None:
-    """List the machines that this one is paired with, change what they may do, or revoke a pairing."""
-    from dspark.app.joining import pairing_list
+    """List the machines that this one is paired with, change what they may do, invite another, or revoke a pairing."""
+    from dspark.app.joining import inviting, pairing_list
+    from dspark.pairing import invitation_requests
     from dspark.pairing.store import Store
     from dspark_proto.join.messages import COMPUTE, MEMORY
 
@@ -127,5 +136,10 @@ def pairings(
             pairing_list.set_permission(store, name, service, is_allowed=is_allowed)
     if revoke is not None:
         typer.echo(pairing_list.revoke(store, revoke), err=as_json)
+    if invite:
+        address, code = invitation_requests.request(store, join_port)
+        lines = inviting.format_invitation(address, code)
+        typer.echo(json.dumps({"code": str(code), "address": str(address)}) if as_json else "\n".join(lines))
+        return
     stored = store.pairings()
     typer.echo(pairing_list.format_json(stored) if as_json else pairing_list.format_table(stored))

@@ -6,6 +6,8 @@
 The host sends a *task*: the model files and the options of a drafter worker. Files are described as *pieces*, which
 are byte ranges with a SHA-256 digest, so that a guest downloads only the tensors that its worker reads.
 
+`pairing_list` is `dspark pairings`, on either machine.
+
 On the host:
 
 - `inviting` opens the port for guests.

@@ -6,6 +6,7 @@ start-up treats a lender as one more GPU. `dspark.startup.spread` has the arithm
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -22,7 +23,8 @@ from dspark.models.engines.engine import AUTO, AUTO_LAYERS, LLAMA
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.pairing.host import FIRST_CONNECT_TIMEOUT_S, GuestState, Host
+from dspark.pairing.host import GuestState, Host
+from dspark.pairing.ports import FIRST_CONNECT_TIMEOUT_S
 from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
@@ -63,7 +65,10 @@ def describe(
 
     shortage = f"the model needs {needed_bytes / GIB:.1f} GiB, and this machine can give it {local_bytes / GIB:.1f}"
     for lenders in _wait_for_lenders(host, joining, shortage):
-        offloaded = _try_lenders(lenders, options, place, host, shortage)
+        working = _connect_lenders(lenders, host)
+        if len(working) < max(joining.lenders, 1):
+            continue
+        offloaded = _try_lenders(working, options, place, host, shortage)
         if offloaded:
             return offloaded
     raise UserError(f"{shortage}, and no lender has come: start again with --invite, or take a smaller model")
@@ -114,18 +119,42 @@ def _wait_for_lenders(host: Host, joining: Joining, shortage: str) -> Iterator[l
         time.sleep(POLL_INTERVAL_S)
 
 
+def _connect_lenders(lenders: list[GuestState], host: Host) -> list[GuestState]:
+    """Return the lenders whose RPC servers start, and say why the others' do not."""
+    servers.close_all()
+    working = []
+    for lender in lenders:
+        servers.lenders[lender.name] = partial(_open_memory, host, lender.name)
+        try:
+            servers.get_proxy(lender.name)
+        except servers.ServerUnreachableError as error:
+            say(str(error))
+        else:
+            working.append(lender)
+    return working
+
+
+def _open_memory(host: Host, name: str) -> socket.socket:
+    """Open a stream to a lender's RPC server. Raises ServerUnreachableError if this machine's owner forbids that."""
+    guest = next((guest for guest in host.guests if guest.name == name), None)
+    if guest is None:
+        raise servers.ServerUnreachableError(
+            f"the pairing with the lender {name} is revoked: run `dspark pairings --invite` to pair it again, "
+            "or restart this server without it"
+        )
+    if MEMORY not in guest.allowed:
+        raise servers.ServerUnreachableError(
+            f"{name} may no longer lend: run `dspark pairings --allow-lend {name}`, or restart this server without it"
+        )
+    return host.open(guest.key, MEMORY)
+
+
 def _try_lenders(
     lenders: list[GuestState], options: ModelOptions, place: RankPlacement, host: Host, shortage: str
 ) -> tuple[ModelOptions, DescribedTarget] | None:
-    """Connect to the lenders and place the layers. If they do not suffice, say why and return None."""
-    servers.close_all()
-    servers.lenders |= {lender.name: partial(host.open, lender.key, MEMORY) for lender in lenders}
-    try:
-        # GPUs are sorted last, because llama.cpp gives the output head to the last device.
-        names = sorted((lender.name for lender in lenders), key=_lends_gpu)
-    except servers.ServerUnreachableError as error:
-        say(str(error))
-        return None
+    """Place the layers on these connected lenders. If they do not suffice, say why and return None."""
+    # GPUs are sorted last, because llama.cpp gives the output head to the last device.
+    names = sorted((lender.name for lender in lenders), key=_lends_gpu)
     with_all_lenders = replace(options, rpc=",".join(names), n_gpu_layers=options.n_gpu_layers or AUTO_LAYERS)
     target = model_setup.describe(with_all_lenders, place)
     if with_all_lenders.n_gpu_layers != AUTO_LAYERS or options.tensor_split:  # the user has placed the layers
@@ -138,7 +167,9 @@ def _try_lenders(
     if divided is None:
         return None
     if used_names:
-        _reserve([lender for lender in lenders if lender.name in used_names], host)
+        used = [lender for lender in lenders if lender.name in used_names]
+        _reserve(used, host)
+        _set_aside_drafter_ram(used, model_setup.describe(divided, place).engine.footprint(), options, host)
     return divided, model_setup.describe(divided, place)
 
 
@@ -189,3 +220,16 @@ def _reserve(lenders: list[GuestState], host: Host) -> None:
     for lender in lenders:
         if _lends_gpu(lender.name):
             host.exclude_from_drafting(lender.key, "the plan gives this machine's GPU to the target")
+
+
+def _set_aside_drafter_ram(lenders: list[GuestState], model: Footprint, options: ModelOptions, host: Host) -> None:
+    """Hide some spare RAM of each lender from the memory plan, and let it draft only if the drafter fits into that."""
+    reserves = spread.drafter_reserves(model, model_setup.memory_request(options))
+    for lender in lenders:
+        if lender.name not in reserves:
+            continue
+        reserve_bytes = reserves[lender.name]
+        proxy = servers.get_proxy(lender.name)
+        proxy.devices = [device._replace(free=device.free - reserve_bytes) for device in proxy.devices]
+        reason = "the plan gives this machine's RAM to the target"
+        host.limit_task_size(lender.key, spread.max_drafter_weight_bytes(reserve_bytes), reason)

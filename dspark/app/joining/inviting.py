@@ -15,8 +15,10 @@ from dspark.app.options.settings import Joining
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
+    from dspark.pairing.addresses import HostAddress
     from dspark.pairing.host import Host
     from dspark.pairing.link import Service
+    from dspark_proto.join.pairing import Code
 
 
 @contextmanager
@@ -51,12 +53,20 @@ def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Cal
         if not guests and not joining.invite:
             return None
         from dspark.pairing.host import Host
+        from dspark.pairing.ports import PortError
 
-        host = Host(store, listening, services, on_change, invite=joining.invite)
+        try:
+            host = Host(store, listening, services, on_change, invite=joining.invite)
+        except PortError as error:
+            if joining.invite or joining.lenders or (error.is_in_use and joining != Joining()):
+                raise
+            # The usual causes are a second server on this machine, and a laptop that is away from that network.
+            say(f"warning: paired machines cannot join this server until it gets its port: {error}")
+            return Host(store, listening, services, on_change, waits_for_port=True)
     except UserError as error:
         if joining.invite or joining != Joining():
             raise
-        # Nobody asked for pairing, so the server starts anyway. The usual cause is a second server on this machine.
+        # Nobody asked for pairing, so the server starts anyway.
         say(f"warning: paired machines cannot join this server: {error}")
         return None
     if guests:
@@ -68,12 +78,13 @@ def _open_host(joining: Joining, services: Mapping[str, Service], on_change: Cal
 def invitation_lines(host: Host) -> list[str]:
     """Return the lines that tell the user how to join. There are none once the code is used or has expired."""
     code = host.code
-    if code is None:
-        return []
+    return [] if code is None else format_invitation(host.address, code)
+
+
+def format_invitation(listening: HostAddress, code: Code) -> list[str]:
     from dspark.pairing.addresses import ALL_INTERFACES, DEFAULT_PORT, HostAddress
     from dspark.pairing.discovery import local_addresses
 
-    listening = host.address
     addresses = local_addresses() if listening.host in (ALL_INTERFACES, "::") else [listening.host]
     hosts = [
         address if listening.port == DEFAULT_PORT else str(HostAddress(address, listening.port))

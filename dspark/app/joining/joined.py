@@ -13,20 +13,22 @@ import time
 from collections.abc import Generator, Mapping
 from contextlib import closing, suppress
 
+from dspark import __version__
 from dspark.app.console import say
 from dspark.app.joining.fetching import POLL_INTERVAL_S
 from dspark.app.joining.task_cache import TaskCache
 from dspark.app.joining.task_runner import DraftTaskRunner
 from dspark.app.options.settings import ModelOptions
 from dspark.errors import UserError
+from dspark.pairing import permissions
 from dspark.pairing.addresses import HostAddress
-from dspark.pairing.guest import Connected, Disconnected, Event, Guest
+from dspark.pairing.guest import Connected, Disconnected, Event, Guest, HostChoice
 from dspark.pairing.link import Service
-from dspark.pairing.store import Pairing, Store
+from dspark.pairing.store import Store
 from dspark.process import live_line
 from dspark.process.signals import exit_on_signals
 from dspark_proto.join.messages import DRAFTS, Open, Status
-from dspark_proto.join.pairing import Code
+from dspark_proto.join.session import RefusedTask
 from dspark_proto.join.task import Task
 
 PROGRESS_INTERVAL_S = 0.5
@@ -35,7 +37,7 @@ PROGRESS_INTERVAL_S = 0.5
 
 def run(
     store: Store,
-    host: Pairing | Code,
+    host: HostChoice,
     address: HostAddress | None,
     options: ModelOptions,
     cache_gib: float,
@@ -120,13 +122,17 @@ class JoinClient:
                 raise event
             case Connected():
                 self._host = event
-                if event.is_new:
-                    say(f"paired with {event.name}: from now on, `dspark join` needs no code")
-                say(f"joined {event.name} at {event.address.host}")
+                _report_connection(event)
             case Disconnected():
                 say(f"waiting for {event.name}: {event.reason}")
             case Task():
                 self._switch_task(event)
+            case RefusedTask():
+                say(f"this machine cannot draft, because {event.status.reason}")
+                self._stop_task()
+                self._runner = None
+                self._runner_steps = None
+                self._report_status(event.status)
 
     def _switch_task(self, task: Task) -> None:
         is_running = self._runner is not None and self._runner.task == task
@@ -139,3 +145,14 @@ class JoinClient:
     def _stop_task(self) -> None:
         if self._runner_steps is not None:
             self._runner_steps.close()
+
+
+def _report_connection(host: Connected) -> None:
+    if host.is_new:
+        say(f"paired with {host.name}: from now on, `dspark join` needs no code")
+    say(f"joined {host.name} at {host.address}")
+    if host.release != __version__:
+        release = f"dspark {host.release}" if host.release else "an earlier dspark"
+        say(f"{host.name} has {release}, and this machine {__version__}")
+    for verb in permissions.to_verbs(host.denied_services):
+        say(f"this machine may not {verb} until the owner of {host.name} runs `dspark pairings --allow-{verb} NAME`")

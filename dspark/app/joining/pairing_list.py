@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from dspark.errors import UserError
 from dspark.pairing import permissions
+from dspark.pairing.guest import tell_revoked
 from dspark.pairing.store import Pairing, Store, fingerprint
 
 
@@ -23,9 +24,20 @@ def set_permission(store: Store, name: str, service: str, *, is_allowed: bool) -
 
 def revoke(store: Store, name: str) -> str:
     """Revoke the pairings with the machine `name`, and return the message for the user. Raises UserError."""
+    lines = [f"the pairing with {name} is revoked"]
     for pairing in _find(store, name, "--revoke"):
-        store.revoke(pairing)
-    return f"the pairing with {name} is revoked"
+        # The host is told first. A running `dspark join` would otherwise do that, and this attempt be refused.
+        try:
+            if pairing.role == "host" and not tell_revoked(store, pairing):
+                lines.append(f"{name} could not be told, and still trusts this machine: revoke the pairing there too")
+        finally:
+            store.revoke(pairing)
+        for other in filter(pairing.is_namesake, store.pairings()):
+            lines.append(
+                f"warning: {other.name} is still paired ({other.describe_last_seen()}). "
+                f"If that is the same machine with another key, run: dspark pairings --revoke {other.name}"
+            )
+    return "\n".join(lines)
 
 
 def _find(store: Store, name: str, option: str) -> list[Pairing]:
@@ -46,6 +58,8 @@ def format_json(pairings: Sequence[Pairing]) -> str:
             "since": str(pairing.since),
             "key": fingerprint(pairing.public_key),
             "allowed": permissions.to_verbs(pairing.allowed),
+            "seen": pairing.seen.isoformat() if pairing.seen else None,
+            "release": pairing.release,
         }
         for pairing in pairings
     ]
@@ -65,4 +79,6 @@ def _describe(pairing: Pairing) -> str:
         role = f"joins this machine, may {' and '.join(verbs)}"
     else:
         role = "is joined by this machine"
-    return f"{role}, since {pairing.since} (key {fingerprint(pairing.public_key)})"
+    release = f"dspark {pairing.release}" if pairing.release else "an earlier dspark"
+    details = f"{release}, key {fingerprint(pairing.public_key)}"
+    return f"{role}, since {pairing.since}, {pairing.describe_last_seen()} ({details})"

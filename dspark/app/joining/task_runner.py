@@ -42,6 +42,8 @@ logger = logging.getLogger(__name__)
 
 MIN_BACKOFF_S = 1.0
 MAX_BACKOFF_S = 300.0
+LOAD_TIMEOUT_S = 600.0
+"""The time after which a worker that is still loading counts as hung, and is replaced."""
 _DRAFTER_PREFIXES = {AS_GIVEN: "", AS_HEAD: mtp.PREFIX}
 """The prefix of the worker's `--drafter` argument for each form of task that this release supports."""
 OFFLINE_ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
@@ -155,7 +157,10 @@ class DraftTaskRunner:
         )
         try:
             worker.start()
+            deadline_s = time.monotonic() + LOAD_TIMEOUT_S
             while not worker.is_ready():
+                if time.monotonic() > deadline_s:
+                    raise UserError(f"the drafter has not loaded within {LOAD_TIMEOUT_S:g} s")
                 yield from _repeat_status(Status(task=self.task.number, phase="loading"), POLL_INTERVAL_S)
             self._ready_worker = worker
             say(f"ready to draft for {self.task.target}")

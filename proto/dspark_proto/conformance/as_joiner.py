@@ -138,6 +138,11 @@ class JoinerUnderTest(Remarks):
         if self._survives(one):
             raise Unmet(ENDED, "a link that goes on", actual_frame=one)
 
+    def refuses_task(self, task: bytes) -> None:
+        """Require the end of the link, or the STATUS `failed`."""
+        if self._survives(task):
+            expect(self.answer(), "STATUS", task=read(task)["number"], phase="failed")
+
     def answer(self) -> bytes:
         if not self.sent:
             raise Unmet("a message", "none")

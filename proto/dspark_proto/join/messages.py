@@ -6,6 +6,7 @@ DATA alone has a fixed head instead of the map, because rounds travel in it.
 from __future__ import annotations
 
 import struct
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal
 
@@ -69,6 +70,10 @@ class Hello(Part):
 
     version: Count
     services: Annotated[tuple[Name, ...], Field(max_length=16)]
+    release: Text | None = None
+    """The sender's version of dspark."""
+    allowed: Annotated[tuple[Name, ...], Field(max_length=16)] | None = None
+    """The permissions that a host has given this guest. They are sent only to inform its user."""
 
 
 class Status(Part):
@@ -127,6 +132,18 @@ _NUMBERS: Final = {kind: bytes([number]) for number, kind in TYPES.items()}
 _ITEMS_MAX: Final = 8192
 
 
+class _TaskHead(Part):
+    number: Count
+
+
+class InvalidTaskError(JoinError):
+    """A TASK has a valid `number`, but something else that this release does not accept."""
+
+    def __init__(self, reason: str, number: int) -> None:
+        super().__init__(reason)
+        self.number = number
+
+
 def encode(message: Part | Data, head: bytes = b"") -> bytes:
     """Return `head` followed by the encoded message. Prepending it here saves a second copy of a payload."""
     if isinstance(message, Data):
@@ -155,6 +172,10 @@ def decode(frame: Buffer) -> Part | Data | None:
     except ValidationError as error:
         first = error.errors(include_input=False)[0]
         fault = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+        if kind is Task:
+            with suppress(ValidationError):
+                number = _TaskHead.model_validate(fields).number
+                raise InvalidTaskError(shown(f"a bad TASK ({fault})"), number) from None
     except (ValueError, TypeError, msgpack.UnpackException):
         fault = "no msgpack map"
     raise JoinError(shown(f"a bad {name_of(kind)} ({fault})"))

@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..buffers import Buffer
-from .fields import JoinError, Part
+from .fields import JoinError, Part, shown
 from .messages import (
+    MEMORY,
     VERSION,
     WINDOW_BYTES,
     Bye,
@@ -21,6 +22,7 @@ from .messages import (
     Credit,
     Data,
     Hello,
+    InvalidTaskError,
     Open,
     Ping,
     Pong,
@@ -34,6 +36,8 @@ from .task import Task
 STREAMS_MAX: Final = 64
 PING_S: Final = 1.0
 SILENCE_S: Final = 10.0
+LENDING_SILENCE_S: Final = 120.0
+"""The silence that a link outlasts while it carries `memory`. Ending such a link unloads the model."""
 _CREDIT_BYTES: Final = WINDOW_BYTES // 4
 NUMBER_BYTES: Final = 4
 _HELLO_START: Final = encode(Hello(version=VERSION, services=()), bytes(NUMBER_BYTES))[: NUMBER_BYTES + 1]
@@ -59,10 +63,17 @@ class ByeError(JoinError):
         self.reason = reason
 
 
+class RefusedTask(Part):
+    """The event that a guest has refused a TASK, and has answered it with `status`. It replaces the last task."""
+
+    status: Status
+
+
 @dataclass(slots=True)
 class _Stream:
     """The flow control of one stream, in bytes."""
 
+    service: str
     send_credit: int = WINDOW_BYTES
     receive_credit: int = WINDOW_BYTES
     owed: int = 0
@@ -72,10 +83,19 @@ class _Stream:
 class Session:
     """The state of one end of a link, which offers `services` and passes each outgoing frame to `send`.
 
-    `peer` is the other end's HELLO, once that has arrived.
+    `peer` is the other end's HELLO, once that has arrived. `release` and `allowed` go into this end's.
     """
 
-    def __init__(self, send: Callable[[bytes], None], services: Sequence[str], now_s: float, *, is_host: bool) -> None:
+    def __init__(
+        self,
+        send: Callable[[bytes], None],
+        services: Sequence[str],
+        now_s: float,
+        *,
+        is_host: bool,
+        release: str | None = None,
+        allowed: tuple[str, ...] | None = None,
+    ) -> None:
         self.peer: Hello | None = None
         self.round_trip_s: float | None = None
         self._send = send
@@ -89,7 +109,7 @@ class Session:
         self._ping = 0
         self._is_answered = True
         self._frames_sent = self._frames_received = 0
-        self.tell(Hello(version=VERSION, services=self._services))
+        self.tell(Hello(version=VERSION, services=self._services, release=release, allowed=allowed))
 
     def tell(self, message: Part | Data) -> None:
         frame = encode(message, _number(self._frames_sent))
@@ -97,8 +117,9 @@ class Session:
         self._send(frame)
 
     def receive(self, frame: Buffer, now_s: float) -> Part | Data | None:
-        """What the owner must act on: HELLO, TASK, STATUS, OPEN, DATA, CREDIT or CLOSE. Raises JoinError."""
-        if isinstance(message := decode(memoryview(frame)[NUMBER_BYTES:]), Bye):
+        """Return what the owner must act on: a `RefusedTask`, or any message but PING and PONG. Raises JoinError."""
+        message = self._decode(memoryview(frame)[NUMBER_BYTES:])
+        if isinstance(message, Bye):
             raise ByeError(message.reason)
         if frame[:NUMBER_BYTES] != _number(self._frames_received):
             raise JoinError("frames with a gap between them")
@@ -106,6 +127,9 @@ class Session:
         self._heard_s = now_s
         if self.peer is None:
             return self._greeted(message)
+        return self._handle(message, now_s)
+
+    def _handle(self, message: Part | Data | None, now_s: float) -> Part | Data | None:
         match message:
             case Data() | Credit() | Close():
                 return self._of_stream(message)
@@ -115,16 +139,34 @@ class Session:
                 self.tell(Pong(number=message.number))
             case Pong():
                 self._answered(message, now_s)
+            case RefusedTask():
+                self.tell(message.status)
+                return message
             case Part():
                 if not isinstance(message, Status if self._is_host else Task):
                     raise JoinError(f"an unexpected {name_of(type(message))}")
                 return message
         return None
 
+    def _decode(self, frame: Buffer) -> Part | Data | None:
+        """Decode a frame. An invalid task, as a later release may send, must not cost a guest its other services."""
+        try:
+            return decode(frame)
+        except InvalidTaskError as error:
+            if self._is_host:
+                raise
+            reason = shown(f"it got {error}: install the same release on both machines")
+            return RefusedTask(status=Status(task=error.number, phase="failed", reason=reason))
+
+    def carries(self, service: str) -> bool:
+        """Return whether a stream of `service` is open."""
+        return any(stream.service == service for stream in self._streams.values())
+
     def tick(self, now_s: float) -> None:
-        """Send a PING if it is due. Call it at least every `PING_S`. Raises JoinError after `SILENCE_S` of silence."""
-        if now_s - self._heard_s > SILENCE_S:
-            raise JoinError(f"no answer for {SILENCE_S:g} s")
+        """Send a PING if it is due. Call it at least every `PING_S`. Raises JoinError after too long a silence."""
+        max_silence_s = LENDING_SILENCE_S if self.carries(MEMORY) else SILENCE_S
+        if now_s - self._heard_s > max_silence_s:
+            raise JoinError(f"no answer for {max_silence_s:g} s")
         if self.peer is not None and now_s - self._pinged_s >= PING_S:
             # Ping even if the last PING is unanswered. The peer's PONG may be queued after its bulk data, and meanwhile
             # only our PINGs tell it that this end is alive.
@@ -139,7 +181,7 @@ class Session:
             return None
         self.tell(Open(stream=(stream := self._next[True]), service=service, digest=digest, offset=offset))
         self._next[True] += 2
-        self._streams[stream] = _Stream()
+        self._streams[stream] = _Stream(service)
         return stream
 
     def room(self, stream: int) -> int:
@@ -190,7 +232,7 @@ class Session:
         if message.service not in self._services or self._count(own=False) >= STREAMS_MAX:
             raise JoinError(f"an OPEN for {message.service}, which is not on offer")
         self._next[False] += 2
-        self._streams[message.stream] = _Stream()
+        self._streams[message.stream] = _Stream(message.service)
         return message
 
     def _of_stream(self, message: Data | Credit | Close) -> Data | Credit | Close | None:

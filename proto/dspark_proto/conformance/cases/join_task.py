@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from ..as_joiner import JoinerUnderTest, message
+from ..as_joiner import JoinerUnderTest, message, same
 from ..record import Family, Role
 
 TSK = Family("TSK", Role.GUEST)
@@ -34,9 +34,10 @@ def _judge(t: JoinerUnderTest, good: Files, *bad: Files) -> None:
         task = partial(message, "TASK", number=1, target="model")
         for files in bad:
             t.link()
-            t.refuses(task(**{model: files}))
+            t.refuses_task(task(**{model: files}))
         t.link()
         t.takes(task(**{model: good}))
+        same(t.sent, [], "the answers to a valid task")
 
 
 @TSK.case(1, "a file name that is a path, code or a device", "REQ-TSK-1", "a host that writes where it likes")

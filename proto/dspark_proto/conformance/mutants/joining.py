@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 from ...join import messages as m
 from ...join.fields import JoinError
 from ...join.pairing import Guest, Host, Invitation, Party
-from ...join.session import NUMBER_BYTES, Session
+from ...join.session import NUMBER_BYTES, RefusedTask, Session
 from ..as_joiner import HARNESS, Joiner, message
 from ..record import Role
 from .mutant import Mutant
@@ -109,6 +109,16 @@ def _deaf(said: str) -> Joiner:
     return _with(Session, "receive", _unless(said))
 
 
+def _tolerant(fault: str) -> Joiner:
+    """Return a guest that does not refuse the tasks whose fault is described with these words."""
+
+    def decode(honest: Wrapper, own: Session, frame: bytes) -> object:
+        decoded = honest(frame)
+        return None if isinstance(decoded, RefusedTask) and fault in decoded.status.reason else decoded
+
+    return _with(Session, "_decode", decode)
+
+
 def _strict(honest: Wrapper, own: Session, frame: bytes, now_s: float) -> object:
     with suppress(IndexError):
         if frame[NUMBER_BYTES] > max(m.TYPES):
@@ -168,12 +178,12 @@ _LINKS = {
     "no-credit": ("it returns no room", _mute(m.Credit)),
 }
 _TASKS = {
-    "any-name": ("it takes any file name", _deaf("no name of")),
-    "twin-names": ("it takes a name twice", _deaf("one name")),
-    "any-origin": ("it takes any origin", _deaf(".origin.")),
-    "many-pieces": ("it counts only each file's pieces", _deaf("too many pieces")),
-    "long-description": ("it takes any description", _deaf("too long")),
-    "overlaps": ("it takes pieces in any order", _deaf("overlap")),
+    "any-name": ("it takes any file name", _tolerant("no name of")),
+    "twin-names": ("it takes a name twice", _tolerant("one name")),
+    "any-origin": ("it takes any origin", _tolerant(".origin.")),
+    "many-pieces": ("it counts only each file's pieces", _tolerant("too many pieces")),
+    "long-description": ("it takes any description", _tolerant("too long")),
+    "overlaps": ("it takes pieces in any order", _tolerant("overlap")),
 }
 _TABLES = {Role.HOST: {"PAI": _HOSTS, "LNK": _LINKS}, Role.GUEST: {"PAI": _GUESTS, "LNK": _LINKS, "TSK": _TASKS}}
 

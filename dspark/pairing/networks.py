@@ -1,0 +1,72 @@
+"""Lists this machine's interfaces, and ranks the routes to another machine: a cable, then Wi-Fi, then others."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import socket
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+import psutil
+
+_WIRELESS_NAME = re.compile(r"wl|ww|wi-?fi|awdl|llw", re.IGNORECASE)
+_VIRTUAL_NAME = re.compile(r"u?tun|tap|wg|ppp|zt|zerotier|tailscale|.*vpn|docker|br-|virbr|vmnet|vbox", re.IGNORECASE)
+
+
+class Medium(IntEnum):
+    """The kind of a route, from best to worst."""
+
+    GIVEN = 0
+    """The address that the user gave, whatever carries it."""
+    CABLE = 1
+    WIRELESS = 2
+    OTHER = 3
+    """A VPN, a bridge for containers, or any route through a gateway."""
+
+
+class RouteRank(NamedTuple):
+    """The quality of a route. A smaller rank is better."""
+
+    medium: Medium
+    negative_mbit: int = 0
+
+
+class Interface(NamedTuple):
+    rank: RouteRank
+    addresses: list[ipaddress.IPv4Interface]
+
+
+def rank_interface(name: str, speed_mbit: int) -> RouteRank:
+    """Guess an interface's medium. macOS names Wi-Fi like a cable, but reports no speed for it."""
+    if _VIRTUAL_NAME.match(name):
+        return RouteRank(Medium.OTHER)
+    if _WIRELESS_NAME.match(name):
+        return RouteRank(Medium.WIRELESS)
+    return RouteRank(Medium.CABLE, -max(speed_mbit, 0))
+
+
+def list_interfaces() -> list[Interface]:
+    """Return the interfaces that are up, and have an IPv4 address other than loopback."""
+    stats = psutil.net_if_stats()
+    interfaces = []
+    for name, entries in sorted(psutil.net_if_addrs().items()):
+        addresses = [
+            ipaddress.IPv4Interface(f"{entry.address}/{entry.netmask or 32}")
+            for entry in entries
+            if entry.family == socket.AF_INET and not entry.address.startswith("127.")
+        ]
+        if addresses and name in stats and stats[name].isup:
+            interfaces.append(Interface(rank_interface(name, stats[name].speed), addresses))
+    return interfaces
+
+
+def rank_route(host: str, interfaces: Sequence[Interface]) -> RouteRank:
+    """Return the rank of the best interface whose subnet has the address `host`."""
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        return RouteRank(Medium.OTHER)
+    direct = [interface.rank for interface in interfaces if any(ip in one.network for one in interface.addresses)]
+    return min(direct, default=RouteRank(Medium.OTHER))

@@ -1,0 +1,135 @@
+"""A pairing over time: other servers, lost keys, missing folders, new codes and other releases."""
+
+import json
+import logging
+import socket
+from contextlib import closing
+
+import pytest
+
+from dspark import __version__
+from dspark.app.commands.pairing import _choose_host
+from dspark.app.joining.joined import JoinClient
+from dspark.app.joining.task_cache import TaskCache
+from dspark.app.options.settings import ModelOptions
+from dspark.errors import UserError
+from dspark.pairing import codes, guest, invitation_requests, ports
+from dspark.pairing.guest import Connected, Disconnected
+from dspark.pairing.host import Host
+from dspark.pairing.store import Store
+from dspark_proto.join import pairing
+from dspark_proto.join.messages import MEMORY
+from dspark_proto.join.task import File, Task
+from tests.pairing.conftest import echo, free_place, listens, run_pairings, says_back, until
+
+
+@pytest.fixture(autouse=True)
+def quick_polls(monkeypatch):
+    monkeypatch.setattr("dspark.pairing.host.POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(guest, "POLL_INTERVAL_S", 0.05)
+
+
+def test_a_host_that_stops_does_not_say_that_its_guest_did(machines, caplog):
+    caplog.set_level(logging.INFO)
+    host, joiner = machines.paired()
+    host.close()
+    assert joiner.next(Disconnected).reason == "dspark was stopped there"
+    assert "is away" not in caplog.text
+
+
+def test_a_given_port_excludes_the_same_users_other_servers(machines):
+    _, joiner = machines.paired()
+    joiner.guest.close()
+    named = free_place()
+    joiner = machines.join(place=named)
+    assert isinstance(joiner.next((Connected, Disconnected)), Disconnected)
+    with closing(Host(machines.first, named, {})):
+        assert joiner.next(Connected).address == named
+
+
+def test_a_second_server_takes_a_port_only_after_it_has_been_free_for_a_while(machines, monkeypatch):
+    machines.first.add("guest", b"1" * 32, "laptop")
+    monkeypatch.setattr(ports, "TAKEOVER_DELAY_S", 3600)
+    with socket.create_server(machines.place):
+        port = machines.host(waits_for_port=True)._server._port
+    results, retry = [], port.retry
+    port.retry = lambda: retry() or results.append(port.is_open)
+    until(lambda: len(results) > 1 or any(results))
+    assert not any(results)
+    monkeypatch.setattr(ports, "TAKEOVER_DELAY_S", 0)
+    until(lambda: port.is_open)
+
+
+@pytest.mark.parametrize("side", ["first", "second"])
+@pytest.mark.parametrize("leaves_mount_point", [False, True])
+def test_a_missing_folder_suspends_the_link_and_revokes_nothing(machines, side, leaves_mount_point):
+    host, joiner = machines.paired()
+    folder = getattr(machines, side).folder
+    moved = folder.rename(folder.with_name("moved"))
+    if leaves_mount_point:
+        folder.mkdir(0o700, exist_ok=True)
+    joiner.next(Disconnected)
+    until(lambda: host.guests[0].address is None)
+    moved.rename(folder)
+    joiner.next(Connected)
+
+
+def test_after_a_lost_key_join_needs_no_name_and_revoking_names_the_other_entry(machines, monkeypatch, capsys):
+    for home in ("lost", "new"):
+        machines.first = Store(machines.folder / home)
+        host, joiner = machines.paired()
+        joiner.guest.close()
+        host.close()
+    machines.host()
+    old, new = machines.second.pairings()
+    hosts, _ = _choose_host(machines.second, "", lends=False)
+    assert machines.join(hosts).next(Connected).name == new.name == f"{old.name}-2"
+    with pytest.raises(UserError, match=r"last seen .* name the one to lend to"):
+        _choose_host(machines.second, "", lends=True)
+    _choose_host(machines.second, old.name, lends=False)
+    assert f"join {new.name}" in "".join(capsys.readouterr())
+
+    monkeypatch.setattr(guest, "REVOKE_TIMEOUT_S", 0.1)
+    output = run_pairings(machines.second, "--revoke", old.name).output
+    assert "could not be told" in output
+    assert f"{new.name} is still paired (last seen " in output
+
+
+def test_revoking_on_a_guest_that_is_not_joined_reaches_the_host(machines, monkeypatch):
+    monkeypatch.setattr(guest, "REVOKE_TIMEOUT_S", 60)
+    _, joiner = machines.paired()
+    joiner.guest.close()
+    assert "could not" not in run_pairings(machines.second, "--revoke", machines.second.pairings()[0].name).output
+    until(machines.are_unpaired)
+    until(lambda: not listens(*machines.place))
+
+
+def test_a_running_server_gives_a_new_code_after_one_has_expired(machines, monkeypatch):
+    arguments = "--invite", "--join-port", str(machines.place.port)
+    monkeypatch.setattr(invitation_requests, "ANSWER_TIMEOUT_S", 0)
+    assert "start `dspark serve --invite`" in str(run_pairings(machines.first, *arguments).exception)
+    monkeypatch.setattr(invitation_requests, "ANSWER_TIMEOUT_S", 60)
+    machines.host(invite=True)
+    with monkeypatch.context() as patched:
+        patched.setattr(pairing, "LIFE_S", 0)
+        until(lambda: not listens(*machines.place))
+    with socket.create_server((machines.place.host, machines.place.invitation_port)):
+        assert "end the program" in str(run_pairings(machines.first, *arguments).exception)
+    assert "On the other machine" in run_pairings(machines.first, *arguments).output
+    _, code = codes.parse_host_and_code(json.loads(run_pairings(machines.first, *arguments, "--json").stdout)["code"])
+    assert machines.join(code).next(Connected).is_new
+    assert not list(machines.first.folder.glob("invitation*"))
+
+
+def test_a_task_of_a_later_release_fails_and_lending_goes_on(machines):
+    host = machines.host(invite=True)
+    with closing(JoinClient(machines.second, ModelOptions(), TaskCache(1), {MEMORY: echo})) as client:
+        client.guest.start(host.code, machines.place)
+        until(lambda: host.guests and host.guests[0].services)
+        assert machines.first.pairings()[0].release == __version__
+        with host.open(host.guests[0].key, MEMORY) as lent:
+            unknown = File.model_construct(name="novel.json", size=0, pieces=())
+            host.set_task(Task.model_construct(number=7, target="model", target_files=(unknown,)))
+            until(lambda: client.step() or client.status.phase == host.guests[0].status.phase == "failed")
+            assert "install the same release" in host.guests[0].status.reason
+            assert says_back(lent)

@@ -1,0 +1,150 @@
+"""Announcements and the choice of a route, between two network namespaces that a cable and Wi-Fi connect."""
+
+import ipaddress
+import time
+from contextlib import closing
+
+import pytest
+import zeroconf
+
+from dspark.app.joining import inviting
+from dspark.app.options.settings import Joining
+from dspark.pairing import dialing, discovery, guest, networks
+from dspark.pairing.addresses import HostAddress
+from dspark.pairing.guest import Connected, Disconnected
+from dspark.pairing.host import Host
+from dspark.pairing.store import FOLDER_VARIABLE, fingerprint
+from dspark_proto.join.messages import MEMORY
+from tests.launcher import hosts
+from tests.pairing.conftest import Joiner, echo, says_back, until
+
+pytestmark = pytest.mark.system
+CABLE, WIFI = HostAddress("10.1.0.1"), HostAddress("10.2.0.1")
+
+
+class Two:
+    """Starts hosts and guests in this process. Their threads inherit the namespace of the thread that makes them."""
+
+    def __init__(self, machines):
+        hosts.need("unshare", "nsenter", "ip")
+        self.machines = machines
+        self.desktop, self.laptop = (self.keep(hosts.Host(name, machines.folder)) for name in ("desktop", "laptop"))
+        for net, name in enumerate(["eth0", "wlan0"], 1):
+            self.desktop.sh(f"ip link add {name} type veth peer name {name} netns {self.laptop.holder.pid}")
+            for number, machine in enumerate([self.desktop, self.laptop], 1):
+                machine.sh(
+                    f"ip addr add 10.{net}.0.{number}/24 dev {name}; ip link set {name} up;"
+                    f"ip addr add fd7{net}::{number}/64 dev {name} nodad"
+                )
+
+    def keep(self, resource):
+        return self.machines._stack.enter_context(closing(resource))
+
+    def serve(self, port=7780, **options):
+        address = HostAddress("0.0.0.0", port)
+        return self.keep(self.desktop.submit(lambda: Host(self.machines.first, address, {}, **options)).result())
+
+    def join(self, host, given=None):
+        joiner = self.laptop.submit(Joiner, self.machines.second, host, given, {MEMORY: echo}).result()
+        self.keep(joiner.guest)
+        return joiner
+
+    def announcements(self, ip):
+        """Return what the laptop hears of dspark on the network in which it has this address."""
+
+        def browse():
+            names = set()
+            with zeroconf.Zeroconf([ip]) as mdns:
+                zeroconf.ServiceBrowser(mdns, discovery.SERVICE_TYPE, [lambda name, **_: names.add(name)])
+                until(lambda: names)
+                time.sleep(0.3)
+                return [mdns.get_service_info(discovery.SERVICE_TYPE, name, 60000) for name in list(names)]
+
+        return self.laptop.submit(browse).result()
+
+
+@pytest.fixture
+def two(machines, monkeypatch):
+    monkeypatch.setattr(dialing, "SEARCH_TIMEOUT_S", 60)
+    monkeypatch.setattr(guest, "BETTER_ROUTE_INTERVAL_S", 0.1)
+    monkeypatch.setattr("psutil.PROCFS_PATH", "/proc/thread-self")  # or it lists the main thread's interfaces
+    return Two(machines)
+
+
+@pytest.mark.parametrize("release", ["0.6", None])
+def test_a_network_learns_only_its_own_address_and_no_fingerprint_unless_an_earlier_guest_needs_it(two, release):
+    store = two.machines.first
+    store.update(store.add("guest", b"1" * 32, "laptop").seen_now(release=release))
+    two.serve()
+    (on_cable,), (on_wifi,) = map(two.announcements, ["10.1.0.2", "10.2.0.2"])
+    assert (on_cable.parsed_addresses(), on_wifi.parsed_addresses()) == ([CABLE.host], [WIFI.host])
+    shared = dict(on_cable.decoded_properties.items() & on_wifi.decoded_properties.items())
+    assert shared == ({} if release else {"key": fingerprint(store.public_key)})
+
+
+def test_a_guest_moves_to_a_cable_but_not_while_it_lends(two):
+    two.laptop.sh("ip link set eth0 down")
+    host = two.serve(invite=True)
+    joiner = two.join(host.code)
+    assert joiner.next(Connected).address == WIFI
+    with host.open(host.guests[0].key, MEMORY) as lent:
+        assert says_back(lent)
+        two.laptop.sh("ip link set eth0 up")
+        two.announcements("10.1.0.2")
+        time.sleep(1)
+        assert says_back(lent)
+    assert joiner.next(Connected).address == CABLE
+
+
+def test_a_guest_returns_to_the_given_address_and_never_to_another_port(two):
+    given = WIFI._replace(port=7790)
+    host = two.serve(given.port, invite=True)
+    joiner = two.join(host.code, given)
+    assert joiner.next(Connected).address == given
+    other = two.serve()
+    host.close()
+    until(lambda: "only on another port" in joiner.next((Connected, Disconnected)).reason)
+    two.laptop.sh("ip link set wlan0 down")
+    two.serve(given.port)
+    assert joiner.next(Connected).address == CABLE._replace(port=given.port)
+    two.laptop.sh("ip link set wlan0 up")
+    assert joiner.next(Connected).address == given
+    assert other.guests[0].address is None
+
+
+def test_the_default_address_takes_a_guest_over_ipv6(two):
+    assert two.join(two.serve(invite=True).code, HostAddress("fd71::1")).next(Connected).is_new
+
+
+def test_dead_addresses_do_not_hold_up_the_pairing(two, monkeypatch):
+    async def search(selects, candidates):
+        candidates += [HostAddress("10.1.0.9"), CABLE]
+
+    monkeypatch.setattr(discovery, "search", search)
+    monkeypatch.setattr("dspark.pairing.invitation.CONNECT_TIMEOUT_S", 600)
+    two.laptop.sh("ip neigh add 10.1.0.9 lladdr 02:00:00:00:00:09 dev eth0")
+    assert two.join(two.serve(invite=True).code).next(Connected).address == CABLE
+
+
+def test_a_server_that_is_away_from_its_address_starts_and_listens_once_it_is_back(two, monkeypatch):
+    first, second = two.machines.first, two.machines.second
+    first.add("guest", second.public_key, "laptop")
+    monkeypatch.setenv(FOLDER_VARIABLE, str(first.folder))
+    hosting = inviting.hosting(Joining(join_listen="10.1.0.7"), {})
+    two.desktop.submit(two.machines._stack.enter_context, hosting).result()
+    two.desktop.sh("ip addr add 10.1.0.7/24 dev eth0")
+    two.join(second.add("host", first.public_key, "desktop"), HostAddress("10.1.0.7")).next(Connected)
+
+
+def test_the_best_routes_stay_among_many_candidates(monkeypatch):
+    kinds = [("tailscale0", 10000), ("Wi-Fi", 1200), ("en0", 0), ("enp3s0", 1000), ("Ethernet 2", 2500)]
+    interfaces = [
+        networks.Interface(networks.rank_interface(*kind), [ipaddress.IPv4Interface(f"10.{net}.0.2/24")])
+        for net, kind in enumerate(kinds)
+    ]
+    monkeypatch.setattr(networks, "list_interfaces", lambda: interfaces)
+    candidates = []
+    for net in range(60):
+        discovery.add_candidates(candidates, [HostAddress(f"10.{net}.0.1")])
+    assert [address.host for address in candidates[:5]] == [f"10.{net}.0.1" for net in (4, 3, 2, 1, 59)]
+    assert len(candidates) == discovery.MAX_CANDIDATES
