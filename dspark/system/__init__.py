@@ -33,6 +33,7 @@ from dspark.system.processes import (
     lower_priority,
     max_open_files,
     prepare_process,
+    terminate_main_thread,
     termination_signals,
     wait_for_end_of_input,
 )
@@ -97,6 +98,7 @@ __all__ = [
     "supports_sparse_files",
     "sysctl",
     "sysctl_text",
+    "terminate_main_thread",
     "termination_signals",
     "trim_heap",
     "try_lock",

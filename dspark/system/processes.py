@@ -142,6 +142,16 @@ def termination_signals() -> list[signal.Signals]:
     return [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
 
 
+def terminate_main_thread() -> None:
+    """Send SIGTERM to this process from any thread, so that it also interrupts a wait of the main thread."""
+    if sys.platform == "win32":  # there, no signal interrupts a wait
+        signal.raise_signal(signal.SIGTERM)
+    else:
+        main_thread_id = threading.main_thread().ident
+        assert main_thread_id is not None
+        signal.pthread_kill(main_thread_id, signal.SIGTERM)
+
+
 def wait_for_end_of_input() -> None:
     """Block until the pipe on standard input is closed. The other process must write nothing more to it."""
     if sys.platform == "win32":

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -45,7 +44,7 @@ def registered(record: registry.Record, background_folder: Path | None) -> Itera
         with suppress(OSError):
             (folder / registry.STOP_FILE).unlink()  # this fails unless a stop is requested
             logger.info("stopping, as `dspark stop` has asked")
-            signal.raise_signal(signal.SIGTERM)
+            system.terminate_main_thread()
         if background_folder:
             with suppress(OSError):
                 _rotate_log(folder / registry.LOG_FILE)
@@ -84,7 +83,7 @@ def tied_to_parent(parent_pid: int) -> Iterator[Callable[[], None]]:
 
     def poll() -> None:
         if not system.is_parent_alive(parent_pid):
-            signal.raise_signal(signal.SIGTERM)
+            system.terminate_main_thread()
 
     def silence_warnings() -> None:
         # They would land in the middle of an answer. The chat itself reports a drafter that is down.
