@@ -44,7 +44,7 @@ class TorchMtp:
         self._hidden_norm = outer_weights.norm("join_hidden_norm")
         self._join = outer_weights.linear("join")
         self._norm = outer_weights.norm("norm")
-        self._layer = DecoderLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps), lambda x: x)
+        self._layer = DecoderLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps))
         self._rope = RopeTable(
             config.rotated_numbers, config.rope_theta, positions, self._device, self._dtype, config.rope_scaling
         )

@@ -16,7 +16,7 @@ The tap `FINAL_NORM` comes after all others.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -83,10 +83,9 @@ class TargetModel:
         model_weights = LayerWeights(weights, "model.", config.rms_eps)
         self._norm = model_weights.norm("norm")
         self._layer_inputs = LayerInputs(config, model_weights) if config.layer_input_size else None
-        # Not a method of this model: a cycle would keep its weights on the device until the collector runs.
-        self._summed: Callable[[Tensor], Tensor] = lambda part: part if share is None else share.ranks.sum_tensor(part)
+        ranks = share.ranks if share else None
         self._layers = [
-            DecoderLayer(config, i, LayerWeights(weights, f"model.layers.{i}.", config.rms_eps), self._summed)
+            DecoderLayer(config, i, LayerWeights(weights, f"model.layers.{i}.", config.rms_eps), ranks)
             for i in range(config.layers)
         ]
         self._lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
@@ -186,4 +185,4 @@ class TargetModel:
         if self._share is None or (held := self._share.embedded) is None:
             return self.embed[ids]
         nearest = ids.clamp(held.start, held.stop - 1)
-        return self._summed(self.embed[nearest - held.start].masked_fill_((nearest != ids)[:, None], 0))
+        return self._share.ranks.sum_tensor(self.embed[nearest - held.start].masked_fill_((nearest != ids)[:, None], 0))

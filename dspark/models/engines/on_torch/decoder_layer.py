@@ -12,10 +12,11 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.activations import sigmoid
 from dspark.models.engines.on_torch.attention import Attention
 from dspark.models.engines.on_torch.delta_layer import DeltaLayer
-from dspark.models.engines.on_torch.feed_forward import Mixture, Mlp, activated
+from dspark.models.engines.on_torch.feed_forward import Mixture, Mlp, activated, all_reduce
 from dspark.models.engines.on_torch.layer_weights import LayerWeights, Norm
 from dspark.models.engines.on_torch.recurrence import Recurrence
 from dspark.models.engines.on_torch.rotation import rotate
+from dspark.models.engines.shares import Ranks
 
 
 class _SelfAttention:
@@ -69,16 +70,14 @@ class _PerLayerInput:
 
 
 class DecoderLayer:
-    """One layer of the decoder. `summed` is the all-reduce that adds up the ranks' parts of a product."""
+    """One layer of the decoder. With `ranks`, it is this rank's share, and adds up its outputs with the others."""
 
-    def __init__(
-        self, config: DecoderConfig, index: int, weights: LayerWeights, summed: Callable[[Tensor], Tensor]
-    ) -> None:
-        self._summed = summed
+    def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights, ranks: Ranks | None = None) -> None:
+        self._ranks = ranks
         self._residual_scale = config.residual_scale
         net = config.delta_net if config.is_recurrent(index) else None
         self._mixer = DeltaLayer(net, index, weights) if net else _SelfAttention(config, index, weights)
-        self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights)
+        self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights, ranks)
         self._output_norms = weights.norm("attention_output_norm"), weights.norm("mlp_output_norm")
         self._per_layer_input = _PerLayerInput(config, weights) if config.layer_input_size else None
         self._scalar = weights.take("layer_scalar") if config.layer_scalars else None
@@ -97,15 +96,15 @@ class DecoderLayer:
             mixed = self._mixer(x, recurrence)
         else:
             mixed = self._mixer(x, angles, attention)
-        x = self._added(x, mixed, self._output_norms[0])
+        x = self._added(x, all_reduce(mixed, self._ranks), self._output_norms[0])
         x = self._added(x, self._feed_forward(x), self._output_norms[1])
         if self._per_layer_input is not None and layer_input is not None:
             x = x + self._per_layer_input(x, layer_input)
         return x if self._scalar is None else x * self._scalar
 
-    def _added(self, x: Tensor, part: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
+    def _added(self, x: Tensor, output: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
         # Not `add(alpha=)`, whose last bit on a CPU depends on where in the batch a number lies.
-        change = norm(self._summed(part))
+        change = norm(output)
         return x + (change if self._residual_scale == 1 else change * self._residual_scale)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig, Experts
@@ -13,6 +14,7 @@ from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, OneByO
 from dspark.models.engines.on_torch.coded.formats import decode_fp4
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.shares import Ranks
 
 _GELU = Gating(slope=activations.GELU_SLOPE, cubic=activations.GELU_CUBIC)
 
@@ -21,15 +23,21 @@ def activated(gate: Tensor, gelu: bool) -> Tensor:
     return activations.gelu(gate) if gelu else activations.silu(gate)
 
 
+def all_reduce(part: Tensor, ranks: Ranks | None) -> Tensor:
+    """Add up the ranks' parts of a product whose matrix they have divided by its inputs."""
+    return part if ranks is None else ranks.all_reduce(part)
+
+
 class Mlp:
-    def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
+    def __init__(self, config: DecoderConfig, weights: LayerWeights, ranks: Ranks | None = None) -> None:
+        self._ranks = ranks
         self.norm = weights.norm("post_attention_layernorm")
         self._gelu = config.gelu
         self._gate_up = weights.linear("mlp.gate_up_proj")
         self._down = weights.linear("mlp.down_proj")
 
     def __call__(self, x: Tensor) -> Tensor:
-        return self.of_normed(self.norm(x))
+        return all_reduce(self.of_normed(self.norm(x)), self._ranks)
 
     def of_normed(self, h: Tensor) -> Tensor:
         gate, up = self._gate_up(h).chunk(2, dim=-1)
@@ -39,8 +47,9 @@ class Mlp:
 class Mixture:
     """An MoE layer, as `config.Experts` describes it. The routing stays on a GPU, so a CUDA graph can capture it."""
 
-    def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
+    def __init__(self, config: DecoderConfig, weights: LayerWeights, ranks: Ranks | None = None) -> None:
         assert config.experts is not None
+        self._ranks = ranks
         self._experts = experts = config.experts
         self._shared = Mlp(config, weights) if config.intermediate_size else None
         self._norm = self._shared.norm if self._shared else weights.norm("post_attention_layernorm")
@@ -58,20 +67,38 @@ class Mixture:
         if self._experts.own_norms:
             routed = self._input_norm(x)
             scored = self._router_norm(x) * x.shape[1] ** -0.5
-        total = self._output_norm(self._sum(routed, *self._route(scored)).to(x.dtype))
+        total = self._sum(routed, *self._route(scored)).to(x.dtype)
         if self._shared is None:
-            return total
-        shared = self._shared_norm(self._shared.of_normed(h))
-        if self._shared_gate is not None:
-            shared = shared * activations.sigmoid(self._shared_gate(h))
-        return total + shared
+            return self._output_norm(all_reduce(total, self._ranks))
+        shared = self._shared.of_normed(h)
+        if not self._experts.own_norms:
+            return all_reduce(total + self._gate_shared(shared, h), self._ranks)
+        if self._ranks is not None:  # a norm needs the whole sum, so both sums travel
+            total, shared = self._ranks.all_reduce(torch.cat([total, shared])).chunk(2)
+        return self._output_norm(total) + self._gate_shared(self._shared_norm(shared), h)
+
+    def _gate_shared(self, shared: Tensor, h: Tensor) -> Tensor:
+        return shared if self._shared_gate is None else shared * activations.sigmoid(self._shared_gate(h))
 
     def _route(self, h: Tensor) -> tuple[Tensor, Tensor]:
         """The experts [rows, active] of each row, and their weights in fp32."""
         scores = self._router(h).float()
         best, chosen = scores.topk(self._experts.active)
+        if self._ranks is not None:
+            chosen = _take_choice_of_rank_0(chosen, self._experts.count, self._ranks)
+            best = scores.gather(1, chosen)
         shares = scores.softmax(1).gather(1, chosen) if self._experts.softmax_of_all else best.softmax(1)
         return chosen, shares if self._scales is None else shares * self._scales[chosen]
+
+
+def _take_choice_of_rank_0(chosen: Tensor, expert_count: int, ranks: Ranks) -> Tensor:
+    """Return the experts that rank 0 has chosen, without waiting for a GPU.
+
+    Each rank has a slice of every expert, so all must run the same ones. But the last bit of a router's score depends
+    on the hardware, and can decide a near tie. Whatever arrives is clamped, because it will index the weights.
+    """
+    numbers = chosen.float() if ranks.rank == 0 else torch.zeros_like(chosen, dtype=torch.float32)
+    return ranks.sum_tensor(numbers).long().clamp(0, expert_count - 1)
 
 
 def _routed_sum(experts: Experts, gelu: bool, weights: LayerWeights) -> RoutedSum:

@@ -39,15 +39,17 @@ def as_tensor(stored: StoredTensor) -> Tensor:
 
 
 def read_weights(
-    source: TargetSource, only: frozenset[str] | None = None, *, keep_codes: bool = False
+    source: TargetSource, only: frozenset[str] | None = None, *, keep_codes: bool = False, share: Share | None = None
 ) -> Iterator[tuple[str, Tensor]]:
     """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves.
 
-    With `keep_codes`, experts in MXFP4 come as `joined_weights` takes them.
+    With `keep_codes`, experts in MXFP4 come as `joined_weights` takes them. With a `share`, each tensor is cut
+    before it is converted, so that a rank never needs memory for a whole one.
     """
     if only is None:
         check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
-    for name, stored in source.stored(only):
+    for name, whole in source.stored(only):
+        stored = share.stored(name, whole) if share else whole
         if keep_codes and stays_coded(name, stored):
             yield name, torch.from_numpy(stored.data.copy()).view(stored.shape[0], -1, 17)
             continue
@@ -86,14 +88,8 @@ def load_target(
 ) -> TargetModel:
     """Read every weight and build the network. Takes seconds: call it off the event loop."""
     config = share.sizes(source.config) if share else source.config
-    weights = _shares(source, share) if share else read_weights(source, keep_codes=True)
+    weights = read_weights(source, keep_codes=True, share=share)
     return TargetModel(config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share)
-
-
-def _shares(source: TargetSource, share: Share) -> Iterator[tuple[str, Tensor]]:
-    """Yield this rank's part of one tensor at a time, so that it never needs memory for the whole target."""
-    for name, whole in read_weights(source):
-        yield name, share.tensor(name, whole)
 
 
 def load_embedding(source: TargetSource) -> Tensor:
