@@ -6,6 +6,7 @@ The bytes may be written to disk and restored by another process, so each functi
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import Any, TypeAlias
@@ -20,6 +21,14 @@ Saved: TypeAlias = list[Bytes]
 """Flat arrays of bytes. The first is a header of a few int64 values, and the engine defines the others."""
 TRANSFER_BLOCK = 256
 """The block size of KV transfers, in tokens. A transferred range starts at a multiple of it."""
+
+
+class RemoteSaved(ABC):
+    """A handle to offloaded bytes that lie in other processes. Its target restores either the handle or those bytes."""
+
+    @abstractmethod
+    def collect(self) -> Saved:
+        """Copy all the bytes into this process."""
 
 
 def pool_slack(slots: int, drafts: int, piece: int = TRANSFER_BLOCK) -> int:

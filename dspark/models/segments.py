@@ -148,7 +148,8 @@ class SavingTarget(Target, Protocol):
         The rules of `copy_kv` apply to the range. The memory is freed with the last reference to the result.
 
         If the description has a `layout`, this result and a saved state are `saved.Saved`. They then fit any KV cache
-        with the same weights and layout, in any process, and restoring other bytes raises ValueError.
+        with the same weights and layout, in any process, and restoring other bytes raises ValueError. A group of ranks
+        returns a `saved.RemoteSaved` instead, whose `collect` gives those bytes.
         """
 
     def restore_kv(self, cache: Any, saved: Any, slot: int, count: int, start: int = 0) -> None:

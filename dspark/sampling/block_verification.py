@@ -66,7 +66,7 @@ class Branch:
         count = self.row.count(token)
         if count == 0:
             raise RowError(RowFault.ZERO_AT_TOKEN, f"token {token} has no count in its row")
-        return self._weight_with(self._ticket(token), count)
+        return self._weight_with(int(self.tickets[token]), count)
 
     def keeps(self, u64: int) -> bool:
         """Whether one number keeps this prefix, given that no longer one was kept."""
@@ -90,9 +90,6 @@ class Branch:
         if mass <= 0:
             raise TicketError("nothing to pick from: every draft after this prefix is kept")
         return self._token_at(u64 * mass // self.grid.coin)
-
-    def _ticket(self, token: int) -> int:
-        return int(self.tickets[token])
 
     @property
     def _held(self) -> int:
@@ -143,12 +140,8 @@ def verify_block(
     anchor_position: int,
     keys: Draws,
     grid: Grid = STANDARD,
-    branch: Callable[[int, Int64s, Row, Grid], Branch] = Branch,
-    bonus: Callable[[Int64s, int, Grid], int] = pick,
 ) -> Verdict:
     """Verify a proposal as a whole; arguments and result as ``verify.verify_ratio`` has them.
-
-    ``branch`` and ``bonus`` are all that looks into a target row: ``target_shards`` passes those of a split one.
 
     Raises:
         RowError: ``zero_at_token`` when a drafted token has no count.
@@ -160,14 +153,14 @@ def verify_block(
     branches = []
     weight = grid.total
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
-        branches.append(branch(weight, tickets_at(index), row, grid))
+        branches.append(Branch(weight, tickets_at(index), row, grid))
         weight = branches[-1].extended(token)
         if weight == 0:
             break  # nothing longer can be kept, so the rows after it need not be made
     else:
         if _whole(weight, anchor_position + depth, keys, grid, depth):
             coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
-            return Verdict(depth, bonus(tickets_at(depth), coin, grid), Kind.BONUS)
+            return Verdict(depth, pick(tickets_at(depth), coin, grid), Kind.BONUS)
     kept = _longest(branches, anchor_position, keys)
     coin = keys.draw64(Domain.CORRECTION, anchor_position + 1 + kept)
     return Verdict(kept, branches[kept].correction(coin), Kind.CORRECTION)

@@ -8,7 +8,7 @@ Invariants:
 - All ranks make the same calls in the same order with arrays of one shape and dtype, so a backend needs no exchange of
   sizes and no branch depends on a rank. Values that steer a branch come out of a collective.
 - Results are in rank order and equal on all ranks, bit for bit.
-- A reduction is a gather, and then the same arithmetic on every rank. ``split_sum`` adds in the order in which numpy
+- A reduction is a gather, and then the same arithmetic on every rank. ``split_sums`` adds in the order in which numpy
   adds the whole vector, so that a split row and a whole row have one normaliser.
 
 It knows no token, no device and no random number.
@@ -19,7 +19,7 @@ Source: numpy's pairwise summation (``numpy/_core/src/umath/loops_utils.h.src``)
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Protocol, TypeVar
 
 import numpy as np
@@ -51,39 +51,36 @@ class Group(Protocol):
         """The array of rank ``source``; the others pass one of the same shape and dtype, which is not looked at."""
 
 
-class Alone:
-    """The group of a rank that holds whole rows."""
-
-    rank = 0
-    size = 1
-
-    def all_gather(self, values: Numbers) -> Numbers:
-        return values[np.newaxis]
-
-    def broadcast(self, values: Numbers, source: int) -> Numbers:
-        return values
+def gather_each(group: Group, arrays: Sequence[Numbers]) -> list[Numbers]:
+    """All-gather several vectors in one collective. Return [size, length] for each."""
+    if not arrays:
+        return []
+    gathered = group.all_gather(np.concatenate(arrays))
+    return [gathered[:, start:stop] for start, stop in pairwise(accumulate(map(len, arrays), initial=0))]
 
 
-def split_sum(group: Group, part: Float64s) -> float:
-    """Sum of a finite vector that is split over the ranks: bit for bit ``np.concatenate(parts).sum()``.
+def split_sums(group: Group, parts: Sequence[Float64s], all_bounds: Sequence[Sequence[int]]) -> list[float]:
+    """Sum several finite vectors that are split over the ranks, with the bits of numpy's sum of each whole vector.
 
     The tree of the pairwise sum depends on the length alone. A rank adds the subtrees that lie in its part; leaves
-    that a boundary cuts travel value by value, at most 128 for each boundary. Two collectives.
+    that a boundary cuts travel value by value, at most 128 for each boundary. It takes one collective.
 
-    Args:
-        part: float64[n] of this rank; n may differ between ranks and be 0.
+    ``parts`` holds this rank's part of each vector, which may be empty. ``all_bounds`` holds, for each vector, the
+    index at which each rank's part begins, followed by the vector's length.
     """
-    sizes = group.all_gather(np.array([part.size])).ravel().tolist()
-    bounds = [0, *accumulate(sizes)]
-    pieces = list(_pieces(0, bounds[-1], bounds))
-    mine = range(bounds[group.rank], bounds[group.rank + 1])
-    sums = np.zeros(len(pieces))
-    for place, (start, stop) in enumerate(pieces):
-        if start in mine:
-            sums[place] = part[start - mine.start : stop - mine.start].sum()
-    # Each piece has one owner and is zero elsewhere, so this addition selects and does not round.
-    selected = group.all_gather(sums).sum(axis=0).tolist()
-    return _add(0, bounds[-1], bounds, iter(selected))
+    messages = []
+    for part, bounds in zip(parts, all_bounds, strict=True):
+        local = range(bounds[group.rank], bounds[group.rank + 1])
+        sums = [
+            part[start - local.start : stop - local.start].sum() if start in local else 0.0
+            for start, stop in _pieces(0, bounds[-1], bounds)
+        ]
+        messages.append(np.array(sums, np.float64))
+    # Each piece has one owner and is zero elsewhere, so the sum over the ranks selects and does not round.
+    return [
+        _add(0, bounds[-1], bounds, iter(gathered.sum(axis=0).tolist()))
+        for gathered, bounds in zip(gather_each(group, messages), all_bounds, strict=True)
+    ]
 
 
 def _pieces(start: int, stop: int, bounds: Sequence[int]) -> Iterator[tuple[int, int]]:
@@ -116,24 +113,3 @@ def _cut(start: int, stop: int, bounds: Sequence[int]) -> bool:
 def _middle(start: int, stop: int) -> int:
     half = (stop - start) // 2
     return start + half - half % _UNROLL
-
-
-def locate(totals: Sequence[int], chosen: int) -> tuple[int, int]:
-    """The rank that holds unit ``chosen`` of a mass that is split over the ranks, and the unit within its part.
-
-    One integer serves both choices: chosen < mass of rank 0 means rank 0, else subtract and go on. The strict test
-    never reaches a rank of mass zero.
-
-    Args:
-        totals: nonnegative mass of each rank.
-        chosen: in [0, sum of totals).
-
-    Raises:
-        ValueError: ``chosen`` lies outside.
-    """
-    rest = chosen
-    for rank, total in enumerate(totals):
-        if 0 <= rest < total:
-            return rank, rest
-        rest -= total
-    raise ValueError(f"unit {chosen} is outside a mass of {sum(totals)}")

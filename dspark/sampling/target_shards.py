@@ -1,57 +1,45 @@
-"""Target rows when the vocabulary is split over verifier ranks: processors, tickets and the round, shard by shard.
+"""The logits of a forward pass, split over ranks by token id, and the queries that summarise them for rank 0.
 
-Purpose: every rank holds the logits of a range of ids, and all ranks arrive at one verdict, which is the verdict of
-``processors.target_row`` and the unsplit rules on the whole rows, token for token.
+Purpose: a row of logits is hundreds of kilobytes, and a verdict needs little of it. ``group_verification`` chooses the
+queries. Each covers any number of rows in a fixed number of collectives.
 
 Invariants:
 
-- Maximum, normaliser, survivors of top_k and top_p, and leftover are computed from gathered numbers by the same
-  arithmetic on all ranks, in the order in which the whole row would be summed. Tickets equal those of the whole row on
-  any mixture of machines: ``dspark.sampling.exponential`` has the same bits everywhere.
-- From tickets on there are only integers: acceptance looks at one broadcast ticket, and one integer W chooses first
-  the shard and then the token in it. A shard or token without mass cannot be chosen.
-- All ranks hold the same proposal rows, drafted tokens and keys, and call in step. An error that depends on logits
-  or tickets is raised on all ranks.
+- All ranks answer the same queries in the same order, and all get the same answer.
+- Tickets are those of ``processors.target_row`` on any mixture of machines. ``dspark.sampling.exponential`` has the
+  same bits everywhere, and ``collectives.split_sums`` adds in the order of the whole row.
+- The size of every collective is bounded by the query. Ids, counts and sums from another rank are checked before use.
 
-It never decides a depth, never makes a random number, never moves a whole row: top_p on a flat row is the exception,
-because all tokens of one logit width can be needed.
-
-Sources: as ``dspark.sampling.processors``, ``dspark.sampling.tickets`` and ``dspark.sampling.verify``.
+It never sees a random number, a draft distribution's counts or an acceptance rule.
 """
 
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
+import zlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property, partial
-from typing import Protocol
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Annotated, Any, NamedTuple, TypeAlias
 
 import numpy as np
+from msgspec import Meta, Struct
 
-from dspark.sampling import block_verification
-from dspark.sampling.block_verification import Branch
-from dspark.sampling.collectives import Group, locate, split_sum
-from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Row, RowError, RowFault, cool, top_indices
+from dspark.sampling.collectives import Group, gather_each, split_sums
+from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask, cool, top_indices
 from dspark.sampling.exponential import exponentiate
-from dspark.sampling.philox import Domain
-from dspark.sampling.processors import Indices, LogitsError, SamplingPolicy, heavy_tokens, peak_fills_nucleus
-from dspark.sampling.tickets import STANDARD, TOTAL, Grid, ResidualIdentityError, TicketError, accepts, first_above
-from dspark.sampling.verify import Draws, Kind, Verdict
+from dspark.sampling.tickets import TOTAL
 
-# The bound of ``tickets.tickets_from_weights``: |leftover| <= V + total * 2**-36.
-_RELATIVE_SLACK_BITS = 36
-
-# The buckets of ``processors``: sums of the same buckets round as they do there.
-_BUCKETS_PER_NAT = 64.0
-_LAST_BUCKET = 64 * 64
+MAX_CANDIDATES = 2048
+"""The most logits that one rank contributes to the candidates of a row."""
+SPAN_TOKENS = 512
+"""The maximum length of a span. Shorter spans make more sums for every row, and longer ones a larger last exchange."""
+_RELATIVE_SLACK_BITS = 36  # as in ``tickets.tickets_from_weights``
+_CANDIDATE = np.dtype([("id", "<i4"), ("logit", "<f4")])
 
 
-class Edits(Protocol):
-    """``logit_edits.EditState``, or something that asks the rank that has it."""
-
-    def edit(self, logits: Float32s) -> Float32s: ...
+class ShardError(ValueError):
+    """Another rank has sent a query or an answer that cannot be right."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +59,7 @@ class Shards:
 
     @classmethod
     def even(cls, vocab: int, ranks: int) -> Shards:
-        """Shards whose sizes differ by one at most."""
+        """Return shards whose sizes differ by one at most."""
         return cls(tuple(vocab * rank // ranks for rank in range(ranks + 1)))
 
     @property
@@ -79,381 +67,332 @@ class Shards:
         return self.bounds[-1]
 
     def of(self, rank: int) -> range:
-        """The ids that a rank holds."""
+        """Return the ids that a rank holds."""
         return range(self.bounds[rank], self.bounds[rank + 1])
 
-    def owner(self, token: int) -> int:
-        """The rank that holds a token. Raises ValueError outside the vocabulary."""
-        if not 0 <= token < self.vocab:
-            raise ValueError(f"token {token} is outside the vocabulary [0, {self.vocab})")
-        return bisect_right(self.bounds, token) - 1
+    def owners(self, ids: Int64s) -> Int64s:
+        """Return the rank that holds each of these ids."""
+        return np.searchsorted(self.bounds, ids, side="right") - 1
 
 
-# --- rows --------------------------------------------------------------------------------------------------
+# --- queries -----------------------------------------------------------------------------------------------
 
 
-def target_part(
-    group: Group,
-    shards: Shards,
-    logits: Float32s,
-    policy: SamplingPolicy,
-    state: Edits | None = None,
-    total: int = TOTAL,
-) -> Int64s:
-    """Tickets int64[n] of this rank's ids: its slice of ``processors.target_row``.
+class _Query(Struct, tag=True, array_like=True):
+    """A question about one row of the last pass. Lists of ids travel as the bytes of ``pack_ids``."""
 
-    Collectives: one for the maximum (the only one at temperature 0), one more with edits, one for top_k, four and one
-    per rank for top_p (one in all where the best token of a cold row reaches it), three for the tickets.
+    row: Annotated[int, Meta(ge=0)]
 
-    Args:
-        logits: float32[n] of one position, this rank's ids.
-        policy, state: as for ``processors.target_row``, equal on all ranks.
-        total: what the tickets of all ranks sum to; serving uses ``TOTAL``.
 
-    Raises:
-        LogitsError: NaN, +inf, or no finite logit on any rank; on all ranks.
-        TicketError: a leftover that normalised FP64 weights cannot leave; on all ranks.
-        ValueError: the logits are not those of this rank's ids.
+class ReadLogits(_Query):
+    """A query for the logits of some ids."""
+
+    ids: bytes
+
+
+class EditLogits(_Query):
+    """An instruction to replace some logits and to ban others, for all later queries. It needs no collective."""
+
+    ids: bytes
+    values: bytes
+    bans: bytes
+    """The result of ``pack_mask``."""
+
+
+class FindCandidates(_Query):
+    """A query for the ``Candidates`` that consist of the ``count`` largest logits of each rank."""
+
+    count: Annotated[int, Meta(ge=1, le=MAX_CANDIDATES)]
+    mass_temperature: Annotated[float, Meta(gt=0)] | None
+    """The temperature at which the row's mass is wanted, if it is."""
+
+
+class SumSpans(_Query):
+    """A query for the ``Spans`` of a row without truncation, in which each of ``single_ids`` is a span of its own.
+
+    The answer is None if the row has no finite logit.
     """
-    logits, owner, peak = _edited(group, shards, logits, state)
-    if policy.temperature == 0 or peak_fills_nucleus(
-        logits, np.float32(peak), policy, lambda mass: group.all_gather(np.array([mass])).sum()
-    ):
-        tickets = np.zeros(logits.size, dtype=np.int64)
-        if owner == group.rank:
-            tickets[logits.argmax()] = total
-        return tickets
-    scaled = np.subtract(logits, peak, dtype=np.float64)
-    if policy.temperature != 1.0:
-        cool(scaled, policy.temperature)
-    if not policy.truncates and scaled.min(initial=0.0) > -np.inf:
-        return _weighed(group, scaled, total)
-    kept = _survivors(group, shards, logits, scaled, policy)
-    # In id order, because that is the order in which the weights of the whole row are added.
-    kept = np.sort(kept[scaled[kept] > -np.inf])
-    tickets = np.zeros(logits.size, dtype=np.int64)
-    tickets[kept] = _weighed(group, scaled[kept], total)
-    return tickets
+
+    temperature: Annotated[float, Meta(gt=0)]
+    single_ids: bytes
 
 
-def _weighed(group: Group, survivors: Float64s, total: int) -> Int64s:
-    """Tickets of this rank's scaled logits, which are used up."""
-    exponentiate(survivors)
-    survivors /= split_sum(group, survivors)
-    return _tickets(group, survivors, total)
+class ReadSpan(_Query):
+    """A query for the tickets of each token in the span that begins at ``start``. It follows a ``SumSpans``."""
+
+    start: Annotated[int, Meta(ge=0)]
 
 
-def greedy_token(group: Group, shards: Shards, logits: Float32s, state: Edits | None = None) -> int:
-    """``processors.greedy_token`` over all shards, on all ranks. Raises LogitsError as ``target_part`` does."""
-    logits, owner, _ = _edited(group, shards, logits, state)
-    place = int(logits.argmax()) if owner == group.rank else 0
-    return _from_owner(group, shards.of(owner).start + place, owner)
+Query: TypeAlias = ReadLogits | EditLogits | FindCandidates | SumSpans | ReadSpan
 
 
-def _edited(group: Group, shards: Shards, logits: Float32s, state: Edits | None) -> tuple[Float32s, int, float]:
-    """This rank's logits after their edits, the first rank that holds the largest logit, and that logit.
+class Candidates(NamedTuple):
+    """The largest finite logits of a row, in the order of their ids."""
 
-    The row is checked before its edits too: a ban must not hide a failed forward pass. An edit looks at its own id
-    alone, so the ids of other ranks may hold anything.
-    """
-    owner, peak = _peak(group, shards, logits)
-    if state is None:
-        return logits, owner, peak
-    held = slice(shards.bounds[group.rank], shards.bounds[group.rank + 1])
-    row = np.zeros(shards.vocab, dtype=np.float32)
-    row[held] = logits
-    edited = state.edit(row)[held]
-    return edited, *_peak(group, shards, edited)
+    ids: Int64s
+    logits: Float32s
+    ceiling: float
+    """A value that no other logit of the row exceeds."""
+    mass: float
+    """The whole row's sum of exp((logit - maximum) / temperature), added in any order. It is 0 unless it was wanted."""
 
 
-def _peak(group: Group, shards: Shards, logits: Float32s) -> tuple[int, float]:
-    """The first rank that holds the largest logit, and that logit."""
-    held = shards.of(group.rank)
-    if logits.shape != (len(held),):
-        raise ValueError(f"rank {group.rank} has logits {list(logits.shape)} for ids {held.start}..{held.stop - 1}")
-    mine = np.array([logits.max(initial=-np.inf)], dtype=np.float64)
-    peaks = group.all_gather(mine).ravel()
-    peak = float(peaks.max())
-    if peak == -np.inf:
-        raise LogitsError("every target logit is -inf: the processors removed all tokens")
-    if not np.isfinite(peak):
-        raise LogitsError("target logits hold NaN or +inf: the forward pass failed for this request")
-    return int(peaks.argmax()), peak
+class Spans(NamedTuple):
+    """A partition of the vocabulary into runs of ids that lie on one rank each, and the sum of each run's tickets."""
+
+    starts: Int64s
+    sums: Int64s
 
 
-def _survivors(group: Group, shards: Shards, logits: Float32s, scaled: Float64s, policy: SamplingPolicy) -> Indices:
-    """Places in this shard that min_p, then top_k, then top_p leave."""
-    if policy.top_p < 1 and not (policy.min_p or policy.top_k):
-        return _nucleus(group, scaled, policy.top_p, shards.vocab)
-    survivors = np.arange(logits.size)
-    if policy.min_p > 0:
-        survivors = np.flatnonzero(scaled >= math.log(policy.min_p))
-    if 0 < policy.top_k < shards.vocab:
-        survivors = survivors[_top_k(group, logits[survivors], policy.top_k)]
-    if policy.top_p < 1:
-        survivors = survivors[_nucleus(group, scaled[survivors], policy.top_p, shards.vocab)]
-    return survivors
+def pack_ids(ids: Int64s) -> bytes:
+    return ids.astype("<u4").tobytes()
 
 
-def _top_k(group: Group, logits: Float32s, how_many: int) -> Indices:
-    """Places of this rank's share of the ``how_many`` largest logits, ties to the lowest id.
-
-    The best of every shard contain the best of all; rank order is id order, so the ties of the gathered candidates
-    fall as those of the whole row.
-    """
-    mine = top_indices(logits, how_many) if logits.size else np.zeros(0, dtype=np.intp)
-    padded: Float64s = np.full(how_many, -np.inf)
-    padded[: mine.size] = logits[mine]
-    chosen = top_indices(group.all_gather(padded).ravel(), how_many) - group.rank * how_many
-    return mine[chosen[(chosen >= 0) & (chosen < how_many)]]
+def pack_mask(mask: Mask) -> bytes:
+    """Compress a mask over the vocabulary. Most ban either very few tokens or nearly all."""
+    return zlib.compress(np.packbits(mask).tobytes(), level=1) if mask.any() else b""
 
 
-def _nucleus(group: Group, logits: Float64s, top_p: float, vocab: int) -> Indices:
-    """Places of this rank's share of the nucleus: ``processors`` over all shards, bucket for bucket.
+def _unpack_ids(data: bytes, vocab: int) -> Int64s:
+    _require(len(data) % 4 == 0 and len(data) <= 4 * vocab, "an invalid list of token ids")
+    ids = np.frombuffer(data, "<u4")
+    _require(ids.max(initial=0) < vocab, "token ids outside the vocabulary")
+    return ids.astype(np.int64)
 
-    All ranks know the mass of every bucket, so they find the same edge bucket; its logits and weights are gathered,
-    and every rank ranks them all.
-    """
-    weights = logits.copy()
+
+def _unpack_mask(data: bytes, vocab: int) -> Mask:
+    size_bytes = math.ceil(vocab / 8)
+    try:
+        bits = zlib.decompressobj().decompress(data, size_bytes + 1)
+    except zlib.error:
+        bits = b""
+    _require(len(bits) == size_bytes, "an invalid mask")
+    return np.unpackbits(np.frombuffer(bits, np.uint8), count=vocab).view(np.bool_)
+
+
+def _require(condition: bool | np.bool_, what: str) -> None:
+    if not condition:
+        raise ShardError(f"another rank has sent {what}")
+
+
+def scale_logits(logits: Float32s | Float64s, peak: float, temperature: float) -> Float64s:
+    """Return (logits - peak) / temperature, with the bits that ``processors`` gets."""
+    scaled: Float64s = np.subtract(logits, peak, dtype=np.float64)
+    if temperature != 1.0:
+        cool(scaled, temperature)
+    return scaled
+
+
+def weigh_logits(logits: Float32s | Float64s, peak: float, temperature: float) -> Float64s:
+    """Return the weights of a softmax before they are normalised."""
+    weights = scale_logits(logits, peak, temperature)
     exponentiate(weights)
-    wanted = top_p * split_sum(group, weights)
-    heavy = heavy_tokens(weights, top_p, vocab)
-    logits = logits[heavy]
-    weights = weights[heavy]
-    buckets = np.minimum(logits * -_BUCKETS_PER_NAT, _LAST_BUCKET).astype(np.intp)
-    reached = _bucket_masses(group, buckets, weights).cumsum()
-    # Beyond the last bucket where rounding keeps the sum of the buckets below a top_p near 1: all survive then.
-    edge = int(reached.searchsorted(wanted))
-    if edge:
-        wanted -= reached[edge - 1]
-    inside = np.flatnonzero(buckets == edge)
-    needed = _shortest_prefix(group, logits[inside], weights[inside], wanted)
-    return heavy.take(np.concatenate((np.flatnonzero(buckets < edge), inside[needed])))
+    return weights
 
 
-def _bucket_masses(group: Group, buckets: Indices, weights: Float64s) -> Float64s:
-    """float64[buckets]: the mass of each bucket over all ranks.
+# --- answers -----------------------------------------------------------------------------------------------
 
-    The whole row adds a bucket's weights one after the other in id order, and so do the ranks: each goes on from the
-    sums of the one before it. Sums of partial sums would round otherwise.
+
+class LogitShard:
+    """One rank's part of the logits of a pass.
+
+    ``shards`` says how each row is split, and ``read_row`` returns this rank's part of one. ``total`` is the sum of a
+    row's tickets, which only the proof changes. No row with NaN or +inf may be queried.
     """
-    masses = np.zeros(_LAST_BUCKET + 1)
-    every = np.arange(masses.size)
-    for source in range(group.size):
-        if source == group.rank:
-            masses[:] = np.bincount(np.concatenate((every, buckets)), np.concatenate((masses, weights)))
-        masses = group.broadcast(masses, source)
-    return masses
+
+    def __init__(
+        self, group: Group, shards: Sequence[Shards], read_row: Callable[[int], Float32s], total: int = TOTAL
+    ) -> None:
+        self._group = group
+        self._shards = shards
+        self._read_row = read_row
+        self._total = total
+        self._edited: dict[int, Float32s] = {}
+        self._tickets: dict[int, Int64s] = {}
+        self._spans: dict[int, Spans] = {}
+
+    def answer(self, queries: Sequence[Query]) -> list[Any]:
+        """Answer queries of one kind about different rows, together with the other ranks. Raises ShardError."""
+        rows = {query.row for query in queries}
+        _require(len({type(query) for query in queries}) == 1, "queries that are not of one kind")
+        _require(len(rows) == len(queries) and max(rows) < len(self._shards), "queries about the wrong rows")
+        methods: dict[type[Query], Callable[[Any], list[Any]]] = {
+            ReadLogits: self._read_logits,
+            EditLogits: self._edit_logits,
+            FindCandidates: self._find_candidates,
+            SumSpans: self._sum_spans,
+            ReadSpan: self._read_spans,
+        }
+        return methods[type(queries[0])](queries)
+
+    def _logits(self, row: int) -> Float32s:
+        return self._edited[row] if row in self._edited else self._read_row(row)
+
+    def _local_ids(self, row: int) -> range:
+        return self._shards[row].of(self._group.rank)
+
+    def _locate(self, row: int, ids: Int64s) -> tuple[Mask, Int64s]:
+        """Return which of the ids this rank holds, and their indices in its part of the row."""
+        local = self._local_ids(row)
+        is_local = (ids >= local.start) & (ids < local.stop)
+        return is_local, ids[is_local] - local.start
+
+    def _take_from_owners(self, row: int, ids: Int64s, gathered: np.ndarray) -> np.ndarray:
+        """Return, for each id, the entry of ``gathered`` [ranks, ids] that the id's owner has sent."""
+        return gathered[self._shards[row].owners(ids), np.arange(ids.size)]
+
+    def _read_logits(self, queries: Sequence[ReadLogits]) -> list[Float32s]:
+        all_ids = [_unpack_ids(query.ids, self._shards[query.row].vocab) for query in queries]
+        messages = []
+        for query, ids in zip(queries, all_ids, strict=True):
+            is_local, indices = self._locate(query.row, ids)
+            message = np.zeros(ids.size)
+            message[is_local] = self._logits(query.row)[indices]
+            messages.append(message)
+        return [
+            self._take_from_owners(query.row, ids, gathered).astype(np.float32)
+            for query, ids, gathered in zip(queries, all_ids, gather_each(self._group, messages), strict=True)
+        ]
+
+    def _edit_logits(self, queries: Sequence[EditLogits]) -> list[None]:
+        for query in queries:
+            vocab = self._shards[query.row].vocab
+            ids = _unpack_ids(query.ids, vocab)
+            _require(len(query.values) == len(query.ids), "edits without a value for each id")
+            values = np.frombuffer(query.values, "<f4")
+            _require((values < np.inf).all(), "logits that are not finite")
+            is_local, indices = self._locate(query.row, ids)
+            logits = self._logits(query.row).copy()
+            logits[indices] = values[is_local]
+            if query.bans:
+                local = self._local_ids(query.row)
+                np.putmask(logits, _unpack_mask(query.bans, vocab)[local.start : local.stop], -np.inf)
+            self._edited[query.row] = logits
+        return [None] * len(queries)
+
+    def _find_candidates(self, queries: Sequence[FindCandidates]) -> list[Candidates]:
+        gathered = gather_each(self._group, [self._list_candidates(query) for query in queries])
+        return [self._merge_candidates(query, lists) for query, lists in zip(queries, gathered, strict=True)]
+
+    def _list_candidates(self, query: FindCandidates) -> Int64s:
+        """Return this rank's candidates, padded with -inf, and then its mass relative to its own maximum."""
+        logits = self._logits(query.row)
+        indices = top_indices(logits, query.count) if logits.size else np.empty(0, np.intp)
+        entries = np.zeros(query.count, _CANDIDATE)
+        entries["logit"] = -np.inf
+        entries["logit"][: indices.size] = logits[indices]
+        entries["id"][: indices.size] = indices + self._local_ids(query.row).start
+        mass = np.zeros(1)
+        if query.mass_temperature is not None and indices.size:
+            mass[0] = weigh_logits(logits, entries["logit"].max(), query.mass_temperature).sum()
+        return np.concatenate((entries.view(np.int64), mass.view(np.int64)))
+
+    def _merge_candidates(self, query: FindCandidates, lists: Int64s) -> Candidates:
+        shards = self._shards[query.row]
+        entries = lists[:, :-1].view(_CANDIDATE)
+        masses = lists[:, -1].view(np.float64)
+        logits = entries["logit"]
+        is_listed = logits > -np.inf
+        senders, _ = is_listed.nonzero()
+        ids = entries["id"][is_listed].astype(np.int64)
+        _require((logits < np.inf).all(), "logits that are not finite")
+        _require((shards.owners(ids) == senders).all() and (np.diff(ids) > 0).all(), "ids that it does not hold")
+        _require(((masses >= 0) & (masses <= shards.vocab)).all(), "an impossible mass")
+        mass = 0.0
+        if query.mass_temperature is not None and ids.size:
+            peaks = logits.max(axis=1)
+            mass = float((masses * weigh_logits(peaks, peaks.max(), query.mass_temperature)).sum())
+        return Candidates(ids, logits[is_listed], ceiling=float(logits.min(axis=1).max()), mass=mass)
+
+    def _sum_spans(self, queries: Sequence[SumSpans]) -> list[Spans | None]:
+        """Compute the rows' tickets in three collectives: maxima, normalisers, and the sums of the spans."""
+        finite_logits = [_drop_banned(self._logits(query.row)) for query in queries]
+        summaries = np.array([(logits.max(initial=-np.inf), logits.size) for logits in finite_logits], np.float64)
+        peaks, counts = self._group.all_gather(summaries).T
+        sizes = np.diff([self._shards[query.row].bounds for query in queries])
+        _require((peaks < np.inf).all() and ((counts >= 0) & (counts <= sizes)).all(), "an impossible maximum or count")
+
+        all_weights = [
+            weigh_logits(logits, peak, query.temperature)
+            for query, logits, peak in zip(queries, finite_logits, peaks.max(axis=1), strict=True)
+        ]
+        bounds = [list(accumulate(map(int, of_ranks), initial=0)) for of_ranks in counts]
+        normalisers = split_sums(self._group, all_weights, bounds)
+
+        starts = {}
+        messages = []
+        for query, weights, normaliser, of_ranks in zip(queries, all_weights, normalisers, counts, strict=True):
+            if of_ranks.any():
+                _require(1 <= normaliser <= of_ranks.sum(), "an impossible sum of weights")
+                starts[query.row] = self._cut_spans(query)
+                messages.append(self._make_tickets(query.row, starts[query.row], weights, normaliser))
+        for row, gathered in zip(starts, gather_each(self._group, messages), strict=True):
+            self._spans[row] = self._merge_spans(row, starts[row], gathered)
+        return [self._spans.get(query.row) for query in queries]
+
+    def _cut_spans(self, query: SumSpans) -> Int64s:
+        shards = self._shards[query.row]
+        singles = _unpack_ids(query.single_ids, shards.vocab)
+        cuts = np.concatenate((np.arange(0, shards.vocab, SPAN_TOKENS), shards.bounds, singles, singles + 1))
+        return np.unique(cuts)[:-1]  # the last cut is the end of the vocabulary
+
+    def _make_tickets(self, row: int, starts: Int64s, weights: Float64s, normaliser: float) -> Int64s:
+        """Turn this rank's ``weights`` into tickets, without the row's leftover, and keep them.
+
+        Return the sums of the spans, and then the first local id with the row's largest weight, or the vocabulary's
+        size if it lies elsewhere.
+        """
+        logits = self._logits(row)
+        weights /= normaliser
+        if weights.size < logits.size:
+            spread = np.zeros(logits.size)
+            spread[logits > -np.inf] = weights
+            weights = spread
+        message = np.zeros(starts.size + 1, np.int64)
+        message[-1] = self._shards[row].vocab
+        if weights.size and weights[heaviest := weights.argmax()] == 1 / normaliser:
+            message[-1] = self._local_ids(row).start + heaviest
+        weights *= float(self._total)
+        self._tickets[row] = weights.astype(np.int64)
+        is_local, indices = self._locate(row, starts)
+        message[:-1][is_local] = np.add.reduceat(self._tickets[row], indices)
+        return message
+
+    def _merge_spans(self, row: int, starts: Int64s, gathered: Int64s) -> Spans:
+        """Join the ranks' sums, and give the signed leftover to the first of the largest weights."""
+        vocab = self._shards[row].vocab
+        sums = self._take_from_owners(row, starts, gathered)
+        heaviest = int(gathered[:, -1].min())
+        leftover = self._total - sum(sums.tolist())
+        max_leftover = vocab + (self._total >> _RELATIVE_SLACK_BITS)
+        _require(0 <= heaviest < vocab and abs(leftover) <= max_leftover, "tickets that do not add up")
+        sums[starts.searchsorted(heaviest, side="right") - 1] += leftover
+        _require(sums.min() >= 0, "negative tickets")
+        local = self._local_ids(row)
+        if heaviest in local:
+            self._tickets[row][heaviest - local.start] += leftover
+        return Spans(starts, sums)
+
+    def _read_spans(self, queries: Sequence[ReadSpan]) -> list[Int64s]:
+        # Every span travels at full length, so that the time of this exchange does not depend on what was drawn.
+        messages = np.zeros((len(queries), SPAN_TOKENS), np.int64)
+        for query, message in zip(queries, messages, strict=True):
+            _require(query.row in self._spans and query.start in self._spans[query.row].starts, "an unknown span")
+            local = self._local_ids(query.row)
+            if query.start in local:
+                tickets = self._tickets[query.row][query.start - local.start :][:SPAN_TOKENS]
+                message[: tickets.size] = tickets
+        answers = []
+        for query, gathered in zip(queries, self._group.all_gather(messages).swapaxes(0, 1), strict=True):
+            starts, sums = self._spans[query.row]
+            index = int(starts.searchsorted(query.start))
+            stop = starts[index + 1] if index + 1 < starts.size else self._shards[query.row].vocab
+            tickets = self._take_from_owners(query.row, np.arange(query.start, stop), gathered)
+            _require(tickets.min() >= 0 and sum(tickets.tolist()) == sums.item(index), "tickets that do not add up")
+            answers.append(tickets)
+        return answers
 
 
-def _shortest_prefix(group: Group, logits: Float64s, weights: Float64s, wanted: float) -> Indices:
-    """Places, among this rank's tokens of the edge bucket, of those that the mass ``wanted`` needs."""
-    sizes = group.all_gather(np.array([logits.size])).ravel()
-    padded = np.zeros((2, int(sizes.max())))
-    padded[:, : logits.size] = logits, weights
-    gathered = group.all_gather(padded)
-    used = np.arange(padded.shape[1]) < sizes[:, None]
-    all_logits = gathered[:, 0][used]
-    all_weights = gathered[:, 1][used]
-    ranked = np.argsort(-all_logits, kind="stable")
-    needed = int(all_weights[ranked].cumsum().searchsorted(wanted)) + 1
-    places = ranked[:needed] - int(sizes[: group.rank].sum())
-    return places[(places >= 0) & (places < logits.size)]
-
-
-def _tickets(group: Group, weights: Float64s, total: int) -> Int64s:
-    """Tickets of this rank's normalised weights; the signed leftover goes to the first of the largest weights."""
-    tickets = (weights * float(total)).astype(np.int64)
-    heaviest = weights.max(initial=0.0)
-    # Nonnegative FP64 numbers order as their bit patterns do, and patterns travel with the integers.
-    mine = np.array([tickets.sum(), weights.size, np.float64(heaviest).view(np.int64)])
-    gathered = group.all_gather(mine)
-    sums, survivors, patterns = gathered.T
-    leftover = total - int(sums.sum())
-    if abs(leftover) > int(survivors.sum()) + (total >> _RELATIVE_SLACK_BITS):
-        raise TicketError(f"target weights leave {leftover} of {total} tickets; normalise them in FP64")
-    if patterns.argmax() == group.rank:
-        tickets[weights.argmax()] += leftover
-    return tickets
-
-
-# --- round -------------------------------------------------------------------------------------------------
-
-
-def verify_ratio(
-    group: Group,
-    shards: Shards,
-    tickets_at: Callable[[int], Int64s],
-    rows: Sequence[Row],
-    tokens: Sequence[int],
-    anchor_position: int,
-    keys: Draws,
-    grid: Grid = STANDARD,
-) -> Verdict:
-    """``verify.verify_ratio`` over all shards; the same verdict on all ranks.
-
-    One collective per drafted token, and two for the last token.
-
-    Args:
-        tickets_at: gives this rank's part of target row i, int64[n]; asked in order, on all ranks alike.
-        rows, tokens, anchor_position, keys: as in ``verify.verify_ratio``, equal on all ranks.
-
-    Raises:
-        RowError, ResidualIdentityError, TicketError: as there, on all ranks.
-        ValueError: rows and tokens do not pair up, or a token is outside the vocabulary.
-    """
-    if len(rows) != len(tokens):
-        raise ValueError(f"{len(rows)} rows for {len(tokens)} drafted tokens; each token needs its own row")
-    for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
-        count = row.count(token)
-        if count == 0:
-            raise RowError(RowFault.ZERO_AT_TOKEN, f"token {token} has no count in its row")
-        position = anchor_position + 1 + index
-        tickets = tickets_at(index)
-        ticket = ticket_of(group, shards, tickets, token)
-        if not accepts(keys.draw64(Domain.ACCEPTANCE, position), count, ticket, grid):
-            coin = keys.draw64(Domain.CORRECTION, position)
-            return Verdict(index, pick_residual(group, shards, tickets, row, coin, grid), Kind.CORRECTION)
-    depth = len(rows)
-    tickets = tickets_at(depth)
-    coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
-    return Verdict(depth, pick(group, shards, tickets, coin, grid), Kind.BONUS)
-
-
-def verify_block(
-    group: Group,
-    shards: Shards,
-    tickets_at: Callable[[int], Int64s],
-    rows: Sequence[Row],
-    tokens: Sequence[int],
-    anchor_position: int,
-    keys: Draws,
-    grid: Grid = STANDARD,
-) -> Verdict:
-    """``block_verification.verify_block`` over all shards; arguments and errors as in ``verify_ratio``."""
-    branch = partial(_SplitBranch, group=group, shards=shards)
-    bonus = partial(pick, group, shards)
-    return block_verification.verify_block(tickets_at, rows, tokens, anchor_position, keys, grid, branch, bonus)
-
-
-@dataclass(frozen=True)
-class _SplitBranch(Branch):
-    """``tickets`` is this rank's part. Every sum of the rule is a sum of the ranks' own."""
-
-    group: Group
-    shards: Shards
-    _gathered: list[tuple[int, int]] = field(default_factory=list)
-
-    @cached_property
-    def _local(self) -> Branch:
-        held = self.shards.of(self.group.rank)
-        inside = slice(*self.row.ids.searchsorted((held.start, held.stop)).tolist())
-        row = Row(self.row.ids[inside] - held.start, self.row.counts[inside])
-        return Branch(self.weight, self.tickets, row, self.grid)
-
-    @property
-    def _sums(self) -> list[tuple[int, int]]:
-        """Each rank's total of tickets and its `_going_on`, which has up to 120 bits and travels as two words."""
-        if not self._gathered:  # no cached_property: in Python 3.11 its lock would stop ranks that are threads
-            going_on = self._local._going_on if len(self._local.row) else 0
-            gathered = self.group.all_gather(np.array([self.tickets.sum(), *divmod(going_on, TOTAL)]))
-            self._gathered.extend((tickets, high * TOTAL + low) for tickets, high, low in gathered.tolist())
-        return self._gathered
-
-    @property
-    def _held(self) -> int:
-        return sum(tickets for tickets, _ in self._sums)
-
-    @property
-    def _going_on(self) -> int:
-        return sum(going_on for _, going_on in self._sums)
-
-    def _ticket(self, token: int) -> int:
-        return ticket_of(self.group, self.shards, self.tickets, token)
-
-    def _token_at(self, chosen: int) -> int:
-        owner, rest = locate([self.weight * tickets - going_on for tickets, going_on in self._sums], chosen)
-        place = self._local._token_at(rest) if owner == self.group.rank else 0
-        return _from_owner(self.group, self.shards.of(owner).start + place, owner)
-
-
-def verify_match(
-    group: Group,
-    shards: Shards,
-    tickets_at: Callable[[int], Int64s],
-    tokens: Sequence[int],
-    anchor_position: int,
-    noise: Draws,
-) -> Verdict:
-    """``verify.verify_match`` over all shards."""
-    for index, draft in enumerate([*tokens, None]):
-        sampled = sample_target_only(group, shards, tickets_at(index), anchor_position + 1 + index, noise)
-        if sampled != draft:
-            break
-    return Verdict(index, sampled, Kind.BONUS if draft is None else Kind.CORRECTION)
-
-
-def sample_target_only(
-    group: Group, shards: Shards, tickets: Int64s, position: int, keys: Draws, grid: Grid = STANDARD
-) -> int:
-    """The token at ``position`` when nothing was drafted; ``tickets`` is this rank's part of the row."""
-    return pick(group, shards, tickets, keys.draw64(Domain.TARGET_ONLY, position), grid)
-
-
-def ticket_of(group: Group, shards: Shards, tickets: Int64s, token: int) -> int:
-    """The ticket of one token on all ranks; its owner broadcasts it."""
-    owner = shards.owner(token)
-    place = token - shards.of(owner).start
-    return _from_owner(group, int(tickets[place]) if owner == group.rank else 0, owner)
-
-
-def pick(group: Group, shards: Shards, masses: Int64s, u64: int, grid: Grid = STANDARD) -> int:
-    """``tickets.pick`` over all shards: the token that one bounded integer chooses, on all ranks.
-
-    Args:
-        masses: int64[n] of this rank's ids.
-
-    Raises:
-        TicketError: the masses of all ranks sum to zero.
-    """
-    totals = group.all_gather(np.array([masses.sum()])).ravel().tolist()
-    return _pick(group, shards, masses, totals, u64, grid)
-
-
-def pick_residual(group: Group, shards: Shards, tickets: Int64s, row: Row, u64: int, grid: Grid = STANDARD) -> int:
-    """The correction: a token from max(a_v - K c_v, 0) over all shards, also outside the support of the row.
-
-    Raises:
-        ResidualIdentityError: over all ranks the masses of p above q and of q above p differ.
-        TicketError: nothing is left, which no rejection can produce.
-    """
-    masses, below = _residual(tickets, row, shards.of(group.rank), grid)
-    gathered = group.all_gather(np.array([masses.sum(), below]))
-    above_q, above_p = gathered.sum(axis=0).tolist()
-    if above_q != above_p:
-        raise ResidualIdentityError(f"p exceeds q by {above_q} tickets but q exceeds p by {above_p}")
-    return _pick(group, shards, masses, gathered[:, 0].tolist(), u64, grid)
-
-
-def _residual(tickets: Int64s, row: Row, held: range, grid: Grid) -> tuple[Int64s, int]:
-    """The residual of this rank's ids, and by how much q exceeds p on them."""
-    first, last = row.ids.searchsorted((held.start, held.stop)).tolist()
-    places = row.ids[first:last] - held.start
-    surplus = tickets[places] - row.counts[first:last] * grid.scale
-    masses = tickets.copy()
-    masses[places] = np.maximum(surplus, 0)
-    return masses, -int(np.minimum(surplus, 0).sum())
-
-
-def _pick(group: Group, shards: Shards, masses: Int64s, totals: list[int], u64: int, grid: Grid) -> int:
-    total = sum(totals)
-    if total <= 0:
-        raise TicketError("nothing to pick from: the masses sum to zero")
-    owner, rest = locate(totals, int(u64) * total // grid.coin)
-    place = first_above(masses, rest) if owner == group.rank else 0
-    return _from_owner(group, shards.of(owner).start + place, owner)
-
-
-def _from_owner(group: Group, value: int, owner: int) -> int:
-    """The integer of rank ``owner``, on all ranks."""
-    return int(group.broadcast(np.array([value], dtype=np.int64), owner)[0])
+def _drop_banned(logits: Float32s) -> Float32s:
+    """Return the finite logits. Banned tokens take no part in a row's sum, not even as zeros."""
+    return logits if logits.min(initial=0.0) > -np.inf else logits[logits > -np.inf]

@@ -93,12 +93,14 @@ class TargetLoading:
         engine = engine or self.engine
         for name in ("group_epoch", "ranks", "tp_sampler"):
             self.group_facts.pop(name, None)
-        for name in ("tensor_parallel_size", "distributed_backend"):
+        for name in ("tensor_parallel_size", "distributed_backend", "rank_exchange"):
             self.facts.pop(name, None)
         if group is None:
             return engine.load(self.slot_tokens)
         model = group_target.lead(group, engine.source.config, self.tp_sampler, engine.load, self.slot_tokens)
         self.facts.update(tensor_parallel_size=group.size, distributed_backend=group.backend)
+        if group.compact:
+            self.facts.update(rank_exchange="compact")
         self.group_facts.update(group_epoch=group.epoch, ranks=group.hosts, tp_sampler=str(self.tp_sampler))
         return model
 

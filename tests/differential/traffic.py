@@ -23,7 +23,7 @@ def draw_configuration(random, model, target, speculative, prefix_folder, is_cro
     """
     context = random.choice(model.contexts)
     ram_tier_gib = random.choice([0, 0.0004, 0.0015, 0.1])
-    has_disk_tier = ram_tier_gib > 0.001 and model.ranks == 1 and random.random() < 0.7 and model.takes_disk_tier
+    has_disk_tier = ram_tier_gib > 0.001 and random.random() < 0.7 and model.takes_disk_tier
     precision = {"kv_cache_dtype": random.choice(["auto", "int8"])} if model.engine == "packed" else UNROUNDED_LLAMA_CPP
     if model.takes_draft_window and not model.uses_prompt_lookup:
         speculative = speculative | {"draft_reach": random.choice([0, 0, 64, 256])}

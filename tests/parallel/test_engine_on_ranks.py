@@ -12,7 +12,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phase, RequestReasoning
 from dspark_spark.chat.reasoning_budget import make_reasoning_budget
-from dspark_spark.ranks import group_target, judging
+from dspark_spark.ranks import group_target, rank
 from dspark_spark.ranks.rank import Rank
 from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import last_to_finish, leading
@@ -129,11 +129,10 @@ def test_a_rank_that_still_computes_when_rank_0_stops_has_not_failed(tiny_pair, 
     assert heartbeats.reason == STOPPED
 
 
-def test_the_turn_fails_when_a_rank_comes_to_another_verdict(tiny_pair, parts, monkeypatch):
-    by_rule = judging._by_rule
-    monkeypatch.setattr(judging, "_by_rule", lambda group, *rest: replace(by_rule(group, *rest), token=group.rank))
-    with pytest.raises(GroupBrokenError, match="another verdict"), on_ranks(tiny_pair, parts) as split:
-        answers(split, [{"temperature": 1.0}])
+def test_a_token_outside_the_vocabulary_ends_the_group(tiny_pair, parts, monkeypatch):
+    monkeypatch.setattr(rank._LocalLogits, "find_peaks", lambda self: [(0, 10**6, 1.0)])
+    with pytest.raises(GroupBrokenError, match="outside the vocabulary"), on_ranks(tiny_pair, parts):
+        pass
 
 
 def test_the_samplers_of_llama_cpp_give_the_text_of_one_rank_without_drafts(tiny_pair, parts):

@@ -13,7 +13,7 @@ import pytest
 
 from dspark.app.serving.local_worker import free_port
 from dspark.lab.chaos.processes import Child, process_tree
-from dspark.random_models.tiny_pair import write_drafter, write_target
+from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_head
 from tests.conftest import TinyPair
 from tests.parallel.threads import needs_native
 
@@ -161,3 +161,20 @@ def test_a_lost_peer_ends_its_leader_and_costs_the_verifier_no_token(start, pair
     os.kill(child_of(leader, "--master-port"), signal.SIGKILL)
     assert leader.ended(120) == 75
     assert answer(url)["choices"] == before["choices"]
+
+
+@pytest.mark.slow
+def test_a_recurrent_target_with_its_mtp_head_keeps_its_prefixes_across_a_restart(start, tmp_path):
+    target = write_target_with_head(tmp_path / "hybrid")
+    words = ["--target", target, "--max-context", 512, "--port", 0, "--tp", 2, "--rank-exchange", "compact", *PATIENT]
+    words += ["--speculative-config", '{"method":"mtp"}', "--fixed-depth", "--prefix-cache-dir", tmp_path / "kv"]
+    body = {"prompt": [n % 200 for n in range(300)], "temperature": 0, "ignore_eos": True, "max_tokens": 16}
+    answers = []
+    for requests in ([body, body | {"dspark_speculate": False}], [body]):
+        server = start("serve", *words)
+        url = f"{url_of(server)}/v1/completions"
+        answers += [httpx.post(url, json=one, timeout=120).raise_for_status().json() for one in requests]
+        server.stop()
+    assert len({one["choices"][0]["text"] for one in answers}) == 1
+    assert [one["speculation"]["accepted"] > 0 for one in answers] == [True, False, True]
+    assert answers[2]["usage"]["prompt_tokens_details"]["cached_tokens"] == 288

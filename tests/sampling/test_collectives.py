@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark.lab.local_group import GroupError, LocalGroup
-from dspark.sampling.collectives import Group, locate, split_sum
+from dspark.sampling.collectives import Group, split_sums
 
 SIZES = [1, 2, 3, 4]
 Result = TypeVar("Result")
@@ -194,7 +194,7 @@ def test_a_group_has_a_rank() -> None:
 
 def sum_of_parts(values: np.ndarray, bounds: list[int]) -> set[float]:
     ends = [0, *bounds, values.size]
-    return set(run(len(ends) - 1, lambda group: split_sum(group, values[ends[group.rank] : ends[group.rank + 1]])))
+    return set(run(len(ends) - 1, lambda group: split_sums(group, [values[slice(*ends[group.rank :][:2])]], [ends])[0]))
 
 
 @settings(max_examples=120, deadline=None, derandomize=True)
@@ -228,15 +228,3 @@ def test_sums_added_in_rank_order_would_round_otherwise() -> None:
 
 
 # --- the choice over parts ---------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("totals", [[5], [2, 3], [0, 4, 0, 1], [1, 0, 0], [0, 0, 3]])
-def test_every_unit_lies_on_one_rank_and_no_rank_of_mass_zero_is_reached(totals: list[int]) -> None:
-    units = [(rank, unit) for rank, total in enumerate(totals) for unit in range(total)]
-    assert [locate(totals, chosen) for chosen in range(sum(totals))] == units
-
-
-@pytest.mark.parametrize("chosen", [-1, 5])
-def test_units_outside_the_mass_are_refused(chosen: int) -> None:
-    with pytest.raises(ValueError, match=f"unit {chosen} is outside a mass of 5"):
-        locate([2, 3], chosen)

@@ -4,25 +4,22 @@ from dataclasses import fields
 from functools import reduce
 from itertools import combinations
 
-import msgspec
 import numpy as np
 import pytest
 
+from dspark.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
+from dspark.sampling import group_verification
 from dspark.sampling.dry import DryPenalty
 from dspark.sampling.grammar import TokenAutomaton
-from dspark.sampling.logit_edits import BlockStates, EditState, LogitEdits, first_state
+from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, target_row
-from dspark.sampling.target_shards import Shards, target_part
-from dspark_spark.ranks.judging import _Edits
-from tests.parallel.threads import groups_of, on_all
+from dspark.sampling.target_shards import Shards
 
 VOCAB = 64
 SHARDS = Shards.even(VOCAB, 2)
 LOGITS = np.random.default_rng(0).standard_normal(VOCAB).astype(np.float32)
 PROMPT, GENERATED = (3, 40), (5, 50, 50)
 DECLARED = [field.name for declaration in (SamplingPolicy, LogitEdits) for field in fields(declaration)]
-ON_WHOLE_ROWS = ("top_n_sigma", "xtc_probability", "xtc_threshold")
-DECLARED = [name for name in DECLARED if name not in ON_WHOLE_ROWS]
 
 
 class FixedBan:
@@ -41,6 +38,9 @@ VALUES = {
     "top_k": 9,
     "top_p": 0.6,
     "min_p": 0.3,
+    "top_n_sigma": 1.0,
+    "xtc_probability": 0.5,
+    "xtc_threshold": 0.03,
     "logit_bias": {7: 1.5, 60: -2.0},
     "presence_penalty": 0.5,
     "frequency_penalty": 0.25,
@@ -52,13 +52,13 @@ VALUES = {
     "grammar": TokenAutomaton([dict.fromkeys(range(4, 56), 0)], VOCAB),
 }
 """A value for each parameter that changes the distribution of the logits above."""
-NEEDS = {"min_tokens": ["ending_ids"], "ending_ids": ["min_tokens"], "repetition_window": ["repetition_penalty"]}
-
-
-@pytest.fixture(scope="module")
-def ranks():
-    with groups_of(2, "tcp") as groups:
-        yield groups
+NEEDS = {
+    "xtc_probability": ["top_k"],
+    "xtc_threshold": ["xtc_probability"],
+    "min_tokens": ["ending_ids"],
+    "ending_ids": ["min_tokens"],
+    "repetition_window": ["repetition_penalty"],
+}
 
 
 def asked(names):
@@ -74,27 +74,23 @@ def on_one_rank(names):
     return target_row(LOGITS, *asked(names)).tolist()
 
 
-def on_two_ranks(ranks, names):
-    """Apply the parameters as a rank group does: the policy travels in a plan, and only rank 0 has the edits."""
-    policy, state = asked(names)
-    policy = msgspec.msgpack.decode(msgspec.msgpack.encode(policy), type=SamplingPolicy)
+def on_two_ranks(names):
+    return sharded_tickets(LogitsOnThreads([LOGITS], SHARDS), *asked(names)).tolist()
 
-    def part(group):
-        edits = state and _Edits(group, BlockStates(state, []) if group.rank == 0 else None, 0)
-        return target_part(group, SHARDS, LOGITS[SHARDS.of(group.rank)], policy, edits)
 
-    return np.concatenate(on_all(ranks, part)).tolist()
+@pytest.fixture(autouse=True)
+def few_candidates(monkeypatch):
+    """Keep the first candidates from being the whole vocabulary."""
+    monkeypatch.setattr(group_verification, "FIRST_CANDIDATES", 4)
 
 
 @pytest.mark.parametrize("name", DECLARED)
-def test_a_parameter_is_honoured_on_two_ranks_as_on_one(ranks, name):
+def test_a_parameter_is_honoured_on_two_ranks_as_on_one(name):
     assert name in VALUES, f"add a value of {name} that changes the row to VALUES"
     beside = NEEDS.get(name, [])
     assert on_one_rank([name, *beside]) != on_one_rank(beside), "one rank ignores it, or its value does not bite"
-    assert on_two_ranks(ranks, [name, *beside]) == on_one_rank([name, *beside]), (
-        "see target_shards.py and ranks/judging.py"
-    )
+    assert on_two_ranks([name, *beside]) == on_one_rank([name, *beside]), "see group_verification.py"
 
 
-def test_no_shortcut_of_one_parameter_skips_another(ranks):
-    assert [pair for pair in combinations(DECLARED, 2) if on_two_ranks(ranks, pair) != on_one_rank(pair)] == []
+def test_no_shortcut_of_one_parameter_skips_another():
+    assert [pair for pair in combinations(DECLARED, 2) if on_two_ranks(pair) != on_one_rank(pair)] == []

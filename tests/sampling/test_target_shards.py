@@ -1,43 +1,38 @@
-"""Target rows and rounds over shards equal the whole row's, token for token; and the exact joint law of all of it."""
+"""Rows and rounds over shards equal the whole row's, token for token, in few exchanges."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field, fields
-from fractions import Fraction
-from functools import cache
+import zlib
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.lab import oracle
 from dspark.lab.local_group import GroupError, LocalGroup
-from dspark.lab.oracle import Prefix
-from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, joint_distribution
-from dspark.sampling import processors, verify
-from dspark.sampling.collectives import Group
-from dspark.sampling.dyadic import Float32s, Int64s, Row, RowError, RowFault, greedy_row, sparse_row
-from dspark.sampling.logit_edits import LogitEdits, first_state
-from dspark.sampling.philox import Domain, Keys
-from dspark.sampling.processors import LogitsError, SamplingPolicy, target_row
+from dspark.lab.proof.shard_steps import LogitsOnThreads, sharded_tickets
+from dspark.sampling import group_verification, processors
+from dspark.sampling.block_verification import verify_block
+from dspark.sampling.dyadic import Float32s, draw, sparse_row
+from dspark.sampling.group_verification import ShardedRound, verify_rounds
+from dspark.sampling.logit_edits import BlockStates, LogitEdits, first_state
+from dspark.sampling.philox import Keys
+from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.target_shards import (
+    EditLogits,
+    FindCandidates,
+    LogitShard,
+    ReadLogits,
+    ReadSpan,
+    ShardError,
     Shards,
-    greedy_token,
-    pick,
-    pick_residual,
-    sample_target_only,
-    target_part,
-    ticket_of,
-    verify_ratio,
+    SumSpans,
+    pack_ids,
 )
-from dspark.sampling.tickets import STANDARD, TOTAL, Grid, ResidualIdentityError, TicketError, residual
-from dspark.sampling.tickets import pick as whole_pick
-from dspark.sampling.verify import Draws, Kind, Verdict
+from dspark.sampling.verify import verify_match, verify_ratio
 
 INF = np.inf
-COIN = 1 << 64
 
 
 def row(*logits: float) -> Float32s:
@@ -48,39 +43,12 @@ def random_row(seed: int, size: int, scale: float = 3.0) -> Float32s:
     return (np.random.default_rng(seed).standard_normal(size) * scale).astype(np.float32)
 
 
-def own(group: Group, shards: Shards, whole: np.ndarray) -> np.ndarray:
-    """This rank's range of a whole row."""
-    return whole[shards.bounds[group.rank] : shards.bounds[group.rank + 1]]
-
-
-def on_shards(shards: Shards, work: Callable[[Group], object]) -> list:
-    return LocalGroup(len(shards.bounds) - 1).run(work)
-
-
-def agreed(shards: Shards, work: Callable[[Group], object]) -> object:
-    """What all ranks arrived at."""
-    outcomes = on_shards(shards, work)
-    assert all(outcome == outcomes[0] for outcome in outcomes)
-    return outcomes[0]
-
-
-def refusals(shards: Shards, work: Callable[[Group], object], kind: type[BaseException]) -> None:
-    """All ranks refuse with the same kind of error."""
-    with pytest.raises(GroupError) as caught:
-        on_shards(shards, work)
-    assert [type(error) for error in caught.value.failures.values()] == [kind] * (len(shards.bounds) - 1)
-
-
 # --- shards ------------------------------------------------------------------------------------------------
 
 
 def test_every_token_has_the_owner_that_holds_it() -> None:
     shards = Shards((0, 0, 3, 3, 5))
-    assert [shards.owner(token) for token in range(5)] == [1, 1, 1, 3, 3]
-    assert all(token in shards.of(shards.owner(token)) for token in range(5))
-    for outside in (-1, 5):
-        with pytest.raises(ValueError, match="outside the vocabulary"):
-            shards.owner(outside)
+    assert shards.owners(np.arange(5)).tolist() == [1, 1, 1, 3, 3]
 
 
 def test_even_shards_cover_the_vocabulary() -> None:
@@ -132,13 +100,13 @@ POLICIES = [
     SamplingPolicy(0.8, 0, 1.0, 0.1),
     SamplingPolicy(0.8, 3, 0.9, 0.05),
     SamplingPolicy(1.0, 0, 1.0, 1.0),
+    SamplingPolicy(0.2, min_p=0.001, xtc_probability=0.5),
 ]
 CASES = pytest.mark.parametrize(("logits", "shards"), ADVERSARIAL.values(), ids=ADVERSARIAL.keys())
 
 
 def joined_row(logits: Float32s, shards: Shards, policy: SamplingPolicy) -> list[int]:
-    parts = on_shards(shards, lambda group: target_part(group, shards, own(group, shards, logits), policy))
-    return np.concatenate(parts).tolist()
+    return sharded_tickets(LogitsOnThreads([logits], shards), policy).tolist()
 
 
 @CASES
@@ -177,7 +145,7 @@ def turning_point(logits: Float32s, kept: int) -> tuple[float, float]:
 
 @pytest.mark.parametrize(("size", "scale"), [(2000, 0.05), (2000, 0.3), (700, 0.02), (700, 0.001), (700, 4.0)])
 def test_top_p_turns_at_the_same_bit_as_in_the_whole_row(size: int, scale: float) -> None:
-    """There the last bit of a sum decides: bucket sums of the ranks must round as those of the whole row."""
+    """There the last bit of a sum decides: a mass that was added in another order must not."""
     logits, shards = random_row(8, size, scale), Shards((0, size // 3, size // 3 + 1, size))
     for kept in range(size // 20, size, size // 8):
         for top_p in turning_point(logits, kept):
@@ -191,11 +159,6 @@ def test_top_p_just_below_one(seed: int) -> None:
     logits, policy = random_row(seed, 50, 1.0), SamplingPolicy(1.0, 0, float(np.nextafter(1, 0)))
     for bounds in [(0, 50), (0, 13, 50), (0, 1, 49, 49, 50)]:
         assert joined_row(logits, Shards(bounds), policy) == target_row(logits, policy).tolist()
-
-
-def test_every_processor_is_accounted_for() -> None:
-    """A field that is added to the policy must be implemented for shards too, or p would differ in silence."""
-    assert {each.name for each in fields(SamplingPolicy)} == {"temperature", "top_k", "top_p", "min_p"}
 
 
 EDITS = LogitEdits(
@@ -216,331 +179,148 @@ def test_edited_row_equals_the_whole_row(policy: SamplingPolicy, bounds: tuple[i
     assert state is not None
     for token in (20, 20, 5, 12):
         state = state.after(token)
-    parts = on_shards(shards, lambda group: target_part(group, shards, own(group, shards, logits), policy, state))
-    assert np.concatenate(parts).tolist() == target_row(logits, policy, state).tolist()
-    token = agreed(shards, lambda group: greedy_token(group, shards, own(group, shards, logits), state))
-    assert token == processors.greedy_token(logits, state)
+    split = LogitsOnThreads([logits], shards)
+    assert sharded_tickets(split, policy, state).tolist() == target_row(logits, policy, state).tolist()
+    assert split.fetched_rows == []
 
 
-def test_a_ban_does_not_hide_a_failed_forward_pass() -> None:
-    shards, logits = Shards((0, 2, 4)), row(0, 1, np.nan, 2)
-    state = first_state(LogitEdits(allowed_token_ids=(0, 1)), [], 4)
-    refusals(
-        shards,
-        lambda group: target_part(group, shards, own(group, shards, logits), SamplingPolicy(), state),
-        LogitsError,
-    )
+@pytest.mark.parametrize("policy", POLICIES[:2], ids=str)
+@pytest.mark.parametrize(
+    "edits", [LogitEdits(allowed_token_ids=(1,), bad_words=((1,),)), LogitEdits(logit_bias={3: 1e39})]
+)
+def test_edits_that_leave_no_distribution_give_no_verdict(policy, edits):
+    split = LogitsOnThreads([row(0, 1, 2, 3)], Shards((0, 2, 4)))
+    assert sharded_tickets(split, policy, first_state(edits, [], 4)) is None
 
 
-@CASES
-def test_greedy_token_is_the_lowest_maximum(logits: Float32s, shards: Shards) -> None:
-    token = agreed(shards, lambda group: greedy_token(group, shards, own(group, shards, logits)))
-    assert token == processors.greedy_token(logits)
-
-
-@pytest.mark.parametrize("size", [1, 2, 3, 4])
-def test_a_full_vocabulary(size: int) -> None:
-    logits = random_row(9, 129_280, 2.0)
+@pytest.mark.parametrize("size", [2, 4])
+def test_a_full_vocabulary(size, monkeypatch):
+    monkeypatch.setattr(group_verification, "MAX_SINGLE_IDS", 129_280)
+    logits = random_row(9, 129_280, 4.0)
     logits[[64_639, 64_640]] = logits.max()
     shards = Shards((0, *(64_640 + step for step in range(size - 1)), 129_280))
     for policy in (SamplingPolicy(0.9), SamplingPolicy(1.0, 0, 0.9)):
-        assert joined_row(logits, shards, policy) == target_row(logits, policy).tolist()
+        split = LogitsOnThreads([logits], shards)
+        assert np.array_equal(sharded_tickets(split, policy), target_row(logits, policy))
+        assert split.fetched_rows == []
 
 
-@pytest.mark.parametrize("policy", [SamplingPolicy(), SamplingPolicy(0.0), SamplingPolicy(1.0, 2, 0.5)], ids=str)
-@pytest.mark.parametrize("logits", [row(0, 1, np.nan, 3), row(INF, 0, 0, 0), row(-INF, -INF, -INF, -INF)])
-@pytest.mark.parametrize("bounds", [(0, 1, 4), (0, 4, 4), (0, 1, 2, 3, 4)])
-def test_logits_without_a_distribution_are_refused_on_all_ranks(
-    logits: Float32s, policy: SamplingPolicy, bounds: tuple[int, ...]
-) -> None:
-    shards = Shards(bounds)
-    refusals(shards, lambda group: target_part(group, shards, own(group, shards, logits), policy), LogitsError)
-
-
-def test_a_wrong_normaliser_is_refused_on_all_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
-    from dspark.sampling import target_shards
-
-    exact = target_shards.split_sum
-    monkeypatch.setattr(target_shards, "split_sum", lambda group, part: exact(group, part) * (1 + 2.0**-30))
-    shards, logits = Shards((0, 2, 4)), row(0, 1, 2, 3)
-    refusals(
-        shards, lambda group: target_part(group, shards, own(group, shards, logits), SamplingPolicy()), TicketError
-    )
-
-
-def test_logits_of_another_rank_are_refused() -> None:
-    shards = Shards((0, 1, 4))
-    with pytest.raises(GroupError, match=r"rank 0 has logits \[2\] for ids 0..0"):
-        on_shards(shards, lambda group: target_part(group, shards, row(0, 1), SamplingPolicy()))
+def test_a_nucleus_beyond_one_ranks_candidates_is_not_filled_from_the_other_rank():
+    logits = np.concatenate([random_row(1, 140, 0.01), random_row(2, 140, 0.01) - 1])
+    policy = SamplingPolicy(top_p=0.7)
+    assert joined_row(logits, Shards((0, 140, 280)), policy) == target_row(logits, policy).tolist()
 
 
 # --- rounds ------------------------------------------------------------------------------------------------
 
-
-@dataclass(frozen=True)
-class Round:
-    """Whole target rows, a proposal, and what the whole path makes of it."""
-
-    shards: Shards
-    target: list[Int64s]
-    rows: list[Row]
-    tokens: list[int]
-    keys: Draws
-
-    def verdict(self) -> Verdict:
-        return verify.verify_ratio(self.target.__getitem__, self.rows, self.tokens, 49, self.keys)
-
-    def verdict_of_ranks(self) -> object:
-        def work(group: Group) -> Verdict:
-            parts = [own(group, self.shards, whole) for whole in self.target]
-            return verify_ratio(group, self.shards, parts.__getitem__, self.rows, self.tokens, 49, self.keys)
-
-        return agreed(self.shards, work)
+DEPTH = 3
 
 
-def make_round(seed: int, vocab: int, depth: int, bounds: tuple[int, ...]) -> Round:
-    """Drafts near the target, so that all of acceptance, correction and bonus happen; masked tokens everywhere."""
-    rng = np.random.default_rng(seed)
-    policy = SamplingPolicy(float(rng.choice([0.0, 0.7, 1.0])), int(rng.choice([0, 3])), float(rng.choice([1.0, 0.9])))
-    logits = (rng.standard_normal((depth + 1, vocab)) * 2).astype(np.float32)
-    drafts = logits[:depth] + rng.standard_normal((depth, vocab)).astype(np.float32)
-    if rng.random() < 0.5:
-        cut = int(rng.integers(1, vocab))
-        logits[:, :cut] = -INF
-    rows = [sparse_row(draft, None, float(rng.choice([0.0, 1.0])), 4) for draft in drafts]
-    tokens = [int(rng.choice(drafted.ids)) for drafted in rows]
-    return Round(Shards(bounds), [target_row(own, policy) for own in logits], rows, tokens, Keys(seed, 0, 1))
+def make_batch(vocab, policy, verify, count, state=None):
+    """Return the logits and rounds of a step, with drafts near the target, and the verdicts of the whole rows."""
+    rng = np.random.default_rng(vocab)
+    logits = 4 * rng.standard_normal((count * (DEPTH + 1), vocab), np.float32)
+    logits[::3, : vocab // 3] = -INF
+
+    def make_round(first):
+        near = logits[first : first + DEPTH] + rng.standard_normal((DEPTH, vocab), np.float32) / 2
+        support = 1 if verify is verify_match else int(rng.choice([1, 4, 32]))
+        rows = [sparse_row(one, None, 1.0, support) for one in near]
+        drafts = [draw(one, int(rng.integers(1 << 24))) for one in rows]
+        proposal = (drafts,) if verify is verify_match else (rows, drafts)
+        supports = [] if verify is verify_match else [one.ids for one in rows]
+        states = BlockStates(state, drafts)
+
+        def rule(tickets_at):
+            return verify(tickets_at, *proposal, 49, Keys(first, 0, 1))
+
+        wanted = rule(lambda index: target_row(logits[first + index], policy, states.at(index)))
+        return ShardedRound(first, policy, states, drafts, supports, rule), wanted
+
+    rounds, wanted = zip(*map(make_round, range(0, len(logits), DEPTH + 1)), strict=True)
+    return logits, rounds, list(wanted)
 
 
-@settings(max_examples=200, deadline=None, derandomize=True)
-@given(
-    seed=st.integers(0, 10**6),
-    vocab=st.sampled_from([2, 3, 17, 131]),
-    depth=st.integers(0, 5),
-    shares=st.lists(st.floats(0, 1), max_size=3),
+@pytest.mark.parametrize("verify", [verify_ratio, verify_block, verify_match])
+@pytest.mark.parametrize("policy", [SamplingPolicy(0.9), SamplingPolicy(top_p=0.9)], ids=str)
+@pytest.mark.parametrize("bounds", [(0, 1, 1, 11, 12), (0, 701, 1500)])
+def test_rounds_equal_those_of_whole_rows(verify, policy, bounds):
+    logits, rounds, wanted = make_batch(bounds[-1], policy, verify, 40)
+    assert {verdict.accepted for verdict in wanted} == {0, 1, 2, 3}
+    split = LogitsOnThreads(logits, Shards(bounds))
+    assert verify_rounds(split, rounds) == wanted
+    assert split.fetched_rows == []
+
+
+def shard_of(group, logits, tap):
+    """Return one of two ranks' shard, whose collectives pass through `tap`."""
+    shards = Shards.even(logits.shape[1], 2)
+    tapped = SimpleNamespace(rank=group.rank, size=2, all_gather=lambda values: group.all_gather(tap(values)))
+    return LogitShard(tapped, [shards] * len(logits), lambda index: logits[index, shards.of(group.rank)])
+
+
+@pytest.mark.parametrize(
+    ("policy", "penalty", "exchanges", "max_bytes_per_round"),
+    [
+        (SamplingPolicy(0.7, top_k=20, top_p=0.8), 0, 1, 700),
+        (SamplingPolicy(0.6, top_p=0.95), 0, 1, 4200),
+        (SamplingPolicy(min_p=0.05), 0, 1, 4200),
+        (SamplingPolicy(), 0, 4, 12_000),
+        (SamplingPolicy(0.7, top_k=20), 1.5, 2, 800),
+    ],
 )
-def test_round_equals_the_whole_round(seed: int, vocab: int, depth: int, shares: list[float]) -> None:
-    case = make_round(seed, vocab, depth, (0, *sorted(int(share * vocab) for share in shares), vocab))
-    assert case.verdict_of_ranks() == case.verdict()
+def test_the_exchanges_of_a_step_do_not_grow_with_its_rows(policy, penalty, exchanges, max_bytes_per_round):
+    state = first_state(LogitEdits(presence_penalty=penalty), [], 8000)
+    logits, rounds, wanted = make_batch(8000, policy, verify_block, 3, state)
+
+    def work(group):
+        sent = []
+        shard = shard_of(group, logits, lambda values: sent.append(values.nbytes) or values)
+        assert verify_rounds(SimpleNamespace(vocab=8000, ask=shard.answer), rounds) == wanted
+        return sent
+
+    sent = LocalGroup(2).run(work)[1]
+    assert len(sent) == exchanges
+    assert sum(sent) <= len(rounds) * max_bytes_per_round
 
 
-def test_rounds_of_the_tests_end_in_every_way() -> None:
-    verdicts = [make_round(seed, 17, 3, (0, 17)).verdict() for seed in range(60)]
-    assert {(verdict.accepted, verdict.kind) for verdict in verdicts} >= {
-        (0, Kind.CORRECTION),
-        (1, Kind.CORRECTION),
-        (3, Kind.BONUS),
-    }
+# --- what another rank sends -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("token", [63, 64, 65, 0, 130])
-def test_drafted_tokens_at_the_shard_edge(token: int) -> None:
-    """Certain, impossible and even drafts on both sides of a boundary, and at both ends."""
-    shards, certain = Shards((0, 64, 64, 131)), np.zeros(131, dtype=np.int64)
-    certain[token] = TOTAL
-    flat = target_row(np.zeros(131, dtype=np.float32), SamplingPolicy())
-    other = np.roll(certain, 1)
-    for first in (certain, flat, other):
-        for coin in (0, COIN // 200, COIN - 1):
-            case = Round(shards, [first, other], [greedy_row(token)], [token], Constant(coin))
-            assert case.verdict_of_ranks() == case.verdict()
+@pytest.mark.parametrize("fill", [0x7F, 0xFF])
+@pytest.mark.parametrize("damaged", range(5))
+def test_a_damaged_answer_is_refused(damaged, fill):
+    def work(group):
+        numbers = iter(range(5))
 
+        def damage(values):
+            if group.rank == 1 and next(numbers) == damaged:
+                return np.full_like(values.view(np.uint8), fill).view(values.dtype)
+            return values
 
-@dataclass(frozen=True)
-class Constant:
-    """The same integer for every use."""
-
-    value: int
-
-    def draw64(self, domain: Domain, position: int) -> int:
-        return self.value
-
-
-def test_ticket_of_every_token_on_all_ranks() -> None:
-    shards, whole = Shards((0, 2, 2, 5)), np.array([5, 0, 7, 1, TOTAL - 13])
-    for token in range(5):
-        ticket = agreed(shards, lambda group, token=token: ticket_of(group, shards, own(group, shards, whole), token))
-        assert ticket == whole[token]
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_choice_equals_the_whole_choice_at_every_step_of_the_cdf(seed: int) -> None:
-    case = make_round(seed, 29, 1, (0, 9, 9, 20, 29))
-    tickets, drafted = case.target[0], case.rows[0]
-    left = residual(tickets, drafted)
-    for masses, by_residual in ((tickets, False), (left, True)):
-        total = int(masses.sum())
-        if total == 0:
-            continue
-        edges = {-(-edge * COIN // total) + step for edge in masses.cumsum().tolist() for step in (-1, 0, 1)}
-        coins = [coin for coin in sorted(edges) if 0 <= coin < COIN]
-
-        def work(group: Group, coins: list[int] = coins, by_residual: bool = by_residual) -> list[int]:
-            part = own(group, case.shards, tickets)
-            if by_residual:
-                return [pick_residual(group, case.shards, part, drafted, coin) for coin in coins]
-            return [pick(group, case.shards, part, coin) for coin in coins]
-
-        assert agreed(case.shards, work) == [whole_pick(masses, coin) for coin in coins]
-
-
-@pytest.mark.parametrize("masses", [[0, 0, 3, 1], [3, 1, 0, 0], [0, 2, 2, 0], [0, 0, 0, 4]])
-def test_shards_and_tokens_without_mass_are_unreachable(masses: list[int]) -> None:
-    shards, grid, whole = Shards((0, 2, 2, 4)), Grid(2, 4, 4), np.array(masses)
-    picks = agreed(
-        shards, lambda group: [pick(group, shards, own(group, shards, whole), coin, grid) for coin in range(4)]
-    )
-    assert picks == np.repeat(np.arange(4), masses).tolist()
-
-
-def test_nothing_to_pick_is_refused_on_all_ranks() -> None:
-    shards, nothing = Shards((0, 1, 3)), np.zeros(3, dtype=np.int64)
-    refusals(shards, lambda group: pick(group, shards, own(group, shards, nothing), 5), TicketError)
-
-
-@pytest.mark.parametrize("place", [0, 2, 3])
-@pytest.mark.parametrize("delta", [-1, 1])
-def test_one_ticket_too_many_or_too_few_is_caught_on_all_ranks(place: int, delta: int) -> None:
-    shards = Shards((0, 2, 4))
-    broken = target_row(row(0, 1, 0, 2), SamplingPolicy())
-    broken[place] += delta
-    drafted = sparse_row(row(1, 0, 0, 0), None, 1.0, 2)
-    refusals(
-        shards,
-        lambda group: pick_residual(group, shards, own(group, shards, broken), drafted, 7),
-        ResidualIdentityError,
-    )
-
-
-def test_proposals_that_are_none_are_refused_on_all_ranks() -> None:
-    shards, tickets = Shards((0, 2, 5)), target_row(row(0, 1, 0, 2, 0), SamplingPolicy())
-
-    def judged(rows: list[Row], tokens: list[int]) -> Callable[[Group], object]:
-        return lambda group: verify_ratio(
-            group, shards, lambda _: own(group, shards, tickets), rows, tokens, 7, Keys(1, 0, 1)
-        )
+        shard = shard_of(group, random_row(1, 20)[None], damage)
+        for query in (FindCandidates(0, 3, 1.0), SumSpans(0, 1.0, b""), ReadSpan(0, 10)):
+            shard.answer([query])
 
     with pytest.raises(GroupError) as caught:
-        on_shards(shards, judged([greedy_row(1)], [4]))
-    errors = list(caught.value.failures.values())
-    assert [error.code for error in errors if isinstance(error, RowError)] == [RowFault.ZERO_AT_TOKEN] * 2
-    refusals(shards, judged([greedy_row(1)], []), ValueError)
-    refusals(shards, judged([greedy_row(9)], [9]), ValueError)
+        LocalGroup(2).run(work)
+    assert isinstance(caught.value.failures[0], ShardError)
 
 
-def test_target_only_equals_the_whole_row() -> None:
-    shards, tickets = Shards((0, 2, 5)), target_row(row(0, 1, 0, 2, 0), SamplingPolicy())
-    for seed in range(8):
-        keys = Keys(seed, 0, 1)
-        token = agreed(
-            shards,
-            lambda group, keys=keys: sample_target_only(group, shards, own(group, shards, tickets), 42, keys),
-        )
-        assert token == verify.sample_target_only(tickets, 42, keys)
-
-
-class Recorder:
-    """Draws that remember what was asked."""
-
-    def __init__(self, value: int) -> None:
-        self.value = value
-        self.asked: list[tuple[Domain, int]] = []
-
-    def draw64(self, domain: Domain, position: int) -> int:
-        self.asked.append((domain, position))
-        return self.value
-
-
-@pytest.mark.parametrize("coin", [0, COIN - 1])
-def test_every_rank_asks_for_the_same_draws_as_the_whole_round(coin: int) -> None:
-    case = make_round(3, 17, 3, (0, 8, 17))
-    whole = Recorder(coin)
-    verify.verify_ratio(case.target.__getitem__, case.rows, case.tokens, 49, whole)
-
-    def work(group: Group) -> list[tuple[Domain, int]]:
-        mine = Recorder(coin)
-        parts = [own(group, case.shards, tickets) for tickets in case.target]
-        verify_ratio(group, case.shards, parts.__getitem__, case.rows, case.tokens, 49, mine)
-        return mine.asked
-
-    assert agreed(case.shards, work) == whole.asked
-
-
-# --- the joint law -----------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class ShardedToy(Toy):
-    """A toy whose target rows are split, and whose proposal rows are dense."""
-
-    support: int = 4
-    shards: Shards = field(default_factory=lambda: Shards((0, 1, 3)))
-
-
-def sharded_step(group: Group, toy: ShardedToy) -> Callable[[Case, Draws], Verdict]:
-    """The verification step of one rank; its target rows are made by shards too."""
-
-    @cache
-    def part(prefix: Prefix) -> Int64s:
-        logits = own(group, toy.shards, toy.target_logits(prefix))
-        return target_part(group, toy.shards, logits, toy.policy, total=toy.grid.total)
-
-    def step(case: Case, draws: Draws) -> Verdict:
-        def tickets_at(index: int) -> Int64s:
-            return part(case.prefix + case.tokens[:index])
-
-        return verify_ratio(
-            group, toy.shards, tickets_at, case.rows, case.tokens, case.anchor_position, draws, case.grid
-        )
-
-    return step
-
-
-TOYS = [
-    (ShardedToy("two shards", MEDIUM), 1, 2),
-    (ShardedToy("depth two", SMALL), 2, 2),
-    (ShardedToy("a shard is empty", SMALL, shards=Shards((0, 2, 2, 3))), 1, 2),
-    (ShardedToy("one token each", SMALL, vocab=4, shards=Shards((0, 1, 2, 3, 4))), 1, 2),
-    (ShardedToy("top-k target", SMALL, vocab=4, policy=SamplingPolicy(top_k=2), shards=Shards((0, 2, 4))), 1, 2),
-    (ShardedToy("top-p target", SMALL, policy=SamplingPolicy(0.8, 0, 0.7)), 1, 2),
-    (ShardedToy("temperature 0 target", MEDIUM, policy=SamplingPolicy(0.0)), 1, 2),
-]
-
-
-@pytest.mark.parametrize(("toy", "depth", "length"), TOYS, ids=lambda value: getattr(value, "name", ""))
-@pytest.mark.system
-def test_joint_law_of_sharded_verification(toy: ShardedToy, depth: int, length: int) -> None:
-    """Every rank explores all draws in step with the others; all find the target's law, with ``==``."""
-    laws = on_shards(toy.shards, lambda group: joint_distribution(toy, depth, length, sharded_step(group, toy)))
-    assert laws == [oracle.ancestral_distribution(toy.p, length)] * (len(toy.shards.bounds) - 1)
-
-
-def test_every_ticket_and_coin_of_a_round() -> None:
-    """M=16, N=64: acceptance and correction over all coins of the grid, by counting and not by intervals."""
-    toy = ShardedToy("all coins", Grid(16, 64, 64))
-    case = Case(toy, (), (toy.draft(()),), (0,))
-
-    def work(group: Group) -> list[tuple[int, int]]:
-        step = sharded_step(group, toy)
-        return [(v.accepted, v.token) for v in (step(case, Constant(coin)) for coin in range(64))]
-
-    wanted = [
-        (v.accepted, v.token)
-        for v in (
-            verify.verify_ratio(case.tickets_at, case.rows, case.tokens, case.anchor_position, Constant(coin), toy.grid)
-            for coin in range(64)
-        )
-    ]
-    assert agreed(toy.shards, work) == wanted
-    assert {accepted for accepted, _ in wanted} == {0, 1}
-
-
-def test_the_cases_are_what_they_claim() -> None:
-    assert {len(shards.bounds) - 1 for _, shards in ADVERSARIAL.values()} == {1, 2, 3, 4}
-    assert all(shards.vocab == logits.size for logits, shards in ADVERSARIAL.values())
-    logits = ADVERSARIAL["weights tie where logits do not"][0]
-    assert target_row(logits, SamplingPolicy()).argmax() == 0 != logits.argmax()
-    assert STANDARD.total == TOTAL
-    for toy, _, _ in TOYS:
-        assert any(q == 0 < p or q > p for p, q in zip(toy.p(()), toy.q(()), strict=True))
-        assert sum(toy.p(())) == sum(toy.q(())) == Fraction(1)
+@pytest.mark.parametrize(
+    "queries",
+    [
+        [],
+        [ReadLogits(1, b"")],
+        [ReadLogits(0, b"")] * 2,
+        [ReadLogits(0, pack_ids(np.array([20])))],
+        [ReadLogits(0, b"odd")],
+        [EditLogits(0, pack_ids(np.array([1])), row(np.nan).tobytes(), b"")],
+        [EditLogits(0, b"", b"", zlib.compress(bytes(10**6)))],
+        [EditLogits(0, b"", b"", b"no zlib")],
+        [ReadSpan(0, 0)],
+    ],
+)
+def test_an_invalid_query_is_refused(queries):
+    with pytest.raises(ShardError):
+        shard_of(SimpleNamespace(rank=1), random_row(1, 20)[None], None).answer(queries)

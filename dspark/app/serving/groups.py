@@ -123,9 +123,10 @@ def run_worker(place: RankPlacement, options: ModelOptions, secret_file: Path | 
             follow(replace(settings, group=group))
 
 
-def _verifier_process(
+def verifier_process(
     place: RankPlacement, options: ModelOptions, engine: ModelEngine, secret_file: Path | None
 ) -> RankProcess:
+    """Describe a verifier's rank, with the facts that its group compares."""
     source = engine.source
     facts = {
         "--target (digest of its weights)": source.identity(),
@@ -133,6 +134,7 @@ def _verifier_process(
         "--engine": engine.name,
         "--quantization": options.quantization,
         "--kv-cache-dtype": engine.options.cache_bits,
+        "--rank-exchange": place.options.rank_exchange.value,
         "--tp-sampler": place.options.tp_sampler.value,
     }
     words = binding.arguments(process_setup.pin_runtime(options), without=ModelOptions.DRAFT_ONLY)
@@ -146,7 +148,7 @@ def follow_verifier(place: RankPlacement, options: ModelOptions, secret_file: Pa
     from dspark_spark.ranks import group_target
 
     engine = model_setup.open_engine(options, place)
-    with _verifier_process(place, options, engine, secret_file).joined() as group:
+    with verifier_process(place, options, engine, secret_file).joined() as group:
         group_target.follow(group, engine.source.config, place.options.tp_sampler, engine.load)
 
 
@@ -167,7 +169,7 @@ def lead_verifier(
     failure_times_s: list[float] = []
     while True:
         try:
-            process = _verifier_process(place, verifier.model.child_options, verifier.model.pair.engine, secret_file)
+            process = verifier_process(place, verifier.model.child_options, verifier.model.pair.engine, secret_file)
             _serve_until_broken(process, verifier, endpoint, placeholder)
             return
         except GroupBrokenError as error:

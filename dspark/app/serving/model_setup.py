@@ -59,9 +59,8 @@ def describe(options: ModelOptions, place: RankPlacement | None = None) -> Descr
     from dspark.targets.source import locate
 
     ranks = place.size if place else 1
-    if options.prefix_cache_dir is not None and (ranks > 1 or not options.enable_prefix_caching):
-        conflict = "--tensor-parallel-size above 1" if ranks > 1 else "--no-enable-prefix-caching"
-        raise UserError(f"--prefix-cache-dir does not work with {conflict}: leave one of them out")
+    if options.prefix_cache_dir is not None and not options.enable_prefix_caching:
+        raise UserError("--prefix-cache-dir does not work with --no-enable-prefix-caching: leave one of them out")
     engine_options = replace(process_setup.engine_options(options), ranks=ranks, role="verifier")
     target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
     if target.engine.name == "torch":  # a missing torch is reported now, and not after the download

@@ -61,7 +61,12 @@ class RankProcess:
                 _exit(reason)
 
         with ExitStack() as stack:
-            group = RankGroup(self._meet(stack), options.load_deadline_s, options.step_deadline_s)
+            group = RankGroup(
+                self._meet(stack),
+                options.load_deadline_s,
+                options.step_deadline_s,
+                compact=options.rank_exchange == "compact",
+            )
             stack.callback(group.close)
             stack.callback(left.set)
             group.heartbeats.on_end(lambda why: threading.Thread(target=end_if_stuck, args=[why], daemon=True).start())

@@ -16,14 +16,13 @@ import numpy as np
 
 from dspark import native
 from dspark.lab import oracle
-from dspark.lab.local_group import LocalGroup
 from dspark.lab.oracle import Prefix
 from dspark.lab.proof.claims import Claim, FactClaim, first_difference, parts
+from dspark.lab.proof.shard_steps import LogitsOnThreads, production_rank, sharded_tickets
 from dspark.lab.proof.subject import Subject
 from dspark.lab.proof.toys import Case, Scripted, Toy
 from dspark.native import Choice
 from dspark.sampling.audit import audit_draw
-from dspark.sampling.collectives import Group
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
 from dspark.sampling.dyadic import (
     MASS,
@@ -38,8 +37,7 @@ from dspark.sampling.dyadic import (
 )
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import SamplingPolicy, process, target_row
-from dspark.sampling.target_shards import Shards, target_part
-from dspark.sampling.target_shards import verify_ratio as sharded_verify
+from dspark.sampling.target_shards import Shards
 from dspark.sampling.tickets import STANDARD, TOTAL, accepts
 from dspark.sampling.verify import sample_target_only
 
@@ -375,36 +373,23 @@ def _sharded_rows() -> Iterator[Pair]:
     for name, logits in _LOGITS.items():
         for policy in _POLICIES:
             for shards in _splits(logits.size)[: 1 if logits.size > 1000 else 2]:
-
-                def part(group: Group, shards: Shards = shards, policy: SamplingPolicy = policy) -> Int64s:
-                    held = slice(shards.bounds[group.rank], shards.bounds[group.rank + 1])
-                    return target_part(group, shards, logits[held], policy)  # noqa: B023
-
-                joined = np.concatenate(LocalGroup(len(shards.bounds) - 1).run(part))
-                same = bool((joined == target_row(logits, policy)).all())
+                tickets = sharded_tickets(LogitsOnThreads([logits], shards), policy)
+                same = tickets is not None and bool((tickets == target_row(logits, policy)).all())
                 yield f"{name}, {policy}, {shards.bounds}", same, True
 
 
 def _sharded_rounds(seeds: range) -> Iterator[Pair]:
     for seed in seeds:
         keys = Keys(seed, 0, 3)
-        case = _case(_random_toy(seed), keys, seed % 5)
+        toy = _random_toy(seed)
+        if seed % 3 == 0:  # without truncation, ranks send sums of spans instead of candidates
+            toy = replace(toy, policy=SamplingPolicy(toy.policy.temperature))
+        case = _case(toy, keys, seed % 5)
         for shards in _splits(case.vocab):
-
-            def rank(group: Group, shards: Shards = shards, case: Case = case, keys: Keys = keys) -> object:
-                held = slice(shards.bounds[group.rank], shards.bounds[group.rank + 1])
-
-                def part_at(i: int) -> Int64s:
-                    return case.tickets_at(i)[held]
-
-                anchor = case.anchor_position
-                verdict = sharded_verify(group, shards, part_at, case.rows, case.tokens, anchor, keys)
-                return verdict.accepted, verdict.token, verdict.kind.value
-
-            ranks = len(shards.bounds) - 1
+            verdict = production_rank(shards, case, keys)
             first = case.anchor_position + 1
             wanted = _oracle_round(case, lambda kind, i: keys.draw64(_DOMAINS[kind], first + i))  # noqa: B023
-            yield f"seed {seed}, {shards.bounds}", LocalGroup(ranks).run(rank), [wanted] * ranks
+            yield f"seed {seed}, {shards.bounds}", (verdict.accepted, verdict.token, verdict.kind.value), wanted
 
 
 def _audits(seeds: range) -> Iterator[Pair]:

@@ -2,220 +2,214 @@
 
 from __future__ import annotations
 
+import hashlib
+import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from itertools import count as count_from
 from typing import cast
 from weakref import WeakValueDictionary
 
+import numpy as np
 from msgspec.msgpack import Decoder
 
 from dspark.models.config import DecoderConfig
+from dspark.models.description import PANEL, Description
 from dspark.models.engines.shares import Share
+from dspark.models.saved import RemoteSaved, Saved
 from dspark.models.segments import ForwardResult, Logits, SavingTarget, Segment, Target, WindowTarget
 from dspark.parallel.group import RankGroup
-from dspark.sampling.grammar import GrammarError
-from dspark.sampling.logit_edits import BlockStates
-from dspark.sampling.verify import Verdict, verify_greedy
-from dspark.startup.speculative import RejectionMethod
-from dspark_proto import Lane
-from dspark_spark.engine.split_logits import Round, SplitLogits
-from dspark_spark.ranks import judging
-from dspark_spark.ranks.plans import (
-    CachePlan,
-    Case,
-    CopyRows,
-    Fetch,
-    Forward,
-    FreeSlot,
-    Judge,
-    Load,
-    NewCache,
-    Plan,
-    RestoreRows,
-    RestoreState,
-    Rule,
-    SaveRows,
-    SaveState,
-)
-from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, Rank
+from dspark.sampling.target_shards import ShardError, Shards
+from dspark_spark.ranks import plans, stored_shares
+from dspark_spark.ranks.judging import GroupLogits
+from dspark_spark.ranks.plan_checks import PlanChecker
+from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, Rank, breaking_on_invalid_data
 
 Loader = Callable[[int, Share], Target]
 """A function that loads a rank's share of the model, for a given number of positions."""
+_HEADER_BYTES = 4096
+"""An upper bound for the header of a rank's `Saved`."""
 
 
 def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> Target:
     """Load the target on rank 0, and return it once all ranks have loaded and computed one token's logits."""
-    with group.together(Load(positions)):
-        rank = _load(group, config, sampler, load, positions)
-    target = GroupTarget(rank, config.vocab_size)
+    with group.together(plans.Load(positions)), breaking_on_invalid_data(group):
+        target = GroupTarget(*_load(group, config, sampler, load, positions))
     target.forward(target.new_cache(1, 1), [Segment(0, 0, [0])])
     return target
 
 
-def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader) -> None:
-    """Load the target on a rank other than 0, and run rank 0's plans until it stops. Raises GroupBrokenError."""
-    with group.following():
-        first = next(group.plans(Decoder(Load)), None)
+def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, max_bytes: float = math.inf) -> None:
+    """Load the target on a rank other than 0, and run rank 0's plans until it stops. Raises GroupBrokenError.
+
+    `max_bytes` limits the memory that rank 0 may take here besides the weights.
+    """
+    with group.following(), breaking_on_invalid_data(group):
+        first = next(group.plans(Decoder(plans.Load)), None)
         if first is None:
             return
-        rank = _load(group, config, sampler, load, first.max_positions)
-        for plan in group.plans(Decoder(Plan)):
-            if isinstance(plan, Forward):
-                rank.forward(plan)
-            elif isinstance(plan, Judge):
-                judging.judge(rank, plan.cases)
-            elif isinstance(plan, Fetch):
-                rank.fetch(plan.rows)
-            else:
-                rank.change_cache(plan)
+        rank, _ = _load(group, config, sampler, load, first.max_positions)
+        checker = PlanChecker(rank.model.description, config.vocab_size, max_bytes)
+        for plan in group.plans(Decoder(plans.Plan)):
+            checker.admit(plan)
+            match plan:
+                case plans.Forward():
+                    rank.forward(plan)
+                case plans.Answer(queries):
+                    rank.answer(queries)
+                case plans.Fetch(rows):
+                    rank.fetch(rows)
+                case plans.Collect(name):
+                    stored_shares.collect(group, rank.saved[name])
+                case plans.Distribute():
+                    rank.restore_stored(plan)
+                case _:
+                    rank.change_cache(plan)
 
 
-def _load(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> Rank:
-    model = load(positions, Share.of(config, group, whole_head=sampler != VOCABULARY))
+def _load(
+    group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int
+) -> tuple[Rank, Description]:
+    """Load this rank's share and wait for the others. Return the rank, and the description of the whole group."""
+    share = Share.of(config, group, whole_head=sampler != VOCABULARY, compact=group.compact, weights=group.weights)
+    model = load(positions, share)
     group.start()
-    return Rank(group, model, config.vocab_size, sampler)
+    description = _describe_group(group, config, share, model.description)
+    return Rank(group, model, Shards(tuple(share.vocab_bounds)), sampler), description
+
+
+def _describe_group(group: RankGroup, config: DecoderConfig, share: Share, local: Description) -> Description:
+    """Add up the ranks' sizes, and bind the layout to everything that decides the bits on any of them."""
+    arithmetic = (local.layout, group.backend, share.compact, share.weights, share.heads, share.mlp)
+    digest = int.from_bytes(hashlib.blake2b(repr(arithmetic).encode(), digest_size=7).digest())
+    local_facts = np.array([local.position_bytes, local.saved_state_bytes, digest], np.int64)
+    position_bytes, state_bytes, digests = group.all_gather(local_facts).T.tolist()
+    # Every rank holds at least one head of each kind, so no share exceeds another by more than their number.
+    max_ratio = max(config.heads, config.delta_net.value_heads if config.delta_net else 0)
+    for sizes in (position_bytes, state_bytes):
+        if not 0 <= min(sizes) <= max(sizes) <= max_ratio * sizes[group.rank]:
+            raise ShardError("another rank has announced an impossible size of its KV cache")
+    return replace(
+        local,
+        vocab_size=config.vocab_size,
+        position_bytes=sum(position_bytes),
+        saved_state_bytes=sum(state_bytes),
+        layout=f"{local.layout}; ranks {digests}" if local.layout else "",
+    )
 
 
 @dataclass(frozen=True)
-class _Saved:
-    """A handle to the KV shards that the ranks have offloaded. They free them at the first save after it is deleted."""
+class _Cache:
+    """A handle to the ranks' KV caches. They free them at the first `new_cache` after it is deleted."""
 
     name: int
+
+
+@dataclass(frozen=True)
+class _Saved(RemoteSaved):
+    """A handle to the KV shards that the ranks have offloaded. They free them at the first save after it is deleted."""
+
+    rank: Rank
+    name: int
+    max_bytes: int
+
+    def collect(self) -> Saved:
+        with self.rank.leading(plans.Collect(self.name)):
+            return stored_shares.collect(self.rank.group, self.rank.saved[self.name], self.max_bytes + _HEADER_BYTES)
 
 
 class GroupTarget:
     """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a rank has failed."""
 
-    def __init__(self, rank: Rank, vocab_size: int) -> None:
-        shard = rank.model.description
+    def __init__(self, rank: Rank, description: Description) -> None:
+        self.description = description
         self._rank = rank
-        state_bytes = rank.group.size * shard.saved_state_bytes
-        self.description = replace(shard, vocab_size=vocab_size, saved_state_bytes=state_bytes, layout="")
-        self._saved: WeakValueDictionary[int, _Saved] = WeakValueDictionary()
-        self._saves = 0
+        self._handles: WeakValueDictionary[int, _Cache | _Saved] = WeakValueDictionary()
+        self._names = count_from(1)
 
     def check(self) -> None:
         """Raise GroupBrokenError if a rank has failed."""
         self._rank.group.check()
 
-    def new_cache(self, slots: int, length: int, pool: int | None = None) -> int:
-        self._change(NewCache(slots, length, pool))
-        return len(self._rank.caches) - 1
+    def new_cache(self, slots: int, length: int, pool: int | None = None) -> _Cache:
+        cache = _Cache(next(self._names))
+        self._change(plans.NewCache(cache.name, slots, length, pool, self._list_gone(self._rank.caches)))
+        self._handles[cache.name] = cache
+        return cache
 
-    def copy_kv(self, cache: int, source: int, slot: int, count: int, start: int = 0) -> None:
-        self._change(CopyRows(cache, source, slot, count, start))
+    def copy_kv(self, cache: _Cache, source: int, slot: int, count: int, start: int = 0) -> None:
+        self._change(plans.CopyRows(cache.name, source, slot, count, start))
 
-    def saved_bytes(self, cache: int, count: int) -> int:
+    def saved_bytes(self, cache: _Cache, count: int) -> int:
         """Return the size of `count` offloaded KV entries, summed over all ranks."""
-        rank = self._rank
-        return rank.group.size * cast(SavingTarget, rank.model).saved_bytes(rank.caches[cache], count)
+        model = cast(SavingTarget, self._rank.model)
+        local_bytes = model.saved_bytes(self._rank.caches[cache.name], count)
+        return local_bytes * self.description.position_bytes // max(1, model.description.position_bytes)
 
-    def save_kv(self, cache: int, slot: int, count: int, start: int = 0) -> _Saved:
-        return self._save(partial(SaveRows, cache, slot, count, start))
+    def save_kv(self, cache: _Cache, slot: int, count: int, start: int = 0) -> _Saved:
+        plan = plans.SaveRows(cache.name, slot, count, start, next(self._names), self._list_gone(self._rank.saved))
+        return self._save(plan, (count - start + PANEL) * self.description.position_bytes)
 
-    def restore_kv(self, cache: int, saved: _Saved, slot: int, count: int, start: int = 0) -> None:
-        self._change(RestoreRows(cache, saved.name, slot, count, start))
+    def restore_kv(self, cache: _Cache, saved: _Saved | Saved, slot: int, count: int, start: int = 0) -> None:
+        self._restore(plans.RestoreRows(cache.name, _name_of(saved), slot, count, start), saved)
 
-    def save_state(self, cache: int, slot: int, position: int) -> _Saved:
-        return self._save(partial(SaveState, cache, slot, position))
+    def save_state(self, cache: _Cache, slot: int, position: int) -> _Saved:
+        plan = plans.SaveState(cache.name, slot, position, next(self._names), self._list_gone(self._rank.saved))
+        return self._save(plan, self.description.saved_state_bytes)
 
-    def restore_state(self, cache: int, state: _Saved, slot: int) -> None:
-        self._change(RestoreState(cache, state.name, slot))
+    def restore_state(self, cache: _Cache, state: _Saved | Saved, slot: int) -> None:
+        self._restore(plans.RestoreState(cache.name, _name_of(state), slot), state)
 
-    def starts(self, cache: int, slot: int) -> range:
+    def starts(self, cache: _Cache, slot: int) -> range:
         """Return rank 0's answer, which is the same on all ranks."""
-        return cast(WindowTarget, self._rank.model).starts(self._rank.caches[cache], slot)
+        return cast(WindowTarget, self._rank.model).starts(self._rank.caches[cache.name], slot)
 
-    def free_slot(self, cache: int, slot: int, keep: int = 0) -> None:
-        self._change(FreeSlot(cache, slot, keep))
+    def free_slot(self, cache: _Cache, slot: int, keep: int = 0) -> None:
+        self._change(plans.FreeSlot(cache.name, slot, keep))
 
     def forward(
         self,
-        cache: int,
+        cache: _Cache,
         segments: Sequence[Segment],
         *,
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
     ) -> ForwardResult:
-        """The logits are `SplitLogits`, unless rank 0 computes all of them."""
+        """Run a pass on all ranks. Its logits are `SplitLogits`, unless rank 0 computes all of them."""
         rows = range(sum(len(segment.tokens) for segment in segments)) if logit_rows is None else logit_rows
-        plan = Forward(cache, list(segments), list(rows))
-        with self._rank.group.together(plan):
+        plan = plans.Forward(cache.name, list(segments), list(rows))
+        with self._rank.leading(plan):
             result = self._rank.forward(plan, tap_layers)
         if self._rank.sampler == REPLICATED:
             return result
-        return ForwardResult(cast(Logits, _Rows(self._rank, range(len(rows)))), result.taps)
+        return ForwardResult(cast(Logits, GroupLogits(self._rank, range(len(rows)))), result.taps)
 
-    def _save(self, plan: Callable[[int, list[int]], CachePlan]) -> _Saved:
-        self._saves += 1
-        self._change(plan(self._saves, [name for name in self._rank.saved if name not in self._saved]))
-        saved = self._saved[self._saves] = _Saved(self._saves)
-        return saved
+    def _list_gone(self, by_name: dict[int, object]) -> list[int]:
+        return [name for name in by_name if name not in self._handles]
 
-    def _change(self, plan: CachePlan) -> None:
-        with self._rank.group.together(plan):
+    def _save(self, plan: plans.SaveRows | plans.SaveState, max_bytes: int) -> _Saved:
+        self._change(plan)
+        handle = _Saved(self._rank, plan.name, max_bytes)
+        self._handles[plan.name] = handle
+        return handle
+
+    def _restore(self, plan: plans.RestoreRows | plans.RestoreState, saved: _Saved | Saved) -> None:
+        """Restore what the ranks hold, or a file's content. Wrong content raises ValueError, and the group lives on."""
+        if isinstance(saved, _Saved):
+            self._change(plan)
+            return
+        shares = stored_shares.split_shares(saved, self._rank.group.size)
+        distribute = plans.Distribute(plan, [[array.nbytes for array in share] for share in shares])
+        with self._rank.leading(distribute):
+            is_restored = self._rank.restore_stored(distribute, shares)
+        if not is_restored:
+            raise ValueError("these bytes were not saved by this group of ranks")
+
+    def _change(self, plan: plans.CachePlan) -> None:
+        with self._rank.leading(plan):
             self._rank.change_cache(plan)
 
 
-@dataclass(frozen=True)
-class _Rows(SplitLogits):
-    rank: Rank
-    rows: range
-
-    def __len__(self) -> int:
-        return len(self.rows)
-
-    def __getitem__(self, index: int | slice) -> SplitLogits | Logits:
-        if isinstance(index, slice):
-            return replace(self, rows=self.rows[index])
-        return cast(Logits, self._fetch([self.rows[index]])[0])
-
-    def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
-        return self._fetch(list(self.rows))
-
-    def verify(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
-        verdicts: dict[int, Verdict | None] = {}
-        cases = []
-        states = []
-        for sequence, proposal, row in rounds:
-            drafts = proposal.tokens if proposal else []
-            first = self.rows[row]
-            if sequence.greedy and sequence.edits is None:
-                best = self.rank.best[first : first + len(drafts) + 1]
-                verdicts[sequence.slot] = None if -1 in best else verify_greedy(best, drafts)
-                continue
-            if sequence.policy.needs_whole_row:  # without a verdict, the step fetches the rows
-                continue
-            with suppress(GrammarError):
-                states.append(BlockStates(sequence.edit_state(), drafts))
-                cases.append(_case((sequence, proposal, first), method))
-        if cases:
-            with self.rank.group.together(Judge(cases)):
-                verdicts |= zip((case.slot for case in cases), judging.judge(self.rank, cases, states), strict=True)
-        return verdicts
-
-    def _fetch(self, rows: list[int]) -> Logits:
-        with self.rank.group.together(Fetch(rows)):
-            return self.rank.fetch(rows)
-
-
-def _case(round_: Round, method: RejectionMethod) -> Case:
-    sequence, proposal, first_row = round_
-    rule: Rule = "greedy" if sequence.greedy else "match"  # without drafts, "match" is a plain sample of the target
-    q = []
-    if proposal is not None and not sequence.greedy and sequence.lane is not Lane.MATCH:
-        rule = "block" if method == "block" else "token"
-        q = [(row.ids.tobytes(), row.counts.tobytes()) for row in proposal.rows]
-    return Case(
-        sequence.slot,
-        first_row,
-        rule,
-        sequence.policy,
-        sequence.edits is not None,
-        sequence.keys(),
-        sequence.anchor_position,
-        proposal.tokens if proposal else [],
-        q,
-    )
+def _name_of(saved: _Saved | Saved) -> int:
+    """Return the name under which the ranks hold `saved`, or 0 for the content of a file."""
+    return saved.name if isinstance(saved, _Saved) else 0

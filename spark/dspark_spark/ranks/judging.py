@@ -1,110 +1,99 @@
-"""Distributed verification: each rank verifies a step's drafts on its logits, and all compare verdicts."""
+"""The logits of a group's last pass as rank 0's engine sees them: it verifies rounds on them, or fetches rows."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any, cast
 
-import numpy as np
-
-from dspark.parallel.group import RankGroup
-from dspark.sampling import request_shards, target_shards
-from dspark.sampling.collectives import Alone, Group
-from dspark.sampling.dyadic import Float32s, Int64s, Row
+from dspark.models.segments import Logits
+from dspark.sampling.block_verification import verify_block
 from dspark.sampling.grammar import GrammarError
+from dspark.sampling.group_verification import ShardedRound, TicketsAt, verify_rounds
 from dspark.sampling.logit_edits import BlockStates
-from dspark.sampling.processors import LogitsError, target_row
-from dspark.sampling.target_shards import Shards
-from dspark.sampling.tickets import ResidualIdentityError
-from dspark.sampling.verify import Verdict, verify_greedy
-from dspark_spark.ranks.plans import Case
-from dspark_spark.ranks.rank import REQUESTS, Rank
+from dspark.sampling.target_shards import Query
+from dspark.sampling.verify import Verdict, verify_greedy, verify_match, verify_ratio
+from dspark.startup.speculative import RejectionMethod
+from dspark_proto import Lane
+from dspark_spark.engine.split_logits import Round, SplitLogits
+from dspark_spark.ranks.plans import Answer, Fetch
+from dspark_spark.ranks.rank import Rank
 
 
-def judge(rank: Rank, cases: Sequence[Case], states: Sequence[BlockStates] = ()) -> list[Verdict | None]:
-    """Return a verdict for each case, or None where its logits define no distribution.
+@dataclass(frozen=True)
+class GroupLogits(SplitLogits):
+    """A view of some `rows` of the last pass. It is also the `ShardedLogits` of those rows' pass."""
 
-    `states` holds the states of the cases' logit processors, and is given only on rank 0.
-    """
-    verdicts: list[Verdict | None] = [None] * len(cases)
-    rank.expect(case.first_row + index for case in cases for index in range(len(case.drafts) + 1))
-    owned = [index for index, case in enumerate(cases) if rank.sampler == REQUESTS and not case.is_edited]
-    if owned:
-        slots = [cases[index].slot for index in owned]
-        outcomes = request_shards.verify_requests(
-            rank.group, slots, lambda place: _verify_locally(rank, cases[owned[place]])
-        )
-        for index, outcome in zip(owned, outcomes, strict=True):
-            verdicts[index] = outcome if isinstance(outcome, Verdict) else None
-    for index, case in enumerate(cases):
-        if index not in owned:
-            with suppress(LogitsError, ResidualIdentityError):  # all ranks raise these at the same place
-                verdicts[index] = _verify_sharded(rank, case, states[index] if states else None)
-    rank.group.agree(np.array([(v.accepted, v.token) if v else (-1, -1) for v in verdicts]), "verdict")
-    return verdicts
+    rank: Rank
+    rows: range
 
+    @property
+    def vocab(self) -> int:
+        return self.rank.vocab
 
-def _verify_locally(rank: Rank, case: Case) -> Verdict:
-    def tickets_at(index: int) -> Int64s:
-        return target_row(rank.part(case.first_row + index)[1], case.policy)
+    def __len__(self) -> int:
+        return len(self.rows)
 
-    return _by_rule(Alone(), Shards((0, rank.vocab)), tickets_at, case)
+    def __getitem__(self, index: int | slice) -> SplitLogits | Logits:
+        if isinstance(index, slice):
+            return replace(self, rows=self.rows[index])
+        return self.fetch_row(self.rows[index])
 
+    def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
+        return self._fetch(list(self.rows))
 
-def _verify_sharded(rank: Rank, case: Case, states: BlockStates | None) -> Verdict:
-    group = rank.group
+    def ask(self, queries: Sequence[Query]) -> list[Any]:
+        with self.rank.leading(Answer(list(queries))):
+            return self.rank.answer(queries)
 
-    def edits(index: int) -> _Edits | None:
-        return _Edits(group, states, index) if case.is_edited else None
+    def fetch_row(self, row: int) -> Logits:
+        return cast(Logits, self._fetch([row])[0])
 
-    def tickets_at(index: int) -> Int64s:
-        return target_shards.target_part(group, *rank.part(case.first_row + index), case.policy, edits(index))
+    def verify(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+        verdicts: dict[int, Verdict | None] = {}
+        undecided: dict[int, ShardedRound] = {}
+        for sequence, proposal, row in rounds:
+            with suppress(GrammarError):
+                round_ = _describe_round((sequence, proposal, self.rows[row]), method)
+                best = self.rank.best[round_.first_row :][: len(round_.drafts) + 1]
+                if -1 in best:
+                    continue
+                if sequence.greedy and (verdict := _verify_by_argmax(round_, best)):
+                    verdicts[sequence.slot] = verdict
+                else:
+                    undecided[sequence.slot] = round_
+        if undecided:
+            verdicts.update(zip(undecided, verify_rounds(self, list(undecided.values())), strict=True))
+        return verdicts
 
-    if case.rule != "greedy":
-        return _by_rule(group, rank.part(case.first_row)[0], tickets_at, case)
-    best: list[int] = []
-    while best == case.drafts[: len(best)]:
-        best.append(target_shards.greedy_token(group, *rank.part(case.first_row + len(best)), edits(len(best))))
-    return verify_greedy(best, case.drafts[: len(best) - 1])
-
-
-def _by_rule(group: Group, shards: Shards, tickets_at: Callable[[int], Int64s], case: Case) -> Verdict:
-    if case.rule == "match":
-        return target_shards.verify_match(group, shards, tickets_at, case.drafts, case.anchor_position, case.keys)
-    rows = [Row(np.frombuffer(ids, np.int32), np.frombuffer(counts, np.int64)) for ids, counts in case.q]
-    verify = target_shards.verify_block if case.rule == "block" else target_shards.verify_ratio
-    return verify(group, shards, tickets_at, rows, case.drafts, case.anchor_position, case.keys)
+    def _fetch(self, rows: list[int]) -> Logits:
+        with self.rank.leading(Fetch(rows)):
+            return self.rank.fetch(rows)
 
 
-@dataclass(frozen=True, slots=True)
-class _Edits:
-    """The edits of one row. Only rank 0 has the text and the grammar: it gets the few logits that have a bias or a
-    penalty, and answers with their new values and one bit for each banned id.
-    """
+def _verify_by_argmax(round_: ShardedRound, best: list[int]) -> Verdict | None:
+    """Verify a greedy round by the argmaxes that came with the pass. Return None if its edits may change one."""
+    verdict = verify_greedy(best, round_.drafts)
+    for index in range(verdict.accepted + 1):
+        state = round_.states.at(index)
+        if state is not None and (not state.only_bans or state.bans(best[index])):
+            return None
+    return verdict
 
-    group: RankGroup
-    states: BlockStates | None
-    index: int
 
-    def edit(self, logits: Float32s) -> Float32s:
-        """Apply the edits to `logits`, which span the vocabulary and are zero at the ids of other ranks."""
-        group = self.group
-        state = None
-        edited = None
-        with suppress(GrammarError):
-            state = self.states.at(self.index) if self.states else None
-        ids = state.edited_ids() if state else np.empty(0, np.int64)
-        if count := int(group.broadcast(np.array([ids.size]), 0)[0]):
-            ids = group.broadcast(ids if state else np.zeros(count, np.int64), 0)
-            logits[ids] = group.all_gather(logits[ids]).sum(axis=0)
-        with suppress(GrammarError):
-            edited = state.edit(logits) if state else None
-        if edited is None:  # on rank 0 the grammar has failed: with every id banned, all ranks give up together
-            edited = np.full_like(logits, -np.inf)
-        answer = group.broadcast(np.concatenate((edited[ids].view(np.uint8), np.packbits(edited == -np.inf))), 0)
-        if group.rank == 0:
-            return edited
-        logits[ids] = answer[: 4 * count].view(np.float32)
-        np.putmask(logits, np.unpackbits(answer[4 * count :], count=logits.size).view(np.bool_), -np.inf)
-        return logits
+def _describe_round(round_: Round, method: RejectionMethod) -> ShardedRound:
+    sequence, proposal, first_row = round_
+    drafts = proposal.tokens if proposal else []
+    uses_ratio = not sequence.greedy and sequence.lane is not Lane.MATCH
+    draft_rows = proposal.rows if proposal and uses_ratio else []
+
+    def rule(tickets_at: TicketsAt) -> Verdict:
+        if proposal is None or not uses_ratio:
+            # Without drafts this is a plain sample of the target, and on one-hot rows it is the greedy rule.
+            return verify_match(tickets_at, drafts, sequence.anchor_position, sequence.keys())
+        verify = verify_block if method == "block" else verify_ratio
+        return verify(tickets_at, draft_rows, drafts, sequence.anchor_position, sequence.keys())
+
+    states = BlockStates(sequence.edit_state(), drafts)
+    return ShardedRound(first_row, sequence.policy, states, drafts, [row.ids for row in draft_rows], rule)

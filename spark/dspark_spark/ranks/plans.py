@@ -1,16 +1,24 @@
-"""What rank 0 tells the other ranks to do. Caches are numbered in the order in which they were made."""
+"""What rank 0 tells the other ranks to do.
+
+Plans travel as msgpack, and are decoded only into these types. `plan_checks` checks what their annotations cannot.
+Rank 0 gives a number as a name to each KV cache, and to whatever the ranks save from one.
+"""
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Annotated, TypeAlias
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from dspark.models.segments import Segment
-from dspark.sampling.philox import Keys
-from dspark.sampling.processors import SamplingPolicy
+from dspark.sampling.target_shards import Query
 
-Rule: TypeAlias = Literal["greedy", "match", "block", "token"]
+MAX_SLOTS = 1 << 16
+MAX_SAVED_ARRAYS = 8
+"""The most arrays in one rank's part of a `Saved`."""
+
+Count: TypeAlias = Annotated[int, Meta(ge=0)]
+Length: TypeAlias = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
 
 class _Plan(Struct, tag=True, array_like=True):
@@ -20,36 +28,40 @@ class _Plan(Struct, tag=True, array_like=True):
 class Load(_Plan):
     """The first plan. Only rank 0 knows the drafter, whose depth adds to the positions."""
 
-    max_positions: int
+    max_positions: Length
 
 
 class NewCache(_Plan):
-    slots: int
-    length: int
-    pool: int | None
+    """Each rank makes a KV cache, after it has dropped those that are `gone`."""
+
+    cache: int
+    slots: Annotated[int, Meta(ge=1, le=MAX_SLOTS)]
+    length: Length
+    pool: Count | None
+    gone: list[int]
 
 
 class CopyRows(_Plan):
     cache: int
-    source: int
-    slot: int
-    count: int
-    start: int
+    source: Count
+    slot: Count
+    count: Count
+    start: Count
 
 
 class FreeSlot(_Plan):
     cache: int
-    slot: int
-    keep: int
+    slot: Count
+    keep: Count
 
 
 class SaveRows(_Plan):
     """Each rank keeps its share under this name, and first drops those of the names that are `gone`."""
 
     cache: int
-    slot: int
-    count: int
-    start: int
+    slot: Count
+    count: Count
+    start: Count
     name: int
     gone: list[int]
 
@@ -57,17 +69,17 @@ class SaveRows(_Plan):
 class RestoreRows(_Plan):
     cache: int
     name: int
-    slot: int
-    count: int
-    start: int
+    slot: Count
+    count: Count
+    start: Count
 
 
 class SaveState(_Plan):
     """Each rank saves its share of a recurrent state. `name` and `gone` are as in `SaveRows`."""
 
     cache: int
-    slot: int
-    position: int
+    slot: Count
+    position: Count
     name: int
     gone: list[int]
 
@@ -75,41 +87,40 @@ class SaveState(_Plan):
 class RestoreState(_Plan):
     cache: int
     name: int
-    slot: int
+    slot: Count
+
+
+class Collect(_Plan):
+    """Each rank sends what it has saved under this name to rank 0, for the disk tier."""
+
+    name: int
+
+
+class Distribute(_Plan):
+    """Rank 0 sends each rank its share of a file of the disk tier, which that rank restores in place of a name."""
+
+    restore: RestoreRows | RestoreState
+    sizes: list[Annotated[list[Count], Meta(max_length=MAX_SAVED_ARRAYS)]]
+    """The bytes of each array of each rank."""
 
 
 class Forward(_Plan):
     cache: int
-    segments: list[Segment]
-    logit_rows: list[int]
+    segments: Annotated[list[Segment], Meta(min_length=1)]
+    logit_rows: list[Count]
 
 
-class Case(Struct, array_like=True):
-    """One request's round to verify.
+class Answer(_Plan):
+    """All ranks answer queries about the logits of the last pass."""
 
-    `first_row` indexes the logits of the last pass. `q` holds the ids and counts of each draft distribution.
-    """
-
-    slot: int
-    first_row: int
-    rule: Rule
-    policy: SamplingPolicy
-    is_edited: bool
-    keys: Keys
-    anchor_position: int
-    drafts: list[int]
-    q: list[tuple[bytes, bytes]]
-
-
-class Judge(_Plan):
-    cases: list[Case]
+    queries: list[Query]
 
 
 class Fetch(_Plan):
     """Whole rows of the last pass, for rank 0."""
 
-    rows: list[int]
+    rows: list[Count]
 
 
 CachePlan: TypeAlias = NewCache | CopyRows | FreeSlot | SaveRows | RestoreRows | SaveState | RestoreState
-Plan: TypeAlias = CachePlan | Forward | Judge | Fetch
+Plan: TypeAlias = CachePlan | Collect | Distribute | Forward | Answer | Fetch

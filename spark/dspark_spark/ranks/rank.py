@@ -7,133 +7,179 @@ agree on: the next plan says at which position a slot goes on, and later entries
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, cast
 
 import numpy as np
 
+from dspark.errors import GroupBrokenError
+from dspark.models.saved import Saved
 from dspark.models.segments import DeviceLogits, ForwardResult, Logits, RecurrentTarget, SavingTarget, Target
 from dspark.parallel.group import RankGroup
-from dspark.sampling.request_shards import owner_of
-from dspark.sampling.target_shards import Shards
-from dspark_spark.ranks.plans import (
-    CachePlan,
-    CopyRows,
-    Forward,
-    FreeSlot,
-    NewCache,
-    RestoreRows,
-    RestoreState,
-    SaveRows,
-    SaveState,
-)
+from dspark.sampling.target_shards import LogitShard, Query, ShardError, Shards
+from dspark_spark.ranks import plans, stored_shares
+from dspark_spark.ranks.plan_checks import PlanError
 
 VOCABULARY = "vocabulary"
 REPLICATED = "replicated"
 REQUESTS = "requests"
 
 
+@contextmanager
+def breaking_on_invalid_data(group: RankGroup) -> Iterator[None]:
+    """Treat a rank that sends invalid data like one that is lost: end the group, and raise GroupBrokenError."""
+    try:
+        yield
+    except (ShardError, PlanError) as error:
+        group.heartbeats.end(f"{group.heartbeats.name(group.rank)} ended the group, because {error}")
+        raise GroupBrokenError(group.heartbeats.reason) from None
+
+
+class _LocalLogits:
+    """This rank's logits of a pass. `rows` are the rows of the pass that it has a part of."""
+
+    def __init__(self, logits: Logits | DeviceLogits, rows: Sequence[int]) -> None:
+        self._logits = logits
+        self._indices = {row: index for index, row in enumerate(rows)}
+
+    def prefetch(self, rows: Iterable[int]) -> None:
+        """Bring these rows from a GPU in one copy, because they are about to be read."""
+        if isinstance(self._logits, DeviceLogits):
+            self._logits.fetch_rows([self._indices[row] for row in rows if row in self._indices])
+
+    def read(self, row: int) -> Logits:
+        """Return this rank's part of a row, which may be empty."""
+        index = self._indices.get(row)
+        if index is None:
+            return np.empty(0, np.float32)
+        logits = self._logits
+        return cast(Logits, logits.fetch_rows([index])[0] if isinstance(logits, DeviceLogits) else logits[index])
+
+    def find_peaks(self) -> Iterator[tuple[int, int, float]]:
+        """Yield each row with the index and the value of its largest logit. A NaN counts as the largest."""
+        logits = self._logits
+        for row, index in self._indices.items():
+            if isinstance(logits, DeviceLogits):
+                yield row, logits.best[index], logits.peaks[index]
+            else:
+                best = int(logits[index].argmax())
+                yield row, best, logits[index, best]
+
+
 class Rank:
     """One tensor-parallel rank, with its share of the `model`.
 
-    `sampler` says who computes which logits: each rank a range of token ids (`vocabulary`), rank 0 all of them
+    `sampler` says who computes which logits: each rank its range of `head_shards` (`vocabulary`), rank 0 all of them
     (`replicated`), or each rank the full logits of its slots (`requests`).
 
     `best` holds the argmax of each row of the last pass, or -1 where the maximum is not finite. It is computed with the
     pass, so that greedy requests need no further plan.
     """
 
-    def __init__(self, group: RankGroup, model: Target, vocab: int, sampler: str) -> None:
+    def __init__(self, group: RankGroup, model: Target, head_shards: Shards, sampler: str) -> None:
         self.group = group
         self.model = model
-        self.vocab = vocab
+        self.vocab = head_shards.vocab
         self.sampler = sampler
-        self.caches: list[Any] = []
+        self.caches: dict[int, Any] = {}
         self.saved: dict[int, Any] = {}
         self.best: list[int] = []
-        self._even = Shards.even(vocab, group.size)
-        self._whole_on = [Shards((0,) * (rank + 1) + (vocab,) * (group.size - rank)) for rank in range(group.size)]
+        self._head_shards = head_shards
+        self._whole_on = [Shards((0,) * (rank + 1) + (self.vocab,) * (group.size - rank)) for rank in range(group.size)]
         self._shards: list[Shards] = []
-        self._local_rows: dict[int, int] = {}  # index into `_logits`, for each row that this rank has a part of
-        self._logits: Logits | DeviceLogits = np.empty((0, 0), np.float32)
-        self._nothing = np.empty(0, np.float32)
+        self._logits = _LocalLogits(np.empty((0, 0), np.float32), ())
+        self._logit_shard = LogitShard(group, self._shards, self._logits.read)
 
-    def change_cache(self, plan: CachePlan) -> None:
-        rows = cast(SavingTarget, self.model)
-        states = cast(RecurrentTarget, self.model)
-        for name in plan.gone if isinstance(plan, SaveRows | SaveState) else ():
-            del self.saved[name]
+    @contextmanager
+    def leading(self, plan: plans.Plan) -> Iterator[None]:
+        """Send a plan to the other ranks, and wrap rank 0's own part of it."""
+        with self.group.together(plan), breaking_on_invalid_data(self.group):
+            yield
+
+    def change_cache(self, plan: plans.CachePlan) -> None:
+        if isinstance(plan, plans.NewCache | plans.SaveRows | plans.SaveState):
+            by_name = self.caches if isinstance(plan, plans.NewCache) else self.saved
+            for name in plan.gone:
+                del by_name[name]
         match plan:
-            case NewCache(slots, length, pool):
-                self.caches.append(self.model.new_cache(slots, length, pool))
-            case CopyRows(cache, source, slot, count, start):
+            case plans.NewCache(cache, slots, length, pool):
+                self.caches[cache] = self.model.new_cache(slots, length, pool)
+            case plans.CopyRows(cache, source, slot, count, start):
                 self.model.copy_kv(self.caches[cache], source, slot, count, start)
-            case FreeSlot(cache, slot, keep):
+            case plans.FreeSlot(cache, slot, keep):
                 self.model.free_slot(self.caches[cache], slot, keep)
-            case SaveRows(cache, slot, count, start, name):
-                self.saved[name] = rows.save_kv(self.caches[cache], slot, count, start)
-            case RestoreRows(cache, name, slot, count, start):
-                rows.restore_kv(self.caches[cache], self.saved[name], slot, count, start)
-            case SaveState(cache, slot, position, name):
-                self.saved[name] = states.save_state(self.caches[cache], slot, position)
-            case RestoreState(cache, name, slot):
-                states.restore_state(self.caches[cache], self.saved[name], slot)
+            case plans.SaveRows(cache, slot, count, start, name):
+                self.saved[name] = cast(SavingTarget, self.model).save_kv(self.caches[cache], slot, count, start)
+            case plans.SaveState(cache, slot, position, name):
+                self.saved[name] = cast(RecurrentTarget, self.model).save_state(self.caches[cache], slot, position)
+            case plans.RestoreRows() | plans.RestoreState():
+                self._restore(plan, self.saved[plan.name])
 
-    def forward(self, plan: Forward, tap_layers: Sequence[int] = ()) -> ForwardResult:
-        """The pass over this rank's share; the result has only its own logits."""
+    def restore_stored(self, plan: plans.Distribute, shares: Sequence[Saved] = ()) -> bool:
+        """Restore this rank's share of a file. Return whether every rank could. Only rank 0 gives `shares`."""
+        share = stored_shares.distribute(self.group, plan.sizes, shares)
+        is_restored = True
+        try:
+            self._restore(plan.restore, share)
+        except ValueError:
+            is_restored = False
+        return bool(self.group.all_gather(np.array([is_restored], np.int64)).all())
+
+    def forward(self, plan: plans.Forward, tap_layers: Sequence[int] = ()) -> ForwardResult:
+        """Run the pass over this rank's share. The result has only this rank's logits."""
         if self.sampler == REQUESTS:
+            # Slots go round the ranks, so that neighbours in a batch are on different ones.
             slots = [segment.slot for segment in plan.segments for _ in segment.tokens]
-            self._shards = [self._whole_on[owner_of(slots[row], self.group.size)] for row in plan.logit_rows]
+            self._shards = [self._whole_on[slots[row] % self.group.size] for row in plan.logit_rows]
         else:
-            self._shards = [self._even if self.sampler == VOCABULARY else self._whole_on[0]] * len(plan.logit_rows)
-        local = [index for index, shards in enumerate(self._shards) if shards.of(self.group.rank)]
+            shards = self._head_shards if self.sampler == VOCABULARY else self._whole_on[0]
+            self._shards = [shards] * len(plan.logit_rows)
+        local_rows = [row for row, shards in enumerate(self._shards) if shards.of(self.group.rank)]
         result = self.model.forward(
             self.caches[plan.cache],
             plan.segments,
             tap_layers=tap_layers,
-            logit_rows=[plan.logit_rows[i] for i in local],
+            logit_rows=[plan.logit_rows[row] for row in local_rows],
         )
         if self.sampler != REPLICATED:
-            self._local_rows = {row: place for place, row in enumerate(local)}
-            self._logits = result.logits
-            self._find_best()
+            self._logits = _LocalLogits(result.logits, local_rows)
+            self._logit_shard = LogitShard(self.group, self._shards, self._logits.read)
+            self.best = self._find_best()
         self.group.check()  # an aborted NCCL call returns garbage and no error
         return result
 
-    def part(self, row: int) -> tuple[Shards, Logits]:
-        """Who holds which logits of a row of the last pass, and this rank's."""
-        if (place := self._local_rows.get(row)) is None:
-            return self._shards[row], self._nothing
-        logits = self._logits
-        return self._shards[row], logits.fetch_rows([place])[0] if isinstance(logits, DeviceLogits) else logits[place]
-
-    def expect(self, rows: Iterable[int]) -> None:
-        """The parts of these rows will be read: those on a GPU come in one copy."""
-        if isinstance(self._logits, DeviceLogits):
-            self._logits.fetch_rows([self._local_rows[row] for row in rows if row in self._local_rows])
+    def answer(self, queries: Sequence[Query]) -> list[Any]:
+        """Answer queries about the logits of the last pass."""
+        self._logits.prefetch(query.row for query in queries)
+        return self._logit_shard.answer(queries)
 
     def fetch(self, rows: Sequence[int]) -> Logits:
-        self.expect(rows)
-        whole = np.empty((len(rows), self.vocab), np.float32)
+        """Gather whole rows of the last pass, in one collective for each."""
+        self._logits.prefetch(rows)
+        whole = np.zeros((len(rows), self.vocab), np.float32)  # the padding travels too, and must reveal no memory
         for row, out in zip(rows, whole, strict=True):
-            shards, local = self.part(row)
-            spans = [shards.of(rank) for rank in range(self.group.size)]
+            local = self._logits.read(row)
+            spans = [self._shards[row].of(rank) for rank in range(self.group.size)]
             out[: local.size] = local
             for span, part in zip(spans, self.group.all_gather(out[: max(map(len, spans))]), strict=True):
                 out[span.start : span.stop] = part[: len(span)]
         return whole
 
-    def _find_best(self) -> None:
+    def _restore(self, plan: plans.RestoreRows | plans.RestoreState, saved: object) -> None:
+        cache = self.caches[plan.cache]
+        if isinstance(plan, plans.RestoreRows):
+            cast(SavingTarget, self.model).restore_kv(cache, saved, plan.slot, plan.count, plan.start)
+        else:
+            cast(RecurrentTarget, self.model).restore_state(cache, saved, plan.slot)
+
+    def _find_best(self) -> list[int]:
         local = np.full((len(self._shards), 2), -np.inf)
-        for row, place in self._local_rows.items():
-            if isinstance(logits := self._logits, DeviceLogits):
-                best = logits.best[place]
-                peak = logits.peaks[place]
-            else:
-                best = int(logits[place].argmax())
-                peak = logits[place, best]
-            local[row] = peak, self._shards[row].bounds[self.group.rank] + best
+        for row, index, peak in self._logits.find_peaks():
+            local[row] = peak, self._shards[row].bounds[self.group.rank] + index
         peaks = self.group.all_gather(local)
         # argmax takes a NaN for the maximum, and of equals the first: the lowest rank, which has the lowest ids.
-        winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(local))]
-        self.best = [int(token) if math.isfinite(peak) else -1 for peak, token in winners.tolist()]
+        winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(local))].tolist()
+        if not all(0 <= token < self.vocab for peak, token in winners if math.isfinite(peak)):
+            raise ShardError("another rank has sent a token outside the vocabulary")
+        return [int(token) if math.isfinite(peak) else -1 for peak, token in winners]

@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeAlias, cast
 
 import numpy as np
 
-from dspark.models.saved import TRANSFER_BLOCK, Saved
+from dspark.models.saved import TRANSFER_BLOCK, RemoteSaved, Saved
 from dspark.models.segments import SavingTarget, Target
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.kept_contexts import KeptContexts
@@ -225,6 +225,8 @@ class DiskWriter:
     def _start_write(self, text: CachedText, file: PrefixFile, source: _Source, used_ns: int) -> bool:
         """Hand a file to the writing thread. Return False if there is no memory for its content."""
         arrays = self._gather_content(file, source)
+        if isinstance(arrays, RemoteSaved):
+            arrays = cast(Saved | None, if_memory_allows(arrays.collect))
         if arrays is None:
             return False
         state = cast(HostBuffer, source) if file.kind == STATE else None
@@ -265,7 +267,7 @@ class DiskWriter:
             if tail:
                 yield self._names.name_file(TAPS, text, tail_start, end), cast(list[int], tail)
 
-    def _gather_content(self, file: PrefixFile, source: _Source) -> Saved | None:
+    def _gather_content(self, file: PrefixFile, source: _Source) -> Saved | RemoteSaved | None:
         """Return the arrays of a file, or None if there is no memory for them."""
         if isinstance(source, HostBuffer):
             return cast(Saved, source.pieces[file.start if file.kind == KV else 0])

@@ -407,8 +407,7 @@ def test_every_byte_of_the_weights_and_the_configuration_counts(tmp_path):
     assert _open_prefix_files(pair, SparkSettings()) is None
 
 
-@pytest.mark.parametrize(("ranks", "caching", "other"), [(2, True, "tensor-parallel-size"), (1, False, "no-enable")])
-def test_options_that_it_cannot_go_with_are_refused_before_anything_is_read(tmp_path, ranks, caching, other):
-    machine = ModelOptions("no such model", enable_prefix_caching=caching, prefix_cache_dir=tmp_path)
-    with pytest.raises(UserError, match=f"^--prefix-cache-dir does not work with --{other}"):
-        model_setup.describe(machine, SimpleNamespace(size=ranks))
+def test_options_that_it_cannot_go_with_are_refused_before_anything_is_read(tmp_path):
+    machine = ModelOptions("no such model", enable_prefix_caching=False, prefix_cache_dir=tmp_path)
+    with pytest.raises(UserError, match=r"^--prefix-cache-dir does not work with --no-enable"):
+        model_setup.describe(machine)

@@ -127,8 +127,6 @@ def test_a_short_text_serves_any_prefix_as_it_does_without_rings(models, place):
 
 def test_the_same_text_after_a_hit_from_the_disk(models, tmp_path, monkeypatch):
     (model, without), prompt, seen = models, words(1, 1190), []
-    if isinstance(model, group_target.GroupTarget):
-        pytest.skip("ranks store nothing")
     monkeypatch.setattr(model, "description", replace(model.description, layout="tiny"))
     for _ in range(2):
         server = serve(model, files=PrefixFiles(tmp_path, 1 << 30, "tiny"))

@@ -1,0 +1,269 @@
+"""Verifies a step's rounds on rank 0, while their logits stay split over the ranks.
+
+Purpose: reach the verdict of the whole rows, token for token, in a few exchanges for all requests and positions
+together. Rank 0 runs the ordinary acceptance rules, on tickets that it gets in one of three ways:
+
+- *Candidates*, for a row that is greedy or truncated. Each rank sends its largest logits. They are used only if they
+  provably hold every token that survives top_k, top_p and min_p. Otherwise more are requested.
+- *Spans*, for a row without truncation. The ranks send the sums of the tickets of runs of ids, and each token that the
+  rule looks at is a run of its own. Rank 0 puts each sum on its span's first id. Every rule draws its last token by
+  walking cumulative masses in id order, so it accepts the right drafts and ends in the right span. That one span is
+  then read in full, and the rule runs again with the same random numbers.
+- *The whole row*, in every other case, and only if the rule gets that far.
+
+Invariants:
+
+- The way in which a row is read never changes its verdict.
+- Only rank 0 has a request's grammar, penalties and random numbers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.sampling.dyadic import Float32s, Int64s
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.logit_edits import BlockStates, EditState
+from dspark.sampling.processors import LogitsError, SamplingPolicy, target_row
+from dspark.sampling.target_shards import (
+    MAX_CANDIDATES,
+    Candidates,
+    EditLogits,
+    FindCandidates,
+    Query,
+    ReadLogits,
+    ReadSpan,
+    SumSpans,
+    pack_ids,
+    pack_mask,
+    scale_logits,
+    weigh_logits,
+)
+from dspark.sampling.tickets import ResidualIdentityError, target_tickets
+from dspark.sampling.verify import Verdict
+
+FIRST_CANDIDATES = 128
+"""The number of logits that each rank sends first, if no top_k says how many are needed."""
+MAX_SINGLE_IDS = 8192
+"""The largest support of a draft distribution for which spans are used. Beyond it, the whole row is about as small."""
+_ROUNDING = 1e-9
+"""A relative margin that is far larger than the difference between two orders of adding a row's weights."""
+
+TicketsAt: TypeAlias = Callable[[int], Int64s]
+
+
+class ShardedLogits(Protocol):
+    """The logits of a pass, as rank 0 can reach them."""
+
+    vocab: int
+
+    def ask(self, queries: Sequence[Query]) -> list[Any]:
+        """Make all ranks run ``LogitShard.answer``, and return the answers."""
+
+    def fetch_row(self, row: int) -> Float32s:
+        """Return all logits of a row, without edits."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShardedRound:
+    """One request's round. Each of its rows must have a finite maximum."""
+
+    first_row: int
+    policy: SamplingPolicy
+    states: BlockStates
+    drafts: Sequence[int]
+    supports: Sequence[NDArray[np.integer]]
+    """The ids of each draft distribution, if the rule reads those."""
+    rule: Callable[[TicketsAt], Verdict]
+    """The acceptance rule, with its drafts and random numbers. It may be called twice."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Position:
+    """One row of a round."""
+
+    row: int
+    policy: SamplingPolicy
+    state: EditState | None
+    single_ids: Int64s
+    """The tokens whose own tickets the rule reads."""
+
+
+def verify_rounds(logits: ShardedLogits, rounds: Sequence[ShardedRound]) -> list[Verdict | None]:
+    """Return the verdict of each round, or None where its rule reaches a row that defines no distribution."""
+    positions = [position for round_ in rounds for position in _list_positions(round_)]
+    rows = _TargetRows(logits)
+    positions = rows.apply_edits(positions)
+    rows.read_candidates([position for position in positions if _is_truncated(position.policy)])
+    rows.read_spans([position for position in positions if not _is_truncated(position.policy)])
+    verdicts = [rows.run_rule(round_) for round_ in rounds]
+    last_spans = {
+        index: ReadSpan(round_.first_row + verdict.accepted, verdict.token)
+        for index, (round_, verdict) in enumerate(zip(rounds, verdicts, strict=True))
+        if verdict is not None and round_.first_row + verdict.accepted in rows.in_spans
+    }
+    rows.refine(list(last_spans.values()))
+    for index in last_spans:
+        verdicts[index] = rows.run_rule(rounds[index])
+    return verdicts
+
+
+def _list_positions(round_: ShardedRound) -> list[_Position]:
+    """Return the rows of a round that can be summarised, up to the first that follows a draft outside the grammar."""
+    positions: list[_Position] = []
+    if _needs_whole_rows(round_.policy):
+        return positions
+    with suppress(GrammarError):
+        for index in range(len(round_.drafts) + 1):
+            single_ids = np.array(round_.drafts[index : index + 1], np.int64)
+            if index < len(round_.supports):
+                single_ids = round_.supports[index].astype(np.int64)
+            positions.append(_Position(round_.first_row + index, round_.policy, round_.states.at(index), single_ids))
+    return positions
+
+
+def _needs_whole_rows(policy: SamplingPolicy) -> bool:
+    """Return whether the policy depends on logits that neither candidates nor spans account for."""
+    if policy.temperature == 0:
+        return False
+    return policy.top_n_sigma > 0 or (policy.uses_xtc and not (policy.top_k or policy.min_p))
+
+
+def _is_truncated(policy: SamplingPolicy) -> bool:
+    return policy.temperature == 0 or policy.truncates
+
+
+class _TargetRows:
+    """What rank 0 has learned about the tickets of a pass's rows."""
+
+    def __init__(self, logits: ShardedLogits) -> None:
+        self.in_spans: set[int] = set()
+        """The rows whose tickets are known only as the sums of spans."""
+        self._logits = logits
+        self._known: dict[int, list[tuple[Int64s, Int64s]]] = {}
+        """The ids and tickets of each row. A later entry overrides an earlier one, and other ids have no tickets."""
+
+    def apply_edits(self, positions: list[_Position]) -> list[_Position]:
+        """Make the ranks edit their logits. Return the positions without those whose edits fail.
+
+        An edit of a logit depends on no other logit. So rank 0 edits a row that is zero, except at the few ids whose
+        values change, and sends those values and the bans.
+        """
+        states = {position.row: position.state for position in positions if position.state is not None}
+        ids = {row: np.unique(state.edited_ids()) for row, state in states.items()}
+        originals = self._ask([ReadLogits(row, pack_ids(ids[row])) for row in states if ids[row].size])
+        failed = set(states)
+        edits = []
+        for row, state in states.items():
+            logits = np.zeros(self._logits.vocab, np.float32)
+            logits[ids[row]] = originals.get(row, 0)
+            with suppress(GrammarError):
+                edited = state.edit(logits)
+                values = edited[ids[row]]
+                if (values < np.inf).all():
+                    edits.append(EditLogits(row, pack_ids(ids[row]), values.tobytes(), pack_mask(edited == -np.inf)))
+                    failed.remove(row)
+        self._ask(edits)
+        return [position for position in positions if position.row not in failed]
+
+    def read_candidates(self, positions: list[_Position]) -> None:
+        """Find the tickets of truncated rows, in a second exchange for those that are too flat for the first."""
+        policies = {position.row: position.policy for position in positions}
+        for count in (FIRST_CANDIDATES, MAX_CANDIDATES):
+            queries = [_query_candidates(row, policies[row], count) for row in policies if row not in self._known]
+            for row, candidates in self._ask(queries).items():
+                tickets = _weigh_candidates(candidates, policies[row])
+                if tickets is not None:
+                    self._known[row] = [(candidates.ids, tickets)]
+
+    def read_spans(self, positions: list[_Position]) -> None:
+        """Find the sums of the spans of rows without truncation."""
+        queries = [
+            SumSpans(position.row, position.policy.temperature, pack_ids(position.single_ids))
+            for position in positions
+            if position.single_ids.size <= MAX_SINGLE_IDS
+        ]
+        for row, spans in self._ask(queries).items():
+            if spans is not None:
+                self._known[row] = [spans]
+                self.in_spans.add(row)
+
+    def refine(self, queries: Sequence[ReadSpan]) -> None:
+        """Replace the sums of these spans by the tickets of their tokens."""
+        answers = self._ask(queries)
+        for query in queries:
+            tickets = answers[query.row]
+            self._known[query.row].append((query.start + np.arange(tickets.size), tickets))
+
+    def run_rule(self, round_: ShardedRound) -> Verdict | None:
+        """Run a round's rule on what is known, and fetch the other rows that it reaches."""
+
+        def tickets_at(index: int) -> Int64s:
+            row = round_.first_row + index
+            if row not in self._known:
+                whole = target_row(self._logits.fetch_row(row), round_.policy, round_.states.at(index))
+                ids = np.flatnonzero(whole)
+                self._known[row] = [(ids, whole[ids])]
+            tickets = np.zeros(self._logits.vocab, np.int64)
+            for ids, values in self._known[row]:
+                tickets[ids] = values
+            return tickets
+
+        try:
+            return round_.rule(tickets_at)
+        except (LogitsError, GrammarError, ResidualIdentityError):
+            return None
+
+    def _ask(self, queries: Sequence[Query]) -> dict[int, Any]:
+        """Return the answers by row. No queries cost no exchange."""
+        answers = self._logits.ask(queries) if queries else []
+        return {query.row: answer for query, answer in zip(queries, answers, strict=True)}
+
+
+def _max_survivors(policy: SamplingPolicy) -> int | None:
+    """Return a number of candidates for each rank that suffices for any row, if there is a small one."""
+    if policy.temperature == 0:
+        return 1
+    return policy.top_k if 0 < policy.top_k <= MAX_CANDIDATES else None
+
+
+def _has_only_top_p(policy: SamplingPolicy) -> bool:
+    return policy.temperature > 0 and not (policy.top_k or policy.min_p)
+
+
+def _query_candidates(row: int, policy: SamplingPolicy, count: int) -> FindCandidates:
+    mass_temperature = policy.temperature if _has_only_top_p(policy) else None
+    return FindCandidates(row, _max_survivors(policy) or count, mass_temperature)
+
+
+def _weigh_candidates(candidates: Candidates, policy: SamplingPolicy) -> Int64s | None:
+    """Return the candidates' tickets, or None unless they are certainly those of the whole row."""
+    if not candidates.ids.size:
+        return None
+    peak = float(candidates.logits.max())
+    if _max_survivors(policy) is not None:
+        return target_row(candidates.logits, policy)
+    truncation_temperature = 1.0 if policy.uses_xtc else policy.temperature
+    scaled_ceiling = (candidates.ceiling - peak) / truncation_temperature
+    if policy.min_p > 0 and scaled_ceiling < math.log(policy.min_p):
+        return target_row(candidates.logits, policy)
+    if not _has_only_top_p(policy):
+        return None
+
+    # The whole row adds its weights in another order. So the nucleus must be the same on both sides of the margin.
+    scaled = scale_logits(candidates.logits, peak, policy.temperature)
+    ranked = np.argsort(-scaled, kind="stable")
+    reached = weigh_logits(candidates.logits[ranked], peak, policy.temperature).cumsum()
+    wanted = policy.top_p * candidates.mass
+    earliest, last = reached.searchsorted([wanted * (1 - _ROUNDING), wanted * (1 + _ROUNDING)])
+    if earliest != last or last == ranked.size or scaled[ranked[last]] <= scaled_ceiling:
+        return None
+    scaled[ranked[last + 1 :]] = -np.inf
+    return target_tickets(scaled)

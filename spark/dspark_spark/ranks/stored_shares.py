@@ -1,0 +1,64 @@
+"""Moves offloaded KV entries and states between the ranks and the disk tier, which only rank 0 has.
+
+The group's `Saved` is a header with each rank's number of arrays, and then those arrays in rank order. So one file
+holds all shares of a piece, and no user's text stays on another machine's disk.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+
+import numpy as np
+
+from dspark.models import saved
+from dspark.models.saved import Bytes, Saved
+from dspark.parallel.group import RankGroup
+from dspark.sampling.target_shards import ShardError
+from dspark_spark.ranks.plans import MAX_SAVED_ARRAYS
+
+CHUNK_BYTES = 1 << 20
+"""The size of one collective. A state may have hundreds of megabytes, which could exceed the step deadline at once."""
+
+
+def collect(group: RankGroup, local: Saved, max_share_bytes: float = math.inf) -> Saved:
+    """Send each rank's arrays to rank 0, which gets the group's `Saved`. Raises ShardError if a share is too large."""
+    local_sizes = np.full(MAX_SAVED_ARRAYS, -1)
+    local_sizes[: len(local)] = [array.nbytes for array in local]
+    sizes = [[size for size in padded if size >= 0] for padded in group.all_gather(local_sizes).tolist()]
+    if max(map(sum, sizes)) > max_share_bytes:
+        raise ShardError("another rank has announced more bytes than its share of a prefix can have")
+    joined = [saved.encode_header(*map(len, sizes)), *local]
+    for rank in range(1, group.size):
+        joined += _move(group, local, sizes[rank], source=rank, destination=0)
+    return joined
+
+
+def split_shares(joined: Saved, rank_count: int) -> list[Saved]:
+    """Return each rank's arrays. Raises ValueError unless a group of this size has saved them."""
+    counts = saved.decode_header(joined, rank_count, arrays=None)
+    if not 0 < min(counts) <= max(counts) <= MAX_SAVED_ARRAYS or 1 + sum(counts) != len(joined):
+        raise ValueError("these bytes were not saved by this group of ranks")
+    return [joined[start:stop] for start, stop in pairwise(accumulate(counts, initial=1))]
+
+
+def distribute(group: RankGroup, sizes: Sequence[Sequence[int]], shares: Sequence[Saved]) -> Saved:
+    """Send each rank its arrays, and return this rank's. Only rank 0 gives `shares`."""
+    local = list(shares[0]) if shares else []
+    for rank in range(1, group.size):
+        local += _move(group, shares[rank] if shares else [], sizes[rank], source=0, destination=rank)
+    return local
+
+
+def _move(group: RankGroup, arrays: Saved, sizes: Sequence[int], *, source: int, destination: int) -> Saved:
+    """Return the `arrays` of the rank `source` on the rank `destination`, and nothing on the others."""
+    received = [saved.allocate(size) for size in sizes] if group.rank == destination else []
+    for index, size in enumerate(sizes):
+        for start in range(0, size, CHUNK_BYTES):
+            stop = min(size, start + CHUNK_BYTES)
+            chunk: Bytes = arrays[index][start:stop] if group.rank == source else np.zeros(stop - start, np.uint8)
+            chunk = group.broadcast(chunk, source)
+            if received:
+                received[index][start:stop] = chunk
+    return received
