@@ -28,6 +28,7 @@ def prove(
         str | None,
         typer.Option(help="Plant this bug in the sampler, such as residual-from-p. The proof must then fail."),
     ] = None,
+    tp: Annotated[int, typer.Option(min=1, max=2, help="The number of ranks that share the served target.")] = 1,
     as_json: Json = False,
 ) -> None:
     """Show that speculation changes no distribution, by exact arithmetic, planted bugs and statistical tests."""
@@ -35,7 +36,7 @@ def prove(
     from dspark.lab.proof import prove as proof
     from dspark.lab.proof import report as reports
 
-    options = proof.ProveOptions(quick=quick or plant is not None, seed=seed, plant=plant)
+    options = proof.ProveOptions(quick=quick or plant is not None, seed=seed, plant=plant, ranks=tp)
     found = proof.run(options, lambda text: print(text, file=sys.stderr, flush=True))
     if report is not None:
         for path in reports.write(found, report):

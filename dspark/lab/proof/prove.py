@@ -40,7 +40,8 @@ class ProveOptions:
     """The options of ``dspark prove``.
 
     ``quick`` uses smaller samples and fewer claims, ``seed`` seeds all samples, and ``plant`` names a mutant to test
-    instead of production. ``served`` includes Tiers 2 and 3, which start a worker and an endpoint.
+    instead of production. ``served`` includes Tiers 2 and 3, which start a worker and an endpoint. With several
+    ``ranks``, a group serves their series with the DSpark drafter.
 
     Raises UserError if no mutant has that name.
     """
@@ -49,6 +50,7 @@ class ProveOptions:
     seed: int = 0
     plant: str | None = None
     served: bool = True
+    ranks: int = 1
 
     def __post_init__(self) -> None:
         if self.plant is not None and self.plant not in MUTANTS:
@@ -108,6 +110,7 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
     """The real path; the only place of this module that starts something."""
     from dspark.lab.proof import served_sources, tier2, tier3
     from dspark.lab.proof.observer import Observer
+    from dspark.lab.proof.served_group import ServedGroup
     from dspark.lab.proof.served_pair import (
         serve,
         tiny_pair,
@@ -123,6 +126,7 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
     observer = Observer(None if subject is PRODUCTION else subject.ratio)
     each = tier2.Sizes(300, 24, 48) if options.quick else tier2.Sizes(1000, 70, 64)
     sources = served_sources.Run(observer, each, options.seed, evidence, log)
+    group = ServedGroup(options.ranks) if options.ranks > 1 else None
     log("tier 2: starting a worker and an endpoint on a tiny pair")
     started = time.monotonic()
     with (
@@ -130,13 +134,16 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
         worker_process(pair) as worker,
         worker_process(siblings := with_draft_model(pair)) as sibling,
     ):
-        drafts: dict[str, Any] = {"draft_temperature": tier2.DRAFT_TEMPERATURE}
+        drafts: dict[str, Any] = {"draft_temperature": tier2.DRAFT_TEMPERATURE, "group": group}
         with serve(pair, worker, observer, deadline_ms=tier2.DEADLINE_MS, **drafts) as served:
             tier2.run(served, sizes, options.seed, evidence, log)
             sources.series(served, served_sources.BESIDE)
             proof.configuration = served.configuration()
         with serve(pair, worker, observer, deadline_ms=tier2.DEADLINE_MS, adaptive_depth=False, **drafts) as served:
             tier2.run_fixed(served, sizes, options.seed, evidence, log)
+            if group is not None:
+                group.run_further_requests(served, tier2.request_seeds(options.seed, 9, each.long))
+                group.report(evidence, tier2.TIER)
         sources.draft_model(siblings, sibling)
         with worker_process(strangers := with_other_tokens(pair)) as stranger:
             sources.other_tokens(strangers, stranger)
@@ -148,6 +155,8 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
         between = time.monotonic()
         with serve(pair, worker, observer, deadline_ms=tier3.DEADLINE_MS, **drafts) as served:
             tier3.run(served, faulty, options.seed, evidence, log)
+            if group is not None:
+                group.report(evidence, tier3.TIER)
         sources.under_faults(siblings, sibling)
     declared = (*tier2.DECLARED, *tier3.DECLARED, *served_sources.DECLARED)
     add_served_tiers(proof, evidence, declared, (between - started, time.monotonic() - between))

@@ -33,6 +33,7 @@ from dspark.lab.proof.observer import Observer
 from dspark.lab.proof.target_distribution import checked_dtype
 
 if TYPE_CHECKING:
+    from dspark.lab.proof.served_group import ServedGroup
     from dspark_spark.build import Spark
     from dspark_spark.engine.pacing.depth import DepthPlanner
 
@@ -282,6 +283,7 @@ def serve(
     adaptive_depth: bool = Decoding().adaptive_depth,
     planner: type[DepthPlanner] | None = None,
     remembers: bool = False,
+    group: ServedGroup | None = None,
     **speculative: object,
 ) -> Iterator[Served]:
     """Engine and endpoint of this process, with the observer between engine and verification.
@@ -304,7 +306,10 @@ def serve(
             verifier = VerifierOptions(
                 decoding=decoding, remembering=remembering, worker_addresses=[address] if address else []
             )
-            spark = standalone.load_spark(machine, verifier)
+            if group is None:
+                spark = standalone.load_spark(machine, verifier)
+            else:
+                spark = stack.enter_context(group.load(machine, verifier))
         stack.enter_context(_observed(observer))
         stack.callback(spark.engine.stop)
         spark.engine.start()

@@ -33,6 +33,7 @@ from dspark.lab.proof.claims import about, parts
 from dspark.lab.proof.mutants import EQUIVALENTS, MUTANTS
 from dspark.lab.proof.observer import Observer, acceptance_test, correction_test, likeness_test
 from dspark.lab.proof.prove import ProveOptions
+from dspark.lab.proof.served_group import ServedGroup
 from dspark.lab.proof.served_pair import (
     Served,
     serve,
@@ -46,6 +47,7 @@ from dspark.lab.proof.subject import PRODUCTION, Subject
 from dspark.lab.proof.toys import Case
 from dspark.lab.proof.trials import Evidence, Trial, in_declared_order
 from dspark.lab.proof.verdicts import ALPHA, Proof, TierResult, judge
+from dspark.sampling import group_verification
 from dspark.sampling.dyadic import MASS, Row
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.tickets import TOTAL
@@ -462,3 +464,16 @@ def test_the_command_is_red_with_a_planted_mutant() -> None:
     assert failed["0"] > 0
     assert failed["1"] > 0
     assert failed["2"] > 0
+
+
+@pytest.mark.slow
+def test_a_group_is_compared_with_whole_rows_and_an_unrefined_span_is_seen(served, monkeypatch):
+    group = ServedGroup(2)
+    evidence = Evidence()
+    with serve(served.pair, served.worker, Observer(), deadline_ms=tier2.DEADLINE_MS, group=group) as on_ranks:
+        group.run_further_requests(on_ranks, [1, 2])
+        group.report(evidence, tier2.TIER)
+        monkeypatch.setattr(group_verification._TargetRows, "refine", lambda self, queries: None)
+        group.run_further_requests(on_ranks, [1, 2])
+        group.report(evidence, tier2.TIER)
+    assert [fact.holds for fact in evidence.facts] == [True, False]
