@@ -52,7 +52,7 @@ def _find_shared_blobs(cache: Path, model_paths: set[Path]) -> dict[Path, Entrie
         file = real_path(link)
         if file.is_relative_to(cache) and _SHARED_BLOB.fullmatch(file.relative_to(cache).as_posix()):
             links_by_file[file].add(link)
-    shared_blobs = {}
+    shared_blobs: dict[Path, Entries] = {}
     for file, links in links_by_file.items():
         if links <= model_paths:
             shared_blobs |= dict.fromkeys(links, scan(file) | scan(file.with_suffix(".refs")))
