@@ -45,7 +45,7 @@ def machine_of(commands, monkeypatch):
         return stopped.value.value
 
     monkeypatch.setattr(process_setup, "prepare", stop)
-    monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
+    monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.Endpoint(http, []))
     monkeypatch.setattr("dspark.process.logs.configure", lambda *_: None)
     return run
 

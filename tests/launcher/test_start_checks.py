@@ -40,7 +40,7 @@ def checked(tmp_path, packed_pair):
         ("engine: pakced", "", "line 5: groups.main.engine: use dspark or vllm or auto or packed or torch"),
         ("engine: torch\n    quantization: int8", "", "line 6: groups.main.quantization: .*torch does not run"),
         ("", "engine: packed\n    dtype: bf16", "line 9: workers.pool.engine: .*bf16"),
-        ("target: ./nothing", "", "line 5: groups.main.target: .*neither"),
+        ("target: ./nothing", "", "line 5: groups.main.target: .*no file or folder"),
     ],
 )
 def test_check_refuses_with_the_line(checked, group, pool, said):

@@ -44,7 +44,7 @@ def test_rope_parameters_win_over_the_old_field() -> None:
 @pytest.mark.parametrize(
     ("changes", "named"),
     [
-        ({"architectures": ["MixtralForCausalLM"]}, r"architectures 'MixtralForCausalLM'.*LlamaForCausalLM"),
+        ({"architectures": ["MixtralForCausalLM"]}, r"architectures 'MixtralForCausalLM'.*name a GGUF"),
         ({"architectures": []}, "architectures"),
         ({"attention_bias": True}, "attention_bias"),
         ({"mlp_bias": True}, "mlp_bias"),

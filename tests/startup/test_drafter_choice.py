@@ -40,7 +40,7 @@ def test_a_model_without_a_method_is_recognised(tiny_pair):
     [
         ({"method": "medusa"}, "method: 'medusa' is unknown: .* use dflash, draft_model, dspark, eagle3, mtp, ngram"),
         ({"method": "draft_model"}, 'needs a "model"'),
-        ({"method": "draft_model", "model": "nowhere"}, "^the draft model 'nowhere': neither"),
+        ({"method": "draft_model", "model": "nowhere"}, "^the draft model 'nowhere': no file or folder"),
         ({"method": "draft_model", "model": str(EMBEDDED_DRAFTER)}, "^the draft model .*Qwen3DSparkModel"),
         ({"model": "embedded", "num_speculative_tokens": 17}, "use 16 or less"),
         ({"method": "ngram", "model": "org/name"}, "model: the method ngram is prompt lookup"),
@@ -241,6 +241,7 @@ def test_a_sibling_is_of_the_same_family_and_pays(tmp_path, in_gguf, in_director
     with new_gguf(tmp_path / "m.gguf", in_gguf):
         pass
     of_gguf = SourceOutline(open_target(str(tmp_path / "m.gguf")), TargetSizes(*sizes, True))
+    (tmp_path / "model.safetensors").touch()  # without weights, the folder would stand for its GGUF
     for outline in (of_gguf, open_outline(str(tmp_path))):
         assert [model.name.partition("/")[2] for model in siblings.small_models(outline)] == names.split()
 
