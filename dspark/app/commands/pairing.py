@@ -45,6 +45,14 @@ def join(
         float,
         typer.Option(min=0, help="The disk space for downloaded models, in GiB. The least recently used are evicted."),
     ] = 20.0,
+    compute: Annotated[
+        bool,
+        typer.Option(
+            "--compute",
+            help="Also offer this machine's CPU and memory as a second tensor-parallel rank, which makes a large "
+            "model faster over a cable. This machine then downloads the whole model.",
+        ),
+    ] = False,
 ) -> None:
     """Draft on this machine for a `dspark serve` on another.
 
@@ -61,7 +69,7 @@ def join(
     with lending.open_services(lend, options) as lending_services:
         store = lending.secret_store(lend, arguments) or Store()
         host, address = _choose_host(store, " ".join(arguments), lends=lend.lend)
-        joined.run(store, host, address, options, cache_gib, lending_services)
+        joined.run(store, host, address, options, cache_gib, lending_services, compute=compute)
 
 
 def _choose_host(store: Store, arguments: str, *, lends: bool) -> tuple[HostChoice, HostAddress | None]:

@@ -105,7 +105,7 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     worker_only = ["draft_reach", "curve_clients"]
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=worker_only))
-    app.command()(binding.command(spark, without=["curve_clients", "invite", *ModelOptions.DRAFT_ONLY]))
+    app.command()(binding.command(spark, without=["curve_clients", "invite", "compute", *ModelOptions.DRAFT_ONLY]))
     verifier_only = ["curve_server_key", "access_log", *ModelOptions.TARGET_ONLY, *Ranks.SPARK_ONLY]
     app.command()(binding.command(worker, without=verifier_only))
 
@@ -202,6 +202,7 @@ def serve(
         has_workers=True if options.names_workers else None,
         has_remote_workers=has_remote_workers,
         draft_shortlist=drafting.draft_shortlist,
+        free=paired.fixed_split.memory if paired and paired.fixed_split else None,
     )
     sampling_defaults = _read_sampling_defaults(resolved, http)
 
@@ -219,7 +220,7 @@ def serve(
         remembering=remembering,
     ) as local_workers:
         verifier = Verifier(resolved, options, sampling_defaults, local_workers, list_paired_machines)
-        _run_verifier(verifier, place, endpoint)
+        _run_verifier(verifier, place, endpoint, paired)
 
 
 def spark(
@@ -434,8 +435,10 @@ def _read_sampling_defaults(model: ResolvedModel, http: Http) -> SamplingDefault
     )
 
 
-def _run_verifier(verifier: Verifier, place: RankPlacement, endpoint: endpoints.Endpoint) -> None:
-    """Load the target and serve it until a signal: over RPC servers, as rank 0 of a group, or alone."""
+def _run_verifier(
+    verifier: Verifier, place: RankPlacement, endpoint: endpoints.Endpoint, paired: PairedMachines | None = None
+) -> None:
+    """Load the target and serve it until a signal: over RPC servers, as rank 0 of a group, with a guest, or alone."""
     model = verifier.model
     if verifier.options.names_workers and model.pair.speculative.is_prompt_lookup:
         console.say("warning: prompt lookup needs no drafter, so the workers are not asked")
@@ -446,5 +449,7 @@ def _run_verifier(verifier: Verifier, place: RankPlacement, endpoint: endpoints.
         rpc_recovery.serve(verifier, endpoint)
     elif place.size > 1:
         groups.lead_verifier(place, verifier, endpoint, verifier.options.link.secret_file)
+    elif paired and paired.allows_compute:
+        paired.serve(verifier, place, endpoint)
     else:
         verifier.serve(verifier.load(), endpoint)

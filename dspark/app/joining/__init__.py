@@ -1,4 +1,4 @@
-"""Remote drafting and layer offload between paired machines.
+"""Remote drafting, layer offload and tensor parallelism between paired machines.
 
 `dspark.pairing` provides an encrypted link between a *host*, which runs `dspark serve`, and each *guest*, which runs
 `dspark join`. This package decides what travels over that link.
@@ -20,4 +20,6 @@ On a guest:
 - `joined` is the main loop of `dspark join`.
 - `task_runner` runs the task's worker, after `fetching` has downloaded its files into the `task_cache`.
 - `lending` runs the RPC server to which the host offloads layers.
+
+The package `compute` has both sides of tensor parallelism with a guest.
 """

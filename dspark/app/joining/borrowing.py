@@ -38,18 +38,18 @@ RETRY_INTERVAL_S = 30.0
 
 
 def describe(
-    options: ModelOptions, place: RankPlacement, host: Host, joining: Joining
+    options: ModelOptions, place: RankPlacement, host: Host, joining: Joining, target: DescribedTarget | None = None
 ) -> tuple[ModelOptions, DescribedTarget]:
     """Describe the target, and wait for lenders if it needs them or --lenders asks for them. Raises UserError.
 
-    The returned options say which layers the lenders hold.
+    The returned options say which layers the lenders hold. A caller that has described the `target` may pass it.
     """
     if joining.lenders:
         obstacle = "leave out --rpc" if options.rpc else _find_obstacle(options)
         if obstacle:
             raise UserError(f"--lenders {joining.lenders}: {obstacle}")
         options = replace(options, engine=LLAMA)
-    target = model_setup.describe(options, place)
+    target = target or model_setup.describe(options, place)
     if not (joining.lenders or _may_offload(options, target, host, joining)):
         return options, target
 

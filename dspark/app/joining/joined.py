@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Generator, Mapping
 from contextlib import closing, suppress
+from typing import TYPE_CHECKING
 
 from dspark import __version__
 from dspark.app.console import say
@@ -27,9 +28,12 @@ from dspark.pairing.link import Service
 from dspark.pairing.store import Store
 from dspark.process import live_line
 from dspark.process.signals import exit_on_signals
-from dspark_proto.join.messages import DRAFTS, Open, Status
+from dspark_proto.join.messages import COMPUTE, DRAFTS, Open, Status
 from dspark_proto.join.session import RefusedTask
 from dspark_proto.join.task import Task
+
+if TYPE_CHECKING:
+    from dspark.app.joining.compute.service import ComputeService
 
 PROGRESS_INTERVAL_S = 0.5
 """The minimum time between two reports of a download's progress to the host."""
@@ -42,13 +46,16 @@ def run(
     options: ModelOptions,
     cache_gib: float,
     extra_services: Mapping[str, Service],
+    *,
+    compute: bool = False,
 ) -> None:
     """Join `host` and work for it until a signal arrives.
 
     `address` is the host's address if the user gave one. `extra_services` are offered in addition to drafting.
-    Raises UserError if the pairing fails or is revoked.
+    With `compute`, this machine also offers to be a rank. Raises UserError if the pairing fails or is revoked.
     """
-    with exit_on_signals(), closing(JoinClient(store, options, TaskCache(cache_gib), extra_services)) as client:
+    cache = TaskCache(cache_gib)
+    with exit_on_signals(), closing(JoinClient(store, options, cache, extra_services, compute=compute)) as client:
         client.guest.start(host, address)
         with live_line.show(client.format_activity):
             while True:
@@ -59,7 +66,13 @@ class JoinClient:
     """The state of `dspark join`: its link to the host, and the runner of the current task."""
 
     def __init__(
-        self, store: Store, options: ModelOptions, cache: TaskCache, extra_services: Mapping[str, Service] | None = None
+        self,
+        store: Store,
+        options: ModelOptions,
+        cache: TaskCache,
+        extra_services: Mapping[str, Service] | None = None,
+        *,
+        compute: bool = False,
     ) -> None:
         self.status = Status()
         """The status that was last reported to the host."""
@@ -71,6 +84,12 @@ class JoinClient:
         self._runner: DraftTaskRunner | None = None
         self._runner_steps: Generator[Status] | None = None
         services = {DRAFTS: self._connect_to_worker, **(extra_services or {})}
+        self._compute: ComputeService | None = None
+        if compute:
+            from dspark.app.joining.compute import service
+
+            self._compute = service.ComputeService(options, cache, self._open_stream, lambda: self._host)
+            services[COMPUTE] = self._compute.connect
         self.guest = Guest(store, services, self._events.put)
 
     def step(self) -> None:
@@ -97,7 +116,12 @@ class JoinClient:
     def close(self) -> None:
         """Stop the worker before closing the link, so that the worker can still notify its verifier."""
         with closing(self.guest):
+            if self._compute is not None:
+                self._compute.close()
             self._stop_task()
+
+    def _open_stream(self, service: str, digest: bytes, offset: int) -> socket.socket:
+        return self.guest.open(service, digest, offset)
 
     def _connect_to_worker(self, request: Open) -> socket.socket:
         """Serve the host's request for a stream of drafts. This runs in the link's thread."""

@@ -2,7 +2,8 @@
 
 Invariants:
 
-- A guest asks for a piece by its digest, and can read no bytes other than the pieces of the task.
+- A guest asks for a piece by its digest, and can read no bytes other than the pieces of the task, and those of
+  the target while a guest is its rank. Only that guest is told their digests.
 - No file is hashed before a guest has connected.
 - Files are hashed and read in background threads, never in the link's thread, which also carries the drafts.
 """
@@ -25,7 +26,7 @@ from dspark.errors import UserError
 from dspark_proto.join.fields import PIECE, shown
 
 if TYPE_CHECKING:
-    from dspark.app.joining.task_files import Source
+    from dspark.app.joining.task_files import Source, Sources
     from dspark.pairing.host import Host
     from dspark.pairing.link import Service
     from dspark.startup.pair import Pair
@@ -56,6 +57,16 @@ class TaskPublisher:
         """The published task, or None until a guest has connected and the files have been hashed."""
         self.services: dict[str, Service] = {PIECE: self._serve_piece}
         self._pieces_by_digest: dict[bytes | None, _PieceLocation] = {}
+        self._weights_by_digest: dict[bytes | None, _PieceLocation] = {}
+
+    @contextmanager
+    def serve_weights(self, files: Sources) -> Iterator[None]:
+        """Serve the pieces of `files` too, during the block."""
+        self._weights_by_digest = _locate_pieces(files)
+        try:
+            yield
+        finally:
+            self._weights_by_digest = {}
 
     @contextmanager
     def publish(self, host: Host, model: ResolvedModel, drafting: Drafting, remembering: Remembering) -> Iterator[None]:
@@ -133,22 +144,26 @@ class TaskPublisher:
                 "turns": tuple(text[-TURN_CHARACTERS:] for text in needs.turns) or None,
             }
         )
-        self._pieces_by_digest = {
-            piece.digest: _PieceLocation(source, piece.offset, piece.size)
-            for file, source in (target_files | drafter_files).items()
-            for piece in file.pieces
-        }
+        self._pieces_by_digest = _locate_pieces(target_files | drafter_files)
         return task
 
     def _serve_piece(self, request: Open) -> socket.socket:
         """Return a socket from which the link reads the requested piece, or raise OSError to refuse the request."""
-        piece = self._pieces_by_digest.get(request.digest)
+        piece = self._pieces_by_digest.get(request.digest) or self._weights_by_digest.get(request.digest)
         if piece is None or request.offset >= piece.size:
             raise OSError("no piece of the task")
         sender_end, link_end = socket.socketpair()
         arguments = (sender_end, piece.source, piece.offset + request.offset, piece.size - request.offset)
         threading.Thread(target=_send_range, args=arguments, name="piece", daemon=True).start()
         return link_end
+
+
+def _locate_pieces(files: Sources) -> dict[bytes | None, _PieceLocation]:
+    return {
+        piece.digest: _PieceLocation(source, piece.offset, piece.size)
+        for file, source in files.items()
+        for piece in file.pieces
+    }
 
 
 def _send_range(connection: socket.socket, source: Source, offset: int, size: int) -> None:

@@ -1,4 +1,4 @@
-"""Gives a server everything that its paired machines can do for it: draft, and hold layers of the target.
+"""Gives a server everything that its paired machines can do for it: draft, hold layers, and be a second rank.
 
 `serve` and `spark` use this package only through `PairedMachines`, and import it only if a machine may connect.
 """
@@ -6,39 +6,78 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark.app.joining import borrowing, inviting
 from dspark.app.joining.offering import TaskPublisher
-from dspark.app.options.settings import Joining, ModelOptions
+from dspark.app.options.settings import ComputeMode, Joining, ModelOptions
+from dspark.app.serving import model_setup
+from dspark.app.serving.endpoints import Endpoint
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
-from dspark.app.serving.verifier_setup import VerifierOptions
+from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.errors import UserError
+from dspark_proto.join.messages import COMPUTE
 
 if TYPE_CHECKING:
+    from dspark.app.joining.compute.oversized import FixedSplit
+    from dspark.app.joining.compute.partner import Guests
     from dspark.app.joining.drafting_guests import DraftingGuests
     from dspark.pairing.host import Host
     from dspark.startup.pair import DescribedTarget
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PairedMachines:
     """The listener to which paired machines connect, and the drafting task that it offers them."""
 
     host: Host
     joining: Joining
     publisher: TaskPublisher
+    fixed_split: FixedSplit | None = None
+    """The guest without which the target does not fit, once `describe_target` has found one."""
+
+    @property
+    def allows_compute(self) -> bool:
+        return self.joining.compute is not ComputeMode.OFF and not self.joining.lenders
 
     def invitation_lines(self) -> list[str]:
         return inviting.invitation_lines(self.host)
 
     def describe_target(self, options: ModelOptions, place: RankPlacement) -> tuple[ModelOptions, DescribedTarget]:
-        """Describe the target, with layers on lenders if it needs them. Raises UserError."""
-        return borrowing.describe(options, place, self.host, self.joining)
+        """Describe the target, and wait for a second rank or for lenders if it does not fit. Raises UserError."""
+        target = None
+        rank_may_come = self.joining.invite or any(COMPUTE in guest.last_services for guest in self.host.guests)
+        if self.allows_compute and rank_may_come:
+            from dspark.app.joining.compute import oversized
+
+            target = model_setup.describe(options, place)
+            request = model_setup.memory_request(options)
+            self.fixed_split = oversized.wait_for_guest(self._list_guests(place), target.engine, request)
+            if self.fixed_split:
+                return options, target
+        return borrowing.describe(options, place, self.host, self.joining, target)
+
+    def serve(self, verifier: Verifier, place: RankPlacement, endpoint: Endpoint) -> None:
+        """Load the target and serve it until a signal, with a guest as its second rank where that pays."""
+        from dspark.app.joining.compute import oversized
+        from dspark.app.joining.compute.supervisor import ComputeSupervisor
+
+        guests = self._list_guests(place)
+        if self.fixed_split:
+            oversized.serve(guests, self.fixed_split, verifier, endpoint)
+            return
+        spark = verifier.load()
+        with closing(ComputeSupervisor(guests, verifier, spark, is_forced=self.joining.compute is ComputeMode.ALWAYS)):
+            verifier.serve(spark, endpoint)
+
+    def _list_guests(self, place: RankPlacement) -> Guests:
+        from dspark.app.joining.compute.partner import Guests
+
+        return Guests(self.host, self.publisher, place.options)
 
     @contextmanager
     def offer_drafting(self, model: ResolvedModel, options: VerifierOptions) -> Iterator[DraftingGuests]:

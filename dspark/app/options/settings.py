@@ -506,6 +506,14 @@ class Http:
     ] = "{}"
 
 
+class ComputeMode(StrEnum):
+    """The condition under which a server splits its model with a paired machine."""
+
+    AUTO = "auto"
+    ALWAYS = "always"
+    OFF = "off"
+
+
 @dataclass(frozen=True, slots=True)
 class Joining:
     """The server's options for paired machines."""
@@ -524,6 +532,13 @@ class Joining:
             "there without a pairing or --invite. 'off' serves without paired machines.",
         ),
     ] = "0.0.0.0:7780"
+    compute: Annotated[
+        ComputeMode,
+        Option(
+            help="When to split the model with a machine that runs `dspark join --compute`. 'auto' does so if that "
+            "measures faster, or if the model does not fit this machine."
+        ),
+    ] = ComputeMode.AUTO
     lenders: Annotated[
         int,
         Option(

@@ -26,6 +26,8 @@ from dspark.startup.request import AUTO
 if TYPE_CHECKING:
     from dspark.app.serving.rank_process import RankProcess
     from dspark.models.engines.engine import ModelEngine
+    from dspark.parallel.group import RankGroup
+    from dspark_spark.build import Spark
     from dspark_spark.http.placeholder import PlaceholderServer
     from dspark_workers.server import WorkerSettings
 
@@ -190,31 +192,38 @@ def _serve_until_broken(
     process: RankProcess, verifier: Verifier, endpoint: endpoints.Endpoint, placeholder: PlaceholderServer
 ) -> None:
     """Form a new group, load the model and serve it. Raises GroupBrokenError when a rank fails."""
-    from dspark.parallel.heartbeats import STOPPED
-
     spark = None
+
+    def is_stuck() -> bool:
+        return not placeholder.restarts or (spark is not None and spark.engine.alive)
+
+    with process.joined(is_stuck) as group:
+        spark = verifier.load(group)
+        serve_group(group, spark, verifier, endpoint, placeholder)
+
+
+def serve_group(
+    group: RankGroup, spark: Spark, verifier: Verifier, endpoint: endpoints.Endpoint, placeholder: PlaceholderServer
+) -> None:
+    """Serve a group's loaded model until a signal. If a rank fails, start `placeholder` and raise GroupBrokenError."""
+    from dspark.parallel.heartbeats import STOPPED
 
     def on_signal() -> None:
         group.heartbeats.draining = True
         endpoint.release_port()
 
-    def is_stuck() -> bool:
-        return not placeholder.restarts or (spark is not None and spark.engine.alive)
-
     def on_end(reason: str) -> None:
-        if reason != STOPPED and spark is not None:
+        if reason != STOPPED:
             if not group.heartbeats.draining:
                 placeholder.start(reason)
             spark.engine.fail(GroupBrokenError(reason))
 
-    with process.joined(is_stuck) as group:
-        spark = verifier.load(group)
-        placeholder.stop()
-        group.heartbeats.on_end(on_end)
-        try:
-            verifier.serve(spark, endpoint.duplicate(on_signal))
-        except SystemExit as failure:
-            if not group.heartbeats.draining:
-                group.heartbeats.end(f"{group.heartbeats.name(0)} failed: {spark.engine.failure!r}")
-                group.heartbeats.close()  # waits for its thread, which may still be starting the placeholder
-                raise GroupBrokenError(group.heartbeats.reason) from failure
+    placeholder.stop()
+    group.heartbeats.on_end(on_end)
+    try:
+        verifier.serve(spark, endpoint.duplicate(on_signal))
+    except SystemExit as failure:
+        if not group.heartbeats.draining:
+            group.heartbeats.end(f"{group.heartbeats.name(0)} failed: {spark.engine.failure!r}")
+            group.heartbeats.close()  # waits for its thread, which may still be starting the placeholder
+            raise GroupBrokenError(group.heartbeats.reason) from failure

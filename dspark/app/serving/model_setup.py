@@ -18,6 +18,7 @@ from dspark.startup.request import AUTO, MemoryRequest
 
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
+    from dspark.startup.memory_use import Memory
     from dspark.startup.pair import DescribedTarget, Pair
     from dspark.startup.plan import GpuLayers
 
@@ -79,18 +80,19 @@ def resolve(
     has_workers: bool | None = None,
     has_remote_workers: bool = False,
     draft_shortlist: int | None = None,
+    free: Memory | None = None,
 ) -> ResolvedModel:
     """Choose the drafter, plan the memory, and download both models.
 
     `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
-    fit. `find_pair` explains `has_workers`.
+    fit. `find_pair` explains `has_workers`. `free` replaces this machine's free memory in the plan.
     """
     from dspark.startup import steps
     from dspark.startup.speculative import parse
 
     llama_workers = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
     pair = steps.choose(target, parse(speculative), say, has_workers=has_workers, local_workers=llama_workers)
-    model = fit(options, pair, place, workers, has_remote_workers)
+    model = fit(options, pair, place, workers, has_remote_workers, free)
     return replace(model, pair=steps.download(model.pair, say, model.gpu_layers))
 
 
@@ -100,6 +102,7 @@ def fit(
     place: RankPlacement | None = None,
     workers: int = 0,
     has_remote_workers: bool = False,
+    free: Memory | None = None,
 ) -> ResolvedModel:
     """Plan the memory for a pair and its local `workers`."""
     from dspark.startup import steps
@@ -112,6 +115,7 @@ def fit(
         worker_count=workers,
         has_remote_workers=has_remote_workers,
         device_count=place.device_count(options.device) if place else 1,
+        free=free,
     )
     return ResolvedModel(
         requested=options,

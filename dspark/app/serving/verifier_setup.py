@@ -66,6 +66,11 @@ class Verifier:
         self._starting_workers = list(local_workers)
         self._list_paired_machines = list_paired_machines
 
+    @property
+    def drafts_locally(self) -> bool:
+        """Whether this machine has worker processes that can draft."""
+        return self._local_workers is not None
+
     def load(self, group: RankGroup | None = None) -> Spark:
         """Load the target, as rank 0 of `group` if there is one. The first load also waits for the local workers."""
         in_process = worker_setup.in_process_worker(self.model, self.options.drafting, self.options.remembering)

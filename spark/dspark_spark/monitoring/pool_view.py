@@ -6,7 +6,7 @@ It reads the workers as /ready lists them. A server of an earlier release lists 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 _DOWN = {
@@ -44,7 +44,25 @@ def views(facts: Mapping[str, Any]) -> list[WorkerView]:
         address: f"local drafter {number}" if len(local) > 1 else "local drafter"
         for number, address in enumerate(local, 1)
     }
-    return [_view(printable(names.get(worker["address"], worker["address"])), worker) for worker in workers]
+    by_address = {
+        worker["address"]: _view(printable(names.get(worker["address"], worker["address"])), worker)
+        for worker in workers
+    }
+    for rank in facts.get("compute", ()):
+        by_address[rank["name"]] = _add_rank(by_address.get(rank["name"]), rank)
+    return list(by_address.values())
+
+
+def _add_rank(drafter: WorkerView | None, rank: Mapping[str, Any]) -> WorkerView:
+    """Return the view of a paired machine that offers to be a rank. `drafter` is its view as a worker, if any."""
+    note = printable(f"{rank['note']}.")
+    if drafter and rank["state"] in ("declined", "lost"):
+        return replace(drafter, why=f"{note} {drafter.why}".strip())
+    figures = _figures(rank)
+    is_drafting = drafter is not None and drafter.is_drafting
+    if drafter and is_drafting:
+        figures |= {title: value for title, value in drafter.figures.items() if value}
+    return WorkerView(printable(rank["name"]), printable(rank["state"]), False, False, is_drafting, figures, note)
 
 
 def printable(text: str) -> str:
@@ -84,11 +102,15 @@ def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
         acceptance = f"{accepted:,} of {verified:,} ({accepted / verified:.0%})"
     else:  # a server of an earlier release does not count verified drafts by worker
         acceptance = f"{accepted:,}" if accepted else ""
+    share, decode_gain, prefill_gain = map(worker.get, ("share", "decode_gain", "prefill_gain"))
     return {
         "requests": f"{worker['leases']} of {slots}" if slots else "",
         "round trip": "" if trip is None else f"{trip:.{0 if trip >= 10 else 1 if trip >= 1 else 2}f} ms",
         "accepted": acceptance,
         "gain": "" if gain is None else f"{gain:.2f}x",
+        "share": "" if share is None else f"{share:.0%}",
+        "decode": "" if decode_gain is None else f"{decode_gain:.2f}x",
+        "prefill": "" if prefill_gain is None else f"{prefill_gain:.2f}x",
         "freed": "" if not freed else f"{freed / 2**20:,.0f} MiB",
         "wire": printable(worker.get("wire_version") or ""),
     }

@@ -336,6 +336,9 @@ class Comparison {
 const MEANINGS = {
   accepted: "Its accepted draft tokens, of those that the model has verified since the server started",
   gain: "Its speedup over the local drafter",
+  share: "The part of the model that it computes",
+  decode: "The measured speed of a decode pass on both machines, over that on the server alone",
+  prefill: "The measured speed of a prefill on both machines, over that on the server alone",
   freed: "The memory that stopping the local drafter has freed",
 };
 
@@ -344,7 +347,7 @@ function workerRow({ name, state, is_down, is_drafting, figures, why }) {
     const cell = element("div", "", element("dt", "quiet", title), element("dd", "", value));
     return Object.assign(cell, { title: MEANINGS[title] ?? "" });
   });
-  const standing = element("b", is_down ? "bad" : is_drafting ? "good" : "", state);
+  const standing = element("b", is_down ? "bad" : is_drafting || state === "computing" ? "good" : "", state);
   return element("div", "worker", name, standing, element("dl", "", ...cells), element("p", "quiet", why));
 }
 

@@ -1,0 +1,199 @@
+"""The messages with which host and guest set up a rank, and the channel that carries them.
+
+    host                           guest
+    Release                  <->   Release
+    Invite                    ->
+                             <-    Offer
+      (the guest dials once, and they measure the link)
+    Assign                    ->
+                             <-    Progress ..., Fetched
+      (the guest's rank dials twice: for work, and for heartbeats)
+
+Either end may send `Stop` at any time. Ranks must run the same release, so only `Release` and `Stop` have to keep their
+format.
+"""
+
+from __future__ import annotations
+
+import selectors
+import socket
+import struct
+from contextlib import suppress
+from typing import Annotated, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from dspark import __version__
+from dspark.app.options.settings import Sampler
+from dspark.errors import UserError
+from dspark.models.engines import arithmetic
+from dspark.parallel.group import RankGroup
+from dspark_proto.join.fields import shown
+
+SHARE_PARTS = 16
+"""The number of parts in which shares are counted. They are coarse, so that similar machines get equal shares."""
+ANSWER_TIMEOUT_S = 120.0
+_MAX_MESSAGE_BYTES = 2 << 20
+_LENGTH = struct.Struct("<I")
+
+Count = Annotated[int, Meta(ge=0)]
+Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,63}\Z")]
+Seconds = Annotated[float, Meta(gt=0, le=1e6)]
+
+
+class StoppedError(UserError):
+    """The other machine has ended the negotiation, or cannot be reached. The text says why."""
+
+
+class Message(msgspec.Struct, tag=True, frozen=True):
+    """The base of all messages."""
+
+
+class Release(Message, frozen=True):
+    name: str
+
+
+class Invite(Message, frozen=True):
+    """The host's certificate, and the port that the guest is to dial."""
+
+    certificate: str
+    port: Annotated[int, Meta(ge=1, le=65535)]
+
+
+class Offer(Message, frozen=True):
+    """The guest's certificate, and what it can contribute."""
+
+    certificate: str
+    free_bytes: Count
+    weights_per_s: Annotated[float, Meta(ge=1, le=1e18)]
+    """The result of `probes.measure_speed`."""
+
+
+class RankSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings that both ranks must share."""
+
+    epoch: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    hosts: tuple[Name, Name]
+    guest_parts: Annotated[int, Meta(gt=0, lt=SHARE_PARTS)]
+    dtype: Literal["packed", "packed16", "fp32"]
+    quantization: Literal["none", "int8", "int4"]
+    kv_cache_dtype: Literal["auto", "f16", "int8"]
+    sampler: Sampler
+    load_deadline_s: Seconds
+    step_deadline_s: Seconds
+
+    def create_group(self, rank: int, work: socket.socket, heartbeats: socket.socket) -> RankGroup:
+        """Return one rank's view of the group, which takes over both connections."""
+        return RankGroup.of_pair(
+            rank,
+            work,
+            heartbeats,
+            hosts=list(self.hosts),
+            epoch=self.epoch,
+            weights=(SHARE_PARTS - self.guest_parts, self.guest_parts),
+            load_deadline_s=self.load_deadline_s,
+            step_deadline_s=self.step_deadline_s,
+        )
+
+
+class Assign(Message, frozen=True):
+    """The request to become a rank. `task` is an encoded TASK of the join protocol, which lists the target's files."""
+
+    task: bytes
+    settings: RankSettings
+
+
+class Progress(Message, frozen=True):
+    done_bytes: Count
+
+
+class Fetched(Message, frozen=True):
+    """The guest has all weights, and is starting its rank."""
+
+
+class Stop(Message, frozen=True):
+    reason: str
+
+
+Expected = TypeVar("Expected", bound=Message)
+_DECODER = msgspec.msgpack.Decoder(Release | Invite | Offer | Assign | Progress | Fetched | Stop)
+_LINK_ENDED = "the link between the machines has ended"
+
+
+class Channel:
+    """One end of the stream to the `compute` service. Sending and receiving raise StoppedError."""
+
+    def __init__(self, stream: socket.socket) -> None:
+        self._stream = stream
+        stream.settimeout(ANSWER_TIMEOUT_S)
+
+    def compare_releases(self) -> None:
+        """Refuse a peer of another release, whose rank might compute something else."""
+        local = f"{__version__} ({arithmetic.LABEL})"
+        self.send(Release(local))
+        remote = self.receive(Release).name
+        if remote != local:
+            raise StoppedError(f"the machines run dspark {local} and {shown(remote)}: install the same on both")
+
+    def send(self, message: Message) -> None:
+        try:
+            self._stream.sendall(_frame(message))
+        except OSError:
+            self.check()  # the peer may have said why before it left
+            raise StoppedError(_LINK_ENDED) from None
+
+    def receive(self, *kinds: type[Expected]) -> Expected:
+        """Return the next message, which must be of one of the `kinds`."""
+        (length,) = _LENGTH.unpack(self._read(_LENGTH.size))
+        if length > _MAX_MESSAGE_BYTES:
+            raise StoppedError(f"the other machine sent a message of {length} bytes")
+        try:
+            message = _DECODER.decode(self._read(length))
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise StoppedError(shown(f"the other machine sent a bad message: {error}")) from None
+        if isinstance(message, Stop):
+            raise StoppedError(shown(message.reason))
+        if not isinstance(message, kinds):
+            raise StoppedError(f"the other machine sent an unexpected {type(message).__name__}")
+        return message
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Wait until a message arrives or the stream ends, and return whether that has happened."""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._stream, selectors.EVENT_READ)
+            return bool(selector.select(timeout_s))
+
+    def check(self, timeout_s: float | None = 0) -> None:
+        """Raise StoppedError if the peer stops within `timeout_s`. Call this only while no message is due."""
+        if self.wait(timeout_s):
+            self.receive()
+
+    def stop(self, reason: str) -> None:
+        """Tell the peer why this end stops, and wake any thread that waits here."""
+        with suppress(OSError):
+            self._stream.sendall(_frame(Stop(reason)))
+        with suppress(OSError):
+            self._stream.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self._stream.close()
+
+    def _read(self, size: int) -> bytearray:
+        data = bytearray()
+        while len(data) < size:
+            try:
+                chunk = self._stream.recv(size - len(data))
+            except TimeoutError:
+                raise StoppedError(f"the other machine did not answer within {ANSWER_TIMEOUT_S:g} s") from None
+            except OSError:
+                chunk = b""
+            if not chunk:
+                raise StoppedError(_LINK_ENDED)
+            data += chunk
+        return data
+
+
+def _frame(message: Message) -> bytes:
+    body = msgspec.msgpack.encode(message)
+    return _LENGTH.pack(len(body)) + body

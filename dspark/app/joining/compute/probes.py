@@ -1,0 +1,148 @@
+"""Measures the link, a machine's speed, and the passes of a loaded target. The first two need no weights."""
+
+from __future__ import annotations
+
+import socket
+import statistics
+import struct
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import gguf
+import numpy as np
+
+from dspark.models.engines.packed.weights import Panels
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.segments import Segment, Target
+
+VERIFIED_TOKENS = 4
+"""The tokens of a typical pass with speculation: an anchor and three drafts."""
+PREFILL_TOKENS = 64
+
+_REQUEST = struct.Struct("<II")
+"""The number of bytes that follow, and the number to send back. A request for no bytes ends the measurement."""
+_MIN_TRANSFER_BYTES = 64 << 10
+_MAX_TRANSFER_BYTES = 4 << 20
+_MIN_TRANSFER_S = 0.1
+_MATRIX_WIDTH = 4096
+_MATRIX_COUNT = 16
+"""The number of matrices of the speed probe. Their 150 MB exceed most CPUs' caches, as a model's weights do."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkSpeed:
+    """A link's round-trip time, and the rate of its slower direction."""
+
+    round_trip_s: float
+    bytes_per_s: float
+
+    @property
+    def mbit_per_s(self) -> float:
+        return 8 * self.bytes_per_s / 1e6
+
+    def __str__(self) -> str:
+        return f"{self.mbit_per_s:,.0f} Mbit/s and a round trip of {1000 * self.round_trip_s:.2f} ms"
+
+
+@dataclass(frozen=True, slots=True)
+class PassTimes:
+    """The duration of a decode pass, and that of a prefill of `PREFILL_TOKENS`."""
+
+    decode_s: float
+    prefill_s: float
+
+
+def measure_link(connection: socket.socket) -> LinkSpeed:
+    """Measure a connection whose other end runs `answer_link_probe`. Raises OSError."""
+    round_trips_s = _time_calls(lambda: _request(connection, 0, 1), max_calls=100, budget_s=0.3)
+    round_trip_s = statistics.median(round_trips_s)
+    upstream = _measure_rate(lambda size: _request(connection, size, 1), round_trip_s)
+    downstream = _measure_rate(lambda size: _request(connection, 0, size), round_trip_s)
+    _request(connection, 0, 0)
+    return LinkSpeed(round_trip_s, min(upstream, downstream))
+
+
+def answer_link_probe(connection: socket.socket) -> None:
+    """Answer `measure_link` until it is done. Raises OSError."""
+    while True:
+        incoming_bytes, outgoing_bytes = _REQUEST.unpack(_receive(connection, _REQUEST.size))
+        if not outgoing_bytes:
+            return
+        if max(incoming_bytes, outgoing_bytes) > _MAX_TRANSFER_BYTES:
+            raise ConnectionError("the other machine's probe of the link is too large")
+        _receive(connection, incoming_bytes)
+        connection.sendall(bytes(outgoing_bytes))
+
+
+def _measure_rate(transfer: Callable[[int], None], round_trip_s: float) -> float:
+    """Return the best rate of transfers that grow until they take long enough, which also opens TCP's window."""
+    size = _MIN_TRANSFER_BYTES
+    while True:
+        started_s = time.perf_counter()
+        transfer(size)
+        if time.perf_counter() - started_s > _MIN_TRANSFER_S + round_trip_s or size == _MAX_TRANSFER_BYTES:
+            break
+        size *= 2
+    duration_s = min(_time_calls(lambda: transfer(size), max_calls=3, budget_s=0.2))
+    return size / max(duration_s - round_trip_s, duration_s / 2)
+
+
+def _request(connection: socket.socket, sent_bytes: int, received_bytes: int) -> None:
+    connection.sendall(_REQUEST.pack(sent_bytes, received_bytes) + bytes(sent_bytes))
+    _receive(connection, received_bytes)
+
+
+def _receive(connection: socket.socket, size: int) -> bytearray:
+    data = bytearray(size)
+    missing = memoryview(data)
+    while missing:
+        count = connection.recv_into(missing)
+        if not count:
+            raise ConnectionError("the connection ended while the link was measured")
+        missing = missing[count:]
+    return data
+
+
+def measure_speed(threads: int) -> float:
+    """Return how many four-bit weights this machine multiplies in a second, with the kernels of a decode pass.
+
+    Only the ratio of two machines' results has a meaning. The best repetition counts, since other work only slows one.
+    """
+    kind = gguf.GGMLQuantizationType.Q4_0
+    values = np.sin(np.arange(VERIFIED_TOKENS * _MATRIX_WIDTH, dtype=np.float32)).reshape(VERIFIED_TOKENS, -1)
+    rows = np.tile(gguf.quantize(values[:1], kind).view(np.uint8), (_MATRIX_WIDTH, 1))
+    names = [str(number) for number in range(_MATRIX_COUNT)]
+    panels = Panels(dict.fromkeys(names, StoredTensor(int(kind), rows, (_MATRIX_WIDTH, _MATRIX_WIDTH))))
+    matrices = [panels.matrix(name, narrow=True) for name in names]
+
+    def multiply() -> None:
+        for matrix in matrices:
+            panels.product(matrix, values, threads)
+
+    return _MATRIX_COUNT * _MATRIX_WIDTH**2 / min(_time_calls(multiply, max_calls=20, budget_s=1.0))
+
+
+def time_passes(target: Target, decode_tokens: int) -> PassTimes:
+    """Time a few passes in a KV cache of their own. Only the thread that owns `target` may call this."""
+    prefill_tokens = min(PREFILL_TOKENS, target.description.max_context)
+    cache = target.new_cache(1, prefill_tokens)
+    # Different tokens choose different experts, as those of a real text do.
+    tokens = np.random.default_rng(0).integers(target.description.vocab_size, size=prefill_tokens).tolist()
+
+    def run_pass(count: int, logit_rows: list[int] | None) -> None:
+        target.forward(cache, [Segment(0, 0, tokens[:count])], logit_rows=logit_rows)
+
+    prefill_s = _time_calls(lambda: run_pass(prefill_tokens, [prefill_tokens - 1]), max_calls=3, budget_s=0.5)
+    decode_s = _time_calls(lambda: run_pass(decode_tokens, None), max_calls=9, budget_s=1.0)
+    return PassTimes(statistics.median_low(decode_s), min(prefill_s))
+
+
+def _time_calls(call: Callable[[], None], *, max_calls: int, budget_s: float) -> list[float]:
+    """Repeat `call` until either limit is reached, and return each duration in seconds."""
+    durations_s: list[float] = []
+    while len(durations_s) < max_calls and sum(durations_s) < budget_s:
+        started_s = time.perf_counter()
+        call()
+        durations_s.append(time.perf_counter() - started_s)
+    return durations_s

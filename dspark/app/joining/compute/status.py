@@ -1,0 +1,27 @@
+"""What a server reports about the paired machines that offer to compute, under `compute` in /ready and /version."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+FACTS_KEY = "compute"
+
+
+@dataclass(frozen=True, slots=True)
+class ComputeStatus:
+    """The state of one guest. A figure is None until it has been measured."""
+
+    name: str
+    state: Literal["measuring", "fetching", "loading", "computing", "declined", "lost"]
+    note: str
+    """A sentence on that state, which begins with the guest's name."""
+    share: float | None = None
+    """The guest's fraction of the target."""
+    speed: float | None = None
+    """The guest's speed over the host's."""
+    round_trip_ms: float | None = None
+    mbit_per_s: float | None = None
+    decode_gain: float | None = None
+    """The measured speed of a decode pass on both machines, over that on the host alone."""
+    prefill_gain: float | None = None
