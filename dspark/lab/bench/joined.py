@@ -30,9 +30,10 @@ from dspark.lab.bench.remote_pair import ServerOnShare, Split, split_cores
 from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.speculation import BenchOptions
 from dspark.lab.bench.wire_peers import bound_to
+from dspark.lab.chaos.joined_cluster import pair_stores
 from dspark.lab.chaos.processes import cpu_seconds, process_tree
 from dspark.lab.relay import DelayedLink
-from dspark.pairing.store import FOLDER_VARIABLE, Store
+from dspark.pairing.store import FOLDER_VARIABLE
 from dspark.reports import tables
 
 ALONE = "serve alone"
@@ -54,10 +55,7 @@ class JoinedPair(ServerOnShare):
 
     def start(self) -> None:
         folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-")))
-        host = Store(folder / "host")
-        guest = Store(folder / "guest")
-        host.add("guest", guest.keys[0], GUEST)
-        guest.add("host", host.keys[0], "first")
+        host, guest = pair_stores(folder)
         self.child.environment[FOLDER_VARIABLE] = str(host.folder)
         super().start()
         with bound_to(self._cores.target):

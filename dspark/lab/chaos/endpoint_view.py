@@ -68,14 +68,17 @@ class EndpointView:
         """Name of the served model. Raises OSError."""
         return str(json.loads(self._get("/v1/models"))["data"][0]["id"])
 
+    def facts(self) -> dict[str, Any]:
+        """Return what the endpoint says about its engine. Raises OSError."""
+        return dict(json.loads(self._get("/version"))["engine"])
+
     def dtype(self) -> str:
         """What the target runs in. Raises OSError."""
-        return str(json.loads(self._get("/version"))["engine"]["dtype"])
+        return str(self.facts()["dtype"])
 
     def workers(self) -> dict[str, dict[str, Any]]:
         """State, leases and last error of each worker, by address. Raises OSError."""
-        engine = json.loads(self._get("/version"))["engine"]
-        return {worker["address"]: worker for worker in engine.get("workers") or ()}
+        return {worker["address"]: worker for worker in self.facts().get("workers") or ()}
 
     def state(self, address: str) -> str:
         """State of a worker; "gone" when the endpoint does not know it (any more)."""

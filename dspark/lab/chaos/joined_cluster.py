@@ -12,7 +12,7 @@ from __future__ import annotations
 import tempfile
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -73,15 +73,21 @@ class JoinedCluster(Cluster):
         return None
 
 
+def pair_stores(folder: Path, allowed: Sequence[str] = ()) -> tuple[Store, Store]:
+    """Pair a host "first" with a guest "second" that may offer the `allowed` services. Return their stores."""
+    host = Store(folder / "host")
+    guest = Store(folder / "guest")
+    host.set_allowed(host.add("guest", guest.keys[0], "second"), allowed)
+    guest.add("host", host.keys[0], "first")
+    return host, guest
+
+
 @contextmanager
 def running_joined(pair: Pair, slots: int, report: Path, say: Callable[[str], None]) -> Iterator[JoinedCluster]:
     """Run all processes for the duration of the block, with their logs in `report`. Raises UserError."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-chaos-")))
-        host = Store(folder / "host")
-        guest = Store(folder / "guest")
-        host.add("guest", guest.keys[0], "second")
-        guest.add("host", host.keys[0], "first")
+        host, guest = pair_stores(folder)
         port, closed = (stack.enter_context(closing(ReservedPort())).number for _ in range(2))
         relay = stack.enter_context(closing(RelayThread(port)))
         say("starting the endpoint and the second machine")

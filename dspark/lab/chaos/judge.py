@@ -6,7 +6,7 @@ that a failed run says why.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dspark.lab.chaos.catalogue import DISTRIBUTION_PROMPT, Lane
@@ -32,6 +32,8 @@ GUESSES = {"ahead_hits": "worker_ahead_hits_total", "ahead_misses": "worker_ahea
 """The same for workers that work ahead. They do so only while they hold few requests, so one of each is enough."""
 CHANGES = ("changes_to_own", "changes_to_joined", "moved_requests", "accepted_from_own", "accepted_from_joined")
 """The counts of a run with a joined machine. The faults decide who drafts how long, so one of each is enough."""
+RANK_CHANGES = ("changes_to_alone", "changes_to_split")
+"""The same for a run whose joined machine is a rank."""
 ONE_IN = 50
 """A run shows nothing unless each other count has grown by one for so many tokens that were answered."""
 
@@ -63,6 +65,8 @@ class Findings:
     distribution: DistributionOutcome
     alarm: float | None
     exercised: Mapping[str, int]
+    count_wrong: Callable[[Sequence[int], Sequence[int]], int] | None = None
+    """A function of a prompt and an answer, which decides if the answer may rightly differ from its reference."""
 
 
 @dataclass
@@ -131,28 +135,30 @@ def _check_answer(answer: Answer, findings: Findings, verdict: Verdict) -> None:
         verdict.note("failed", f"{name}: {answer.error}")
     elif answer.cancelled:
         verdict.counts["cancelled"] += 1
-        _check_tokens(answer, findings.references, verdict, name)
+        _check_tokens(answer, findings, verdict, name)
     elif not answer.ids or answer.finish_reason is None:
         verdict.note("bad_200", f"{name}: {len(answer.ids)} tokens, finish reason {answer.finish_reason}")
     else:
         verdict.counts["completed"] += 1
-        _check_tokens(answer, findings.references, verdict, name)
+        _check_tokens(answer, findings, verdict, name)
         _check_usage(answer, findings.references, verdict, name)
 
 
-def _check_tokens(answer: Answer, references: Mapping[str, Reference], verdict: Verdict, name: str) -> None:
+def _check_tokens(answer: Answer, findings: Findings, verdict: Verdict, name: str) -> None:
     """Compare the whole text with its reference, or only its beginning if the client disconnected."""
     if answer.case.lane is Lane.DISTRIBUTION:
         if len(answer.ids) != answer.case.max_tokens and not answer.cancelled:
             verdict.note("wrong_tokens", f"{name}: {len(answer.ids)} tokens, not {answer.case.max_tokens}")
         return
-    right = references[answer.case.key]
+    right = findings.references[answer.case.key]
     expected = right.ids[: len(answer.ids)] if answer.cancelled else right.ids
     wrong = sum(seen != due for seen, due in zip(answer.ids, expected, strict=False))
+    if wrong and findings.count_wrong and not isinstance(answer.case.prompt, str):
+        wrong = findings.count_wrong(answer.case.prompt, answer.ids)
     wrong += abs(len(answer.ids) - len(expected))
     if wrong:
         verdict.note("wrong_tokens", f"{name}: {wrong} of {len(expected)} tokens", wrong)
-    elif not answer.cancelled and answer.text != right.text:
+    elif not answer.cancelled and tuple(answer.ids) == right.ids and answer.text != right.text:
         verdict.note("wrong_tokens", f"{name}: the tokens are right, the text is not")
 
 
@@ -180,7 +186,7 @@ def _check_run(findings: Findings, verdict: Verdict) -> None:
         verdict.problems.append("nothing that was answered had been drafted: the run shows nothing")
     tokens = sum(len(answer.ids) for answer in findings.answers)
     for name, count in findings.exercised.items():
-        is_too_low = count == 0 if name in (*GUESSES, *CHANGES) else count * ONE_IN < tokens
+        is_too_low = count == 0 if name in (*GUESSES, *CHANGES, *RANK_CHANGES) else count * ONE_IN < tokens
         if is_too_low:
             verdict.problems.append(
                 f"{name}: only {count} for {tokens} tokens that were answered: the run shows little"

@@ -4,6 +4,7 @@
 affected requests go without drafts; ``swap`` replaces every worker by another checkpoint version under load.
 ``endurance`` never ends the first worker, so that it lives as long as the endpoint and a slow leak has time to show.
 ``joined`` has other processes (`joined_cluster`), and faults that make the drafter change.
+``compute`` makes a server lose and regain its second rank (`compute_cluster`).
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
+from dspark.lab.chaos.compute_cluster import COMPUTE_FAULTS
 from dspark.lab.chaos.faults import FAULTS, Disconnect, Drain, KillAll, KillWorker, Swap, SwapOne, Takeover
 from dspark.lab.chaos.joined_faults import JOINED_FAULTS
 from dspark.lab.chaos.load import Mix
@@ -21,6 +23,7 @@ APART_S = 20.0
 KILLS = 3
 ENDURANCE = "endurance"
 JOINED = "joined"
+COMPUTE = "compute"
 
 
 @dataclass(frozen=True)
@@ -75,10 +78,16 @@ def joined(_links: int, seconds: float, every_s: float, seed: int) -> Program:
     return Program(plan(list(JOINED_FAULTS), 1, seconds, every_s, seed), Mix(), seconds)
 
 
+def compute(_links: int, seconds: float, every_s: float, seed: int) -> Program:
+    """Return faults of the second rank, under greedy requests alone."""
+    return Program(plan(list(COMPUTE_FAULTS), 1, seconds, every_s, seed), Mix(distribution=0.0), seconds, copies=False)
+
+
 PROGRAMS: Mapping[str, Make] = {
     "mixed": mixed,
     "takeover": takeover,
     "swap": swap,
     ENDURANCE: endurance,
     JOINED: joined,
+    COMPUTE: compute,
 }

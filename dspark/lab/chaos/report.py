@@ -11,7 +11,17 @@ from dataclasses import asdict
 from typing import Any
 
 from dspark.lab.chaos.endurance import endurance_lines
-from dspark.lab.chaos.judge import CHANGES, COPIED, COUNTS, EXERCISED, GUESSES, SHOWN_PROBLEMS, Findings, Verdict
+from dspark.lab.chaos.judge import (
+    CHANGES,
+    COPIED,
+    COUNTS,
+    EXERCISED,
+    GUESSES,
+    RANK_CHANGES,
+    SHOWN_PROBLEMS,
+    Findings,
+    Verdict,
+)
 from dspark.lab.chaos.latency import Window, inter_token_s, percentile, respeculation_s
 from dspark.lab.chaos.nemesis import Injected
 
@@ -99,7 +109,7 @@ def as_text(values: Mapping[str, Any]) -> str:
 
 
 def _tables(values: Mapping[str, Any]) -> list[str]:
-    names = (*COUNTS, *EXERCISED, "accepted_from_workers", *COPIED, *GUESSES, *CHANGES, "predictions")
+    names = (*COUNTS, *EXERCISED, "accepted_from_workers", *COPIED, *GUESSES, *CHANGES, *RANK_CHANGES, "predictions")
     lines = [f"{name:22} {values[name]:>10,}" for name in names if name in values]
     lines += ["", f"{'fault':16}{'injected':>10}{'verified':>10}{'longest, s':>12}"]
     for kind, row in values["kinds"].items():

@@ -14,7 +14,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -26,6 +26,13 @@ from dspark.lab.chaos import report as reports
 from dspark.lab.chaos.catalogue import LETTERS, Case, Lane, fixed_cases, predicting
 from dspark.lab.chaos.client import Answer, Client
 from dspark.lab.chaos.cluster import Cluster, Link, running
+from dspark.lab.chaos.compute_cluster import (
+    COMPUTE_FAULTS,
+    ComputeCluster,
+    GreedyReference,
+    greedy_cases,
+    running_compute,
+)
 from dspark.lab.chaos.distribution import Distribution, check_distribution, exact_distribution
 from dspark.lab.chaos.faults import FAULTS, Fault
 from dspark.lab.chaos.folder import HISTORY, PLOT, RESULT, plot, with_endurance
@@ -36,8 +43,8 @@ from dspark.lab.chaos.judge import GUESSES, Findings, Reference, exercised, judg
 from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.memory import SHORTEST_S, WARM_UP_S
 from dspark.lab.chaos.nemesis import Injected, Nemesis
-from dspark.lab.chaos.pairs import DRAFT_MODEL, DSPARK, PAIRS, PROMPT_LOOKUP
-from dspark.lab.chaos.programs import ENDURANCE, JOINED, LEAD_S, PROGRAMS, Program
+from dspark.lab.chaos.pairs import DRAFT_MODEL, DSPARK, PAIRS, PROMPT_LOOKUP, Pair
+from dspark.lab.chaos.programs import COMPUTE, ENDURANCE, JOINED, LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
@@ -50,7 +57,7 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True)
 class Options:
-    """The options of a run. `seconds` and `fault_every_s` apply to the mixed, endurance and joined scenarios.
+    """The options of a run. `seconds` and `fault_every_s` apply to all scenarios but takeover and swap.
 
     `report` is the directory for the history, the result and all logs. `method` is the source of drafts. `deadline_s`
     limits each request, and `pause_s` is a client's mean pause between requests.
@@ -75,6 +82,8 @@ class Options:
             raise UserError(
                 f"--scenario {self.program} needs workers, and --method {PROMPT_LOOKUP} has none: use another one"
             )
+        if self.program == COMPUTE and self.pair == "llama.cpp":
+            raise UserError(f"--scenario {COMPUTE} needs the packed engine: use another --pair")
 
 
 class Interrupt:
@@ -107,7 +116,7 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
     """The result object; it is also in the report directory. Raises UserError when the processes do not come up."""
     if options.method == PROMPT_LOOKUP:
         options = replace(options, workers=0)
-    elif options.program == JOINED:
+    elif options.program in (JOINED, COMPUTE):
         options = replace(options, workers=1)
     options.report.mkdir(parents=True, exist_ok=True)
     program = PROGRAMS[options.program](options.workers, options.seconds, options.fault_every_s, options.seed)
@@ -118,12 +127,7 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         say(f"preparing the {options.pair} pair")
         pair = replace(PAIRS[options.pair](Path(directory), options.method), copy=program.copies)
         distribution = exact_distribution(pair.target)
-        slots = min(options.concurrency, MAX_SLOTS)
-        with (
-            running_joined(pair, slots, options.report, say)
-            if options.program == JOINED
-            else running(pair, options.workers, slots, options.seed, options.report, say)
-        ) as cluster:
+        with _start_cluster(options, pair, say) as cluster:
             values = _Run(options, program, cluster, history, distribution, say).go(interrupt)
     if options.program == ENDURANCE:
         values = with_endurance(values, options.report)
@@ -131,6 +135,15 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
     if options.program == ENDURANCE and plots.available():
         plot(options.report, options.report / PLOT)
     return values
+
+
+def _start_cluster(options: Options, pair: Pair, say: Say) -> AbstractContextManager[Cluster]:
+    slots = min(options.concurrency, MAX_SLOTS)
+    if options.program == JOINED:
+        return running_joined(pair, slots, options.report, say)
+    if options.program == COMPUTE:
+        return running_compute(pair, slots, options.report, say)
+    return running(pair, options.workers, slots, options.seed, options.report, say)
 
 
 class _Run:
@@ -151,7 +164,8 @@ class _Run:
         self._history = history
         self._distribution = distribution
         self._say = say
-        self._cases = fixed_cases(cluster.pair.max_tokens)
+        list_cases = greedy_cases if isinstance(cluster, ComputeCluster) else fixed_cases
+        self._cases = list_cases(cluster.pair.max_tokens)
         self._model = cluster.view.model()
 
     def go(self, interrupt: Interrupt) -> dict[str, Any]:
@@ -213,7 +227,7 @@ class _Run:
     def _fault(self, load: Load, planned: Planned) -> Fault:
         links = self._cluster.links
         link = links[planned.link] if links else cast(Link, None)  # the faults of a run without links read none
-        return (FAULTS | JOINED_FAULTS)[planned.kind](self._cluster, link, load, Random(planned.draw))
+        return (FAULTS | JOINED_FAULTS | COMPUTE_FAULTS)[planned.kind](self._cluster, link, load, Random(planned.draw))
 
     def _announce(self, load: Load, fault: Injected) -> None:
         load.hurry(True)
@@ -245,7 +259,11 @@ class _Run:
         held: Sequence[str],
         counts: dict[str, int],
     ) -> Findings:
-        if isinstance(self._cluster, JoinedCluster):  # whose workers have no page of metrics
+        count_wrong = None
+        if isinstance(self._cluster, ComputeCluster):
+            counts |= self._cluster.changes
+            count_wrong = GreedyReference(self._cluster.pair.target, self._cluster.pair.context).count_wrong
+        elif isinstance(self._cluster, JoinedCluster):  # whose workers have no page of metrics
             counts |= self._cluster.exercised(counts["accepted_from_workers"])
         elif self._options.method == DRAFT_MODEL:
             counts |= {key: sum(one[key] for one in sampler.guesses.values()) for key in GUESSES}
@@ -260,6 +278,7 @@ class _Run:
             distribution=check_distribution(whole, self._distribution),
             alarm=sampler.alarm,
             exercised=counts,
+            count_wrong=count_wrong,
         )
 
     def _facts(self) -> dict[str, object]:

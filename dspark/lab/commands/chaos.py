@@ -44,6 +44,7 @@ class Scenario(StrEnum):
     SWAP = "swap"
     ENDURANCE = "endurance"
     JOINED = "joined"
+    COMPUTE = "compute"
 
 
 PairOption = Annotated[
@@ -62,8 +63,8 @@ ScenarioOption = Annotated[
     Scenario,
     typer.Option(
         help="'mixed' injects all kinds of faults, 'takeover' kills workers while answers stream, 'swap' "
-        "replaces them one by one under load, 'endurance' looks for slow leaks, and 'joined' makes `dspark serve` "
-        "change between its local drafter and a joined machine."
+        "replaces them one by one under load, 'endurance' looks for slow leaks, 'joined' makes `dspark serve` "
+        "change between its local drafter and a joined machine, and 'compute' makes it lose and regain a second rank."
     ),
 ]
 JudgeOption = Annotated[

@@ -9,6 +9,7 @@ from dspark.lab.commands import (
     answers,
     bench,
     chaos,
+    compute,
     conformance,
     device_bench,
     fuzz,
@@ -31,7 +32,7 @@ conformance_app = typer.Typer(
     cls=ConformanceGroup, no_args_is_help=True, help="Test a drafter, a verifier or a codec against the wire standard."
 )
 for group, name, parts in (
-    (bench_app, "bench", (answers, bench, device_bench, peers, perplexity, ranks)),
+    (bench_app, "bench", (answers, bench, compute, device_bench, peers, perplexity, ranks)),
     (conformance_app, "conformance", (wire, conformance)),
 ):
     app.add_typer(group, name=name)

@@ -106,3 +106,15 @@ def test_texts_stay_right_while_the_drafter_changes(tmp_path, monkeypatch) -> No
     assert values["law"]["samples"] > 0
     assert all(process_state(row["pid"]) == "" for row in values["rss"])
     assert {*kinds, *CHANGES} <= set(as_text(values).split())
+
+
+@pytest.mark.slow
+def test_no_answer_is_lost_with_the_second_rank(tmp_path, monkeypatch) -> None:
+    kinds = sorted({fault.kind for fault in PROGRAMS["compute"](1, 60, 5, 1).faults})
+    faults = [Planned(number, 0.0, kind, 0, number) for number, kind in enumerate(kinds)]
+    monkeypatch.setitem(PROGRAMS, "compute", lambda *_: Program(faults, Mix(distribution=0.0), None, copies=False))
+    monkeypatch.setattr(runs, "LEAD_S", 0.5)
+    options = runs.Options(30.0, 1, 4, 0.0, "tiny", 2, tmp_path, 120.0, "compute")
+    values = runs.run(options, runs.Interrupt(), lambda text: None)
+    assert (values["ok"], values["problems"]) == (True, [])
+    assert values["changes_to_alone"] == values["changes_to_split"] == 4

@@ -1,0 +1,212 @@
+"""`dspark bench compute`: one machine against two that split the target, over links of several rates and latencies.
+
+The machines are network namespaces with half of the cores each. All servers run throughout, and the cable is set
+before each request, so that the rows are interleaved and no model is loaded twice.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from dspark.errors import UserError
+from dspark.lab.bench import compute_servers
+from dspark.lab.bench.cases import Case, Prompts
+from dspark.lab.bench.compute_servers import CABLE_BYTES, ComputePair, FirstSide, SecondSide, Testbed
+from dspark.lab.bench.llama_servers import Peer
+from dspark.lab.bench.peer_servers import Capacity, ChildServer, DsparkServer
+from dspark.lab.bench.record import Repetition, pooled, pooled_ratio, shown
+from dspark.lab.bench.remote_pair import split_cores
+from dspark.lab.bench.runner import Arm, BenchRunner
+from dspark.lab.bench.wire_peers import bound_to
+from dspark.lab.two_hosts import Cable, TwoHosts
+from dspark.reports import plots, tables
+from dspark.training.held_out import PROMPTS
+
+ALONE = "one machine"
+SPLIT = "split"
+FAST = Cable()
+PEER_CABLE = Cable(300)
+"""The link on which other ways to split are compared."""
+WIFI = Cable(30, 20)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """The options of the command, which explains them."""
+
+    target: str
+    speculative: str
+    cables: Sequence[Cable]
+    slow_partner: bool
+    wifi: bool
+    gathers: bool
+    llama: Peer | None
+    rpc_server: str
+    prompts: int
+    max_tokens: int
+    prefills: int
+    prefill_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Row:
+    """A server, and the conditions under which it is measured. It starts on `start_cable`."""
+
+    server: ChildServer
+    cable: Cable = FAST
+    is_slow: bool = False
+    start_cable: Cable = FAST
+
+    @property
+    def name(self) -> str:
+        return f"{self.server.name}, {self.cable}" if self.server.far else self.server.name
+
+    def prepare(self, testbed: Testbed) -> None:
+        testbed.hosts.set_cable(self.cable)
+        testbed.set_slow(self.is_slow)
+
+
+def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
+    """Run the benchmark, and return its result. Raises UserError."""
+    layers = _download_models(options)
+    cores = split_cores(share=2)
+    capacity = Capacity(slots=1, context=max(options.prefill_tokens, options.max_tokens) + 512)
+    with BenchRunner(log) as runner:
+        folder = Path(runner.enter_context(tempfile.TemporaryDirectory(prefix="dspark-")))
+        testbed = Testbed(TwoHosts(runner), cores, folder, options.target, options.speculative, capacity)
+        runner.callback(testbed.set_slow, False)
+        runner.enter_context(testbed.hosts.first.enter())
+        runner.enter_context(bound_to(cores.target))
+        alone = FirstSide(ALONE, testbed)
+        rows = [_Row(alone), *_list_rows(options, testbed, layers)]
+        for row in rows:
+            replace(row, cable=row.start_cable).prepare(testbed)
+            runner.start(row.server)
+            row.server.wait_until_idle()
+        rows[0].prepare(testbed)
+
+        arms = [Arm(row.name, row.server, prepare=partial(row.prepare, testbed)) for row in rows]
+        prompts = Prompts(alone.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
+        chats = runner.measure(Case("chat", 1), arms, prompts, options.prompts)
+        prefills = runner.measure(Case("prefill", 1, prefill=options.prefill_tokens), arms, prompts, options.prefills)
+        return {
+            "model": Path(alone.facts()["model"]).name,
+            "threads": len(cores.worker),
+            "speculative_config": options.speculative,
+            "chat": f"{options.prompts} answers of {options.max_tokens} tokens",
+            "prefill": f"{options.prefills} prompts of {options.prefill_tokens} tokens",
+            "rows": {row.name: _summarize(row, chats, prefills, layers) for row in rows},
+            "other_programs_cores": runner.record.others.used,
+        }
+
+
+def _download_models(options: Options) -> int:
+    """Download target and drafter, which the namespaces could not reach. Return the target's number of layers."""
+    from dspark.app.options.settings import ModelOptions
+    from dspark.app.serving import model_setup
+    from dspark.startup import steps
+    from dspark.startup.speculative import parse
+
+    target = model_setup.describe(ModelOptions(target=options.target))
+    pair = steps.choose(target, parse(options.speculative), lambda line: None, local_workers=1)
+    return steps.download(pair, lambda line: None).engine.source.config.layers
+
+
+def _list_rows(options: Options, testbed: Testbed, layers: int) -> Iterator[_Row]:
+    if options.cables:
+        split = ComputePair(SPLIT, testbed, "always")  # or it would give up the split on the slowest cables
+        yield from (_Row(split, cable) for cable in options.cables)
+    if options.slow_partner:
+        yield _Row(ComputePair("partner of half the speed", testbed, "auto"), is_slow=True)
+    if options.wifi:
+        yield _Row(ComputePair("offered", testbed, "auto"), WIFI, start_cable=WIFI)
+    if options.gathers:
+        yield _Row(compute_servers.create_gathering_group("--nnodes 2", testbed), PEER_CABLE)
+    if options.llama:
+        for offloaded_layers in (layers // 2, None):
+            server = compute_servers.create_llama_server(testbed, options.llama, options.rpc_server, offloaded_layers)
+            yield _Row(server, PEER_CABLE)
+
+
+def _summarize(
+    row: _Row, chats: Mapping[str, list[Repetition]], prefills: Mapping[str, list[Repetition]], layers: int
+) -> dict[str, Any]:
+    """Return one row's figures. Its server must still be running."""
+
+    def compare(repetitions: Mapping[str, list[Repetition]], work: Callable[[Repetition], Any]) -> dict[str, Any]:
+        measured = [work(one) for one in repetitions[row.name]]
+        ratio, error = pooled_ratio(measured, [work(one) for one in repetitions[ALONE]])
+        return {"tok_s": pooled(measured), "ratio": ratio, "error": error}
+
+    server = row.server
+    figures: dict[str, Any] = {
+        "server": server.name,
+        **asdict(row.cable),
+        "chat": compare(chats, lambda one: (one.decoded, one.seconds - one.first_s)),
+        "prefill": compare(prefills, lambda one: one.work),
+    }
+    if isinstance(server, DsparkServer):
+        figures["tokens_per_step"] = pooled([(one.decoded, one.steps) for one in chats[row.name]])
+        figures["memory_mib"] = [round(sum(server.resident_mib()))]
+        if isinstance(server.far, SecondSide):
+            figures["memory_mib"].append(round(server.far.resident_mib()))
+    if server.far and not row.cable.round_trip_ms:
+        traffic = [(one.counts[CABLE_BYTES] / 2, one.answers[0].prompt_tokens * layers) for one in prefills[row.name]]
+        figures["bytes_per_token_and_layer"] = pooled(traffic)
+    if isinstance(server, ComputePair):
+        figures["status"] = server.status()
+        if server.name == SPLIT and figures["status"]["state"] != "computing":
+            raise UserError(f"the model did not stay split: {figures['status']['note']}")
+    return figures
+
+
+def as_table(result: Mapping[str, Any]) -> str:
+    """Format the result as text."""
+    table = [["", "chat tok/s", "ratio", "prefill tok/s", "ratio", "tokens/step", "bytes/token/layer", "MiB"]]
+    notes = {}
+    for name, row in result["rows"].items():
+        cells = [name]
+        for case in (row["chat"], row["prefill"]):
+            cells += [shown(case["tok_s"]), f"{shown(case['ratio'])} +- {shown(case['error'])}"]
+        cells += [shown(row.get("tokens_per_step")), shown(row.get("bytes_per_token_and_layer"), 0)]
+        table.append([*cells, " + ".join(map(str, row.get("memory_mib", "-")))])
+        if "status" in row:
+            notes[row["server"]] = f"{row['server']}: {row['status']['note']}"
+    others = f"other programs, and the emulation, used {result['other_programs_cores']:.2f} cores"
+    return "\n".join(
+        [f"{result['model']}: {_describe_method(result)}", tables.as_columns(table), *notes.values(), others]
+    )
+
+
+def draw(result: Mapping[str, Any], file: Path) -> None:
+    """Plot the gain against the link's rate. The link without a limit is drawn as the last step. Raises UserError."""
+    rows = [row for row in result["rows"].values() if not row["round_trip_ms"] and row["server"] == SPLIT]
+    unlimited_x = 3 * max(row["mbit_per_s"] for row in rows) or 1
+    rows.sort(key=lambda row: row["mbit_per_s"] or unlimited_x)
+    rates = [row["mbit_per_s"] or unlimited_x for row in rows]
+    figure = plots.new_figure(7.5, 4.0)
+    axes = figure.subplots()
+    for case, other, colour in (("chat", "prefill", plots.BLUE), ("prefill", "chat", plots.RED)):
+        gains = [row[case]["ratio"] for row in rows]
+        axes.errorbar(rates, gains, [row[case]["error"] or 0 for row in rows], fmt="o-", color=colour, label=case)
+        for rate, gain, row in zip(rates, gains, rows, strict=True):
+            offset = (5, 7 if gain > row[other]["ratio"] else -14)
+            axes.annotate(f"{gain:.2f}", (rate, gain), offset, textcoords="offset points", color=colour)
+    axes.axhline(1, color=plots.GREY, zorder=0)
+    axes.set(xscale="log", xlabel="rate of the link in Mbit/s", ylabel="speed of two machines over one", ylim=(0, 2.2))
+    axes.set_xticks(rates, [str(row["mbit_per_s"] or "no limit") for row in rows])
+    axes.minorticks_off()
+    axes.set_title(result["model"], loc="left", fontweight="bold")
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(loc="lower right", frameon=False)
+    figure.supxlabel(f"dspark bench compute: {_describe_method(result)}", x=0.01, ha="left", fontsize=8)
+    plots.save(figure, file)
+
+
+def _describe_method(result: Mapping[str, Any]) -> str:
+    return "two network namespaces with --threads {threads} each; {chat}, and {prefill}".format(**result)

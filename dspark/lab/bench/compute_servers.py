@@ -1,0 +1,199 @@
+"""The servers of `dspark bench compute`, each with a process on both of two emulated machines."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import socket
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from dspark.app.joining.compute.status import FACTS_KEY
+from dspark.errors import UserError
+from dspark.lab.bench.llama_servers import NEVER, LlamaServer, Peer
+from dspark.lab.bench.peer_servers import START_TIMEOUT_S, Capacity, DsparkServer, dspark_child
+from dspark.lab.bench.remote_pair import Split
+from dspark.lab.bench.wire_peers import bound_to
+from dspark.lab.chaos.joined_cluster import pair_stores
+from dspark.lab.chaos.processes import Child, cpu_seconds, process_tree, rss_kib
+from dspark.lab.two_hosts import TwoHosts
+from dspark.pairing.store import FOLDER_VARIABLE
+from dspark_proto.join.messages import COMPUTE
+
+CABLE_BYTES = "cable_bytes"
+_TAKE_HALF_A_CORE = """
+import os, time
+parent = os.getppid()
+os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+print("running", flush=True)
+began_s, began_cpu_s = time.monotonic(), time.process_time()
+while os.getppid() == parent:
+    if time.process_time() - began_cpu_s > (time.monotonic() - began_s) / 2:
+        time.sleep(0.0002)
+"""
+"""A real-time program that takes half of its core, in slices that are much shorter than a layer.
+
+A cgroup's quota would not do, because a rank saves it up while it waits.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Testbed:
+    """The two machines, and what all servers on them share. The benchmark's own thread is on the first machine."""
+
+    hosts: TwoHosts
+    cores: Split
+    folder: Path
+    target: str
+    speculative: str
+    capacity: Capacity
+    ports: Iterator[int] = field(default_factory=lambda: itertools.count(7780, 10))
+    _brakes: list[Child] = field(default_factory=list)
+
+    @property
+    def threads(self) -> list[str]:
+        return ["--threads", str(len(self.cores.worker))]
+
+    def set_slow(self, is_slow: bool) -> None:
+        """Halve the second machine's speed, or restore it. Raises UserError."""
+        while self._brakes:
+            self._brakes.pop().stop()
+        for cpu in self.cores.worker if is_slow else ():
+            brake = Child("the brake", [sys.executable, "-P", "-c", _TAKE_HALF_A_CORE], "running", Path(os.devnull))
+            self._brakes.append(brake)
+            with bound_to([cpu]):
+                brake.start()
+            brake.wait_ready()
+
+
+class SecondSide:
+    """The process that works for one server on the second machine, as a `peer_servers.Far`."""
+
+    def __init__(self, testbed: Testbed, child: Child) -> None:
+        self._testbed = testbed
+        self.child = child
+
+    @contextmanager
+    def started(self, near: Child) -> Iterator[None]:
+        with self._testbed.hosts.second.enter(), bound_to(self._testbed.cores.worker):
+            self.child.start()
+        yield
+
+    def counters(self) -> dict[str, float]:
+        return {CABLE_BYTES: self._testbed.hosts.count_bytes()}
+
+    def cpu_seconds(self) -> float:
+        return sum(map(cpu_seconds, process_tree(self.child.pid)))
+
+    def resident_mib(self) -> float:
+        return sum(map(rss_kib, process_tree(self.child.pid))) / 1024
+
+    def stop(self) -> None:
+        self.child.stop()
+
+
+class FirstSide(DsparkServer):
+    """`dspark serve` on the first machine."""
+
+    def __init__(self, name: str, testbed: Testbed, arguments: Sequence[str] = ()) -> None:
+        super().__init__(name, testbed.target, testbed.speculative, testbed.capacity, [*testbed.threads, *arguments])
+        self.child.environment["HF_HUB_OFFLINE"] = "1"
+
+
+class ComputePair(FirstSide):
+    """`dspark serve --compute MODE` with a paired `dspark join --compute`. It has started once it has decided."""
+
+    def __init__(self, name: str, testbed: Testbed, mode: str) -> None:
+        port = next(testbed.ports)
+        address = f"{testbed.hosts.first.address}:{port}"
+        super().__init__(name, testbed, ["--join-listen", address, "--compute", mode])
+        host_store, guest_store = pair_stores(testbed.folder / str(port), allowed=(COMPUTE,))
+        words = ["join", address, "--compute", "--cache-gib", "1000", "--device", "cpu", *testbed.threads]
+        self._guest = dspark_child(f"the second machine of {name}", words, NEVER)
+        for child, store in ((self.child, host_store), (self._guest, guest_store)):
+            child.environment |= {FOLDER_VARIABLE: str(store.folder), "HF_ASSETS_CACHE": str(testbed.folder)}
+        self._guest.environment["HF_HUB_OFFLINE"] = "1"
+        self.far = SecondSide(testbed, self._guest)
+
+    def start(self) -> None:
+        super().start()
+        self._guest.wait_until(self._has_decided, START_TIMEOUT_S)
+
+    def status(self) -> dict[str, Any]:
+        """Return what the server reports about the second machine."""
+        return next(iter(self.facts().get(FACTS_KEY, ())), {})
+
+    def _has_decided(self) -> bool:
+        time.sleep(0.5)
+        status = self.status()
+        if status.get("state") == "lost":
+            raise UserError(f"{self.name}: {status['note']}")
+        if status.get("state") == "declined":
+            return all(worker["state"] != "connecting" for worker in self.facts().get("workers", ()))
+        return status.get("state") == "computing"
+
+
+def create_gathering_group(name: str, testbed: Testbed) -> FirstSide:
+    """Return a group of `--nnodes 2`, whose default exchange keeps a single machine's bits."""
+    meeting = ["--nnodes", "2", "--master-addr", testbed.hosts.first.address, "--distributed-backend", "tcp"]
+    server = FirstSide(name, testbed, meeting)
+    server.far = SecondSide(testbed, FirstSide(f"rank 1 of {name}", testbed, [*meeting, "--node-rank", "1"]).child)
+    return server
+
+
+class RpcSides(SecondSide):
+    """llama.cpp's RPC server on the second machine, and with `on_both` another on the first.
+
+    llama.cpp splits tensors only between devices, and uses its direct all-reduce only if all are RPC servers.
+    """
+
+    def __init__(self, testbed: Testbed, program: str, *, on_both: bool) -> None:
+        machines = [testbed.hosts.first, testbed.hosts.second] if on_both else [testbed.hosts.second]
+        self._port = next(testbed.ports)
+        self._children: dict[str, Child] = {}
+        for machine in machines:
+            command = [program, "--host", machine.address, "--port", str(self._port), *testbed.threads]
+            huge_pages = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+            self._children[machine.address] = Child(
+                "the RPC server", command, NEVER, Path(os.devnull), None, huge_pages
+            )
+        self.addresses = ",".join(f"{address}:{self._port}" for address in self._children)
+        super().__init__(testbed, self._children[testbed.hosts.second.address])
+
+    @contextmanager
+    def started(self, near: Child) -> Iterator[None]:
+        with super().started(near):
+            for address, child in self._children.items():
+                if child is not self.child:
+                    child.start()
+                child.wait_until(partial(self._listens, address), START_TIMEOUT_S)
+            yield
+
+    def _listens(self, address: str) -> bool:
+        time.sleep(0.05)
+        with socket.socket() as probe:
+            return not probe.connect_ex((address, self._port))
+
+    def cpu_seconds(self) -> float:
+        return sum(cpu_seconds(child.pid) for child in self._children.values())
+
+    def stop(self) -> None:
+        for child in self._children.values():
+            child.stop()
+
+
+def create_llama_server(testbed: Testbed, peer: Peer, rpc_program: str, layers: int | None) -> LlamaServer:
+    """Return a `llama-server --rpc` that offloads `layers`, or with None splits every tensor in halves."""
+    sides = RpcSides(testbed, rpc_program, on_both=layers is None)
+    placement = ["-sm", "tensor", "-ts", "1,1", "-ngl", "999"] if layers is None else ["-ngl", str(layers)]
+    peer = replace(peer, arguments=["--rpc", sides.addresses, *placement, "--fit", "off", *peer.arguments])
+    server = LlamaServer(peer, Path(testbed.target), len(testbed.cores.worker), testbed.capacity, alone=True)
+    server.name = f"llama.cpp by {'tensors' if layers is None else 'layers'}"
+    server.far = sides
+    return server

@@ -1,0 +1,41 @@
+"""`dspark bench compute` on a tiny model."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from dspark.lab.bench import compute
+from dspark.lab.bench.peer_servers import NO_DRAFTS
+
+
+@pytest.mark.slow
+def test_every_row_is_measured_over_its_own_link(packed_pair, tmp_path):
+    words = [
+        "bench",
+        "compute",
+        "--links",
+        "fast,300,fast+100",
+        "--gathers",
+        "--prompts",
+        "2",
+        "--max-tokens",
+        "4",
+        "--prefills",
+        "1",
+        "--json",
+    ]
+    words += ["--target", packed_pair.target, "--speculative-config", NO_DRAFTS, "--plot", tmp_path / "gain.svg"]
+    done = subprocess.run([sys.executable, "-m", "dspark.cli", *words], capture_output=True, text=True)
+    if "network namespaces need" in done.stderr:
+        pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stderr
+
+    result = json.loads(done.stdout)
+    rows = result["rows"]
+    assert rows["split, fast link + 100 ms"]["chat"]["tok_s"] < 10
+    compact, gathered = (rows[f"{name}, 300 Mbit/s"]["bytes_per_token_and_layer"] for name in ("split", "--nnodes 2"))
+    assert 0 < compact < gathered / 2
+    assert "second computes" in compute.as_table(result)
+    assert (tmp_path / "gain.svg").exists()
