@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
@@ -129,7 +129,9 @@ class RankGroup:
         route = self._work[0].socket
         is_local = self._vote(route.getsockname()[0] == route.getpeername()[0])
         if backend == "shm" or (is_local and backend != "tcp"):
-            self._share_memory()
+            self._shared = shared_memory.open_on_all(
+                self.epoch, self.rank, self.size, self._step_deadline_s, self._vote
+            )
         if backend == "shm" and self._shared is None:
             raise UserError("--distributed-backend shm needs the compiled library and one /dev/shm for all: use auto")
         if backend == "auto":
@@ -326,21 +328,6 @@ class RankGroup:
         votes = np.full(self.size, vote)
         self._gather_over_tcp(votes.view(np.uint8).data)
         return bool(votes.all())
-
-    def _share_memory(self) -> None:
-        path = shared_memory.path_of(self.epoch)
-        shared = None
-        try:
-            for is_my_turn in (self.rank == 0, self.rank > 0):
-                if is_my_turn:
-                    with suppress(OSError):
-                        shared = shared_memory.SharedMemory(path, self.rank, self.size, self._step_deadline_s)
-                if self._vote(shared is not None):
-                    self._shared = shared
-        finally:
-            if self.rank == 0:
-                with suppress(OSError):
-                    path.unlink()
 
     def _next_step(self) -> None:
         self.check()

@@ -6,6 +6,8 @@ import ctypes
 import mmap
 import os
 import tempfile
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from dspark.native import step_library
@@ -38,3 +40,26 @@ class SharedMemory:
         self.address = ctypes.addressof(self.state)
         self.sum = native.dspark_exchange_sum
         self.gather = native.dspark_exchange_gather
+
+
+def open_on_all(
+    epoch: str, rank: int, size: int, deadline_s: float, vote: Callable[[bool], bool]
+) -> SharedMemory | None:
+    """Open the group's shared memory, or return None on all ranks if any of them cannot.
+
+    `vote` waits for all ranks, and returns whether all of them passed True.
+    """
+    path = path_of(epoch)
+    shared = None
+    try:
+        for is_my_turn in (rank == 0, rank > 0):
+            if is_my_turn:
+                with suppress(OSError):
+                    shared = SharedMemory(path, rank, size, deadline_s)
+            if vote(shared is not None):
+                return shared
+        return None
+    finally:
+        if rank == 0:
+            with suppress(OSError):
+                path.unlink()
