@@ -303,7 +303,7 @@ def test_a_bad_address_is_refused_before_any_file_is_read(typed):
         register.candidates(Options(rpc=typed))
 
 
-def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port, tmp_path, monkeypatch):
+def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port, monkeypatch):
     port.is_there = False
     with pytest.raises(ModelConfigError, match=f"--rpc {port.address} does not answer .* start the ggml-rpc-server"):
         load(file, port.address)
@@ -312,7 +312,7 @@ def test_what_keeps_a_server_from_being_used_is_said_with_the_remedy(file, port,
     with pytest.raises(ModelConfigError, match="--rpc a:1 does not go with --engine packed"):
         register.candidates(Options(engine="packed", rpc="a:1"))
     assert llama_install.rpc_obstacle() is None
-    monkeypatch.setenv("LLAMA_CPP_LIB_PATH", str(tmp_path))
+    monkeypatch.setattr(llama_install, "_has_backend", lambda name: False)
     with pytest.raises(ModelConfigError, match=r"built without GGML_RPC: run `.* install llama --build`"):
         load(file, port.address)
 
