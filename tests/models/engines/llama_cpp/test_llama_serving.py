@@ -25,7 +25,7 @@ class Lenders:
             raise ConnectionError("it sleeps")
         near, far = socket.socketpair()
         for reply in (
-            bytes([*wire.PROTO_VERSION, 0, 0]) + wire.NO_CONN_CAPS,
+            bytes([*wire.PROTO_VERSION, 0]) + wire.NO_CONN_CAPS,
             wire.U32.pack(1),
             wire.U64_PAIR.pack(5, 9),
         ):
